@@ -21,7 +21,7 @@ from rich.terminal_theme import DEFAULT_TERMINAL_THEME, SVG_EXPORT_THEME
 from clusterboot.base.deadline import Deadline
 from clusterboot.events import Event
 from clusterboot.local.clusters import spawn, stop
-from clusterboot.local.spawned import record_key
+from clusterboot.local.spawned import cluster_key
 from clusterboot.operations import up as up_operation
 from clusterboot.render import script, text
 from clusterboot.render.live import LiveReporter
@@ -47,7 +47,7 @@ def main() -> None:
             time.sleep(_AWAKE)
             result = asyncio.run(_up(topology))
         finally:
-            stop(record_key(_FILE, topology.all_nodes), wait=10)
+            stop(cluster_key(_FILE, topology.all_nodes), wait=10)
     console = _console()
     command = script.connect_command("redis-cli", topology.nodes[0], None, password=False)
     page = Page(console)

@@ -32,7 +32,7 @@ class Exit(IntEnum):
     SIGTERM = 143
 
 
-SIGNALS = (Exit.SIGINT, Exit.SIGTERM, Exit.SIGHUP, Exit.SIGQUIT, Exit.SIGUSR1)
+SIGNAL_EXITS = (Exit.SIGINT, Exit.SIGTERM, Exit.SIGHUP, Exit.SIGQUIT, Exit.SIGUSR1)
 RESUME_HINT = "continue with:"
 
 
@@ -293,7 +293,7 @@ class Problem(NamedTuple):
 
     def with_resume_command(self, command: str) -> Problem:
         """Return the problem with advice on resuming a run that stopped halfway, by running `command`."""
-        if self.exit in SIGNALS or not self.advice:
+        if self.exit in SIGNAL_EXITS or not self.advice:
             return self.with_hint(RESUME_HINT, extra_lines=(command,))
         # The hint's own commands may save keys, so the resume command must not push them away from the hint.
         if self.extra_lines or self.unmentioned_commands:
@@ -395,7 +395,7 @@ class Interrupted(ClusterbootError):
 def worst_exit(exits: Iterable[Exit]) -> Exit:
     """Return the worst of `exits`, in the order below, or DONE if there are none."""
     statuses = set(exits)
-    order = (Exit.DEFECT, *SIGNALS, Exit.USAGE, Exit.NODE, Exit.REFUSED, Exit.NOT_READY)
+    order = (Exit.DEFECT, *SIGNAL_EXITS, Exit.USAGE, Exit.NODE, Exit.REFUSED, Exit.NOT_READY)
     return next((status for status in order if status in statuses), Exit.DONE)
 
 
@@ -403,7 +403,7 @@ def error_from(problems: Iterable[Problem]) -> ClusterbootError:
     """Return an exception of the class that matches the worst of `problems`."""
     problems = tuple(problems)
     status = worst_exit(problem.exit for problem in problems)
-    if status in SIGNALS:
+    if status in SIGNAL_EXITS:
         return Interrupted(*problems)
     kinds = {kind.exit_status: kind for kind in (UsageError, Refused, OutOfTime, NodeFailed)}
     return kinds.get(status, ClusterbootError)(*problems)

@@ -1,6 +1,6 @@
 """Time limits for commands, runs and waits, with progress tracking.
 
-Code that runs in an `enforced` block reports to that deadline through `note_progress` and `work_counter`,
+Code that runs in an `enforced` block reports to that deadline through `note_progress` and `progress_counter`,
 so that the deadline need not be passed to every function that handles keys.
 """
 
@@ -34,7 +34,7 @@ class Deadline:
     def __init__(self, seconds: float = inf, *, bounded: bool = True, gap: float = inf) -> None:
         self.seconds = seconds
         self.bounded = bounded
-        self._gap = gap
+        self._max_gap = gap
         self._highest: dict[object, tuple[float, ...]] = {}
         self._furthest: dict[object, int] = {}
         self._timeout: Timeout | None = None
@@ -43,12 +43,12 @@ class Deadline:
 
     def restart(self) -> None:
         """Restart the clock after a step of unpredictable length, such as typing a password."""
-        self._start = self._limited_from = self._last_progress = self._last_report = time.monotonic()
+        self._start = self._countdown_start = self._last_progress = self._last_report = time.monotonic()
 
     @property
     def end(self) -> float:
         """The time at which the limit expires, on the event loop's clock."""
-        return self._limited_from + self.seconds
+        return self._countdown_start + self.seconds
 
     @property
     def elapsed(self) -> float:
@@ -78,7 +78,7 @@ class Deadline:
         now, highest = time.monotonic(), self._highest.get(key)
         if counters:
             self._highest[key] = tuple(map(max, counters, highest or counters))
-        advanced = not counters or self._highest[key] != highest or now - self._last_report > self._gap
+        advanced = not counters or self._highest[key] != highest or now - self._last_report > self._max_gap
         self._last_report = now
         if advanced:
             self._furthest.clear()
@@ -97,13 +97,13 @@ class Deadline:
     def _advance(self) -> None:
         self._last_progress = time.monotonic()
         if not self.bounded:
-            self._limited_from = self._last_progress
+            self._countdown_start = self._last_progress
             self._reschedule()
 
     def exclude_pause(self, seconds: float) -> None:
         """Extend the limit by `seconds` for which this process was paused, unless the limit is `bounded`."""
         if not self.bounded:
-            self._limited_from = min(self._limited_from + seconds, time.monotonic())
+            self._countdown_start = min(self._countdown_start + seconds, time.monotonic())
             self._reschedule()
 
     @asynccontextmanager
@@ -111,7 +111,7 @@ class Deadline:
         """Raise TimeoutError in a block that runs past the remaining time."""
         import asyncio
 
-        self._limited_from = time.monotonic() + self.remaining() - self.seconds
+        self._countdown_start = time.monotonic() + self.remaining() - self.seconds
         outer = _enforced.set(self)
         try:
             async with asyncio.timeout_at(self.end) as self._timeout:
@@ -142,7 +142,7 @@ def note_progress(*counters: float, key: object = None) -> None:
         deadline.note_progress(*counters, key=key)
 
 
-def work_counter(*work: object) -> Callable[..., None]:
+def progress_counter(*work: object) -> Callable[..., None]:
     """Start a pass over some finite work, such as checking keys. Return a function to call after each piece.
 
     Its argument is the size of the piece, 1 by default. The pieces count as progress for the enforced

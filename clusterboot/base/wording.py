@@ -46,7 +46,7 @@ def join_words(words: Sequence[str]) -> str:
     return " and ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))
 
 
-def join_some(words: Sequence[str]) -> str:
+def join_few(words: Sequence[str]) -> str:
     """Return `words` as "a, b and c" or, if there are many, the first few followed by "and 7 more"."""
     if len(words) > MAX_NAMES_SHOWN:
         return f"{', '.join(words[:MAX_NAMES_SHOWN])} and {len(words) - MAX_NAMES_SHOWN} more"
@@ -62,7 +62,7 @@ def inflect(words: str, subjects: Sized) -> str:
 
 def with_verb(subjects: Sequence[str], verb: str) -> str:
     """Return `subjects` with their verb: "a has", "a, b and c have"."""
-    return f"{join_some(subjects)} {inflect(verb, subjects)}"
+    return f"{join_few(subjects)} {inflect(verb, subjects)}"
 
 
 def it_or_them(objects: Sized) -> str:

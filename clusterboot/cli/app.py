@@ -190,7 +190,7 @@ class Command(ConvertingCommand):
         apply_global_options(ctx)
         work = partial(super().invoke, ctx)
         # For 'run', stdout and the exit status belong to the user's command.
-        flush_and_exit(work() if self.name == "run" else shell.guard(ctx.info_name, work))
+        flush_and_exit(work() if self.name == "run" else shell.run_command(ctx.info_name, work))
 
     def get_help(self, ctx: Any) -> str:
         """Return the help without Python type names."""

@@ -65,7 +65,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         if not isinstance(error.__context__, BrokenPipeError):
             raise  # shell completion exits this way
         status = Exit.DONE  # the reader closed the pipe, which is not an error
-    except OSError as error:  # from --help and --version; `Shell.guard` handles it for commands
+    except OSError as error:  # from --help and --version; `Shell.run_command` handles it for commands
         flush_and_exit(shell.fail("clusterboot", output_error(error).problems))
     flush_and_exit((status or Exit.DONE) if given else Exit.USAGE)
 

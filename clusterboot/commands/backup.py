@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from clusterboot import render
-from clusterboot.commands.connect import ConnectOptions, limit_only_stalls, open_fleet, read_access
+from clusterboot.commands.connect import ConnectOptions, limit_only_stalls, load_access, open_fleet
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit, Interrupted, usage_error
@@ -20,7 +20,7 @@ def backup(shell: Shell, file: Path, directory: Path, options: ConnectOptions) -
     if str(directory) == "-":
         message = "a backup has several files, so it cannot be written to stdout."
         raise usage_error(message, "name a directory")
-    access = read_access(file, options)
+    access = load_access(file, options)
     if options.timeout is None:
         limit_only_stalls(access.deadline)
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from clusterboot import render
 from clusterboot.base.passwords import SECRET_SETTINGS, mask_password
-from clusterboot.commands.connect import ConnectOptions, read_access
+from clusterboot.commands.connect import ConnectOptions, load_access
 from clusterboot.commands.node_arguments import chosen_nodes
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
@@ -40,7 +40,7 @@ def call(
     if sum((primaries, replicas, bool(nodes))) > 1:
         raise usage_error("--primaries, --replicas and --node cannot be combined.", "use only one of them")
     role = "primary" if primaries else "replica" if replicas else None
-    access = read_access(file, options, check=partial(chosen_nodes, nodes))
+    access = load_access(file, options, check=partial(chosen_nodes, nodes))
 
     async def work(fleet: Fleet) -> CallResult:
         topology = access.topology

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from clusterboot.base.deadline import Deadline
-from clusterboot.commands.process import limit_output
+from clusterboot.commands.process import set_output_timeout
 from clusterboot.errors import Problem, usage_error
 from clusterboot.render import words
 
@@ -116,7 +116,7 @@ class Access(NamedTuple):
             return await work(fleet)
 
 
-def read_access(
+def load_access(
     file: Path,
     options: ConnectOptions,
     strategy: Strategy | None = None,
@@ -139,7 +139,7 @@ def read_access(
 def limit_only_stalls(deadline: Deadline) -> None:
     """Make a deadline limit only the time without progress, because moving or copying keys may take hours."""
     deadline.bounded = False
-    limit_output(lambda: deadline.seconds, results=False)
+    set_output_timeout(lambda: deadline.seconds, results=False)
 
 
 def read_node_access(member: Topology, username: str | None, options: ConnectOptions) -> Access:
@@ -147,7 +147,7 @@ def read_node_access(member: Topology, username: str | None, options: ConnectOpt
     from clusterboot.disk.topology_file import read_passwords
 
     deadline = Deadline(options.time_limit(member))
-    limit_output(deadline.remaining, results=options.timeout is not None)
+    set_output_timeout(deadline.remaining, results=options.timeout is not None)
     typed = _prompt_password(options, deadline, "use --password-env")
     [(name, (_, password))] = read_passwords(member, typed, deadline.remaining).items()
     return Access(member, {name: (username, password)}, deadline)
@@ -162,7 +162,7 @@ def read_with_deadline(file: Path, options: ConnectOptions) -> tuple[Topology, D
 
     set_hint_file(file)
     deadline = Deadline(math.inf if options.timeout is None else options.timeout)
-    limit_output(deadline.remaining, results=options.timeout is not None)
+    set_output_timeout(deadline.remaining, results=options.timeout is not None)
     interactive = str(file) == STDIN and sys.stdin.isatty()
     topology = read(file, None if interactive else deadline.remaining())
     deadline.seconds = options.time_limit(topology)

@@ -37,7 +37,7 @@ def down(
     """
     from clusterboot.disk.topology_file import STDIN
     from clusterboot.local.clusters import stop
-    from clusterboot.local.spawned import record_key, record_key_by_name
+    from clusterboot.local.spawned import cluster_key, record_key_by_name
     from clusterboot.results import DownResult
 
     if flush and not reset:
@@ -53,7 +53,7 @@ def down(
     topology = None
     reset_nodes: tuple[str, ...] = ()
     if reset:
-        access = connect.read_access(file, options)
+        access = connect.load_access(file, options)
         topology, deadline = access.topology, access.deadline
         reset_nodes = _reset(shell, file, access, yes=yes, flush=flush)
     elif str(file) == STDIN or not _is_missing(file):
@@ -61,7 +61,7 @@ def down(
     if topology is None:
         key, seconds = record_key_by_name(str(file)), options.timeout or _DEFAULT_TIMEOUT
     else:
-        key, seconds = record_key(file, topology.all_nodes), deadline.remaining()
+        key, seconds = cluster_key(file, topology.all_nodes), deadline.remaining()
     stopped = stop(key, wait=min(_LOCK_SECONDS, seconds), save_timeout=seconds if keep_data else None)
     if stopped is None and topology is None:
         connect.set_hint_file(file)

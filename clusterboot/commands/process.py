@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, NoReturn, TextIO, TypeVar
 
 from clusterboot.base.background import call_with_timeout
-from clusterboot.errors import SIGNALS, Exit, Interrupted, Kind, OutOfTime, Problem, UsageError
+from clusterboot.errors import SIGNAL_EXITS, Exit, Interrupted, Kind, OutOfTime, Problem, UsageError
 
 T = TypeVar("T")
 
@@ -25,7 +25,7 @@ T = TypeVar("T")
 _CHUNK_BYTES, _MIN_CHUNK_SECONDS = 64 * 1024, 1.0
 
 _seconds_left: Callable[[], float] | None = None
-_results_unlimited = False
+_results_untimed = False
 # The signals that `_interrupt` handled.
 _caught_signals: list[int] = []
 
@@ -38,15 +38,15 @@ def without_option(arguments: Sequence[str], name: str) -> list[str]:
     return [*arguments]
 
 
-def limit_output(seconds_left: Callable[[], float] | None, *, results: bool = True) -> None:
+def set_output_timeout(seconds_left: Callable[[], float] | None, *, results: bool = True) -> None:
     """Make writes to stdout and stderr fail if the output is not read in time.
 
     `seconds_left` returns the remaining seconds; None removes the limit. Without a limit, a stalled reader or
     a terminal paused with Ctrl-S would block a command forever. If `results` is false, the limit is lifted
     when the result is printed, so that a slow reader cannot make a command fail after its work is done.
     """
-    global _seconds_left, _results_unlimited
-    _seconds_left, _results_unlimited = seconds_left, not results
+    global _seconds_left, _results_untimed
+    _seconds_left, _results_untimed = seconds_left, not results
 
 
 class _TimedOutput(io.FileIO):
@@ -85,7 +85,7 @@ def open_streams() -> None:
 
 
 def _with_time_limit(stream: TextIO) -> TextIO:
-    """Return a copy of `stream` that honors `limit_output`."""
+    """Return a copy of `stream` that honors `set_output_timeout`."""
     raw = io.BufferedWriter(_TimedOutput(stream.fileno(), "w", closefd=False))
     return io.TextIOWrapper(raw, stream.encoding, stream.errors, line_buffering=bool(stream.line_buffering))
 
@@ -106,8 +106,8 @@ def write_unguarded(text: str) -> None:
 @contextmanager
 def guard_stdout() -> Iterator[None]:
     """Turn a stdout error, such as a full disk, into UsageError. A broken pipe is ignored."""
-    if _results_unlimited:
-        limit_output(None)
+    if _results_untimed:
+        set_output_timeout(None)
     try:
         with ignoring_closed_pipe():
             yield
@@ -154,7 +154,7 @@ def is_reader_gone() -> bool:
 
 def stop_signals() -> tuple[signal.Signals, ...]:
     """Return the signals that stop a command after cleanup. SIGHUP is excluded if it is ignored (nohup)."""
-    numbers = [signal.Signals(number - 128) for number in SIGNALS]
+    numbers = [signal.Signals(number - 128) for number in SIGNAL_EXITS]
     ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
     return tuple(number for number in numbers if not (ignored and number is signal.SIGHUP))
 
@@ -227,14 +227,14 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
             signal.signal(signum, signal.SIG_IGN if caught else handler)
 
 
-def interrupted_error(signum: int, problems: Sequence[Problem] = (), waiting: str = "") -> Interrupted:
+def interrupted_error(signum: int, problems: Sequence[Problem] = (), activity: str = "") -> Interrupted:
     """Return the error for the signal `signum`.
 
-    `waiting` is what the run was doing at the time. `problems` lists anything that the cleanup left behind.
+    `activity` is what the run was doing at the time. `problems` lists anything that the cleanup left behind.
     """
     unreverted = any(problem.kind is Kind.NOT_REVERTED for problem in problems)
     reverted = "" if unreverted else "; no node settings were left changed"
-    how = f"{signal.Signals(signum).name}{f' while {waiting}' if waiting else ''}{reverted}"
+    how = f"{signal.Signals(signum).name}{f' while {activity}' if activity else ''}{reverted}"
     hint = "rerun the same command to resume"
     problem = Problem("interrupted", f"stopped by {how}.", hint=hint, exit=Exit(128 + signum))
     return Interrupted(problem, *problems)

@@ -12,13 +12,13 @@ from typing import NamedTuple
 
 from clusterboot import render
 from clusterboot.base.command_lines import DOWN
-from clusterboot.commands.connect import ConnectOptions, limit_only_stalls, open_fleet, read_access
+from clusterboot.commands.connect import ConnectOptions, limit_only_stalls, load_access, open_fleet
 from clusterboot.commands.process import guard_stderr, run_async, without_option
 from clusterboot.commands.shell import Shell
 from clusterboot.commands.sources import check_arguments, is_live, live_sources
 from clusterboot.errors import RESUME_HINT, Cause, ClusterbootError, Exit, OutOfTime, Problem, warning
 from clusterboot.local.binary import find_server, installed_servers
-from clusterboot.local.spawned import read_cluster, record_key
+from clusterboot.local.spawned import cluster_key, read_cluster
 from clusterboot.operations import restore as operation
 from clusterboot.render import words
 from clusterboot.results import OnExisting, RestoreResult
@@ -64,7 +64,7 @@ def restore(shell: Shell, arguments: RestoreArguments, options: ConnectOptions) 
 def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, resume: str) -> RestoreResult:
     sources, file, existing, server, dry_run = arguments
     live = [*live_sources(sources, options)]
-    access = read_access(file, options)  # read last, so that hints name this file and its deadline applies
+    access = load_access(file, options)  # read last, so that hints name this file and its deadline applies
     if options.timeout is None:
         limit_only_stalls(access.deadline)
     topology, files = access.topology, rdb_files([source for source in sources if not is_live(source)])
@@ -135,6 +135,6 @@ def _resume_command(arguments: Sequence[str], existing: OnExisting | None) -> st
 def _spawned_warnings(file: Path, topology: Topology) -> Iterator[Problem]:
     """Yield a warning if the cluster was started by `up --spawn`."""
     with suppress(ClusterbootError):  # a restore does not depend on the state directory
-        if read_cluster(record_key(file, topology.all_nodes)):
+        if read_cluster(cluster_key(file, topology.all_nodes)):
             message = "'up --spawn' started this cluster, so 'down' deletes its keys, even restored ones."
             yield warning("target-spawned", message, hint=f"stop it with '{DOWN} --keep-data' to keep them")

@@ -16,9 +16,9 @@ from pathlib import Path
 from clusterboot import render
 from clusterboot.base.passwords import mask_password
 from clusterboot.base.wording import count_of
-from clusterboot.commands.connect import ConnectOptions, open_fleet, read_access
+from clusterboot.commands.connect import ConnectOptions, load_access, open_fleet
 from clusterboot.commands.node_arguments import chosen_nodes
-from clusterboot.commands.process import limit_output, run_async, without_option
+from clusterboot.commands.process import run_async, set_output_timeout, without_option
 from clusterboot.commands.shell import Shell
 from clusterboot.disk.added_keys import record_added_keys
 from clusterboot.disk.kept_values import KeptValues
@@ -56,11 +56,11 @@ def roll(
         example = "clusterboot roll FILE -- ssh {host} sudo systemctl restart redis"
         raise usage_error("no command was given.", f"put it after '--': {example}")
     since_seconds = None if since is None else _parse_time(since)
-    access = read_access(file, options, check=lambda topology: _restart_commands(command, nodes, topology))
+    access = load_access(file, options, check=lambda topology: _restart_commands(command, nodes, topology))
     commands = _restart_commands(command, nodes, access.topology)
     topology, deadline = access.topology, access.deadline
     # The limit applies to each wait without progress. The user's command has no limit.
-    limit_output(lambda: deadline.seconds, results=False)
+    set_output_timeout(lambda: deadline.seconds, results=False)
     restarter = _Restarter(shell, command, time.time() if since_seconds is None else since_seconds)
 
     async def work() -> RollResult:

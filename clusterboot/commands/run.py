@@ -13,7 +13,7 @@ from clusterboot import render
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import os_error_text
 from clusterboot.commands.connect import ConnectOptions, read_with_deadline
-from clusterboot.commands.process import check_interrupted, limit_output, run_async
+from clusterboot.commands.process import check_interrupted, run_async, set_output_timeout
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Interrupted, OutOfTime, usage_error
 from clusterboot.local import guardian_client
@@ -68,12 +68,12 @@ def run(
         server_config = server_settings(topology, settings)
         binary = find_server(server or topology.servers.command, option="--server PATH")
         seconds = timeout or max(60.0, len(topology.nodes))
-        limit_output(Deadline(seconds).remaining)
+        set_output_timeout(Deadline(seconds).remaining)
         with ThrowawayCluster(topology, binary, server_config, runs_command=True) as cluster:
             status = EXIT_FAILED
             try:
                 result = _form(cluster, seconds, shell.on_exchange)
-                limit_output(None)
+                set_output_timeout(None)
                 if info is not None:
                     _write_info(info, result, cluster.url)
                 env = {**os.environ, **cluster.environment}
@@ -84,7 +84,7 @@ def run(
                     _keep_logs(cluster, keep_logs)
             return status
 
-    return shell.guard("run", lambda: _report_start_failure(shell, work), error_status=EXIT_FAILED)
+    return shell.run_command("run", lambda: _report_start_failure(shell, work), error_status=EXIT_FAILED)
 
 
 def _report_start_failure(shell: Shell, work: Callable[[], int]) -> int:

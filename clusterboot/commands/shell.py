@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Literal, NoReturn, TextIO
 
 from clusterboot import render
 from clusterboot.commands import process
-from clusterboot.errors import SIGNALS, ClusterbootError, Exit, Interrupted, Problem, worst_exit
+from clusterboot.errors import SIGNAL_EXITS, ClusterbootError, Exit, Interrupted, Problem, worst_exit
 from clusterboot.render import words
 
 if TYPE_CHECKING:
@@ -132,7 +132,7 @@ class Shell:
         with process.guard_stderr():
             render.problems.print_errors(self.console(stderr=True), problems, quiet=self.quiet)
 
-    def guard(self, command: str, work: Callable[[], int], *, error_status: int | None = None) -> int:
+    def run_command(self, command: str, work: Callable[[], int], *, error_status: int | None = None) -> int:
         """Run a command, print its errors, and return its exit status.
 
         If `error_status` is given, it is the exit status for every error except a signal.
@@ -152,9 +152,9 @@ class Shell:
                 traceback.print_exc(file=_safe_stderr())
             if isinstance(error, Interrupted):
                 # After an interrupt, do not wait for a slow reader of the output.
-                process.limit_output(lambda: 0.0)
+                process.set_output_timeout(lambda: 0.0)
             status = self.fail(command, _problems_of(error))
-            status = status if error_status is None or status in SIGNALS else error_status
+            status = status if error_status is None or status in SIGNAL_EXITS else error_status
         if self.log_file is not None:
             self.log_file.log_exit(status)
             if lost := self.log_file.loss_reason():
@@ -164,20 +164,20 @@ class Shell:
 
     def _start_tracing(self, command: str) -> None:
         """Set up --verbose and --log. Raises UsageError if the log cannot be written."""
-        taps = [render.reporter.exchange_printer(self.console(stderr=True))] if self.verbose else []
+        listeners = [render.reporter.exchange_printer(self.console(stderr=True))] if self.verbose else []
         if self.log is not None:
             from clusterboot.disk.log import LogFile
 
             log_file = LogFile(self.log, os.getpid())
             log_file.log_start([command, *_loggable_arguments(sys.argv[1:])])
             self.log_file = log_file
-            taps.append(log_file)
+            listeners.append(log_file)
 
-        def call_taps(exchange: Exchange) -> None:
-            for on_exchange in taps:
+        def notify(exchange: Exchange) -> None:
+            for on_exchange in listeners:
                 on_exchange(exchange)
 
-        self.on_exchange = call_taps
+        self.on_exchange = notify
 
 
 def _safe_stderr() -> TextIO | words.CiSafeStream:
@@ -190,7 +190,7 @@ def _error_line(problems: Sequence[Document]) -> str:
     place = ":".join(str(first[key]) for key in ("file", "line", "column") if first[key] is not None)
     # Any further lines quote a server log.
     message = first["message"].strip("\n").partition("\n")[0]
-    text = words.clean(f"{place}: {message}" if place else message, words.MAX_MESSAGE)
+    text = words.sanitize(f"{place}: {message}" if place else message, words.MAX_MESSAGE)
     return f"error: {text} [{first['code']}]" + (f" (and {len(others)} more)" if others else "")
 
 

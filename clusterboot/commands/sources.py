@@ -11,7 +11,7 @@ from typing import NamedTuple
 from clusterboot.base import manifest
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.deadline import Deadline
-from clusterboot.commands.connect import Access, ConnectOptions, is_node_address, read_access
+from clusterboot.commands.connect import Access, ConnectOptions, is_node_address, load_access
 from clusterboot.disk.topology_file import STDIN
 from clusterboot.errors import usage_error
 from clusterboot.topology import MAX_NODES, Node, Topology
@@ -63,7 +63,7 @@ def live_sources(sources: Sequence[Path], options: ConnectOptions) -> Iterator[S
                 yield SourceAccess(name, Access(topology, {name: (None, None)}, Deadline()), has_file=False)
         else:
             # A password entered at the prompt is for the target, and must not be sent anywhere else.
-            access = read_access(source, options._replace(ask_pass=False))
+            access = load_access(source, options._replace(ask_pass=False))
             yield SourceAccess(str(source), access, has_file=True)
 
 

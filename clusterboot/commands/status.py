@@ -18,7 +18,7 @@ from clusterboot import render
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.wording import inflect, join_words
 from clusterboot.commands import connect, process
-from clusterboot.commands.connect import Access, ConnectOptions, read_access
+from clusterboot.commands.connect import Access, ConnectOptions, load_access
 from clusterboot.commands.node_arguments import load_generated, parse_nodes, reword_for_options
 from clusterboot.commands.shell import Shell
 from clusterboot.disk import records
@@ -78,7 +78,7 @@ def status(
     by_address = connect.is_node_address(file)
     _check_login(login, options, by_address=by_address)
     address = str(file).replace(":/", "://")  # Path keeps only one of a URL's two slashes
-    access = _discover(shell, address, options, login) if by_address else read_access(file, options)
+    access = _discover(shell, address, options, login) if by_address else load_access(file, options)
     if not isinstance(access, Access):
         shell.show(lambda: render.json.standalone(access), lambda to: render.text.standalone(to, access))
         shell.print_reasons(access.reasons)
@@ -150,7 +150,7 @@ def _watch(shell: Shell, results: AsyncGenerator[StatusResult, None], interval: 
                     if await _reader_leaves_within(interval):
                         return
 
-    process.limit_output(None)
+    process.set_output_timeout(None)
     try:
         process.run_async(show_all())
     except Interrupted as stopped:

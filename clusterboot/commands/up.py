@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from clusterboot import render
 from clusterboot.base.command_lines import DOWN
-from clusterboot.commands.connect import Access, ConnectOptions, limit_only_stalls, open_fleet, read_access
+from clusterboot.commands.connect import Access, ConnectOptions, limit_only_stalls, load_access, open_fleet
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, error_from, usage_error
@@ -49,7 +49,7 @@ def up(
     if exit_code and not dry_run:
         raise usage_error("--exit-code needs --dry-run.", "add --dry-run, or omit --exit-code")
     _check_options(take_over, spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only)
-    access = read_access(file, options, strategy, _check_slots if rebalance else lambda topology: None)
+    access = load_access(file, options, strategy, _check_slots if rebalance else lambda topology: None)
     warnings, spawned, save_value, list_added = access.warnings, None, None, None
     if rebalance and options.timeout is None:
         limit_only_stalls(access.deadline)

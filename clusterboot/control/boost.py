@@ -15,7 +15,7 @@ from statistics import median
 from typing import Protocol
 
 from clusterboot.base.command_lines import STATUS, UP
-from clusterboot.base.wording import count_of, join_some
+from clusterboot.base.wording import count_of, join_few
 from clusterboot.control.revert import Configurator, Reverter
 from clusterboot.errors import Kind, NodeFailed, Problem, node_problem, warning
 from clusterboot.nodes import borrowed, timeouts
@@ -52,7 +52,7 @@ class Boost:
         self._fleet = fleet
         self._names = tuple(names)
         self._helper = helper
-        self._config = Configurator(fleet)
+        self._configurator = Configurator(fleet)
         # Original values by node. `_lowered` has the nodes with lowered timers, `_borrowed` the live nodes
         # with overridden settings, and `_once_lowered` the nodes that were lowered and have been reverted.
         self._lowered: dict[str, Settings] = {}
@@ -125,7 +125,7 @@ class Boost:
     async def _lower(self, view: View, originals: dict[str, Settings], max_timeout: float) -> float:
         try:
             # Read all values in one command and set them in one, because another run may be changing them.
-            current, _ = await self._config.read(view.name)
+            current, _ = await self._configurator.read(view.name)
             original = borrowed.original_timers(view, current)
             wanted = borrowed.lowered_values(original, max_timeout, self.high_timeout_ms)
             if wanted is None:
@@ -147,7 +147,7 @@ class Boost:
         """Set `wanted` on a node and save its `original` values in `originals`; return any error text."""
         # Record the values before sending, because the reply may be lost.
         originals[name] = original
-        current, refused = await self._config.write(name, wanted)
+        current, refused = await self._configurator.write(name, wanted)
         # If the error only means that another client just changed one value, the rest still need reverting.
         if refused is not None and borrowed.is_reverted(original, current):
             del originals[name]
@@ -189,10 +189,10 @@ class Boost:
 
         Returns the resulting node timeout in seconds, or None if no timeout was low.
         """
-        usual = int(self._low_values.get(NODE_TIMEOUT, "0"))
-        timeout = borrowed.relaxed_timeout(usual)
+        current_ms = int(self._low_values.get(NODE_TIMEOUT, "0"))
+        timeout = borrowed.relaxed_timeout(current_ms)
         lowered = {} if self.high_timeout_ms else self._lowered
-        low = [name for name, original in lowered.items() if to_int(original[NODE_TIMEOUT]) > usual]
+        low = [name for name, original in lowered.items() if to_int(original[NODE_TIMEOUT]) > current_ms]
         in_effect = await self._set_timeouts(low, timeout)
         if not any(in_effect):
             return None
@@ -246,13 +246,13 @@ class Boost:
         wanted.pop(borrowed.SYNC_DELAY, None)
         with suppress(NodeFailed, TimeoutError):
             async with asyncio.timeout(_SET_TIMEOUT_SECONDS):
-                current, _ = await self._config.read(name)
-                present = current.get(NODE_TIMEOUT, "")
-                expected = borrowed.is_boost_timeout(present) or present == self._last_timeout[name]
+                current, _ = await self._configurator.read(name)
+                current_ms = current.get(NODE_TIMEOUT, "")
+                expected = borrowed.is_boost_timeout(current_ms) or current_ms == self._last_timeout[name]
                 if decode_mark(current) is None or not expected:
                     return 0
                 self._last_timeout[name] = wanted[NODE_TIMEOUT]
-                _, refused = await self._config.write(name, wanted)
+                _, refused = await self._configurator.write(name, wanted)
                 return 0 if refused else int(wanted[NODE_TIMEOUT])
         return None
 
@@ -264,7 +264,7 @@ class Boost:
         """
         self._reason = reason
         in_effect = [view.node_timeout for view in views.values()]
-        if self._left_lowered and any(view.keys for view in views.values()):
+        if self._left_lowered and any(view.key_count for view in views.values()):
             reverter = self.reverter()
             with suppress(TimeoutError):  # retried at the end of the run
                 async with asyncio.timeout(_EARLY_REVERT_SECONDS):
@@ -302,7 +302,7 @@ class Boost:
         await asyncio.gather(*(self._borrow(name, slot_stats, options) for name in names))
 
     async def _borrow(self, name: str, slot_stats: str, options: Mapping[str, bool]) -> None:
-        current, _ = await self._config.read(name)
+        current, _ = await self._configurator.read(name)
         original = borrowed.originals_to_pin(current, slot_stats=bool(slot_stats), **options)
         if current and not original:
             return
@@ -369,7 +369,7 @@ class Boost:
         others = [name for name in reverter.reverted if name in self._left_lowered and name not in ours]
         if others:
             message = f"{count_of(len(others), 'node')} had temporary settings from another run (active or "
-            message += f"interrupted). Restored the original values on {join_some(others)}."
+            message += f"interrupted). Restored the original values on {join_few(others)}."
             problem = warning("lowered-timers-found", message, others[0], kind=Kind.SETTINGS_LOWERED)
             self.warnings.append(problem)
         self._reverted |= set(reverter.reverted)
@@ -389,7 +389,7 @@ class Boost:
             wait = f"wait while a helper process retries; if '{STATUS}' still reports the problem afterward"
             hint = f"{wait}, {hint}"
         what = borrowed.describe_borrowed(self._borrowed.get(name, {NODE_TIMEOUT: ""}))
-        message = f"{join_some(list(reasons))} may still have {what}: {self._reason}."
+        message = f"{join_few(list(reasons))} may still have {what}: {self._reason}."
         return node_problem("not-given-back", message, name, hint=hint, kind=Kind.NOT_REVERTED)
 
     def report(self) -> BoostReport:

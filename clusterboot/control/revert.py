@@ -24,7 +24,7 @@ from clusterboot.nodes import borrowed
 from clusterboot.nodes.borrowed import NODE_TIMEOUT, Settings, decode_mark, mark_repair_values
 from clusterboot.nodes.parsing import parse_fields, parse_nodes
 from clusterboot.nodes.views import Peer, to_int
-from clusterboot.wire.ask import CLUSTER_INFO, CLUSTER_NODES, REPLICATION, Asker, as_text, now
+from clusterboot.wire.ask import CLUSTER_INFO, CLUSTER_NODES, INFO_REPLICATION, Asker, as_text, now
 from clusterboot.wire.replies import Command, Rejected, Reply, as_list, parse_config
 
 # Appears in the error reply of every server that accepts only one setting per command.
@@ -124,7 +124,7 @@ class _NodeState(NamedTuple):
     peers: tuple[Peer, ...]
 
     @property
-    def original(self) -> Settings | None:
+    def saved_values(self) -> Settings | None:
         return decode_mark(self.settings)
 
     @property
@@ -150,7 +150,7 @@ class Reverter:
         self._timeout = max(_ANSWER_SECONDS, len(self.names) / _ANSWERS_PER_SECOND)
         self._pause = max(_MIN_POLL_SECONDS, len(self.names) / _NODES_PER_PAUSE)
         self._states: dict[str, _NodeState] = {}
-        self._silent: dict[str, str] = {}
+        self._unreachable: dict[str, str] = {}
         self._refused: dict[str, str] = {}
         self._looked = False
         self.waited = False
@@ -162,7 +162,7 @@ class Reverter:
         reason = "a primary is failing or was failing a moment ago" if self._looked else "time ran out"
         unsynced = {name: f"{name} has not finished its sync" for name in self._unsynced_nodes()}
         pending = {name: self._refused.get(name, unsynced.get(name, reason)) for name in self._pending()}
-        return {**pending, **(self._silent if self._looked else dict.fromkeys(self.names, reason))}
+        return {**pending, **(self._unreachable if self._looked else dict.fromkeys(self.names, reason))}
 
     async def run(self, *, stable_wait: float = STABLE_WAIT_SECONDS, retry_seconds: float = 0.0) -> None:
         """Revert all marked nodes; return when none are left or when waiting longer would not help.
@@ -177,7 +177,7 @@ class Reverter:
             await asyncio.sleep(self._pause)
             await self._poll(self.names)
         dead_at, pause = None, self._pause
-        while self._pending() or self._silent:
+        while self._pending() or self._unreachable:
             await self._revert(self.names, borrowed.timeout_to_revert)
             # Servers clear a primary's fail flag after twice the timeout (clearNodeFailureIfNeeded).
             dead_at = dead_at or now() + 2 * self._longest_timeout() + 1.0
@@ -185,27 +185,31 @@ class Reverter:
                 await self._poll(self.names, with_peers=not self._is_stable())
             safe = self.names if now() >= dead_at else self._safe_nodes()
             await self._revert(safe, borrowed.values_to_revert)
-            if now() >= dead_at and not (self._silent and now() < start + retry_seconds):
+            if now() >= dead_at and not (self._unreachable and now() < start + retry_seconds):
                 return
-            if self._pending() or self._silent:
+            if self._pending() or self._unreachable:
                 self.waited = True
                 # Once only silent nodes are left, query only those, at growing intervals.
                 pause = self._pause if self._pending() else min(1.5 * pause, _MAX_POLL_SECONDS)
                 await asyncio.sleep(pause)
-                await self._poll(self.names if self._pending() else tuple(self._silent))
+                await self._poll(self.names if self._pending() else tuple(self._unreachable))
 
     def _pending(self) -> list[str]:
         lowered = self._lowered.keys() - set(self.reverted)
-        return [name for name, state in self._states.items() if state.original is not None or name in lowered]
+        return [
+            name for name, state in self._states.items() if state.saved_values is not None or name in lowered
+        ]
 
     def _longest_timeout(self) -> float:
         """The longest original timeout of any marked node, in seconds."""
         states = self._states.values()
-        originals = [{**state.settings, **state.original} for state in states if state.original is not None]
+        originals = [
+            {**state.settings, **state.saved_values} for state in states if state.saved_values is not None
+        ]
         return max([to_int(original.get(NODE_TIMEOUT, "")) / 1000 for original in originals], default=0.0)
 
     def _is_stable(self) -> bool:
-        return not self._silent and all(state.stable for state in self._states.values())
+        return not self._unreachable and all(state.stable for state in self._states.values())
 
     def _safe_nodes(self) -> Collection[str]:
         """The nodes whose elections can be turned back on: they have their data, and no failing primary."""
@@ -218,7 +222,7 @@ class Reverter:
             name
             for name, state in self._states.items()
             if name not in unsynced
-            if state.me is not None and not (state.me.is_replica and state.me.primary in failing)
+            if state.me is not None and not (state.me.is_replica and state.me.primary_id in failing)
         ]
 
     def _unsynced_nodes(self) -> set[str]:
@@ -228,15 +232,15 @@ class Reverter:
 
     async def _poll(self, names: Iterable[str], *, with_peers: bool = False) -> None:
         """Query the nodes' settings and whether anything is failing; `with_peers` adds CLUSTER NODES."""
-        more: tuple[Command, ...] = (REPLICATION, CLUSTER_INFO, *((CLUSTER_NODES,) if with_peers else ()))
+        more: list[Command] = [INFO_REPLICATION, CLUSTER_INFO, *([CLUSTER_NODES] if with_peers else [])]
 
         async def ask(name: str) -> None:
-            seconds = _SILENT_SECONDS if name in self._silent else self._timeout
+            seconds = _SILENT_SECONDS if name in self._unreachable else self._timeout
             try:
                 async with asyncio.timeout(seconds):
                     settings, replies = await self._config.read(name, *more)
                 self._states[name] = _parse_state(settings, *replies)
-                self._silent.pop(name, None)
+                self._unreachable.pop(name, None)
             except NodeFailed as error:
                 self._record_silent(name, error.problems[0].message.removesuffix("."))
             except TimeoutError:
@@ -245,7 +249,7 @@ class Reverter:
         await asyncio.gather(*map(ask, names))
         self._looked = True
         lowered = self._lowered.keys() & self._states.keys() - set(self.reverted)
-        unmarked = {name: self._lowered[name] for name in lowered if self._states[name].original is None}
+        unmarked = {name: self._lowered[name] for name in lowered if self._states[name].saved_values is None}
         marks = {name: mark_repair_values(unmarked[name], self._states[name].settings) for name in unmarked}
         await self._write(marks)
         # A node with no lowered values, for example after a restart, needs no change.
@@ -254,7 +258,7 @@ class Reverter:
                 self.reverted.append(name)
 
     def _record_silent(self, name: str, reason: str) -> None:
-        self._silent[name] = reason
+        self._unreachable[name] = reason
         # Discard the node's last state, because it may have been restarted.
         self._states.pop(name, None)
 

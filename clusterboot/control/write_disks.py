@@ -9,12 +9,12 @@ from dataclasses import replace
 from clusterboot.base.deadline import Deadline, note_progress
 from clusterboot.base.wording import duration
 from clusterboot.errors import Exit, NodeFailed, Problem
-from clusterboot.nodes.data_files import REWRITE_AOF, SAVE, Disk, outdated_disk_warning
+from clusterboot.nodes.data_files import REWRITE_AOF, SAVE, Persistence, outdated_disk_warning
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.replication_history import AOF_PREAMBLE
 from clusterboot.nodes.saves import is_saving, save_progress
 from clusterboot.nodes.views import View
-from clusterboot.wire.ask import COMMAND_STATS, PERSISTENCE, POLL_SECONDS, Asker, poll_while
+from clusterboot.wire.ask import COMMAND_STATS, INFO_PERSISTENCE, POLL_SECONDS, Asker, poll_while
 from clusterboot.wire.replies import Command, Rejected, parse_config
 
 # FLUSHALL does not delete function libraries. Only a primary accepts this command, and logs it in its AOF.
@@ -23,22 +23,22 @@ FLUSH_FUNCTIONS: Command = ("FUNCTION", "FLUSH")
 _STUCK_SECONDS = 45.0
 
 
-async def read_disk(fleet: Asker, view: View) -> Disk:
+async def read_persistence(fleet: Asker, view: View) -> Persistence:
     """Return what a node reports about its files. Raises NodeFailed if it does not answer."""
     reads = (("CONFIG", "GET", setting) for setting in (AOF_PREAMBLE, "save"))
     info, stats, *config = await fleet.ask(view.name, ("INFO",), COMMAND_STATS, *reads)
     if not isinstance(info, Rejected):
         view = replace(view, databases=parse_info(info)[1])
-    return Disk(view, parse_fields(info, stats), parse_config(*config))
+    return Persistence(view, parse_fields(info, stats), parse_config(*config))
 
 
-def commands_after_reset(disk: Disk) -> list[Command]:
+def commands_after_reset(disk: Persistence) -> list[Command]:
     """Return the commands to send in one packet with a node's reset, so that a kill cannot separate them.
 
-    They are rejected while the node is saving, so call `wait_for_saves` before and `write_disk` afterward.
+    They are rejected while the node is saving, so call `wait_for_saves` before and `persist` afterward.
     """
     # With keys, the node may be a promoted replica that needs its functions. The rewrite drops them instead.
-    functions = [FLUSH_FUNCTIONS] if disk.has_functions and not disk.node.keys else []
+    functions = [FLUSH_FUNCTIONS] if disk.has_functions and not disk.view.key_count else []
     return [*functions, *((command,) for command in disk.commands_after_reset)]
 
 
@@ -49,7 +49,7 @@ async def wait_for_saves(fleet: Asker, view: View) -> dict[str, str]:
     """
     deadline = Deadline(_STUCK_SECONDS, bounded=False)
     while True:
-        fields = parse_fields(*await fleet.ask(view.name, PERSISTENCE))
+        fields = parse_fields(*await fleet.ask(view.name, INFO_PERSISTENCE))
         if not is_saving(fields) and fields.get("aof_rewrite_scheduled") != "1":
             return fields
         if deadline.note_progress(*save_progress(view, fields)):
@@ -62,13 +62,13 @@ async def wait_for_saves(fleet: Asker, view: View) -> dict[str, str]:
         await asyncio.sleep(POLL_SECONDS)
 
 
-async def write_disk(fleet: Asker, disk: Disk, commands: Sequence[str]) -> Iterable[Problem]:
+async def persist(fleet: Asker, disk: Persistence, commands: Sequence[str]) -> Iterable[Problem]:
     """Run SAVE, BGREWRITEAOF or both on a node, and wait for the files. Returns a warning if it refuses.
 
     SAVE blocks, so it is only for empty nodes. Raises NodeFailed if the node does not answer, or if it cannot
     write its AOF.
     """
-    view, rejected = disk.node, dict[str, Rejected]()
+    view, rejected = disk.view, dict[str, Rejected]()
 
     async def must_retry() -> bool:
         await wait_for_saves(fleet, view)

@@ -117,9 +117,9 @@ class BusView:
         self._add_one_sided_gaps()
         for node, peer in self.met:
             if node in self._bit and peer in self._bit and not self._lists[node] & self._bit[peer]:
-                self._add(Gap(node, peer, "met", self.endpoint(peer)))
+                self._add(Gap(node, peer, "met", self.bus_endpoint(peer)))
 
-    def seen_by(self, node: str) -> list[str]:
+    def peers_seen_by(self, node: str) -> list[str]:
         """Return the other nodes that a node sees."""
         return list(names_in(self._sees[node], self.names))
 
@@ -146,7 +146,7 @@ class BusView:
         sees = list(self._sees.values())
         return [list(names_in(mask, self.names)) for mask in mutual_groups(sees, sees)]
 
-    def endpoint(self, name: str) -> Endpoint:
+    def bus_endpoint(self, name: str) -> Endpoint:
         """Return the address and bus port at which a node's peers should reach it."""
         host, port, bus_port = meet_address(self.nodes[name], self.views[name])
         return Endpoint(host, bus_port or port + BUS_OFFSET)
@@ -155,7 +155,7 @@ class BusView:
     def by_address(self) -> Mapping[Endpoint, list[str]]:
         """The nodes, grouped by the client address at which their peers should reach them."""
         return group_pairs(
-            (self.endpoint(name)._replace(port=self.views[name].me.port), name) for name in self.names
+            (self.bus_endpoint(name)._replace(port=self.views[name].me.port), name) for name in self.names
         )
 
     def _read_lines(self) -> None:
@@ -178,7 +178,7 @@ class BusView:
                     row[column] = _ASCII_ONE
             missed: list[tuple[str, Peer]] = []
             for line in other_lines:
-                peer = self.views.names.get(line.id)
+                peer = self.views.name_by_id.get(line.id)
                 if peer not in columns or peer == name:
                     continue
                 if line.healthy:
@@ -198,7 +198,7 @@ class BusView:
         """Add a gap for each handshake with the address of a node that `name` does not list by ID yet."""
         for line in lines:
             peer = by_address.get(Endpoint(line.ip, line.port), name)
-            new = line.handshake and line.id not in self.views.names and peer != name
+            new = line.handshake and line.id not in self.views.name_by_id and peer != name
             if new and not self._lists[name] & self._bit[peer]:
                 self._add(Gap(name, peer, "handshake", self._gap_address(name, peer, line)))
 
@@ -212,19 +212,19 @@ class BusView:
                 continue
             for other in names_in(active & ~self._lists[name] & ~self._bit[name], self.names):
                 if self._sees[other] & self._bit[name]:
-                    self._add(Gap(name, other, "one-sided", self.endpoint(other)))
+                    self._add(Gap(name, other, "one-sided", self.bus_endpoint(other)))
 
     def _gap_address(self, name: str, other: str, line: Peer) -> Endpoint:
-        return self.dialed_address(name, line) if line.ip else self.endpoint(other)
+        return self.dialed_address(name, line) if line.ip else self.bus_endpoint(other)
 
     def dialed_address(self, name: str, line: Peer) -> Endpoint:
         """Return the bus endpoint that node `name` dials for the peer in `line`.
 
         The line itself may show the peer's address for clients rather than its bus address.
         """
-        other = self.views.names.get(line.id)
+        other = self.views.name_by_id.get(line.id)
         if other in self.nodes and self.views[other].shows_client_address(self.views[name].ip):
-            return self.endpoint(other)
+            return self.bus_endpoint(other)
         return Endpoint(line.ip, line.bus_port or line.port + BUS_OFFSET)
 
     def _add(self, gap: Gap) -> None:

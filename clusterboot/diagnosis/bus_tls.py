@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.command_lines import config_set_lines
-from clusterboot.base.wording import inflect, join_some, join_words, with_verb
+from clusterboot.base.wording import inflect, join_few, join_words, with_verb
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, bus_problem
 from clusterboot.errors import Lasting, Problem, Remedy
 from clusterboot.nodes.addressing import ANNOUNCE_BUS_PORT
@@ -63,8 +63,8 @@ def old_port_problem(bus: BusView, ports: Mapping[str, int], evidence: Evidence)
     announced = dict.fromkeys(str(default_bus_port(view, tls=bus_has_tls(view))) for view in views)
     old = dict.fromkeys(map(str, ports.values()))
     message = (
-        f"{join_some(names)} still {inflect('listens on its', names)} old bus port ({join_some([*old])}) but "
-        f"{inflect('announces', names)} a new one ({join_some([*announced])}), because tls-cluster was "
+        f"{join_few(names)} still {inflect('listens on its', names)} old bus port ({join_few([*old])}) but "
+        f"{inflect('announces', names)} a new one ({join_few([*announced])}), because tls-cluster was "
         "changed without a restart."
     )
     hint = (

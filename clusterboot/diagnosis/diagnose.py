@@ -9,7 +9,7 @@ from __future__ import annotations
 from itertools import islice
 
 from clusterboot.base.command_lines import UP
-from clusterboot.base.wording import join_some
+from clusterboot.base.wording import join_few
 from clusterboot.diagnosis import wrong_address
 from clusterboot.diagnosis.bus import BusView, Evidence, bus_problem
 from clusterboot.diagnosis.gaps import MAX_PER_KIND, explain_gaps
@@ -27,7 +27,7 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
     # Any node that ran CLUSTER FORGET may be rejecting the forgotten node. Even if it lists that node right
     # now, it may be about to drop it again.
     ports = evidence.ports
-    banning = {name for name in evidence.ran_forget if ports.get(bus.endpoint(name), "open") == "open"}
+    banning = {name for name in evidence.ran_forget if ports.get(bus.bus_endpoint(name), "open") == "open"}
     nodes = {problem.node for problem in findings.causes if problem.node}.union(*reset.values())
     pairs = {frozenset((node, peer)) for peer, names in banned.items() for node in banning.union(names)}
     explained = Explained(nodes, pairs)
@@ -51,7 +51,7 @@ def _not_met_problems(bus: BusView) -> list[Problem]:
     groups = bus.groups()
     if len(groups) < 2:
         return []
-    parts = [join_some(group) for group in groups[:MAX_PER_KIND]]
+    parts = [join_few(group) for group in groups[:MAX_PER_KIND]]
     more = f" | and {len(groups) - MAX_PER_KIND} more" if len(groups) > MAX_PER_KIND else ""
     first, second = groups[0][0], groups[1][0]
     message = f"the nodes form {len(groups)} groups that do not know each other: {' | '.join(parts)}{more}."

@@ -11,7 +11,7 @@ from collections.abc import Sequence
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint
 from clusterboot.base.command_lines import UP
-from clusterboot.base.wording import count_of, inflect, it_or_them, join_some, join_words, with_verb
+from clusterboot.base.wording import count_of, inflect, it_or_them, join_few, join_words, with_verb
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, GapKind, bus_problem
 from clusterboot.errors import Lasting, Problem
 
@@ -25,7 +25,7 @@ def unreachable_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -
     symptom = symptom_text(gaps, evidence)
     if is_handshake_stuck(gaps, evidence):
         message = (
-            f"{join_some(nodes)} and {join_some(peers)} never finish their handshake on the cluster bus at "
+            f"{join_few(nodes)} and {join_few(peers)} never finish their handshake on the cluster bus at "
             f"{_join_addresses(gaps)}: {symptom}. Most likely something else is answering there."
         )
         addresses = join_words([str(address) for address in _addresses(gaps)])
@@ -34,7 +34,7 @@ def unreachable_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -
         return bus_problem("handshake-stuck", message, peers[0], node, hint)
     ports = "its bus port" if len(peers) == 1 else "their bus ports"
     message = (
-        f"{cannot_reach_phrase(bus, gaps)} {join_some(peers)} on {ports} {_join_addresses(gaps)}"
+        f"{cannot_reach_phrase(bus, gaps)} {join_few(peers)} on {ports} {_join_addresses(gaps)}"
         f"{_bus_port_note(bus, gaps)}: {symptom}{probe_note(gaps, evidence)}."
     )
     hint = f"open TCP port {_join_ports(gaps)} on {join_words(peers)} to the other nodes; {evidence.rerun}"
@@ -57,7 +57,7 @@ def cut_off_problem(isolated: Sequence[str], gaps: Sequence[Gap], evidence: Evid
 
     `gaps` are those in which other nodes fail to reach them.
     """
-    names = join_some(isolated)
+    names = join_few(isolated)
     message = (
         f"{names} {inflect('is', isolated)} cut off from all other nodes on the cluster bus, in both "
         f"directions: {symptom_text(gaps, evidence)}, and {names} {inflect('sees', isolated)} no other node"
@@ -78,7 +78,7 @@ def outgoing_blocked_problem(name: str, gaps: Sequence[Gap], evidence: Evidence)
 
 def split_problem(groups: Sequence[Sequence[str]], evidence: Evidence) -> Problem:
     """Return the problem for groups whose nodes see each other but cannot reach the other groups."""
-    parts = "; ".join(f"{join_some(group)} see each other" for group in groups)
+    parts = "; ".join(f"{join_few(group)} see each other" for group in groups)
     message = (
         f"the cluster bus is split: {parts}. No traffic gets from one group to another (CLUSTER NODES on all "
         "nodes)."
@@ -92,7 +92,7 @@ def more_gaps_problem(gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return one problem for gaps that are too numerous to report individually."""
     pairs = [f"{gap.node} to {gap.peer} ({gap.address})" for gap in gaps]
     more = count_of(len(gaps), "more connection")
-    message = f"{more} between nodes {inflect('is', gaps)} blocked on the cluster bus: {join_some(pairs)}."
+    message = f"{more} between nodes {inflect('is', gaps)} blocked on the cluster bus: {join_few(pairs)}."
     hint = f"open the bus ports between all nodes in both directions; {evidence.rerun}"
     return bus_problem("bus-unreachable", message, gaps[0].peer, gaps[0].node, hint)
 
@@ -130,7 +130,7 @@ def is_former_address(bus: BusView, gap: Gap) -> bool:
     node, view = bus.nodes[gap.peer], bus.views[gap.peer]
     known = gap.kind in ("down", "fail?", "fail") and not bus.met
     announced = view.config.get("cluster-announce-ip", view.me.ip)
-    elsewhere = gap.address.host != announced and gap.address != bus.endpoint(gap.peer)
+    elsewhere = gap.address.host != announced and gap.address != bus.bus_endpoint(gap.peer)
     return known and elsewhere and node.announce is None
 
 
@@ -140,7 +140,7 @@ def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Prob
     tried = [gap for gap in gaps if gap.kind != "noaddr"]
     message = f"{with_verb(names, 'has')} changed address: {symptom_text(gaps, evidence)}."
     if tried:
-        now = join_some([str(Endpoint(bus.views[name].ip, bus.nodes[name].port)) for name in names])
+        now = join_few([str(Endpoint(bus.views[name].ip, bus.nodes[name].port)) for name in names])
         message = (
             f"{with_verb(names, 'is')} now at {now}, but the other nodes still try to reach "
             f"{it_or_them(names)} at {_join_addresses(tried)}: {symptom_text(tried, evidence)}."
@@ -163,7 +163,7 @@ def reconnected_problem(gaps: Sequence[Gap]) -> Problem:
     (clearNodeFailureIfNeeded).
     """
     names, nodes = _peers(gaps), _nodes(gaps)
-    back = join_some(names)
+    back = join_few(names)
     message = (
         f"{back} {inflect('has', names)} just come back: {with_verb(nodes, 'has')} reconnected "
         f"but still {inflect('lists', nodes)} {back} as fail (CLUSTER NODES)."
@@ -176,7 +176,7 @@ def cannot_reach_phrase(bus: BusView, gaps: Sequence[Gap]) -> str:
     """Return "no other node can reach" or "a and b cannot reach". The caller appends the peers."""
     nodes = _nodes(gaps)
     all_others = len(nodes) > 1 and len(nodes) == len(bus.names) - len(_peers(gaps))
-    return "no other node can reach" if all_others else f"{join_some(nodes)} cannot reach"
+    return "no other node can reach" if all_others else f"{join_few(nodes)} cannot reach"
 
 
 def _bus_port_note(bus: BusView, gaps: Sequence[Gap]) -> str:
@@ -199,7 +199,7 @@ def symptom_text(gaps: Sequence[Gap], evidence: Evidence, peer: str = "") -> str
     kind = min((gap.kind for gap in gaps), key=_CLEAREST_FIRST.index)
     clearest = [gap for gap in gaps if gap.kind == kind]
     nodes, peers = _nodes(clearest), _peers(clearest)
-    names = join_some(nodes)
+    names = join_few(nodes)
     peer = peer or it_or_them(peers)
     if kind == "handshake":
         links = [evidence.links[gap.node].get(gap.address) for gap in clearest if gap.node in evidence.links]
@@ -245,7 +245,7 @@ def probe_note(gaps: Sequence[Gap], evidence: Evidence, *, guess: bool = True) -
 
 
 def _join_addresses(gaps: Sequence[Gap]) -> str:
-    return join_some([str(address) for address in _addresses(gaps)])
+    return join_few([str(address) for address in _addresses(gaps)])
 
 
 def _join_ports(gaps: Sequence[Gap]) -> str:

@@ -25,7 +25,7 @@ def explain_gaps(bus: BusView, gaps: Iterable[Gap], evidence: Evidence) -> list[
     position = {name: index for index, name in enumerate(bus.names)}
     unexplained = sorted(gaps, key=lambda gap: (position[gap.peer], position[gap.node]))
     problems: list[Problem] = []
-    for rules in (_RULES, _NODE_RULES):
+    for rules in (_RULES, _FALLBACK_RULES):
         for rule in rules:
             explained: set[Gap] = set()
             for problem, group in rule(bus, unexplained, evidence):
@@ -64,7 +64,7 @@ def _wrong_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> It
             yield wrong_address.wrong_bus_port_problem(bus, group, evidence), group
 
 
-def _published_ports(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+def _mapped_ports(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     if published := [gap for gap in gaps if wrong_address.is_port_mapped(bus, gap)]:
         yield wrong_address.mapped_port_problem(bus, published, evidence), published
 
@@ -110,7 +110,7 @@ def _cut_off_nodes(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Ite
         return
     dialing, unreached = {gap.node for gap in gaps}, {gap.peer for gap in gaps}
     isolated = [name for name in bus.names if name in dialing and (name in unreached or bus.capped)]
-    isolated = [name for name in isolated if not bus.seen_by(name) and not bus.is_seen(name)]
+    isolated = [name for name in isolated if not bus.peers_seen_by(name) and not bus.is_seen(name)]
     for names in [[name] for name in isolated] if len(isolated) < 3 else [isolated]:
         explained = [gap for gap in gaps if gap.node in names or gap.peer in names]
         incoming = [gap for gap in explained if gap.peer in names]
@@ -122,7 +122,7 @@ def _outgoing_blocked(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> 
     for name in bus.names:
         group = outgoing.get(name, [])
         reachable = all(evidence.ports.get(gap.address) == "open" or bus.is_seen(gap.peer) for gap in group)
-        if len(group) > 1 and reachable and not bus.seen_by(name):
+        if len(group) > 1 and reachable and not bus.peers_seen_by(name):
             yield gap_problems.outgoing_blocked_problem(name, group, evidence), group
 
 
@@ -163,11 +163,16 @@ _RULES: tuple[Rule, ...] = (
     _old_bus_port,
     _just_reconnected,
     _wrong_bus_port,
-    _published_ports,
+    _mapped_ports,
     _other_source_address,
     _former_address,
     _announced_address,
     _network_split,
     _cut_off_nodes,
 )
-_NODE_RULES: tuple[Rule, ...] = (_outgoing_blocked, _blocked_both_ways, _ambiguous_gaps, _unreachable_peers)
+_FALLBACK_RULES: tuple[Rule, ...] = (
+    _outgoing_blocked,
+    _blocked_both_ways,
+    _ambiguous_gaps,
+    _unreachable_peers,
+)

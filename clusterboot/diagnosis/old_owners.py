@@ -29,7 +29,7 @@ def old_owner_problems(findings: Findings) -> Iterator[Problem]:
         # unlisted node, which may have keys and may come back.
         if peer.id not in members and peer.id not in health.unlisted
         if peer.slots
-        and not (peer.healthy or peer.slots - views.served_slots or views[name].me.primary == peer.id)
+        and not (peer.healthy or peer.slots - views.served_slots or views[name].me.primary_id == peer.id)
     )
     for lost_id, names in reporters.items():
         yield not_ready(

@@ -49,12 +49,12 @@ def _rank(problem: Problem) -> Urgency:
     return Urgency.WARNING if problem.exit is Exit.DONE else problem.urgency
 
 
-def _defer_advice(first: Urgency, problem: Problem, *, refused: bool) -> Problem:
-    """Return a problem as it should appear below the first problem, whose urgency is `first`."""
+def _defer_advice(top_rank: Urgency, problem: Problem, *, refused: bool) -> Problem:
+    """Return a problem as it should appear below the first problem, whose urgency is `top_rank`."""
     harmless = _rank(problem) is Urgency.WARNING and not problem.commands
-    in_danger = first is Urgency.KEYS_IN_DANGER and not harmless
-    too_early = first is Urgency.SERVER_STEP and {*problem.commands} - {UP}
-    if (in_danger or too_early) and _rank(problem) is not first:
+    in_danger = top_rank is Urgency.KEYS_IN_DANGER and not harmless
+    too_early = top_rank is Urgency.SERVER_STEP and {*problem.commands} - {UP}
+    if (in_danger or too_early) and _rank(problem) is not top_rank:
         return problem.with_hint(None)
     if refused and problem.commands == (UP,):
         return problem._replace(server_steps="correct the problems above first")

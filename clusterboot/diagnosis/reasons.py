@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from clusterboot.base.command_lines import REBALANCE, UP, call_line
 from clusterboot.base.slots import NO_SLOTS, Slots, union
-from clusterboot.base.wording import count_of, inflect, join_some, join_words, with_verb
+from clusterboot.base.wording import count_of, inflect, join_few, join_words, with_verb
 from clusterboot.diagnosis.priority import prioritize
 from clusterboot.diagnosis.verdict import Judge, NodeHealth, Verdict
 from clusterboot.errors import Exit, Kind, Lasting, Problem, Urgency, not_ready
@@ -95,7 +95,7 @@ class Facts:
         me, target = self.off_plan[name], self.judge.target
         # A replica that has lost its primary is expected to take over, so treat it like a primary that is
         # still waiting for its slots.
-        takes_over = me.primary is not None and me.primary not in self.judge.names
+        takes_over = me.primary_id is not None and me.primary_id not in self.judge.names
         is_primary = name not in target.primary_of and (takes_over or not me.is_replica)
         awaits_slots = is_primary and me.slots == target.places[name].slots - self.unserved
         return awaits_slots or name in self.pending_replicas
@@ -186,7 +186,7 @@ def _writes_refused(facts: Facts) -> Iterator[Problem]:
     if unconfirmed:
         yield _cannot_save_problem(
             unconfirmed,
-            f"{join_some(unconfirmed)} most likely {inflect('rejects', unconfirmed)} all client writes "
+            f"{join_few(unconfirmed)} most likely {inflect('rejects', unconfirmed)} all client writes "
             "because a save failed (INFO persistence). PING would confirm this, but this user is not "
             "allowed to run it.",
         )
@@ -214,7 +214,7 @@ def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
             stale = [other for other in stale if other == name or other not in repeated]
         peer = stale[0] if len(stale) == 1 and stale != [name] else None
         if stale and facts.explained.nodes.isdisjoint((name, peer)):
-            details = join_some(["itself" if other == name else other for other in stale])
+            details = join_few(["itself" if other == name else other for other in stale])
             message = f"{name} lists roles or slots for {details} that differ from the plan."
             yield symptom("roles-disagree", message, name, peer, _GOSSIP_HINT)
 
@@ -241,13 +241,13 @@ def _link_problems(facts: Facts, name: str, health: NodeHealth) -> Iterator[Prob
         unseen = [other for other in unseen if not explained(name, other)]
     if unseen:
         peer = unseen[0] if len(unseen) == 1 else None
-        message = f"{name} does not see {join_some(unseen)}."
+        message = f"{name} does not see {join_few(unseen)}."
         yield symptom("not-seen", message, name, peer, _FORGET_HINT if facts.before_redis_7 else _GOSSIP_HINT)
     elif health.handshakes and not (health.unseen or any(name in pair for pair in explained.pairs)):
         # If a node is unseen, the handshake is most likely with that node and needs no separate report.
         yield symptom("handshake", f"{name} still has an unfinished handshake.", name, hint=_GOSSIP_HINT)
     if health.unlisted:
-        ids = f"{'ID' if len(health.unlisted) == 1 else 'IDs'} {join_some(health.unlisted)}"
+        ids = f"{'ID' if len(health.unlisted) == 1 else 'IDs'} {join_few(health.unlisted)}"
         message = f"{name} lists {ids}, which {inflect('is', health.unlisted)} not in the topology."
         yield symptom("stranger", message, name)
 
@@ -265,7 +265,7 @@ def _replicas_missing(facts: Facts) -> Iterator[Problem]:
     name, primary = pairs[0]
     message = f"{name} is not a replica of {primary} yet."
     if len(pairs) > 1:
-        details = join_some([f"{name} of {primary}" for name, primary in pairs])
+        details = join_few([f"{name} of {primary}" for name, primary in pairs])
         message = f"{len(pairs)} nodes are not replicas of their primaries yet: {details}."
     peer = primary if len(pairs) == 1 else None
     yield symptom("replicas-missing", message, name, peer, _UP_HINT, commands=(UP,), lasting=Lasting.UNTIL_UP)
@@ -275,8 +275,8 @@ def _too_few_replicas(facts: Facts) -> Iterator[Problem]:
     for view in facts.views.values():
         if not view.lacks_replicas:
             continue
-        good, wanted = view.good_replicas
-        attached = sum(other.me.primary == view.id for other in facts.views.values())
+        good, wanted = view.replica_quorum
+        attached = sum(other.me.primary_id == view.id for other in facts.views.values())
         message = (
             f"{view.name} rejects all client writes (NOREPLICAS) because it needs "
             f"{count_of(wanted, 'replica')} in sync (min-replicas-to-write) but has {good}."
@@ -297,7 +297,7 @@ def _cluster_down(facts: Facts) -> Iterator[Problem]:
     failing = [name for name in facts.nodes if not facts.views[name].state_ok]
     # By default, a server reports cluster_state:fail as long as any slot is not served.
     if failing and not (facts.judge.mesh_only or facts.unserved):
-        names = f"all {len(failing)} nodes" if len(failing) == len(facts.nodes) > 1 else join_some(failing)
+        names = f"all {len(failing)} nodes" if len(failing) == len(facts.nodes) > 1 else join_few(failing)
         hint = (
             "a node reports this for a few seconds after it starts, or after it has seen most primaries fail"
         )

@@ -38,7 +38,9 @@ def sync_problems(findings: Findings, evidence: Evidence, nodes: Collection[Node
         problem = next(chain.from_iterable(rule(replica) for rule in _RULES))
         # A sync cannot finish while another server has the primary's ID, and cannot start while the primary
         # is unable to save. Both are reported as problems of the primary.
-        blocked = primary in cloned or (replica.source is not None and not replica.source.writable)
+        blocked = primary in cloned or (
+            replica.primary_view is not None and not replica.primary_view.writable
+        )
         if problem.transient or not blocked:
             yield problem
 
@@ -68,7 +70,7 @@ class _Replica:
     ) -> None:
         self.view, self.views, self.evidence, self.nodes = view, views, evidence, nodes
         self.name, self.peer, self.primary = view.name, primary, primary or "its primary"
-        self.source = views.get(self.primary)  # its primary's view
+        self.primary_view = views.get(self.primary)  # its primary's view
         self.info = {**view.info, **evidence.replication.get(view.name, {})}
         self.link = self.info.get("master_link_status", "unknown")  # to its primary: up, down, …
         address = Endpoint(self.info.get("master_host", ""), to_int(self.info.get("master_port", "")))
@@ -78,7 +80,7 @@ class _Replica:
         # A primary lists only the replicas that it has accepted. If it lists this replica, the errors that it
         # has counted came from another one.
         refused = self.link == "down" and not self.state
-        self.denied = evidence.denied.get(self.primary, "") if refused else ""  # the error
+        self.auth_error = evidence.denied.get(self.primary, "") if refused else ""  # the error
         self.rejected_prefix = (
             f". Its link to {self.dialed} is down (INFO replication), and {self.primary} has rejected"
         )
@@ -101,13 +103,13 @@ class _Replica:
 
 
 def _versions_differ(replica: _Replica) -> Iterator[Problem]:
-    if problem := version_problem(replica.view, replica.source):
+    if problem := version_problem(replica.view, replica.primary_view):
         yield problem
 
 
 def _primary_lost(replica: _Replica) -> Iterator[Problem]:
-    primary = replica.view.line_for(replica.view.me.primary or "")
-    if primary and primary.id not in replica.views.names and primary.ip and not primary.healthy:
+    primary = replica.view.line_for(replica.view.me.primary_id or "")
+    if primary and primary.id not in replica.views.name_by_id and primary.ip and not primary.healthy:
         message = (
             f"{replica.name} has lost its primary, {primary.address}, and should take over once a majority "
             "of the primaries list that node as fail (CLUSTER NODES)."
@@ -119,14 +121,14 @@ def _primary_lost(replica: _Replica) -> Iterator[Problem]:
 
 
 def _just_synced(replica: _Replica) -> Iterator[Problem]:
-    if replica.link == "up" and replica.source:
+    if replica.link == "up" and replica.primary_view:
         message = f"{replica.name} has just finished syncing with {replica.primary} (INFO replication)."
         yield replica.problem("replica-waits", message, "check again; this replica needs no action")
 
 
 def _old_primary_address(replica: _Replica) -> Iterator[Problem]:
-    view, source = replica.view, replica.source
-    if source is not None and view.me.primary == source.id:
+    view, source = replica.view, replica.primary_view
+    if source is not None and view.me.primary_id == source.id:
         # Valkey may list a different address for clients.
         known = ("", None, source.ip, source.me.ip, source.config.get("cluster-announce-ip"))
         if replica.info.get("master_host") not in known or dials_old_address(view, source):
@@ -140,7 +142,7 @@ def _dials_port_for_other_protocol(replica: _Replica) -> Iterator[Problem]:
 
     Only a restart helps, because Valkey 8.1 ignores a repeated CLUSTER REPLICATE.
     """
-    name, source = replica.name, replica.source
+    name, source = replica.name, replica.primary_view
     setting = replica.view.config.get("tls-replication")
     if source is None or setting is None or replica.view.kind != "valkey":
         return
@@ -163,10 +165,10 @@ def _dials_port_for_other_protocol(replica: _Replica) -> Iterator[Problem]:
 
 def _lacks_module(replica: _Replica) -> Iterator[Problem]:
     evidence, primary = replica.evidence, replica.primary
-    modules = missing_modules(replica.view, [replica.source] if replica.source else [])
+    modules = missing_modules(replica.view, [replica.primary_view] if replica.primary_view else [])
     uptime = to_int(replica.info.get("uptime_in_seconds", ""))
     restarted = uptime < _CRASH_LOOP_SECONDS + evidence.sync_delay.get(primary, 0)
-    can_sync = replica.link == "down" and not replica.denied and primary not in evidence.failed_saves
+    can_sync = replica.link == "down" and not replica.auth_error and primary not in evidence.failed_saves
     if modules and restarted and can_sync:
         detail = f". It lacks the {modules}, and it exits whenever a sync includes data from such a module"
         yield replica.lag_problem(detail, None, server_steps=_LOAD_STEP.format(replica.name))
@@ -205,7 +207,7 @@ def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
 
 
 def _lacks_permission(replica: _Replica) -> Iterator[Problem]:
-    if replica.denied == "NOPERM":
+    if replica.auth_error == "NOPERM":
         user = replica.evidence.masteruser.get(replica.name) or "default"
         yield replica.sync_problem(
             "replica-turned-away",
@@ -218,14 +220,14 @@ def _lacks_permission(replica: _Replica) -> Iterator[Problem]:
 
 
 def _cannot_log_in(replica: _Replica) -> Iterator[Problem]:
-    if replica.denied:
+    if replica.auth_error:
         # Set masterauth on all nodes. A primary with an old value could not replicate after a failover.
         remedy = masterauth_remedy(replica.views, replica.nodes)
         if replica.evidence.masteruser.get(replica.name):
             remedy = {"hint": f"set masterauth and masteruser on {replica.name}; {replica.evidence.rerun}"}
         yield replica.sync_problem(
             "replica-turned-away",
-            f"{replica.rejected_prefix} logins with {replica.denied} (INFO errorstats). Most likely "
+            f"{replica.rejected_prefix} logins with {replica.auth_error} (INFO errorstats). Most likely "
             f"masterauth or masteruser on {replica.name} does not match what {replica.primary} expects",
             **remedy,
             lasting=Lasting.UNTIL_FIXED,
@@ -243,7 +245,7 @@ def _sync_in_progress(replica: _Replica) -> Iterator[Problem]:
 def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
     if replica.state != "wait_bgsave":
         return
-    name, primary, source = replica.name, replica.primary, replica.source
+    name, primary, source = replica.name, replica.primary, replica.primary_view
     # If there is no delay, the primary is waiting for another save to finish.
     cause, sooner = "has not started the sync, which happens while another save is running", ""
     if delay := replica.evidence.sync_delay.get(primary, 0):
@@ -331,5 +333,7 @@ def sync_state(view: View, primary_info: Mapping[str, str], views: Views) -> str
                 return state
             if state != "online":
                 waiting.append(state)
-    unsynced = sum(other.me.primary == view.me.primary and not other.in_sync for other in views.values())
+    unsynced = sum(
+        other.me.primary_id == view.me.primary_id and not other.in_sync for other in views.values()
+    )
     return waiting[0] if len(waiting) >= unsynced > 0 else ""

@@ -74,7 +74,7 @@ class Verdict(NamedTuple):
         return sum(health.ready for health in self.nodes.values())
 
 
-def lost_slots(views: Views) -> Slots:
+def failed_slots(views: Views) -> Slots:
     """Return the slots whose owners are flagged as failed by their peers, and that no other node serves."""
     served = union(peer.slots for peer in views.lines if "fail" not in peer.flags)
     return union(peer.slots for peer in views.lines if "fail" in peer.flags) - served
@@ -95,7 +95,7 @@ def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[st
             return None  # only reads succeed
     for peer in views.lines:
         dead = "fail" in peer.flags or (away.get(peer.id) and not peer.healthy)
-        if peer.slots and peer.id not in views.names and not dead:
+        if peer.slots and peer.id not in views.name_by_id and not dead:
             return None
     listed = {peer.id for peer in views.lines}
     unknown = any(node_id not in listed and not unresponsive for node_id, unresponsive in away.items())
@@ -111,7 +111,7 @@ def served_suffix(served: Slots | None) -> str:
     return f", {'all slots served' if not missing else partly if served else 'no slots served'}"
 
 
-class _Line(NamedTuple):
+class _PeerCheck(NamedTuple):
     """A `Peer` compared with the target. `name` is None for an ID that is not in the topology."""
 
     peer: Peer
@@ -145,8 +145,8 @@ class Judge:
         self.names = {node_id: name for name, node_id in ids.items()}
         self.mesh_only = mesh_only
         self._gone = gone
-        # Keyed by Python's id() of each `Peer`. The `_Line` keeps the `Peer` alive, so no id() is reused.
-        self._lines: dict[int, _Line] = {}
+        # Keyed by the id() of each `Peer`. The `_PeerCheck` keeps the `Peer` alive, so no id() is reused.
+        self._lines: dict[int, _PeerCheck] = {}
         self._latest: dict[str, tuple[tuple[Peer, ...], NodeHealth]] = {}
 
     def health(self, view: View) -> NodeHealth:
@@ -165,7 +165,7 @@ class Judge:
         if len(lines) > _MAX_CACHED_LINES:
             # Limits memory use when lines change with every reply.
             lines.clear()
-        wrong: list[_Line] = []
+        wrong: list[_PeerCheck] = []
         peers = view.peers
         if self._gone:
             peers = tuple(peer for peer in peers if peer.id not in self._gone)
@@ -188,17 +188,17 @@ class Judge:
             handshakes=sum(peer.handshake for peer in unknown),
         )
 
-    def _compare_line(self, peer: Peer) -> _Line:
+    def _compare_line(self, peer: Peer) -> _PeerCheck:
         name = self.names.get(peer.id)
         if name is None:
-            return _Line(peer, None, seen=False, agrees=False, fine=False)
+            return _PeerCheck(peer, None, seen=False, agrees=False, fine=False)
         place = self.target.places[name]
         agrees = self.mesh_only or (
             peer.is_replica == (place.role == "replica")
-            and (place.primary is None or peer.primary == self.ids.get(place.primary))
+            and (place.primary is None or peer.primary_id == self.ids.get(place.primary))
             and peer.slots == place.slots
         )
-        return _Line(peer, name, peer.healthy, agrees, fine=peer.healthy and agrees)
+        return _PeerCheck(peer, name, peer.healthy, agrees, fine=peer.healthy and agrees)
 
     def verdict(self, views: Views, away: Collection[str] = ()) -> Verdict:
         """Return the verdict on `views`, without reasons. `away` holds the nodes that did not answer."""

@@ -18,7 +18,7 @@ from collections.abc import Iterator, Sequence
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_loopback_address
 from clusterboot.base.command_lines import UP, call_line, config_set_lines
 from clusterboot.base.slots import SLOT_COUNT
-from clusterboot.base.wording import inflect, it_or_them, join_some, join_words, with_verb
+from clusterboot.base.wording import inflect, it_or_them, join_few, join_words, with_verb
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, bus_problem
 from clusterboot.diagnosis.gap_problems import cannot_reach_phrase, is_handshake_stuck, symptom_text
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, join_steps
@@ -45,13 +45,15 @@ def unexpected_sources(bus: BusView, gap: Gap, evidence: Evidence) -> set[str]:
     peer dialed, or 127.0.0.1. The node then has a handshake with itself or, after a MEET, lists the peer's ID
     at that address.
     """
-    peer, expected = bus.views[gap.peer], bus.endpoint(gap.peer).host
+    peer, expected = bus.views[gap.peer], bus.bus_endpoint(gap.peer).host
     if not _announces_no_ip(bus, gap.peer):
         return set()
     tried = (address for address in evidence.handshakes.get(gap.node, ()) if address.port == peer.me.port)
     hosts = {address.host for address in tried if not {*bus.by_address.get(address, ())} - {gap.node}}
     dialed = gap.address.host
-    one_host = dialed != expected and (dialed == bus.endpoint(gap.node).host or is_loopback_address(dialed))
+    one_host = dialed != expected and (
+        dialed == bus.bus_endpoint(gap.node).host or is_loopback_address(dialed)
+    )
     return hosts | {dialed} if bus.met and one_host else hosts
 
 
@@ -67,7 +69,7 @@ def source_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
     hosts = sorted({host for gap in gaps for host in unexpected_sources(bus, gap, evidence)})
     return bus_problem(
         "announce-ip-missing",
-        f"{with_verb(names, 'connects')} to {join_some(nodes)} from {join_some(hosts)}. "
+        f"{with_verb(names, 'connects')} to {join_few(nodes)} from {join_few(hosts)}. "
         f"Because {ANNOUNCE_IP} is not set, {with_verb(nodes, 'dials')} back to that address, "
         "which is wrong (CLUSTER NODES).",
         names[0],
@@ -98,7 +100,7 @@ def ambiguous_gap_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence)
     message = (
         f"{cannot_reach_phrase(bus, gaps)} {name} on its bus port {address}: {symptom_text(gaps, evidence)}. "
         f"From this machine, the port accepts connections, so most likely {name} connects to "
-        f"{join_some(nodes)} from an address other than {address.host}, or there is a firewall "
+        f"{join_few(nodes)} from an address other than {address.host}, or there is a firewall "
         "between the nodes."
     )
     fallback = f"If the problem persists, open TCP port {address.port} on {name} to the other nodes"
@@ -113,14 +115,14 @@ def _announce_commands(bus: BusView) -> tuple[str, ...]:
     as that peer sends its next ping (nodeUpdateAddressIfNeeded).
     """
     names = (name for name in bus.names if _announces_no_ip(bus, name))
-    return config_set_lines({name: {ANNOUNCE_IP: bus.endpoint(name).host} for name in names})
+    return config_set_lines({name: {ANNOUNCE_IP: bus.bus_endpoint(name).host} for name in names})
 
 
 def is_port_mapped(bus: BusView, gap: Gap) -> bool:
     """Return whether the peer gives other nodes its own port, but clusterboot reaches it on another port."""
     node, view = bus.nodes[gap.peer], bus.views[gap.peer]
     own = _announces_own_port(view) and view.me.port != node.port
-    return own and node.announce is None and gap.address == bus.endpoint(gap.peer)
+    return own and node.announce is None and gap.address == bus.bus_endpoint(gap.peer)
 
 
 def _announces_own_port(view: View) -> bool:
@@ -133,14 +135,14 @@ def mapped_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -
     names = list(dict.fromkeys(gap.peer for gap in gaps))
     settings = {}
     for name in bus.names:
-        host, port = bus.endpoint(name).host, bus.nodes[name].port
+        host, port = bus.bus_endpoint(name).host, bus.nodes[name].port
         if bus.views[name].me.port != port:
             settings[name] = {ANNOUNCE_IP: host, ANNOUNCE_PORT: port, ANNOUNCE_BUS_PORT: port + BUS_OFFSET}
     return bus_problem(
         "announce-port-missing",
-        f"{cannot_reach_phrase(bus, gaps)} {join_some(names)} on port {bus.views[names[0]].me.port}, which "
+        f"{cannot_reach_phrase(bus, gaps)} {join_few(names)} on port {bus.views[names[0]].me.port}, which "
         f"{inflect('it announces', names)}: {symptom_text(gaps, evidence)}. However, clusterboot "
-        f"reached {join_some([str(Endpoint(bus.views[name].ip, bus.nodes[name].port)) for name in names])}, "
+        f"reached {join_few([str(Endpoint(bus.views[name].ip, bus.nodes[name].port)) for name in names])}, "
         "which is typical of published container ports.",
         names[0],
         hint=f"{_ANNOUNCE_HINT} (before Redis 7.0, restart the node afterward); {evidence.rerun}",
@@ -165,7 +167,7 @@ def has_wrong_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
         return False
     # The announced port may be in use for something else: a client port, or another node's bus port.
     in_use = [Endpoint(view.ip, bus.nodes[other].port) for other, view in bus.views.items()]
-    in_use += [bus.endpoint(other) for other in bus.names if other != name]
+    in_use += [bus.bus_endpoint(other) for other in bus.names if other != name]
     return evidence.ports.get(dialed) != "open" or is_handshake_stuck(gaps, evidence) or dialed in in_use
 
 
@@ -218,7 +220,7 @@ def banned_nodes(bus: BusView, evidence: Evidence) -> dict[str, list[str]]:
 
 def _has_banned(bus: BusView, evidence: Evidence, node: str, peer: str) -> bool:
     """Whether `node` has most likely banned `peer`, given that `peer` sees `node` but is not listed by it."""
-    if (node, peer) in evidence.healed or evidence.ports.get(bus.endpoint(peer), "open") != "open":
+    if (node, peer) in evidence.healed or evidence.ports.get(bus.bus_endpoint(peer), "open") != "open":
         return False
     gap = bus.gaps.get((node, peer))
     if gap is not None and gap.kind == "handshake":
@@ -240,7 +242,7 @@ def forgotten_problem(bus: BusView, evidence: Evidence, peer: str, nodes: Sequen
     else:
         sees = f"{peer} sees {it_or_them(nodes)}"
         symptom = f"{with_verb(nodes, 'does')} not list {peer}, although {sees} (CLUSTER NODES on both)"
-    address = bus.endpoint(peer)
+    address = bus.bus_endpoint(peer)
     if evidence.ports.get(address) == "open":
         symptom += f". From this machine, its bus port {address} accepts connections"
     # commandstats does not show when FORGET was run, so the ban may have expired. It is certain only if the
@@ -265,7 +267,7 @@ def _takeover_remedy(bus: BusView, name: str) -> Remedy | None:
     """Return the remedy that promotes a forgotten primary's replica, if all nodes know such a replica."""
     primary, views = bus.views[name], bus.views.values()
     for replica in views if primary.me.slots else ():
-        in_sync = replica.me.primary == primary.id and replica.in_sync
+        in_sync = replica.me.primary_id == primary.id and replica.in_sync
         if in_sync and all(view.line_for(replica.id) for view in views):
             # Clients may still be writing to the forgotten node, which will later sync from this replica.
             advice = f"promote {replica.name}, which all nodes still know, to get the slots served right away"
@@ -301,7 +303,7 @@ def reset_nodes(bus: BusView) -> dict[str, list[str]]:
 def reset_problem(names: Sequence[str], cause: str) -> Problem:
     """Return the problem for nodes that no longer know their cluster."""
     message = (
-        f"{join_some(names)} no longer {inflect('knows', names)} any other node, because {cause}. The other "
+        f"{join_few(names)} no longer {inflect('knows', names)} any other node, because {cause}. The other "
         f"nodes still list {it_or_them(names)} (CLUSTER NODES)."
     )
     hint = f"run '{UP}' to rejoin {join_words(names)} to the cluster"

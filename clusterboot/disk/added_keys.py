@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
-from clusterboot.disk.kept_values import append_lines
+from clusterboot.disk.kept_values import append_jsonl
 from clusterboot.disk.records import explain_os_errors, private_directory
 from clusterboot.errors import Refused
 
@@ -22,7 +22,7 @@ def record_added_keys(node_id: str, keys: Sequence[Mapping[str, object]]) -> str
     name = f"{node_id}.jsonl"
     if keys:
         with explain_os_errors():
-            append_lines(private_directory("added", create=True) / name, keys)
+            append_jsonl(private_directory("added", create=True) / name, keys)
     with suppress(OSError, Refused):
         path = private_directory("added", create=False) / name
         return str(path) if path.exists() else None

@@ -45,11 +45,11 @@ class KeptValues:
             if self._path is None:
                 name = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{os.getpid()}.jsonl"
                 self._path = private_directory("kept", create=True) / name
-            append_lines(self._path, [value])
+            append_jsonl(self._path, [value])
         return str(self._path)
 
 
-def append_lines(path: Path, values: Iterable[Mapping[str, object]]) -> None:
+def append_jsonl(path: Path, values: Iterable[Mapping[str, object]]) -> None:
     """Append each value to a private file as a line of JSON, durably and entirely or not at all."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     with os.fdopen(descriptor, "wb", buffering=0) as stream:

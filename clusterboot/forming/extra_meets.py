@@ -96,11 +96,11 @@ def new_address_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ..
     """Return a MEET for every pair with no link in either direction, if one side lists an old address."""
     addresses = {name: meet_address(nodes[name], view) for name, view in views.items()}
     lost = {
-        (name, views.names[peer.id]): peer
+        (name, views.name_by_id[peer.id]): peer
         for name, view in views.items()
         for peer in view.peers
         # A link to an address that drops all packets is listed as connected, with the flag fail?.
-        if not peer.healthy and peer.id in views.names
+        if not peer.healthy and peer.id in views.name_by_id
     }
     meets: dict[Pair, Meet] = {}
     sent_by: Counter[str] = Counter()

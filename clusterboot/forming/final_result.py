@@ -8,7 +8,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import replace
 
-from clusterboot.base.wording import count_of, duration, join_some
+from clusterboot.base.wording import count_of, duration, join_few
 from clusterboot.control.grace import GRACE_SECONDS
 from clusterboot.control.revert import Configurator
 from clusterboot.diagnosis.reasons import with_memory_problems, with_reasons
@@ -77,7 +77,7 @@ async def final_result(run: Run, goal: Goal) -> UpResult:
         views = goal.views.with_views((await look_at(run.fleet, full)).views)
         result = result._replace(verdict=with_memory_problems(result.verdict, goal.judge, views))
     # Refresh the key counts, because replicas may have synced since INFO was read. An empty cluster has none.
-    if any(view.keys for view in goal.views.values()):
+    if any(view.key_count for view in goal.views.values()):
         # Use only half the remaining time, so that a node that stalls now cannot make a Ready run fail.
         until = now() + min(_USAGE_SECONDS, run.deadline.remaining() / 2)
         rows = (_with_current_usage(run.fleet, row, goal.views.get(row.name), until) for row in result.nodes)
@@ -97,7 +97,7 @@ async def _with_current_usage(fleet: Asker, row: NodeRow, view: View | None, unt
     info, databases = parse_info(reply)
     view = replace(view, info=info, databases=databases)
     used, limit = memory_and_limit(view)
-    return row._replace(keys=view.keys, memory=used, maxmemory=limit)
+    return row._replace(keys=view.key_count, memory=used, maxmemory=limit)
 
 
 async def final_error(run: Run, error: BaseException) -> BaseException:
@@ -134,7 +134,7 @@ def _describe_wait(run: Run) -> str:
     if isinstance(run.last_event, Note):
         return run.last_event.text
     if isinstance(run.last_event, Looked) and run.last_event.away:
-        return f"waiting for {join_some(run.last_event.away)} to answer"
+        return f"waiting for {join_few(run.last_event.away)} to answer"
     if verdict is None or goal is None:
         return f"waiting for the first reply from {count_of(len(run.names), 'node')}"
     missed = Counter(peer for name, health in verdict.nodes.items() for peer in health.unseen if peer != name)
@@ -142,7 +142,7 @@ def _describe_wait(run: Run) -> str:
         most = max(missed.values())
         names = [name for name in run.names if missed[name] == most]
         established = f"{verdict.links} of {verdict.total_links} established"
-        return f"waiting for links to {join_some(names)} ({established})"
+        return f"waiting for links to {join_few(names)} ({established})"
     reasons = with_reasons(verdict, goal.judge, run.views, run.away).reasons
     return f"waiting: {reasons[0].message.removesuffix('.')}" if reasons else ""
 

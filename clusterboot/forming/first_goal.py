@@ -6,7 +6,7 @@ import asyncio
 from functools import partial
 
 from clusterboot.base.addresses import is_ip_address
-from clusterboot.base.wording import count_of, join_some
+from clusterboot.base.wording import count_of, join_few
 from clusterboot.diagnosis.priority import prioritize
 from clusterboot.errors import Cause, NodeFailed, error_from, raise_problems, warning
 from clusterboot.events import Phase
@@ -14,7 +14,7 @@ from clusterboot.forming.extra_meets import new_address_meets
 from clusterboot.forming.refuse import check_before_changes
 from clusterboot.forming.run import RETRY_SECONDS, Run, accept_goal, adopt_lowered, goal_for
 from clusterboot.goal.examine import Goal
-from clusterboot.keys.compare_replicas import with_differences
+from clusterboot.keys.compare_replicas import with_replica_diffs
 from clusterboot.nodes.addressing import meet_address
 from clusterboot.nodes.borrowed import with_marks
 from clusterboot.nodes.views import Views
@@ -79,7 +79,7 @@ async def _examine_all(run: Run) -> Goal:
     run.record_look(with_marks(views, recorded), {})
     if run.views.fresh:
         return goal_for(run, run.views)
-    compared = await with_differences(fleet, run.views, until)
+    compared = await with_replica_diffs(fleet, run.views, until)
     urgent = await find_urgent_problems(fleet, run.topology, compared, {}, {}, until=until)
     raise_problems(problem for problem in urgent if not problem.transient)
     find_goal, until = partial(goal_for, run), run.deadline.end
@@ -121,7 +121,7 @@ async def _rejoin(run: Run, views: Views) -> None:
     run.meets.record_extra(meets)
     await run.actor.send(meets, views, extra=True)
     if meets:
-        names = join_some(list(dict.fromkeys(meet.node for meet in meets)))
+        names = join_few(list(dict.fromkeys(meet.node for meet in meets)))
         text = f"{names} had lost contact with nodes that changed address. The new addresses were sent."
         run.warn([warning("rejoined", text)])
 

@@ -12,7 +12,7 @@ from clusterboot.errors import error_from
 from clusterboot.events import Phase
 from clusterboot.forming.follow import follow_plan
 from clusterboot.forming.new_primaries import NewPrimaries
-from clusterboot.forming.run import Run, next_goal
+from clusterboot.forming.run import Run, poll_goal
 from clusterboot.forming.standstill import Standstill
 from clusterboot.goal.examine import Goal, mid_run_problems
 from clusterboot.nodes.borrowed import handshake_seconds, no_boost_reason
@@ -60,7 +60,7 @@ async def form(run: Run, goal: Goal) -> Goal:
         stuck = stop_reason == "stuck"
         if not stuck:
             standstill = Standstill(run, wait)
-        goal, again = await next_goal(run, stuck=stuck), True
+        goal, again = await poll_goal(run, stuck=stuck), True
         restarted = restarted_since(views, goal.views)
         run.meets.forget(restarted)
         await boost.lower_again(restarted.values())

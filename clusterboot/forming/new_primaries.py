@@ -28,7 +28,7 @@ class NewPrimaries:
         views = goal.views
         places = goal.target.places.items()
         slotless = (views[name] for name, place in places if place.role == "primary" and not place.slots)
-        primaries = [view for view in slotless if not (view.state_ok or view.keys)]
+        primaries = [view for view in slotless if not (view.state_ok or view.key_count)]
         serving = sum(view.state_ok and bool(view.me.slots) for view in views.values())
         allowed = run.rebalance.has_stages and run.request.boost and run.topology.boost
         self._boost = run.boost

@@ -22,7 +22,7 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
         lost = await run.rebalance.count_unserved(goal)
     except NodeFailed as error:
         unchecked = unchecked_warnings(error)
-    with_keys = (view for view in views.primaries if view.keys)
+    with_keys = (view for view in views.primaries if view.key_count)
     holders = [view.name for view in with_keys if not run.rebalance.gets_slots_back(view, lost)]
     problems = await keys_elsewhere_problems(run.fleet, steps, holders, lost)
     problems += await run.rebalance.other_run_refusals(goal)

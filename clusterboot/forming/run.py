@@ -26,7 +26,7 @@ from clusterboot.nodes.memory import uneven_memory_warnings
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.observe.look import look_at
 from clusterboot.observe.members import Members, find_members
-from clusterboot.plan.contents import Contents
+from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.steps import Plan
 from clusterboot.results import MoveReport, PlannedMove, UpResult, node_rows
 from clusterboot.safety import preflight
@@ -63,7 +63,7 @@ class NoRebalance:
         self._run = run
         self.gone: frozenset[str] = frozenset()
         self.taken_over: UpResult | None = None
-        self.contents: Contents | None = None
+        self.contents: SlotUsage | None = None
         self.planned_moves: tuple[PlannedMove, ...] = ()
         self.moved = MoveReport()
         self.repaired = False
@@ -174,7 +174,7 @@ class Run:
             case events.Looked():
                 for view in self.views.values():
                     if synced := to_int(view.info.get("master_sync_read_bytes", "")):
-                        self.deadline.note_progress(synced, key=(view.id, view.me.primary))
+                        self.deadline.note_progress(synced, key=(view.id, view.me.primary_id))
         self.request.report(event)
 
     async def acquire_lock(self, views: Views) -> bool:
@@ -217,7 +217,7 @@ async def look_again(run: Run) -> Views:
         await asyncio.sleep(RETRY_SECONDS)
 
 
-async def next_goal(run: Run, *, stuck: bool = False) -> Goal:
+async def poll_goal(run: Run, *, stuck: bool = False) -> Goal:
     """Return the goal from a new look. Raises all problems that prevent the run from continuing."""
     return accept_goal(run, goal_for(run, await look_again(run)), stuck=stuck)
 

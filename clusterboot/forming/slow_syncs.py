@@ -11,7 +11,7 @@ from clusterboot.nodes.saves import save_progress
 from clusterboot.nodes.views import to_int
 from clusterboot.nodes.waiting_replicas import waiting_replicas
 from clusterboot.observe.watch import Watch
-from clusterboot.wire.ask import PERSISTENCE
+from clusterboot.wire.ask import INFO_PERSISTENCE
 
 # The nodes are asked only once the run has used up this share of its time without any other progress.
 _IDLE_FRACTION = 0.25
@@ -33,7 +33,7 @@ class SlowSyncs:
             started = any(replica.info.get("master_sync_in_progress") == "1" for replica in replicas)
             for view in (watch.views[primary], *replicas):
                 with suppress(NodeFailed):  # the next look reports it
-                    fields = parse_fields(*await run.fleet.ask(view.name, PERSISTENCE))
+                    fields = parse_fields(*await run.fleet.ask(view.name, INFO_PERSISTENCE))
                     loaded = to_int(fields.get("loading_loaded_bytes", ""))
                     saved = save_progress(view, fields)
                     deadline.note_progress(*saved, loaded, key=("sync", view.id, started))

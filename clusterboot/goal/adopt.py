@@ -10,7 +10,7 @@ from clusterboot.goal.differences import difference_warnings
 from clusterboot.goal.refusals import topology_refusals
 from clusterboot.goal.situation import Situation
 from clusterboot.nodes.views import Views
-from clusterboot.plan.contents import Contents
+from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.placement import Placement
 from clusterboot.plan.steps import Step
 from clusterboot.safety.leaving import Leaver
@@ -34,7 +34,7 @@ def adopt_cluster(
     topology: Topology,
     views: Views,
     leavers: Sequence[Leaver] = (),
-    contents: Contents | None = None,
+    contents: SlotUsage | None = None,
     *,
     rebalance: bool = False,
 ) -> Adoption:

@@ -14,7 +14,7 @@ from pathlib import Path
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_ip_address
 from clusterboot.base.command_lines import REBALANCE, STATUS
 from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots
-from clusterboot.base.wording import inflect, it_or_them, join_some
+from clusterboot.base.wording import inflect, it_or_them, join_few
 from clusterboot.errors import Problem, warning
 from clusterboot.goal.situation import root_primary
 from clusterboot.nodes.addressing import address_contradictions
@@ -37,7 +37,7 @@ def describe_cluster(answers: Answers) -> Topology:
     members, gone = _member_lines(answers)
     nodes = {id_: _member_as_node(peer, answers.get(id_)) for id_, peer in members.items()}
     by_address = sorted(nodes, key=lambda id_: (nodes[id_].host, nodes[id_].port))
-    primary_of = {id_: peer.primary for id_, peer in members.items() if peer.primary in members}
+    primary_of = {id_: peer.primary_id for id_, peer in members.items() if peer.primary_id in members}
     roots = {id_: root_primary(id_, primary_of) for id_ in by_address}
     by_slots = sorted(by_address, key=lambda id_: members[id_].slots.ranges or ((SLOT_COUNT, SLOT_COUNT),))
     rank = {id_: index for index, id_ in enumerate(by_slots)}
@@ -94,7 +94,7 @@ def _member_lines(answers: Answers) -> tuple[dict[str, Peer], list[str]]:
     """
     lines = (peer for _, view in answers.values() for peer in view.peers if not peer.handshake)
     members = {}
-    primaries = {view.me.primary for _, view in answers.values()}
+    primaries = {view.me.primary_id for _, view in answers.values()}
     for id_, reports in group_pairs((peer.id, peer) for peer in lines).items():
         best = max(reports, key=lambda peer: (bool(peer.ip), peer.healthy, not peer.myself, peer.epoch))
         if id_ in answers:
@@ -154,11 +154,11 @@ def _without_gaps(owned: Mapping[str, Slots]) -> Mapping[str, Slots]:
 
 def _warnings(silent: Sequence[str], gone: Sequence[str]) -> Iterator[Problem]:
     if silent:
-        message = f"{join_some(silent)} cannot be queried, so the file relies on what other nodes report."
+        message = f"{join_few(silent)} cannot be queried, so the file relies on what other nodes report."
         hint = f"run '{STATUS}' with this file to see why"
         yield warning("members-silent", message, silent[0], hint=hint)
     if gone:
-        ids = join_some([id_[:8] for id_ in gone])
+        ids = join_few([id_[:8] for id_ in gone])
         message = (
             f"{ids} {inflect('has', gone)} no address of {inflect('its', gone)} own, so the file lists "
             f"{it_or_them(gone)} in a comment."

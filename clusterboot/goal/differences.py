@@ -11,12 +11,12 @@ from collections.abc import Callable, Iterator, Mapping
 from clusterboot.base.addresses import is_loopback
 from clusterboot.base.command_lines import REBALANCE, UP
 from clusterboot.base.slots import Slots
-from clusterboot.base.wording import count_of, join_some, join_words
+from clusterboot.base.wording import count_of, join_few, join_words
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.goal.primaries import more_primaries_hint, primaries_value
 from clusterboot.goal.situation import Situation
 from clusterboot.goal.stages import FRESH, slots_owned_and_wanted
-from clusterboot.nodes.versions import RdbFormats, failover_warnings, is_readable
+from clusterboot.nodes.versions import RdbFormats, failover_warnings, rdb_readable
 from clusterboot.plan.placement import Placement, Places, declared_primaries, declared_role, place_nodes
 from clusterboot.plan.shares import SlotsOrWeights, plan_moves, slot_shares
 from clusterboot.plan.steps import MoveSlots
@@ -122,7 +122,7 @@ def role_warnings(
         # A retiring primary has no place in the fresh layout.
         planned = fresh.places.get(place.primary or "")
         # An upgrade promotes the newer node, and the older one should not take over again.
-        upgraded = not is_readable(formats.get(place.primary or ""), formats.get(name))
+        upgraded = not rdb_readable(formats.get(place.primary or ""), formats.get(name))
         if planned is not None and planned.primary == name and name not in named and not upgraded:
             fact = f"{name} is a replica of {place.primary}, but would be its primary in a new cluster"
             hint = f"run CLUSTER FAILOVER on {name} to swap the roles back"
@@ -182,7 +182,7 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
         source, target = domains(primary) - domains(replica), domains(replica) - domains(primary)
         relieves = any(counts[domain] > limit for domain in source)
         has_room = all(counts[domain] < limit for domain in target)
-        if relieves and has_room and is_readable(formats.get(replica), formats.get(primary)):
+        if relieves and has_room and rdb_readable(formats.get(replica), formats.get(primary)):
             primaries.remove(primary)
             to_promote.append(replica)
             counts.update(target)
@@ -215,7 +215,7 @@ def replica_count_warnings(
     hint = f"add a node to the topology and run '{UP}', which adds it as a replica"
     if spare := next(spares, None):
         hint = f"'{REBALANCE}' reassigns {spare}, a spare replica of {primary_of[spare]}; or {hint}"
-    details = join_some([f"{name} has {actual[name] or 'none'} of {wanted[name]}" for name in lacking])
+    details = join_few([f"{name} has {actual[name] or 'none'} of {wanted[name]}" for name in lacking])
     primaries = count_of(len(lacking), "primary has", "primaries have")
     message = f"{primaries} fewer replicas than the topology calls for: {details}."
     yield warning("replicas-fewer", message, lacking[0], spare, hint)
@@ -254,6 +254,6 @@ def share_warnings(owned: Mapping[str, Slots], wanted: SlotsOrWeights) -> Iterat
             texts.append(f"{name} has {count_of(foreign, 'slot')} meant for other nodes")
         else:
             texts.append(f"{name} has {count_of(len(owned[name]), 'slot')} instead of {goal[name]}")
-    message = f"slot distribution differs from the topology: {join_some(texts)}. No slots were moved."
+    message = f"slot distribution differs from the topology: {join_few(texts)}. No slots were moved."
     hint = f"run '{UP}' with --rebalance to move them"
     yield warning("shares-differ", message, differing[0], hint=hint)

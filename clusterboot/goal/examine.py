@@ -17,7 +17,7 @@ from clusterboot.goal.adopt import Adoption, adopt_cluster
 from clusterboot.nodes.masterauth import primary_by_replica
 from clusterboot.nodes.versions import failover_warnings, mixed_formats
 from clusterboot.nodes.views import View, Views
-from clusterboot.plan.contents import Contents
+from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.placement import Placement, place_nodes
 from clusterboot.plan.steps import Plan, Step, plan_steps
 from clusterboot.safety import preflight, rescue
@@ -61,7 +61,7 @@ def examine(
     topology: Topology,
     views: Views,
     leaving: Leaving = _NO_LEAVERS,
-    contents: Contents | None = None,
+    contents: SlotUsage | None = None,
     *,
     away: Mapping[str, str] = MappingProxyType({}),
     rebalance: bool = False,
@@ -97,7 +97,7 @@ def examine(
         urgent = (problem for problem in rescue.urgent_problems(views, {}) if not problem.transient)
         refusals = prioritize((*urgent, *refusals))
     refusals = tuple(with_merge_caution(problem, views) for problem in refusals)
-    ids = {**views.ids, **away}
+    ids = {**views.id_by_name, **away}
     steps = Plan((), 1)
     if not (refusals or away):
         steps = plan_steps(topology, target, views)

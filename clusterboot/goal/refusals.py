@@ -12,12 +12,12 @@ from collections.abc import Callable, Iterator
 
 from clusterboot.base.command_lines import REBALANCE, TAKEOVER, call_line
 from clusterboot.base.slots import NO_SLOTS, union
-from clusterboot.base.wording import count_of, join_some, join_words, with_verb
+from clusterboot.base.wording import count_of, join_few, join_words, with_verb
 from clusterboot.errors import Problem, refusal
 from clusterboot.goal.primaries import more_primaries_hint, primaries_key_text
 from clusterboot.goal.situation import Situation
 from clusterboot.nodes.views import group_pairs, to_int
-from clusterboot.plan.contents import load_refusal, slot_stats_value
+from clusterboot.plan.contents import no_stats_refusal, slot_stats_setting
 from clusterboot.plan.placement import declared_primaries
 from clusterboot.plan.steps import connected_groups
 from clusterboot.safety.separate_clusters import join_refusals, outranked_owner_refusals
@@ -48,8 +48,8 @@ def _orphaned_replicas(situation: Situation) -> Iterator[Problem]:
     """Refuse replicas without a primary. If they replicate each other, promoting one of them is enough."""
     views, orphans = situation.views, situation.orphans
     if orphans:
-        name = max(orphans, key=lambda name: views[name].keys)
-        primary, keys = orphans[name], views[name].keys
+        name = max(orphans, key=lambda name: views[name].key_count)
+        primary, keys = orphans[name], views[name].key_count
         message = f"{name} is a replica but has no known primary."
         if primary:
             message = f"{name} replicates {primary}, but no node in that chain is a primary."
@@ -86,7 +86,7 @@ def _busy_slots(situation: Situation) -> Iterator[Problem]:
     for name, view in views.items():
         missing = situation.target.places[name].slots - view.me.slots
         for peer in view.peers if missing else ():
-            owner = views.names.get(peer.id)
+            owner = views.name_by_id.get(peer.id)
             if peer.myself or owner is None:
                 continue  # preflight refuses nodes outside the topology
             if busy := (peer.slots & missing) - views[owner].me.slots - moving:
@@ -109,9 +109,9 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
     if served and situation.rebalance:
         return  # once all nodes have met, the keys are moved to the slot owners or compared with theirs
     for name, view in views.items():
-        if not view.keys or view.me.slots or view.me.is_replica or view.me.has_open_slots:
+        if not view.key_count or view.me.slots or view.me.is_replica or view.me.has_open_slots:
             continue
-        keys = count_of(view.keys, "key")
+        keys = count_of(view.key_count, "key")
         message = f"{name} has {keys} but owns no slots, so its keys would be lost or unreachable."
         if served:
             hint = f"run '{REBALANCE}' with this topology to merge its keys into the cluster"
@@ -126,7 +126,7 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
 def _load_not_tracked(situation: Situation) -> Iterator[Problem]:
     if situation.rebalance and situation.topology.balance == "load" and not situation.measured:
         owners = (view for view in situation.views.primaries if view.me.slots)
-        yield from (load_refusal(view) for view in owners if not slot_stats_value(view))
+        yield from (no_stats_refusal(view) for view in owners if not slot_stats_setting(view))
 
 
 def _unpromotable_replicas(situation: Situation) -> Iterator[Problem]:
@@ -149,8 +149,10 @@ def _failing_members(situation: Situation) -> Iterator[Problem]:
     # Members that have lost each other's addresses flag each other until the run's MEETs, which come first.
     if not situation.stages or len(connected_groups(views)) > len(connected_groups(views, connected=False)):
         return
-    lines = ((view.name, peer) for view in views.values() for peer in view.peers if peer.id in views.names)
-    failing = ((views.names[peer.id], name) for name, peer in lines if peer.flags & {"fail", "fail?"})
+    lines = (
+        (view.name, peer) for view in views.values() for peer in view.peers if peer.id in views.name_by_id
+    )
+    failing = ((views.name_by_id[peer.id], name) for name, peer in lines if peer.flags & {"fail", "fail?"})
     for name, reporters in group_pairs(failing).items():
         report = with_verb(reporters, "reports")
         message = f"{report} {name} as failing. Nothing is moved while a member may be down."
@@ -162,18 +164,18 @@ def _too_many_leave(situation: Situation) -> Iterator[Problem]:
     topology, drained = situation.topology, situation.final.drained
     owners = [name for name, place in situation.current.items() if place.slots]
     leaving = [name for name in owners if name in topology.leaving | drained]
-    too_many = len(leaving) - len(owners) // 2
+    excess = len(leaving) - len(owners) // 2
     # With `primaries`, the topology says what remains, and each stage drains at most half of the primaries.
-    if not situation.stages or too_many <= 0 or topology.primaries:
+    if not situation.stages or excess <= 0 or topology.primaries:
         return
     verb = "leave or become replicas"
     key = primaries_key_text(topology.without_leaving, situation.after_run.places)
     hint = f"set {key} to drain them in stages"
     if drained <= topology.leaving:
-        verb, later = "leave", join_words(leaving[-too_many:])
+        verb, later = "leave", join_words(leaving[-excess:])
         hint = f"use two runs, and in the first, list {later} under 'nodes' instead of 'retire'; or {hint}"
     serving = count_of(len(owners), "primary that serves", "primaries that serve")
-    message = f"{join_some(leaving)} would {verb}. That is more than half of the {serving} slots."
+    message = f"{join_few(leaving)} would {verb}. That is more than half of the {serving} slots."
     yield refusal("retire-too-many", message, leaving[0], hint=hint)
 
 
@@ -189,7 +191,7 @@ def _too_few_replicas_left(situation: Situation) -> Iterator[Problem]:
             hint = "add nodes, or lower 'primaries' or 'replicas' in the topology"
         elif len(placement.places) >= 3 * (1 + topology.replicas):
             hint = f"set 'role: replica' on one of the remaining primaries; or {hint}"
-        message = f"without the retiring nodes, there would be too few replicas: {join_some(details)}."
+        message = f"without the retiring nodes, there would be too few replicas: {join_few(details)}."
         yield refusal("retire-too-few-left", message, lacking[0], hint=hint)
 
 
@@ -211,7 +213,7 @@ def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
         least = min(fewest[name] for name in blocked)
         # Include replicas, because any of them may be promoted.
         stricter = [name for name in views if needed[name] > least]
-        message = f"{join_some(blocked)} would drop below min-replicas-to-write and reject all writes."
+        message = f"{join_few(blocked)} would drop below min-replicas-to-write and reject all writes."
         step = "if every write has to reach a replica, add nodes to the topology instead, and stop here"
         hint = f"lower min-replicas-to-write to {least}, and make the same change in the config files"
         lines = (call_line(stricter, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE)

@@ -12,7 +12,7 @@ from clusterboot.goal.stages import balances_by_contents, final_target, next_tar
 from clusterboot.nodes.lost_primaries import successor_of
 from clusterboot.nodes.versions import mixed_formats
 from clusterboot.nodes.views import Views
-from clusterboot.plan.contents import Contents
+from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.placement import Place, Placement, Places, place_nodes
 from clusterboot.plan.steps import Step
 from clusterboot.safety.leaving import Leaver
@@ -34,7 +34,7 @@ class Situation:
         topology: Topology,
         views: Views,
         leavers: Sequence[Leaver] = (),
-        contents: Contents | None = None,
+        contents: SlotUsage | None = None,
         *,
         rebalance: bool = False,
     ) -> None:
@@ -76,7 +76,7 @@ class Situation:
 
 def _keep_primaries_with_keys(target: Placement, views: Views) -> Placement:
     """Return the target, changed so that nodes with keys but no slots stay primaries and keep their keys."""
-    with_keys = [view.name for view in views.primaries if view.keys and not view.me.slots]
+    with_keys = [view.name for view in views.primaries if view.key_count and not view.me.slots]
     primaries = {name: Place("primary") for name in with_keys if target.places[name].primary}
     return target._replace(places={**target.places, **primaries})
 
@@ -89,7 +89,7 @@ def _current_places(topology: Topology, views: Views) -> tuple[dict[str, Place],
     clusterboot never promotes such a replica. `preflight` refuses replicas of nodes outside the topology.
     """
     replicas = (view for view in views.values() if view.me.is_replica)
-    primary_of = {view.name: views.names.get(view.me.primary or "") for view in replicas}
+    primary_of = {view.name: views.name_by_id.get(view.me.primary_id or "") for view in replicas}
     places = {view.name: Place("primary", None, view.me.slots) for view in views.primaries if view.me.slots}
     for name, slots in nodes_from_backups(views).values():
         places[name] = Place("primary", None, places[name].slots | (slots - views.served_slots))
@@ -97,7 +97,7 @@ def _current_places(topology: Topology, views: Views) -> tuple[dict[str, Place],
     for name, primary in primary_of.items():
         # A replica of a replica must end up replicating the primary at the top of the chain.
         root = root_primary(name, primary_of)
-        gone = views[root].line_for(views[root].me.primary or "") if root in primary_of else None
+        gone = views[root].line_for(views[root].me.primary_id or "") if root in primary_of else None
         if root not in primary_of:
             if name in topology.leaving and not views[root].me.slots and root not in topology.leaving:
                 continue  # this replica is retiring, so its empty primary is free to take another place
@@ -107,7 +107,7 @@ def _current_places(topology: Topology, views: Views) -> tuple[dict[str, Place],
             # The primary is gone, so a replica should take over. It may have the last copy of the keys.
             chosen = (successor_of(gone.id, views) or views[root]).name
             places[name] = Place("primary", None, unserved) if chosen == name else Place("replica", chosen)
-        elif primary_of[root] is not None or views[name].line_for(views[name].me.primary or "") is None:
+        elif primary_of[root] is not None or views[name].line_for(views[name].me.primary_id or "") is None:
             orphans[name] = primary
     return places, orphans
 

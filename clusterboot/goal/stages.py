@@ -17,9 +17,9 @@ from typing import NamedTuple
 
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, Slots, union
 from clusterboot.goal.primaries import additional_primaries, spare_replicas, surplus_primaries
-from clusterboot.nodes.versions import RdbFormats, is_readable
+from clusterboot.nodes.versions import RdbFormats, rdb_readable
 from clusterboot.nodes.views import Views
-from clusterboot.plan.contents import Contents, moves_by_contents
+from clusterboot.plan.contents import SlotUsage, moves_by_contents
 from clusterboot.plan.placement import (
     Place,
     Placement,
@@ -133,7 +133,9 @@ def _choose_successors(
             same_shard, slots = primary == its_primary, current[primary].slots
             if not slots and not (same_shard and replica in declared and primary not in leaving):
                 continue  # the replicas of a shard without slots are free to take any place
-            if not same_shard and not (rebalance and is_readable(formats.get(primary), formats.get(replica))):
+            if not same_shard and not (
+                rebalance and rdb_readable(formats.get(primary), formats.get(replica))
+            ):
                 continue
             if not same_shard and primary in leaving and replica not in declared:
                 continue  # a new node may take these slots
@@ -212,7 +214,7 @@ def plan_stages(
     final: FinalTarget,
     leavers: Sequence[Leaver],
     views: Views,
-    contents: Contents | None = None,
+    contents: SlotUsage | None = None,
 ) -> tuple[tuple[Step, ...], ...]:
     """Return the steps that lead to `final`, stage by stage, omitting empty stages.
 
@@ -241,11 +243,11 @@ def plan_stages(
 
 def balances_by_contents(topology: Topology, views: Views) -> bool:
     """Whether slots are balanced by their contents; an empty cluster is balanced by slot count."""
-    return topology.balance != "slots" and any(view.keys for view in views.primaries)
+    return topology.balance != "slots" and any(view.key_count for view in views.primaries)
 
 
 def _move_steps(
-    owned: Mapping[str, Slots], wanted: SlotsOrWeights, contents: Contents | None
+    owned: Mapping[str, Slots], wanted: SlotsOrWeights, contents: SlotUsage | None
 ) -> tuple[MoveSlots, ...]:
     if contents is None or not contents.total(ALL_SLOTS):
         return plan_moves(owned, wanted)

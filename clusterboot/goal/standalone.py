@@ -13,7 +13,7 @@ from typing import NamedTuple
 from clusterboot.base.addresses import BUS_OFFSET, BUS_PROTECTED_MODE
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import NO_SLOTS
-from clusterboot.base.wording import count_of, join_some, join_words
+from clusterboot.base.wording import count_of, join_few, join_words
 from clusterboot.errors import Problem, node_problem, warning
 from clusterboot.nodes.memory import memory_and_limit
 from clusterboot.nodes.parsing import parse_fields, parse_info
@@ -62,7 +62,7 @@ def conversion_report(
     view = View(name, "", (), info, config=server.config, databases=databases)
     used_memory, maxmemory = memory_and_limit(view)
     row = NodeRow(name, node.address, None, None, None, NO_SLOTS, f"{view.kind} {view.version}")
-    row = row._replace(keys=view.keys, memory=used_memory, maxmemory=maxmemory)
+    row = row._replace(keys=view.key_count, memory=used_memory, maxmemory=maxmemory)
     needed = [f"'{setting}'" for setting in _needed_settings(view)]
     message = f"{name} is a standalone server, not a cluster node."
     hint, *steps = _steps(node, view, needed, login, " --ask-pass" if ask_pass else "")
@@ -76,9 +76,9 @@ def conversion_report(
 def _needed_settings(view: View) -> Iterator[str]:
     """Yield the settings that every cluster node needs, given this server's version and databases."""
     yield "cluster-enabled yes"
-    if view.last_database and _has_databases(view):
+    if view.highest_database and _has_databases(view):
         # Clients may select any database that the server has, even one that is currently empty.
-        yield f"cluster-databases {max(to_int(view.config.get('databases', '')), view.last_database + 1)}"
+        yield f"cluster-databases {max(to_int(view.config.get('databases', '')), view.highest_database + 1)}"
     # Other versions refuse to start with an unknown setting. If CONFIG is refused, go by the version.
     protected = view.config.get(BUS_PROTECTED_MODE) == "yes" if view.config else needs_unprotected_bus(view)
     if protected and view.config.get("tls-cluster") != "yes":
@@ -118,7 +118,7 @@ def _has_databases(view: View) -> bool:
 
 def _start_problems(node: Node, view: View) -> Iterator[Problem]:
     """Yield the reasons reason the server would not start as a cluster node."""
-    others = view.keys - view.databases.get(0, 0)
+    others = view.key_count - view.databases.get(0, 0)
     if others and not _has_databases(view):
         databases = [number for number, keys in sorted(view.databases.items()) if number and keys]
         client = f"redis-cli -h {node.host} -p {node.port} -n"
@@ -146,7 +146,7 @@ def _setup_warnings(server: Standalone, view: View, needed: Sequence[str]) -> It
         start = f"restart each replica empty, with {join_words(needed)} but without 'replicaof'"
         yield warning("replicas-stay", message, name, hint=f"{start}, and add it to 'nodes'")
     if view.modules:
-        message = f"{name} has loaded modules: {join_some([*view.modules])}."
+        message = f"{name} has loaded modules: {join_few([*view.modules])}."
         hint = "load the same modules on every node, and ask their vendors whether they work in a cluster"
         yield warning("modules-needed", message, name, hint=hint)
     if server.libraries:
@@ -174,7 +174,7 @@ def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
     ):
         if limited := sorted((name for name in calls if name in commands), key=lambda name: -calls[name]):
             counts = {name: f"{calls[name]:,} call{'' if calls[name] == 1 else 's'}" for name in limited}
-            listed = join_some([f"{name.upper()} ({count})" for name, count in counts.items()])
+            listed = join_few([f"{name.upper()} ({count})" for name, count in counts.items()])
             message = f"clients use {listed}. In a cluster, {limit}."
             yield warning("commands-limited", message, view.name, hint=hint)
 

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator, Mapping
 from math import ceil
 from typing import NamedTuple
 
-from clusterboot.base.deadline import work_counter
+from clusterboot.base.deadline import progress_counter
 from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import Problem, refusal
 from clusterboot.keys.node_keys import ask_in_db, ask_per_key, iter_keys, used_databases
@@ -92,7 +92,7 @@ async def big_key_refusals(
     safe_bytes = max_seconds / MAX_SECONDS_PER_BYTE
     if 0 < to_int(source.info.get("used_memory_dataset", "")) < safe_bytes:
         return []
-    biggest, note_progress = KeyCost(""), work_counter("measure", source.name, slots)
+    biggest, note_progress = KeyCost(""), progress_counter("measure", source.name, slots)
     for database in used_databases(source):
         async for batch in iter_key_sizes(fleet, source.name, database, slots, keys):
             for key, size in batch:

@@ -13,7 +13,7 @@ from dataclasses import replace
 from clusterboot.base.slots import Slots
 from clusterboot.errors import Cause, NodeFailed
 from clusterboot.keys.compare_values import has_same_value, small_equal_keys
-from clusterboot.keys.node_keys import ask_per_key, count_keys_by_db, iter_keys, key_counts
+from clusterboot.keys.node_keys import ask_per_key, count_keys_by_db, iter_keys, visible_counts
 from clusterboot.nodes.replication_history import bytes_ahead_of_replica
 from clusterboot.nodes.views import KeyDifference, View, Views
 from clusterboot.nodes.waiting_replicas import (
@@ -30,7 +30,7 @@ _QUICK_COMPARE_SECONDS = 1.0
 _TIME_SHARE = 0.6
 
 
-async def with_differences(fleet: Asker, views: Views, until: float) -> Views:
+async def with_replica_diffs(fleet: Asker, views: Views, until: float) -> Views:
     """Return the views with `difference` set for each replica that may have newer data than its source.
 
     If the full sync is on hold, the comparison may use most of the time that is left before `until`.
@@ -86,7 +86,7 @@ class _Comparison:
 
     async def run(self) -> None:
         fleet, replica, other = self._fleet, self._replica, self._other
-        primary = replica.line_for(replica.me.primary or "")
+        primary = replica.line_for(replica.me.primary_id or "")
         # Keys in other slots do not count, because the replica may have just come from another shard.
         slots = primary.slots if primary else Slots()
         as_owner = replace(replica, peers=(replica.me._replace(slots=slots),))
@@ -100,7 +100,7 @@ class _Comparison:
             async for keys in iter_keys(fleet, replica.name, database, occupied, sizes):
                 await self._compare_batch(database, keys)
         shared = self.result.compared - self.result.missing
-        others = sum(await key_counts(fleet, other, slots)) - shared
+        others = sum(await visible_counts(fleet, other, slots)) - shared
         self.result = self.result._replace(source_only=max(0, others), complete=True)
 
     async def _compare_batch(self, database: int, keys: list[str]) -> None:
@@ -109,13 +109,13 @@ class _Comparison:
         on_replica = await ask_per_key(fleet, replica.name, database, "EXISTS", keys)
         on_other = await ask_per_key(fleet, other.name, database, "EXISTS", keys)
         replies = zip(keys, on_replica, on_other, strict=True)
-        alive = {key: reply == 1 for key, exists, reply in replies if exists == 1}
-        shared = [key for key, exists in alive.items() if exists]
+        other_has = {key: reply == 1 for key, exists, reply in replies if exists == 1}
+        shared = [key for key, exists in other_has.items() if exists]
         same = await small_equal_keys(fleet, replica, other, database, shared)
         suspects = [key for key in shared if key not in same]
         changed = [key for key in suspects if not await has_same_value(fleet, replica, other, database, key)]
         self.result = self.result._replace(
-            compared=self.result.compared + len(alive),
-            missing=self.result.missing + len(alive) - len(shared),
+            compared=self.result.compared + len(other_has),
+            missing=self.result.missing + len(other_has) - len(shared),
             changed=self.result.changed + len(changed),
         )

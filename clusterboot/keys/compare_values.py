@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 
-from clusterboot.base.deadline import work_counter
+from clusterboot.base.deadline import progress_counter
 from clusterboot.keys.node_keys import ask_in_db, ask_per_key, scan
 from clusterboot.nodes.views import View
 from clusterboot.wire.ask import Asker, as_text
@@ -61,7 +61,7 @@ class _Comparison:
     key: str
 
     async def is_equal(self) -> bool:
-        note_progress = work_counter("compare", self.source, self.target, self.database, self.key)
+        note_progress = progress_counter("compare", self.source, self.target, self.database, self.key)
         kind, other_kind = (as_text(reply) or "none" for reply in await self._ask_both("TYPE"))
         note_progress()
         if "none" in (kind, other_kind):

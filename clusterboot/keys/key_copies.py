@@ -9,7 +9,7 @@ from dataclasses import replace
 from itertools import starmap
 
 from clusterboot.errors import NodeFailed
-from clusterboot.keys.node_keys import count_commands, getkeys_commands, key_counts
+from clusterboot.keys.node_keys import count_commands, getkeys_commands, visible_counts
 from clusterboot.nodes.failovers import took_over_with_data, was_elected
 from clusterboot.nodes.ports import is_dialing
 from clusterboot.nodes.replication_history import shares_history
@@ -44,24 +44,26 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
                 if source is not None:
                     took_over = took_over_with_data(source, views)
                     return await _with_lost_keys(fleet, view, source, slots, took_over)
-                return replace(view, shard_keys=sum(await key_counts(fleet, view, slots)))
+                return replace(view, shard_keys=sum(await visible_counts(fleet, view, slots)))
             except NodeFailed as failed:
                 if source is not None:
                     return replace(view, compare_error=failed.problems[0].message)
-                return replace(view, shard_keys=view.keys)  # to be safe, assume that all its keys are at risk
+                return replace(view, shard_keys=view.key_count)  # to be safe, count all keys as at risk
 
     suspects = []
     for view in views.values():
-        primary = view.line_for(view.me.primary or "")
-        if primary is None or not view.keys:
+        primary = view.line_for(view.me.primary_id or "")
+        if primary is None or not view.key_count:
             continue
         # Replicas connect by address. If another node now has the primary's address, it is the sync source.
         at_address = (other for other in views.values() if is_dialing(view, other))
-        source = views.get(views.names.get(primary.id, "")) or next(at_address, None)
+        source = views.get(views.name_by_id.get(primary.id, "")) or next(at_address, None)
         if source is None:
             incomplete = not primary.healthy
         else:
-            incomplete = not view.in_sync and (source.keys < view.keys or not shares_history(view, source))
+            incomplete = not view.in_sync and (
+                source.key_count < view.key_count or not shares_history(view, source)
+            )
         if incomplete:
             suspects.append((view, primary, source))
     return views.with_views({view.name: view for view in await asyncio.gather(*starmap(compare, suspects))})
@@ -73,10 +75,10 @@ async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[in
     `took_over` means that `source` was promoted with its shard's data. Raises NodeFailed if either node does
     not answer or rejects a command.
     """
-    counts = await key_counts(fleet, view, slots)
+    counts = await visible_counts(fleet, view, slots)
     if not any(counts):
         return view
-    at_source = await key_counts(fleet, source, slots)
+    at_source = await visible_counts(fleet, source, slots)
     # An elected primary may be empty because clients have deleted every key since.
     if took_over and (any(at_source) or was_elected(source)) and is_superseded(view, source):
         return view
@@ -90,12 +92,12 @@ async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[in
     if extra > missing / 10:
         return replace(view, reassigned_keys=missing)
     volatile = view.info.get("db0", "").partition("expires=")[2].partition(",")[0]
-    if source.keys and missing <= to_int(volatile):
+    if source.key_count and missing <= to_int(volatile):
         missing = 0  # a server skips expired keys when it loads its data, but a replica keeps them
     return replace(view, shard_keys=missing)
 
 
-async def with_copies(fleet: Asker, views: Views) -> Views:
+async def with_copy_of(fleet: Asker, views: Views) -> Views:
     """Return the views with `copy_of` set for isolated nodes that have the same keys as another node.
 
     This happens when nodes lose their nodes.conf: every node, even a replica, then claims the slots of its
@@ -110,8 +112,8 @@ async def with_copies(fleet: Asker, views: Views) -> Views:
                 compared[view.name] = replace(view, copy_of=other.name)
 
     # Among nodes with overlapping slots, the first in this order is the original.
-    primaries = [view for view in views.primaries if view.keys]
-    primaries.sort(key=lambda view: (len(view.peers) > 1, view.keys), reverse=True)
+    primaries = [view for view in views.primaries if view.key_count]
+    primaries.sort(key=lambda view: (len(view.peers) > 1, view.key_count), reverse=True)
     pairs = []
     for index, view in enumerate(primaries):
         originals = (other for other in primaries[:index] if other.me.slots & view.me.slots)
@@ -169,9 +171,13 @@ async def home_shards(fleet: Asker, views: Views) -> dict[str, str]:
     a command.
     """
     homes = {}
-    for view in (view for view in views.values() if view.me.is_replica and view.keys and not view.in_sync):
-        keys = {peer.id: sum(await key_counts(fleet, view, peer.slots)) for peer in view.peers if peer.slots}
-        if any(keys.values()) and not keys.get(view.me.primary or ""):
+    for view in views.values():
+        if not (view.me.is_replica and view.key_count) or view.in_sync:
+            continue
+        keys = {
+            peer.id: sum(await visible_counts(fleet, view, peer.slots)) for peer in view.peers if peer.slots
+        }
+        if any(keys.values()) and not keys.get(view.me.primary_id or ""):
             homes[view.name] = max(keys, key=keys.__getitem__)
     return homes
 
@@ -186,8 +192,8 @@ async def nodes_losing_keys(fleet: Asker, members: Views, unlisted: Views) -> tu
     pairs = []
     for side, opposite in ((members, unlisted), (unlisted, members)):
         for view in side.values():
-            primary = view.line_for(view.me.primary or "")
-            for other in opposite.primaries if view.keys else ():
+            primary = view.line_for(view.me.primary_id or "")
+            for other in opposite.primaries if view.key_count else ():
                 syncs = primary is not None and not view.in_sync and is_dialing(view, other)
                 if slots := primary.slots if primary and syncs else view.me.slots & other.me.slots:
                     pairs.append((view, other, slots))

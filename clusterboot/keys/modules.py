@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
-from clusterboot.base.deadline import work_counter
+from clusterboot.base.deadline import progress_counter
 from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import Cause, NodeFailed, Problem, refusal
 from clusterboot.keys.node_keys import ask_per_key, scan, used_databases
@@ -39,7 +39,7 @@ async def module_refusals(fleet: Asker, source: View, target: View, slots: Slots
     module is missing or older on the target. Raises NodeFailed.
     """
     missing = "" if target.hides_info else missing_modules(target, [source])
-    if not missing or not source.keys:
+    if not missing or not source.key_count:
         return []
     try:
         kind = await _find_module_type(fleet, source, slots)
@@ -65,7 +65,7 @@ async def _find_module_type(fleet: Asker, view: View, slots: Slots) -> str:
     counted = [to_int(bucket.partition("=")[2]) for bucket in buckets]
     if sum(counted) >= sum(parse_info(sizes)[1].values()) > 0:
         return ""
-    moving, note_progress = frozenset(slots), work_counter("types", view.name, slots)
+    moving, note_progress = frozenset(slots), progress_counter("types", view.name, slots)
     for database in used_databases(view):
         async for keys in scan(fleet, view.name, database, "SCAN", count=_BATCH_KEYS, asking=False):
             if batch := [key for key in keys if slot_of(key) in moving]:

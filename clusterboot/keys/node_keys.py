@@ -11,7 +11,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
 from typing import TypeVar
 
-from clusterboot.base.deadline import work_counter
+from clusterboot.base.deadline import progress_counter
 from clusterboot.base.slots import NO_SLOTS, Slots, slot_of
 from clusterboot.errors import NodeFailed
 from clusterboot.nodes.parsing import parse_info
@@ -101,7 +101,7 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
     the node does not answer or rejects a command.
     """
     totals: Counter[int] = Counter()
-    note_progress = work_counter("count", view.name, *view.databases)
+    note_progress = progress_counter("count", view.name, *view.databases)
 
     def add(slots: Iterable[int], replies: Iterable[Reply]) -> None:
         counts = zip(slots, replies, strict=True)
@@ -114,7 +114,7 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
             add(batch, await ask_in_db(fleet, view.name, database, *count_commands(batch)))
     # A node that knows no other primary has nothing to import from, and no other node owns these slots.
     others = [peer.id for peer in view.peers if not (peer.myself or peer.is_replica)]
-    if view.keys and others:
+    if view.key_count and others:
         for batch in batches([*hidden], _BATCH_SLOTS):
             add(batch, await _count_hidden(fleet, view.name, batch, others[0]))
     return totals
@@ -133,7 +133,7 @@ def in_database(database: int, *commands: Command) -> tuple[Command, ...]:
     return (("SELECT", str(database)), *commands, ("SELECT", "0")) if database else commands
 
 
-async def key_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list[int]:
+async def visible_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list[int]:
     """Return the number of keys in each of `slots`. Raises NodeFailed if the node does not provide them.
 
     Unlike `count_keys`, this never changes the node, so it does not count hidden keys.
@@ -210,7 +210,7 @@ async def iter_keys(
 
     Each batch counts as progress.
     """
-    note_progress = work_counter("list", name, database, slots)
+    note_progress = progress_counter("list", name, database, slots)
     crowded = {slot for slot in slots if keys.get(slot, 0) > _MAX_LISTED_KEYS}
     remaining = [slot for slot in slots if keys.get(slot) and slot not in crowded]
     while group := leading_slots(remaining[:_BATCH_SLOTS], keys, _KEYS_PER_LISTING):

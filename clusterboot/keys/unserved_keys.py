@@ -37,17 +37,17 @@ async def count_unserved_keys(fleet: Asker, views: Iterable[View]) -> dict[str, 
     A primary is skipped while an atomic move is adding or deleting its keys. Changes nothing. Raises
     NodeFailed if a node does not answer or rejects a command.
     """
-    primaries = [view for view in views if view.keys and not view.me.is_replica]
+    primaries = [view for view in views if view.key_count and not view.me.is_replica]
     totals = await asyncio.gather(*(_count_on_node(fleet, view) for view in primaries))
     return {view.name: keys for view, keys in zip(primaries, totals, strict=True) if keys}
 
 
 async def _count_on_node(fleet: Asker, view: View) -> int:
-    least, (used, limit) = view.keys, memory_and_limit(view)
+    least, (used, limit) = view.key_count, memory_and_limit(view)
     if used and limit and used + _TRANSACTION_BYTES > limit and not view.hides_unowned_keys:
         # The node is nearly full, so the transaction in `_count_once` would make it evict keys. First count
         # without a transaction, which is slower, and run `_count_once` only if that finds any keys.
-        least = sum(await node_keys.key_counts(fleet, view, ALL_SLOTS - view.accessible_slots))
+        least = sum(await node_keys.visible_counts(fleet, view, ALL_SLOTS - view.accessible_slots))
     for _ in range(_COUNT_ROUNDS):
         if least:
             least = min(least, await _count_once(fleet, view))

@@ -66,7 +66,7 @@ def spawn(
     """
     deadline = time.monotonic() + timeout
     spawned.remove_stale_clusters()
-    key = spawned.record_key(file, topology.all_nodes)
+    key = spawned.cluster_key(file, topology.all_nodes)
     new = _new_cluster(topology, file)
     recorded = spawned.read_cluster(key) or new
     local = spawned.local_nodes(topology.nodes)
@@ -226,6 +226,6 @@ def _save(record: Record, cluster: SpawnedCluster, running: Sequence[SpawnedNode
         for group in groups:
             shutdown.save_and_stop(group, deadline)
     finally:
-        saved = list(filter(shutdown.has_saved, running))
+        saved = list(filter(shutdown.exited_cleanly, running))
         nodes = tuple(node._replace(process=None) if node in saved else node for node in cluster.nodes)
         record.write(spawned.encode(cluster._replace(data_kept=True, nodes=nodes)))

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from clusterboot.errors import SIGNALS
+from clusterboot.errors import SIGNAL_EXITS
 
 _POLL_SECONDS = 0.01
 # Seconds between SIGTERM and SIGKILL.
@@ -44,7 +44,7 @@ def defer_signals() -> Iterator[None]:
         yield
         return
     caught: list[int] = []
-    signums = [status - 128 for status in SIGNALS]
+    signums = [status - 128 for status in SIGNAL_EXITS]
     handlers = {signum: signal.signal(signum, lambda signum, _: caught.append(signum)) for signum in signums}
     try:
         yield

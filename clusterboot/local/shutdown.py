@@ -94,13 +94,13 @@ def save_and_stop(nodes: Sequence[SpawnedNode], deadline: float) -> None:
         elif node.running:
             hint = "it exits once it has finished; increase --timeout to wait longer"
             problems.append(unsaved_problem(node.name, "it is still writing them", hint))
-        elif not has_saved(node):
+        elif not exited_cleanly(node):
             hint = f"run '{UP} --spawn' to restart it; {log}"
             problems.append(unsaved_problem(node.name, "it was killed", hint))
     raise_problems(problems)
 
 
-def has_saved(node: SpawnedNode) -> bool:
+def exited_cleanly(node: SpawnedNode) -> bool:
     """Return whether a server has shut down cleanly. It removes its PID file only after it has saved."""
     return not (node.running or (node.directory / PIDFILE).exists())
 

@@ -11,7 +11,7 @@ from typing import Literal
 
 from clusterboot.base.addresses import BUS_PROTECTED_MODE, Endpoint
 from clusterboot.base.command_lines import DOWN, UP
-from clusterboot.base.wording import count_of, inflect, join_some
+from clusterboot.base.wording import count_of, inflect, join_few
 from clusterboot.errors import Exit, Problem, UsageError, raise_problems, warning
 from clusterboot.local.binary import Binary, locate
 from clusterboot.local.server import CONFIG, Server, directory_name, unsaved_problem
@@ -128,13 +128,13 @@ def difference_warnings(
             old = _read_settings(server.directory)
             wanted = server_for(topology, node, server.directory.parent, passwords.get(node.name), old)
             if settings := sorted({name for name, _ in old.items() ^ _wanted_settings(wanted).items()}):
-                what = f"with settings that differ from the topology ({join_some(settings)})"
+                what = f"with settings that differ from the topology ({join_few(settings)})"
                 names_by_difference[what].append(node.name)
     hint = f"run '{DOWN} --keep-data', then '{UP} --spawn' to restart without losing keys"
     warnings = []
     for what, names in names_by_difference.items():
         servers = count_of(len(names), "spawned server")
-        message = f"{servers} {inflect('runs', names)} {what}: {join_some(names)}."
+        message = f"{servers} {inflect('runs', names)} {what}: {join_few(names)}."
         node_name = names[0] if len(names) == 1 else None
         warnings.append(warning("spawned-otherwise", message, node_name, hint=hint))
     return tuple(warnings)

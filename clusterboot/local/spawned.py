@@ -120,7 +120,7 @@ def local_nodes(nodes: Iterable[Node]) -> list[Node]:
     return [node if is_loopback_address(node.host) else node._replace(host="127.0.0.1") for node in local]
 
 
-def record_key(file: Path, nodes: Iterable[Node]) -> str:
+def cluster_key(file: Path, nodes: Iterable[Node]) -> str:
     """Return the key of the cluster that was or will be spawned for a topology file.
 
     The key is normally the real path that the file had when the cluster was spawned, so it does not change if

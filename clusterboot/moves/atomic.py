@@ -27,9 +27,9 @@ from clusterboot.moves.valkey_jobs import max_ranges
 from clusterboot.nodes.borrowed import JOB_LOG
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, to_int
-from clusterboot.plan.copy_pace import Pace
+from clusterboot.plan.copy_pace import CopyPace
 from clusterboot.results import PlannedMove
-from clusterboot.wire.ask import PERSISTENCE, Asker, now, poll_while
+from clusterboot.wire.ask import INFO_PERSISTENCE, Asker, now, poll_while
 
 # Max slots to copy at a time after their job has failed. Slots are open while they are copied.
 _MAX_COPIED_SLOTS = 50
@@ -96,7 +96,7 @@ class JobMover:
 
         async def poll_progress() -> int:
             # A job cannot start until its source has finished a save, which may take minutes.
-            [saving] = await self.fleet.ask(source.name, PERSISTENCE)
+            [saving] = await self.fleet.ask(source.name, INFO_PERSISTENCE)
             if saved := to_int(parse_fields(saving).get("current_save_keys_processed", "")):
                 note_progress(saved, key=("save", source.name, slots))
             # Keys that clients add on the target must not make a stuck job look alive forever.
@@ -163,7 +163,7 @@ class JobMover:
         while slots:
             batch, slots = slots.take(_MAX_COPIED_SLOTS)
             async with self.reserve_target():  # a job cannot start on a node with open slots
-                copying = CopyMover(self.fleet, self.conflicts, self.report_progress, Pace())
+                copying = CopyMover(self.fleet, self.conflicts, self.report_progress, CopyPace())
                 await copying.move(source, target, batch, state)
 
     async def has_stale_job(self, source: View, target: View) -> bool:

@@ -19,7 +19,7 @@ from math import inf
 from clusterboot.base.addresses import is_ip_address
 from clusterboot.base.slots import Slots
 from clusterboot.errors import NodeFailed
-from clusterboot.moves.slot_owners import GOSSIP_SECONDS, node_changed_error, read_peers, set_slots
+from clusterboot.moves.slot_owners import GOSSIP_SECONDS, node_changed_error, read_peers, send_setslot
 from clusterboot.nodes.views import Version, View, Views
 from clusterboot.wire.ask import Asker, now, poll_while
 
@@ -71,12 +71,12 @@ async def _reclaim_one_slot(fleet: Asker, source: View, target: View, other: Vie
         return slot in await _common_slots(fleet, source, target)
 
     await _send_claims(fleet, [other], source, epoch_known)
-    await set_slots(fleet, target, [slot], "NODE", other.id)
+    await send_setslot(fleet, target, [slot], "NODE", other.id)
     try:
         # The third primary does not claim the slot, so the source gets it back regardless of their epochs.
         await _send_claims(fleet, [other, source], target, slot_returned)
     except NodeFailed:
-        await set_slots(fleet, target, [slot], "NODE", source.id)
+        await send_setslot(fleet, target, [slot], "NODE", source.id)
         raise
 
 

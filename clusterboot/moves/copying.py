@@ -29,13 +29,13 @@ from clusterboot.keys.node_keys import (
     unwatch_on_exit,
 )
 from clusterboot.moves.conflicting_values import ConflictingValues
-from clusterboot.moves.slot_owners import hand_over_slots, set_slots
+from clusterboot.moves.slot_owners import hand_over_slots, send_setslot
 from clusterboot.moves.successors import Successors
 from clusterboot.moves.target_memory import fail_on_eviction
 from clusterboot.nodes.ports import dialed_port
 from clusterboot.nodes.versions import bus_incompatibility
 from clusterboot.nodes.views import View, to_int
-from clusterboot.plan.copy_pace import Pace
+from clusterboot.plan.copy_pace import CopyPace
 from clusterboot.wire.ask import PING, Asker, now
 from clusterboot.wire.replies import Command, Login, Rejected, Reply, as_strings, explain_reply, parse_config
 
@@ -117,7 +117,7 @@ class WindowCopy:
     source: View
     target: View
     slots: Slots
-    pace: Pace
+    pace: CopyPace
     address: tuple[str, int]
     state: WindowState
     conflicts: ConflictingValues
@@ -130,10 +130,10 @@ class WindowCopy:
         """
         await self._check_open_slots()
         # No client is redirected to the target until the source has set the slots to migrating.
-        await set_slots(self.fleet, self.target, self.slots, "IMPORTING", self.source.id)
+        await send_setslot(self.fleet, self.target, self.slots, "IMPORTING", self.source.id)
         self.state.prefilled.update(await self._target_slots_with_keys())
         # From here on, the source redirects clients to the target for keys that it does not have.
-        await set_slots(self.fleet, self.source, self.slots, "MIGRATING", self.target.id)
+        await send_setslot(self.fleet, self.source, self.slots, "MIGRATING", self.target.id)
         await self._copy()
         if done := self.slots - Slots.from_numbers(self.state.stuck):
             await hand_over_slots(self.fleet, self.source, self.target, done)
@@ -214,7 +214,7 @@ class WindowCopy:
             if "OK" in replies:
                 note_progress()  # the reported total does not show it if a failed job has come further
             done, todo = batch[: len(replies)], todo[len(replies) :]
-            self.pace.learn(len(done), sum(map(len, done)), now() - start)
+            self.pace.record_calls(len(done), sum(map(len, done)), now() - start)
             answers = zip(replies, done, strict=True)
             failed = [(reply, keys) for reply, keys in answers if isinstance(reply, Rejected)]
             self.state.keys += sum(map(len, done)) - sum(len(keys) for _, keys in failed)
@@ -353,7 +353,7 @@ class CopyMover:
     fleet: Asker
     conflicts: ConflictingValues
     report_progress: ReportProgress
-    pace: Pace
+    pace: CopyPace
     # Slots are open while they move. If the source or target dies, the replica that replaces it needs the
     # same importing or migrating states.
     opens_slots: ClassVar = True
@@ -381,6 +381,6 @@ class CopyMover:
             # and have keys in them.
             if name != source.name:
                 with suppress(NodeFailed):  # the next look shows whether it worked
-                    await set_slots(self.fleet, members.current(name), slots, "NODE", target.id)
+                    await send_setslot(self.fleet, members.current(name), slots, "NODE", target.id)
 
         self.pace.record_lag(await members.confirm_move(target, slots, tell_owner))

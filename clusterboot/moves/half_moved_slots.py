@@ -16,7 +16,7 @@ from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from clusterboot.base.deadline import note_progress, work_counter
+from clusterboot.base.deadline import note_progress, progress_counter
 from clusterboot.base.slots import ALL_SLOTS, Slots
 from clusterboot.base.wording import duration
 from clusterboot.errors import Problem, Refused, error_from, raise_problems
@@ -33,7 +33,7 @@ from clusterboot.moves.running_jobs import (
     foreign_job_refusals,
     running_jobs,
 )
-from clusterboot.moves.slot_owners import command_calls, read_replication, set_slots, wait_for_state_ok
+from clusterboot.moves.slot_owners import command_calls, read_replication, send_setslot, wait_for_state_ok
 from clusterboot.nodes.views import View, Views, group_pairs, to_int
 from clusterboot.observe.look import look_at
 from clusterboot.plan.open_slots import (
@@ -88,7 +88,7 @@ async def settle_slots(
         mover.report(StepDone(give))
     # After its source has failed over, a target reports the cluster as down until it knows the new owner.
     for tell in todo.set_owners:
-        await set_slots(fleet, views[tell.node], tell.slots, "NODE", tell.owner)
+        await send_setslot(fleet, views[tell.node], tell.slots, "NODE", tell.owner_id)
     if todo.add_slots:
         # A node may have hidden keys until it owned their slots.
         views = (await look_at(fleet, names)).all_views
@@ -96,7 +96,7 @@ async def settle_slots(
         await _reopen(fleet, views[move.node], views[move.peer], move.slots, mover)
     await _drop_leftovers(fleet, views, todo.leftovers, mover)
     for clear in todo.set_stable:
-        await set_slots(fleet, views[clear.node], clear.slots, "STABLE")
+        await send_setslot(fleet, views[clear.node], clear.slots, "STABLE")
     counts = [await count_keys(fleet, views[move.node], move.slots) for move in todo.moves]
     moves = zip(todo.moves, counts, strict=True)
     await mover.run([PlannedMove(move, keys, "copy") for move, keys in moves], views)
@@ -107,9 +107,9 @@ async def _reopen(fleet: Asker, source: View, target: View, slots: Slots, mover:
     """Reopen unfinished slots on the source and the target, and remove outdated values from `source`."""
     await wait_for_state_ok(fleet, target)
     # A replica that has replaced the target is not importing the slots.
-    await set_slots(fleet, target, slots, "IMPORTING", source.id)
+    await send_setslot(fleet, target, slots, "IMPORTING", source.id)
     stable = slots - Slots.from_numbers(slot for slot, _ in source.me.migrating)
-    await set_slots(fleet, source, stable, "MIGRATING", target.id)
+    await send_setslot(fleet, source, stable, "MIGRATING", target.id)
     # Only a promoted replica has outdated values, and it has no migrating slots. A source that still has them
     # was not a replica, so it may have newer values. Valkey 8 replicates SETSLOT, so on Valkey all slots must
     # be checked. Migrating slots are not set again above, because SETSLOT would count as a write, and
@@ -143,8 +143,8 @@ async def _assign_slots(fleet: Asker, views: Views, view: View, slots: Slots) ->
     importing = Slots.from_numbers(slot for slot, _ in view.me.importing)
     others = (other.id for other in views.primaries if other is not view and view.line_for(other.id))
     if other := next(others, None):
-        await set_slots(fleet, view, slots - importing, "IMPORTING", other)
-    await set_slots(fleet, view, slots, "NODE", view.id)
+        await send_setslot(fleet, view, slots - importing, "IMPORTING", other)
+    await send_setslot(fleet, view, slots, "NODE", view.id)
 
 
 async def _watch_for_moves(fleet: Asker, names: Collection[str]) -> Views:
@@ -212,16 +212,16 @@ async def drop_leftover(fleet: Asker, views: Views, leftover: Leftover, mover: M
     # killed, the slots would look like an unfinished move.
     others = (view.id for view in views.primaries if view not in (node, *valid_on) and node.line_for(view.id))
     other = next(others, valid_on[0].id)
-    remaining, note_progress = leftover.slots, work_counter("drop", node.name, leftover.slots)
+    remaining, note_progress = leftover.slots, progress_counter("drop", node.name, leftover.slots)
     while remaining:
         batch, remaining = remaining.take(_BATCH_SLOTS)
         try:
             # Otherwise the node would reply MOVED.
-            await set_slots(fleet, node, batch, "IMPORTING", other)
+            await send_setslot(fleet, node, batch, "IMPORTING", other)
             for database in await read_keyspace(fleet, node):
                 stuck |= await _drop_keys(fleet, node, valid_on, database, batch, None if outdated else mover)
         finally:
-            await set_slots(fleet, node, batch, "STABLE")
+            await send_setslot(fleet, node, batch, "STABLE")
         note_progress()
     return stuck
 

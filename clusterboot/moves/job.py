@@ -46,7 +46,7 @@ class Job(NamedTuple):
     retries: int = 0
 
 
-def job_fields(reply: Reply) -> Iterator[Mapping[str, str]]:
+def parse_jobs(reply: Reply) -> Iterator[Mapping[str, str]]:
     """Yield the fields of each job in a reply; a missing field is empty."""
     for entry in as_list(reply):
         fields = [str(word).strip() for word in as_list(entry)]
@@ -82,7 +82,7 @@ class JobPace(ABC):
     @staticmethod
     def average_key_bytes(source: View) -> int:
         """Return the average size of a key on `source` in bytes, at least 100."""
-        return max(100, to_int(source.info.get("used_memory_dataset", "")) // max(source.keys, 1))
+        return max(100, to_int(source.info.get("used_memory_dataset", "")) // max(source.key_count, 1))
 
     @staticmethod
     def ideal_seconds(blocked: float) -> float:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from itertools import chain
 
 from clusterboot.base.slots import Slots, union
-from clusterboot.base.wording import join_some
+from clusterboot.base.wording import join_few
 from clusterboot.errors import Cause, NodeFailed, Problem, error_from, node_problem, refusal
 from clusterboot.keys.big_keys import big_key_refusals
 from clusterboot.keys.functions import function_copy_problems
@@ -21,7 +21,7 @@ from clusterboot.keys.node_keys import count_keys, select_rejection
 from clusterboot.moves.target_memory import memory_refusals
 from clusterboot.nodes.versions import MoveMethod, move_version_refusal, non_atomic_reason
 from clusterboot.nodes.views import View, Views
-from clusterboot.plan.contents import Contents
+from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.results import PlannedMove
 from clusterboot.safety.preflight import databases_needed
@@ -73,7 +73,7 @@ _LOGIN_TESTS: tuple[Command, ...] = (("CLUSTER", "SYNCSLOTS", "x"), ("SELECT", "
 
 
 async def measure_moves(
-    fleet: Asker, steps: Sequence[MoveSlots], views: Views, contents: Contents | None = None
+    fleet: Asker, steps: Sequence[MoveSlots], views: Views, contents: SlotUsage | None = None
 ) -> tuple[PlannedMove, ...]:
     """Return what each step would move, and how. `contents` has the contents of the slots, if known.
 
@@ -95,7 +95,7 @@ async def measure_moves(
         # A source may still be a replica, which takes over before the slots move.
         by_id = {view.id: view for view in views.values()}
         outgoing = {name: union(step.slots for step in steps if step.node == name) for name, _ in names}
-        owners = {name: by_id.get(views[name].me.primary or "", views[name]) for name in outgoing}
+        owners = {name: by_id.get(views[name].me.primary_id or "", views[name]) for name in outgoing}
         counts = await asyncio.gather(*(count_keys(fleet, owners[name], outgoing[name]) for name in outgoing))
         keys = dict(zip(outgoing, counts, strict=True))
         measured, memory = [], contents.memory if contents is not None else {}
@@ -155,7 +155,7 @@ async def _missing_command_reason(fleet: Asker, source: View, target: View) -> s
         entries = zip(names, as_list(reply), strict=False)
         present = {name for name, entry in entries if as_strings(entry)[:1] == [name]}
         if missing := [name.upper().replace("|", " ") for name in names if name not in present]:
-            return f"{view.name} lacks {join_some(missing)}, which atomic slot migration needs"
+            return f"{view.name} lacks {join_few(missing)}, which atomic slot migration needs"
     return ""
 
 
@@ -194,10 +194,10 @@ async def job_login_problem(fleet: Asker, source: View, target: View, failure: s
 
 async def _database_refusals(fleet: Asker, pairs: Sequence[tuple[View, View]], views: Views) -> list[Problem]:
     """Return a refusal for each target that lacks a database in which one of its sources has keys."""
-    by_last_database = sorted(pairs, key=lambda pair: pair[0].last_database)
+    by_last_database = sorted(pairs, key=lambda pair: pair[0].highest_database)
     # For each target, check only the source that uses the highest database. A target that has this database
     # has all lower ones too.
-    sources = {target.name: source for source, target in by_last_database if source.last_database}
+    sources = {target.name: source for source, target in by_last_database if source.highest_database}
     needed = databases_needed(views.values())
     checks = (_databases(fleet, source, views[name], needed) for name, source in sources.items())
     return [*chain(*await asyncio.gather(*checks))]
@@ -205,7 +205,7 @@ async def _database_refusals(fleet: Asker, pairs: Sequence[tuple[View, View]], v
 
 async def _databases(fleet: Asker, source: View, target: View, needed: int) -> list[Problem]:
     """Return a refusal if `target` lacks `source`'s last database. The hint asks for `needed` databases."""
-    database = source.last_database
+    database = source.highest_database
     if (reply := await select_rejection(fleet, target.name, database)) is None:
         return []
     if reply.denied_or_unknown:

@@ -11,10 +11,10 @@ from collections import Counter
 from collections.abc import Callable, Container, Iterable, Sequence
 from itertools import accumulate
 
-from clusterboot.base.deadline import work_counter
+from clusterboot.base.deadline import progress_counter
 from clusterboot.base.slots import slot_of
 from clusterboot.base.wording import count_of
-from clusterboot.control.write_disks import read_disk
+from clusterboot.control.write_disks import read_persistence
 from clusterboot.errors import ClusterbootError, Exit, Kind, Problem, Refused, warning
 from clusterboot.keys.big_keys import max_dump_bytes
 from clusterboot.keys.node_keys import add_missing_keys, ask_in_db, ask_per_key, batches
@@ -38,9 +38,9 @@ async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -
     """
 
     async def has_keys_from_disk(view: View) -> bool:
-        disk = await read_disk(fleet, view)
+        disk = await read_persistence(fleet, view)
         # A node that starts without nodes.conf claims the slots of its keys, and gives them up to join.
-        gave_up = disk.has_run("cluster|delslots", "cluster|delslotsrange")
+        gave_up = disk.has_executed("cluster|delslots", "cluster|delslotsrange")
         # Redis 6.2 reports neither subcommands nor this field, and a plain AOF leaves it at 0.
         read_file = view.info.get("rdb_last_load_keys_loaded") != "0"
         if view.me.slots:
@@ -49,14 +49,14 @@ async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -
             joined = gave_up or read_file or len(view.peers) == 1
         # With nodes.conf, it loads keys that have moved since its file was written. Before Redis 8.4, it
         # keeps them, and sets their slots to importing. A move's target has received keys since it started.
-        received = disk.has_run("restore-asking", "cluster|syncslots")
+        received = disk.has_executed("restore-asking", "cluster|syncslots")
         stale = (read_file or disk.has_aof) and not (received or gave_up)
         return joined or (stale and (bool(view.me.importing) or view.version.major >= 7))
 
     candidates = [
         view
         for view in views.primaries
-        if view.keys and not was_promoted(view)
+        if view.key_count and not was_promoted(view)
         if view.name in unserved or view.me.importing or not view.me.slots
     ]
     answers = zip(candidates, await asyncio.gather(*map(has_keys_from_disk, candidates)), strict=True)
@@ -92,7 +92,7 @@ class Merge:
     async def add(self, view: View, owner: View, database: int, keys: Sequence[str]) -> frozenset[str]:
         """Copy those of a node's `keys` that `owner` lacks, and return the keys that `owner` accepted."""
         fleet, added = self._fleet, set[str]()
-        note_progress = work_counter("merge", view.name)
+        note_progress = progress_counter("merge", view.name)
         for batch in batches(keys if self.includes(view) else [], _BATCH_KEYS):
             exist = await ask_per_key(fleet, owner.name, database, "EXISTS", batch)
             sizes = await ask_per_key(fleet, view.name, database, "MEMORY USAGE", batch)

@@ -32,7 +32,7 @@ from clusterboot.moves.schedule import Schedule
 from clusterboot.moves.slot_owners import wait_for_agreement, wait_for_state_ok
 from clusterboot.moves.successors import Successors
 from clusterboot.nodes.views import View, Views, group_pairs
-from clusterboot.plan.copy_pace import Pace, first_window
+from clusterboot.plan.copy_pace import CopyPace, first_window
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.results import MoveReport, PlannedMove, RecordAddedKeys, SaveValue
 from clusterboot.wire.ask import Asker, finish_tasks, now
@@ -66,7 +66,7 @@ class Mover:
         self._received: Counter[str] = Counter()  # number of slots received, by target ID
         self._schedule = Schedule()
         self._first_window_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by target
-        self._paces: defaultdict[str, Pace] = defaultdict(Pace)  # by source name
+        self._paces: defaultdict[str, CopyPace] = defaultdict(CopyPace)  # by source name
         self._moved: set[int] = set()
         # Windows whose move was started but not confirmed, by source and target name.
         self._unconfirmed: dict[tuple[str, str], Slots] = {}
@@ -124,7 +124,7 @@ class Mover:
             try:
                 return await work()
             except NodeFailed:
-                if not await self._members.replace_dead(view for view in primaries if view.id != target.id):
+                if not await self._members.wait_if_dead(view for view in primaries if view.id != target.id):
                     raise
                 self.failed_over = True
 
@@ -274,7 +274,7 @@ class Mover:
             return False
         pair, primaries = (source, target), Views(self._members.views).primaries
         others = [view for view in primaries if view.id not in (source.id, target.id)]
-        self.failed_over |= await self._members.replace_dead(others)
+        self.failed_over |= await self._members.wait_if_dead(others)
         try:
             return all(await asyncio.gather(*(wait_for_state_ok(self._fleet, view) for view in pair)))
         except NodeFailed:

@@ -19,7 +19,7 @@ from math import inf
 
 from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots
 from clusterboot.errors import NodeFailed, Refused
-from clusterboot.moves.job import MAX_SILENT_SECONDS, Job, JobPace, Window, job_fields, slots_moving_refusal
+from clusterboot.moves.job import MAX_SILENT_SECONDS, Job, JobPace, Window, parse_jobs, slots_moving_refusal
 from clusterboot.moves.target_losses import STATS_AND_MEMORY, TargetLosses
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, to_int
@@ -57,7 +57,7 @@ def parse(node: str, reply: Reply) -> list[Job]:
             paused=to_int(fields["write_pause_ms"]) / 1000,
             retries=to_int(fields["retries"]),
         )
-        for fields in job_fields(reply)
+        for fields in parse_jobs(reply)
         if fields["id"]
     ]
 

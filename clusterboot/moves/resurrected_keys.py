@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
-from clusterboot.base.wording import count_of, join_some
+from clusterboot.base.wording import count_of, join_few
 from clusterboot.errors import Kind, NodeFailed, warning
 from clusterboot.keys.node_keys import ask_per_key, batches
 from clusterboot.moves.conflicting_values import Warn
@@ -53,7 +53,7 @@ async def warn_of_resurrected(
     names = [f'"{key[:_MAX_KEY_CHARS]}"' + (f" in database {db}" if db else "") for db, key in keys]
     message = f"{target.name} answered too late while receiving {count_of(len(keys), 'key')} from "
     message += f"{source.name}. If clients deleted any of these keys at that time, they may have come back: "
-    message += f"{join_some(names)}."
+    message += f"{join_few(names)}."
     hint = "if your application deletes keys, check which of these should not exist, and delete them again"
     warn(warning("keys-may-be-back", message, source.name, target.name, hint, kind=Kind.KEYS_AT_RISK))
 

@@ -91,7 +91,7 @@ def _describe_jobs(jobs: Iterable[Job], views: Views) -> Iterator[tuple[str, str
     by_target = sorted(jobs, key=lambda job: job.exports)
     for job_id, entries in group_pairs((job.id, job) for job in by_target).items():
         job = entries[0]
-        source, target = views.names.get(job.source, job.source), views.names.get(job.target, job.target)
+        source, target = (views.name_by_id.get(node_id, node_id) for node_id in (job.source, job.target))
         kind = "task" if views[job.node].kind == "redis" else "job"
         reason = f": {job.message}" if job.message and not job.ended else ""
         detail = f"slots {format_ranges(job.slots)} from {source} in {kind} {job_id} ({job.state}{reason})"

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from math import inf
 
 from clusterboot.base.command_lines import STATUS
-from clusterboot.base.deadline import Deadline, note_progress, work_counter
+from clusterboot.base.deadline import Deadline, note_progress, progress_counter
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import duration
 from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem
@@ -43,12 +43,12 @@ _MIN_PARALLEL_SETSLOTS = 12
 _OK_MARGIN_SECONDS = 5.0
 _RESUME_HINT = "rerun the same command to resume"
 
-TellOwner = Callable[[str], Awaitable[None]]
+AnnounceOwner = Callable[[str], Awaitable[None]]
 """Tells a member about the new owner again."""
 
 
 async def wait_for_agreement(
-    fleet: Asker, names: Iterable[str], target: View, slots: Slots, tell: TellOwner | None = None
+    fleet: Asker, names: Iterable[str], target: View, slots: Slots, tell: AnnounceOwner | None = None
 ) -> None:
     """Wait until every member in `names` reports that `target` owns all of `slots`.
 
@@ -102,7 +102,7 @@ def _disagreement_problem(name: str, target: View, slots: Slots) -> Problem:
 
 async def read_replication(fleet: Asker, name: str) -> dict[str, str]:
     """Return a node's INFO replication fields, or none if it rejects the command."""
-    return parse_fields(*await fleet.ask(name, ask.REPLICATION))
+    return parse_fields(*await fleet.ask(name, ask.INFO_REPLICATION))
 
 
 async def command_calls(fleet: Asker, name: str, command: str) -> str:
@@ -119,7 +119,7 @@ async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
     replica, or makes no progress for ten seconds.
     """
     synced = (view for view in views.values() if view.me.is_replica and view.in_sync)
-    replicas = [view.name for view in synced if view.me.primary == target.id]
+    replicas = [view.name for view in synced if view.me.primary_id == target.id]
     if not replicas:
         return 0.0
     start = now()
@@ -166,7 +166,7 @@ def replicates_setslot(node: View) -> bool:
     return node.kind == "valkey" and node.version.major >= 8
 
 
-async def set_slots(
+async def send_setslot(
     fleet: Asker, node: View, slots: Iterable[int], *args: str, retry_all: bool = False
 ) -> None:
     """Send `CLUSTER SETSLOT n args…` to a node for each of `slots`. Raises NodeFailed if one is rejected.
@@ -176,7 +176,7 @@ async def set_slots(
     """
     commands = setslot_commands(slots, *args)
     spread = replicates_setslot(node) and len(commands) >= _MIN_PARALLEL_SETSLOTS
-    note_progress = work_counter("setslot", node.name, *args)
+    note_progress = progress_counter("setslot", node.name, *args)
 
     async def try_send() -> NodeFailed | None:
         try:
@@ -234,15 +234,15 @@ async def hand_over_slots(fleet: Asker, source: View, target: View, slots: Slots
     if target.kind == "redis" and not isinstance(bumped, Rejected):
         await ask_or_raise(fleet, target.name, *_claim_commands(target, slots), timeout=_SETSLOT_SECONDS)
     else:
-        await set_slots(fleet, target, slots, "NODE", target.id)
+        await send_setslot(fleet, target, slots, "NODE", target.id)
     try:
-        await set_slots(fleet, source, slots, "NODE", target.id)
+        await send_setslot(fleet, source, slots, "NODE", target.id)
     except NodeFailed as failed:
         # A source with no slots left may already have become the target's replica, which is fine. It then
         # rejects SETSLOT, or in the case of Valkey 8, disconnects.
         if failed.problems[0].kind is not Kind.SETSLOT_AT_REPLICA:
             [sender] = await read_peers(fleet, source, source)
-            if sender.primary != target.id:
+            if sender.primary_id != target.id:
                 raise
 
 

@@ -22,11 +22,11 @@ from clusterboot.events import Note, Reporter
 from clusterboot.keys.node_keys import setslot_commands
 from clusterboot.moves import slot_owners
 from clusterboot.moves.conflicting_values import outdated_keys
-from clusterboot.moves.slot_owners import TellOwner, set_slots, wait_for_agreement, wait_for_replicas
+from clusterboot.moves.slot_owners import AnnounceOwner, send_setslot, wait_for_agreement, wait_for_replicas
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, group_pairs
 from clusterboot.observe.look import look_at
-from clusterboot.wire.ask import FAST_POLL_SECONDS, REPLICATION, Asker
+from clusterboot.wire.ask import FAST_POLL_SECONDS, INFO_REPLICATION, Asker
 from clusterboot.wire.replies import Command, Rejected
 
 # Pauses writes to a newly promoted replica until its slots are open. The timeout (in milliseconds) ends the
@@ -54,7 +54,7 @@ class Successors:
         self._primaries = [view.name for view in views.values() if not view.me.is_replica]
         self._successors: dict[str, str] = {}
         # Each shard's nodes at the start, under the ID of every primary that the shard has had since.
-        self._shards = group_pairs((view.me.primary or view.id, view) for view in views.values())
+        self._shards = group_pairs((view.me.primary_id or view.id, view) for view in views.values())
 
     def current(self, name: str) -> View:
         """Return the named primary, or its successor if it has been replaced."""
@@ -103,19 +103,19 @@ class Successors:
                 if reopen and source.id != before[0].id:
                     # Tell the target the new owner. It rejects this until it has heard of the new primary.
                     remaining = slots - target.me.slots
-                    await set_slots(self._fleet, target, remaining, "NODE", source.id, retry_all=True)
+                    await send_setslot(self._fleet, target, remaining, "NODE", source.id, retry_all=True)
         if before[1] in dead:
             # Reopen the slots on the target first. The other order would redirect clients in a loop.
             commands = setslot_commands(slots, "IMPORTING", source.id) if reopen else []
             target = await self._wait_for_successor(target, *commands)
             if reopen:
                 remaining = slots - target.me.slots
-                await set_slots(self._fleet, source, remaining, "MIGRATING", target.id, retry_all=True)
+                await send_setslot(self._fleet, source, remaining, "MIGRATING", target.id, retry_all=True)
         for old, new in zip(before, (source, target), strict=True):
             self._record_successor(old, new)
         return source, target
 
-    async def replace_dead(self, primaries: Iterable[View]) -> bool:
+    async def wait_if_dead(self, primaries: Iterable[View]) -> bool:
         """Wait until any dead nodes among `primaries` have successors, and return whether there were any.
 
         The caller must set a time limit. Returns False if a dead primary has no replica, because the other
@@ -126,7 +126,7 @@ class Successors:
             self._record_successor(view, await self._wait_for_successor(view))
         return bool(dead)
 
-    async def confirm_move(self, target: View, slots: Slots, tell: TellOwner | None = None) -> float:
+    async def confirm_move(self, target: View, slots: Slots, tell: AnnounceOwner | None = None) -> float:
         """Wait until all primaries know that `target` owns `slots`, and its replicas have the new keys.
 
         Returns how many seconds the replicas took. `tell` is passed to `wait_for_agreement`.
@@ -160,7 +160,7 @@ class Successors:
     async def _has_died(self, view: View) -> bool:
         """Return whether a primary is down, has restarted or has become a replica."""
         try:
-            fields = parse_fields(*await self._fleet.ask(view.name, ("INFO", "server"), REPLICATION))
+            fields = parse_fields(*await self._fleet.ask(view.name, ("INFO", "server"), INFO_REPLICATION))
         except NodeFailed:
             return True
         return fields.get("run_id", view.run_id) != view.run_id or fields.get("role") != "master"
@@ -201,7 +201,7 @@ class Successors:
         name, pause = view.name, [_CLIENT_PAUSE] if setslots else []
         while True:
             with suppress(NodeFailed):  # it may come back
-                *paused, id_, reply = await self._fleet.ask(name, *pause, _MYID, REPLICATION)
+                *paused, id_, reply = await self._fleet.ask(name, *pause, _MYID, INFO_REPLICATION)
                 if isinstance(id_, str) and not isinstance(id_, Rejected) and id_ != view.id:
                     break
                 if parse_fields(reply).get("role") == "master":

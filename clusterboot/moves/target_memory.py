@@ -26,9 +26,9 @@ def memory_refusals(moves: Sequence[PlannedMove], views: Views) -> list[Problem]
         step, source = move.step, views[move.step.node]
         size: float | None = move.size
         if size is None:
-            share = max(move.keys / max(source.keys, 1), len(step.slots) / max(len(source.me.slots), 1))
+            share = max(move.keys / max(source.key_count, 1), len(step.slots) / max(len(source.me.slots), 1))
             # Slots without any keys need no memory.
-            size = data_size(source.info) * min(share, 1.0) if source.keys else 0
+            size = data_size(source.info) * min(share, 1.0) if source.key_count else 0
         needed[step.peer] += _HEADROOM_FACTOR * size
     problems = []
     for name, extra in needed.items():

@@ -15,7 +15,7 @@ from math import ceil, inf
 
 from clusterboot.base.slots import SLOT_COUNT
 from clusterboot.errors import NodeFailed, Refused
-from clusterboot.moves.job import MAX_SILENT_SECONDS, Job, JobPace, Window, job_fields, slots_moving_refusal
+from clusterboot.moves.job import MAX_SILENT_SECONDS, Job, JobPace, Window, parse_jobs, slots_moving_refusal
 from clusterboot.nodes.views import View
 from clusterboot.plan.copy_pace import leading_slots
 from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, now, poll_while
@@ -56,7 +56,7 @@ def parse(node: str, reply: Reply) -> list[Job]:
             moved=fields["state"] == "success",
             stuck=fields["state"] == _WAITING_TO_PAUSE and fields["operation"] == "EXPORT",
         )
-        for fields in job_fields(reply)
+        for fields in parse_jobs(reply)
         if fields["name"]
     ]
 
@@ -216,7 +216,7 @@ class ValkeyPace(JobPace):
     def __init__(self, source: View) -> None:
         """Start with a job that is short even on a slow host or with large values."""
         by_bytes = max(1, self._MANY_BYTES // self.average_key_bytes(source))
-        large = source.keys * self._SMALL_SLOTS > min(self._MANY_KEYS, by_bytes) * len(source.me.slots)
+        large = source.key_count * self._SMALL_SLOTS > min(self._MANY_KEYS, by_bytes) * len(source.me.slots)
         self.slots = self._max_slots = SLOT_COUNT if large else self._SMALL_SLOTS
         keys, self._ideal_pause = self._LARGE_JOB if large else self._SMALL_JOB
         self.keys = min(keys, by_bytes)

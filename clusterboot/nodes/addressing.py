@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_ip_address, is_loopback_address
 from clusterboot.base.command_lines import call_line, config_set_lines
-from clusterboot.base.wording import inflect, join_some, join_words, with_verb
+from clusterboot.base.wording import inflect, join_few, join_words, with_verb
 from clusterboot.errors import Problem, refusal
 from clusterboot.nodes.ports import bus_has_tls, peer_port
 from clusterboot.nodes.views import View, Views, group_pairs, to_int
@@ -170,16 +170,16 @@ def unusable_announcements(topology: Topology, views: Views) -> Iterator[Problem
             hint=_ANNOUNCE_HINT,
             commands=config_set_lines({node.name: {ANNOUNCE_PORT: node.port} for node in portless}),
         )
-    by_name = [node.name for node in nodes if _prefers_hostnames(views[node.name])]
-    if by_name and (nameless := [node.name for node in nodes if not views[node.name].me.hostname]):
+    redirecting = [node.name for node in nodes if _prefers_hostnames(views[node.name])]
+    if redirecting and (nameless := [node.name for node in nodes if not views[node.name].me.hostname]):
         yield refusal(
             "announce-unusable",
-            f"{with_verb(by_name, 'redirects')} clients to hostnames ({_ENDPOINT_TYPE}), but "
+            f"{with_verb(redirecting, 'redirects')} clients to hostnames ({_ENDPOINT_TYPE}), but "
             f"{with_verb(nameless, 'has')} no hostname, so clients get a question mark instead.",
             nameless[0],
-            hint=f"make {join_words(by_name)} redirect clients to IP addresses, or set {_HOSTNAME} on "
+            hint=f"make {join_words(redirecting)} redirect clients to IP addresses, or set {_HOSTNAME} on "
             f"{join_words(nameless)}, {_PERSIST_HINT}",
-            commands=(call_line(by_name, f"CONFIG SET {_ENDPOINT_TYPE} ip"),),
+            commands=(call_line(redirecting, f"CONFIG SET {_ENDPOINT_TYPE} ip"),),
         )
 
 
@@ -220,7 +220,7 @@ def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Pr
         what = "bus address" if address.setting == ANNOUNCE_BUS_PORT else "address"
         yield refusal(
             "announce-unusable",
-            f"{join_some(names)} announce the same {what}, "
+            f"{join_few(names)} announce the same {what}, "
             f"{Endpoint(address.hosts[0], address.port)}, but only one of them can be reached there.",
             names[0],
             names[1],

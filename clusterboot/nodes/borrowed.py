@@ -324,7 +324,7 @@ def no_boost_reason(topology: Topology, views: Views, *, wanted: bool, replicas:
     """
     if not wanted or not topology.boost:
         return "turned off"
-    serving = [name for name, view in views.items() if view.state_ok or view.keys]
+    serving = [name for name, view in views.items() if view.state_ok or view.key_count]
     if serving:
         return f"{min(serving, key=lambda name: not views[name].me.slots)} is already live"
     for name, view in views.items():

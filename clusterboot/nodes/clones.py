@@ -57,7 +57,9 @@ def same_id_refusal(
     copies = [str(at) for at in (*clones, *silent)]
     # If both have as many keys, keep the server that is in the topology. Uptime cannot decide, because an
     # original that has restarted has a lower uptime than its copy.
-    other = next((at for at, view in clones.items() if view.keys <= node.keys), next(iter(silent), None))
+    other = next(
+        (at for at, view in clones.items() if view.key_count <= node.key_count), next(iter(silent), None)
+    )
     stop, where = call_line([node.name], "SHUTDOWN SAVE"), f"List {copies[0]} in its place. "
     if other is not None:
         plain_port = peer_port(clones[other], tls=False) if other in clones else other.port
@@ -82,4 +84,4 @@ def _describe_server(name: str, view: View) -> str:
     seconds = view.uptime
     unit, size = next(((unit, size) for unit, size in _TIME_UNITS if seconds >= 2 * size), _TIME_UNITS[-1])
     uptime = "running" if seconds < 0 else f"up for {count_of(seconds // size, unit)}"
-    return f"{name} ({uptime}, {count_of(view.keys, 'key')})"
+    return f"{name} ({uptime}, {count_of(view.key_count, 'key')})"

@@ -22,10 +22,10 @@ from clusterboot.nodes.views import View, to_int
 SAVE, REWRITE_AOF = "SAVE", "BGREWRITEAOF"
 
 
-class Disk(NamedTuple):
+class Persistence(NamedTuple):
     """A node's current INFO fields, including commandstats, and its persistence settings (if readable)."""
 
-    node: View
+    view: View
     info: Mapping[str, str]
     config: Mapping[str, str]
 
@@ -39,7 +39,7 @@ class Disk(NamedTuple):
         """Whether it has function libraries in memory."""
         return to_int(self.info.get("number_of_libraries", "")) > 0
 
-    def has_run(self, *commands: str) -> bool:
+    def has_executed(self, *commands: str) -> bool:
         """Whether any of these commands has succeeded since the node started. Probes do not count."""
         for command in commands:
             line = self.info.get(f"cmdstat_{command}", "")
@@ -56,19 +56,19 @@ class Disk(NamedTuple):
     @property
     def was_flushed(self) -> bool:
         """Whether an empty node may have been flushed since its last save, so that dump.rdb has the keys."""
-        return not self.has_aof and self.has_unsaved_writes and self.has_run("flushall", "flushdb")
+        return not self.has_aof and self.has_unsaved_writes and self.has_executed("flushall", "flushdb")
 
     @property
     def has_stale_rdb(self) -> bool:
         """Whether an empty node would load keys or functions from dump.rdb that it has since given up."""
         # Redis does not count the keys that it deletes after an atomic move as changes.
-        differs = self.has_unsaved_writes or self.has_functions or self.has_run("cluster|syncslots")
+        differs = self.has_unsaved_writes or self.has_functions or self.has_executed("cluster|syncslots")
         return differs and not self.has_aof and not self.was_flushed
 
     @property
     def commands_after_reset(self) -> tuple[str, ...]:
         """The commands that empty the files of a node once it has been reset."""
-        if self.node.keys:
+        if self.view.key_count:
             return (SAVE, REWRITE_AOF) if self.has_aof else (SAVE,)
         return (SAVE,) if self.has_stale_rdb else ()
 
@@ -83,9 +83,9 @@ def has_aof_move_bug(view: View) -> bool:
     return faulty and view.info.get("aof_enabled") == "1"
 
 
-def outdated_disk_warning(disk: Disk, reason: str) -> Problem:
+def outdated_disk_warning(disk: Persistence, reason: str) -> Problem:
     """Return the warning that a node's files are out of date, with a remedy that stays safe."""
-    view = disk.node
+    view = disk.view
     message = f"{view.name} would load outdated data at its next start, because {reason}."
     problem = warning("disk-outdated", message, view.name, kind=Kind.KEYS_AT_RISK)
     if not disk.has_aof and disk.config.get("save") == "":

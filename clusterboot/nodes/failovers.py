@@ -26,18 +26,18 @@ def last_copy_reason(former: Collection[str], views: Views) -> str | None:
     epoch = min(line.epoch for line in views.lines if line.id in former)
     newest_first = sorted(views.lines, key=lambda line: -line.epoch)
     candidates = [*dict.fromkeys(line.id for line in newest_first if line.slots and line.epoch > epoch)]
-    if not views.names.keys() >= {*candidates}:
+    if not views.name_by_id.keys() >= {*candidates}:
         return "a node that may have replaced it is down"
     latest = candidates[: len(former)]
     for view in views.values():
         # A replica counts too: it may have been the new primary, and have passed on what a restart left it.
         heard = (view.last_heard.get(node_id, _AT_START_SECONDS) for node_id in former)
-        if (view.id in candidates or view.me.primary in latest) and min(heard) < _AT_START_SECONDS:
+        if (view.id in candidates or view.me.primary_id in latest) and min(heard) < _AT_START_SECONDS:
             return f"{view.name} has restarted since it last heard from it"
-    reassigned = any("given_slots" in views[views.names[node_id]].info for node_id in candidates)
-    new = [views[views.names[node_id]] for node_id in latest]
+    reassigned = any("given_slots" in views[views.name_by_id[node_id]].info for node_id in candidates)
+    new = [views[views.name_by_id[node_id]] for node_id in latest]
     # Clients may have emptied the shard, but a copy of the directory is cheap.
-    empty = not all(view.keys for view in new) and any(view.keys for view in views.values())
+    empty = not all(view.key_count for view in new) and any(view.key_count for view in views.values())
     have_data = all(took_over_with_data(view, views) for view in new)
     if reassigned or empty or len(new) < len(former) or not have_data:
         return "no running node is known to have taken over its data"
@@ -72,6 +72,6 @@ def _has_empty_slots(primary: View, views: Views) -> bool:
     others = [view for view in views.primaries if view.me.slots and view is not primary]
     return bool(others) and all(
         slots > _IMBALANCE_FACTOR * len(other.me.slots)
-        and _IMBALANCE_FACTOR * primary.keys * len(other.me.slots) < other.keys * slots
+        and _IMBALANCE_FACTOR * primary.key_count * len(other.me.slots) < other.key_count * slots
         for other in others
     )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from clusterboot.base.command_lines import UP
-from clusterboot.base.wording import count_of, inflect, join_some, join_words, with_verb
+from clusterboot.base.wording import count_of, inflect, join_few, join_words, with_verb
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.nodes import borrowed
 from clusterboot.nodes.borrowed import BARRIER, DEFAULTS, NO_FAILOVER, NODE_TIMEOUT, decode_mark, is_mark
@@ -20,7 +20,7 @@ def borrowed_setting_warnings(views: Views) -> Iterator[Problem]:
         yield warning(
             "lowered-timers-found",
             f"{count_of(len(names), 'node has', 'nodes have')} {change}, set by a run that is still active "
-            f"or was interrupted: {join_some(names)}.",
+            f"or was interrupted: {join_few(names)}.",
             names[0],
             hint=f"if no other run is active, '{UP}' restores the original values",
             kind=Kind.SETTINGS_LOWERED,

@@ -64,8 +64,8 @@ def successor_of(node_id: str, views: Views) -> View | None:
     Offsets are comparable only under the same replication ID. So the candidates are the replicas that have
     the same replication ID as the replica that heard from the primary last.
     """
-    replicas = [view for view in views.values() if view.me.primary == node_id]
-    empty = [view for view in replicas if not (view.keys or view.in_sync) and view.repl_offset]
+    replicas = [view for view in views.values() if view.me.primary_id == node_id]
+    empty = [view for view in replicas if not (view.key_count or view.in_sync) and view.repl_offset]
     candidates = [view for view in replicas if view.shard_keys] or empty
     if not candidates:
         return None
@@ -83,7 +83,7 @@ def link_down_seconds(view: View) -> int | None:
 
 def members_unaware_of(replica: View, views: Views) -> list[View]:
     """Return the members that know a replica's primary but not the replica, and so ignore it."""
-    members = (view for view in views.values() if view.line_for(replica.me.primary or ""))
+    members = (view for view in views.values() if view.line_for(replica.me.primary_id or ""))
     return [view for view in members if replica.line_for(view.id) and not view.line_for(replica.id)]
 
 
@@ -106,7 +106,7 @@ def has_majority(views: Views, gone: int) -> bool:
 def _voter_ids(views: Views) -> set[str]:
     """Return the IDs of the primaries with slots that either answer or are seen by a member."""
     lines = {peer.id for peer in views.lines if peer.slots and peer.healthy and not peer.is_replica}
-    return (lines - views.names.keys()) | {view.id for view in views.primaries if view.me.slots}
+    return (lines - views.name_by_id.keys()) | {view.id for view in views.primaries if view.me.slots}
 
 
 def takeover_order(views: Views, dead: Collection[str]) -> Iterator[tuple[LostPrimary, bool]]:

@@ -7,7 +7,7 @@ from shlex import quote
 from typing import Any
 
 from clusterboot.base.command_lines import call_line
-from clusterboot.base.wording import inflect, join_some, with_verb
+from clusterboot.base.wording import inflect, join_few, with_verb
 from clusterboot.errors import Kind, Problem, refusal, warning
 from clusterboot.nodes.ports import password_in_shell
 from clusterboot.nodes.views import Views, group_pairs
@@ -24,7 +24,7 @@ _FROM_VARIABLE = f'"${{{_AUTH_VARIABLE}:?set it to the password}}"'
 
 def primary_by_replica(views: Views) -> dict[str, str]:
     """Return the name of each replica's primary, by replica name."""
-    primaries = {name: views.names.get(view.me.primary or "") for name, view in views.items()}
+    primaries = {name: views.name_by_id.get(view.me.primary_id or "") for name, view in views.items()}
     return {name: primary for name, primary in primaries.items() if primary is not None}
 
 
@@ -95,7 +95,7 @@ def masterauth_warnings(primary_of: _Pairs, views: Views, nodes: Iterable[Node])
     if pairs:
         primaries, replicas = list(pairs), list(pairs.values())
         message = f"{with_verb(primaries, 'has')} no masterauth, so after a failover "
-        message += f"{inflect('it', primaries)} cannot replicate {join_some(replicas)}, "
+        message += f"{inflect('it', primaries)} cannot replicate {join_few(replicas)}, "
         message += f"which {inflect('requires', replicas)} a password."
         remedy = _missing_auth_remedy(primary_of, views, nodes)
         yield warning("primary-without-masterauth", message, primaries[0], replicas[0], **remedy)

@@ -60,7 +60,7 @@ def is_full(view: View) -> bool:
         # A database line looks like "keys=3,expires=0,avg_ttl=0".
         databases = [line for name, line in view.info.items() if name.startswith("db")]
         return all(",expires=0," in line for line in databases)
-    return policy == "noeviction" or (policy.startswith("allkeys-") and not view.keys)
+    return policy == "noeviction" or (policy.startswith("allkeys-") and not view.key_count)
 
 
 def data_size(info: Mapping[str, str]) -> int:
@@ -80,7 +80,7 @@ def has_backlog(view: View) -> bool:
     return view.info.get("repl_backlog_active") == "1"
 
 
-def backlog_growth(view: View) -> int:
+def backlog_headroom(view: View) -> int:
     """Return how many bytes a node's replication backlog can still grow; they count toward maxmemory."""
     size = to_int(view.info.get("repl_backlog_size", ""))
     return max(0, size - to_int(view.info.get("mem_replication_backlog", "")))

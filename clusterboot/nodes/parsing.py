@@ -72,10 +72,10 @@ def parse_nodes(text: str, cache: LineCache | None = None) -> tuple[Peer, ...]:
     return tuple(peers)
 
 
-def flag_unlinked(peers: tuple[Peer, ...], links: Iterable[object]) -> tuple[Peer, ...]:
+def with_unlinked(peers: tuple[Peer, ...], links: Iterable[object]) -> tuple[Peer, ...]:
     """Return `peers`, flagged as disconnected if the CLUSTER LINKS reply has no established link to them."""
     linked = {id_ for id_, established in link_states(links) if established}
-    return flag_disconnected(peers, {peer.id for peer in peers} - linked)
+    return with_disconnected(peers, {peer.id for peer in peers} - linked)
 
 
 def link_states(links: Iterable[object]) -> Iterator[tuple[str, bool]]:
@@ -94,14 +94,14 @@ def outbound_links(links: Iterable[object]) -> Iterator[dict[str, str]]:
             yield fields
 
 
-def flag_silent(peers: tuple[Peer, ...], reply: str, cluster: Mapping[str, str]) -> tuple[Peer, ...]:
+def with_silent(peers: tuple[Peer, ...], reply: str, cluster: Mapping[str, str]) -> tuple[Peer, ...]:
     """Return `peers`, flagged as disconnected if they do not answer. This is a guess, without CLUSTER LINKS.
 
     `reply` is the CLUSTER NODES reply that `peers` came from, and `cluster` has the CLUSTER INFO fields. It
     takes a few seconds to detect a node that was dialed but never answered.
     """
     isolated = cluster.get("cluster_stats_messages_received") == "0"
-    return flag_disconnected(peers, {peer.id for peer in peers} if isolated else silent_ids(reply))
+    return with_disconnected(peers, {peer.id for peer in peers} if isolated else silent_ids(reply))
 
 
 def silent_ids(reply: str) -> set[str]:
@@ -128,7 +128,7 @@ def last_pong_times(reply: str, view: View) -> dict[str, float]:
     return {id_: time - (int(clock) - view.uptime) for id_, time in answers}
 
 
-def flag_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[Peer, ...]:
+def with_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[Peer, ...]:
     """Return `peers`, flagged as disconnected if their ID is in `lost`."""
     return tuple(
         peer._replace(connected=False) if peer.connected and peer.id in lost and not peer.myself else peer
@@ -152,7 +152,7 @@ def _parse_peer(fields: list[str]) -> Peer:
         port=to_int(port),
         bus_port=to_int(bus),
         flags=flags,
-        primary=primary if _ID.fullmatch(primary) else None,
+        primary_id=primary if _ID.fullmatch(primary) else None,
         epoch=to_int(epoch),
         connected=link == "connected" or "myself" in flags,
         slots=union(Slots.parse(field) for field in slot_fields if not field.startswith("[")),

@@ -99,7 +99,7 @@ def dials_old_address(replica: View, primary: View) -> bool:
     if not host or replica.in_sync or replica.info.get("master_sync_in_progress") == "1":
         return False
     line = replica.line_for(primary.id)
-    if line is None or not line.healthy or replica.me.primary != primary.id:
+    if line is None or not line.healthy or replica.me.primary_id != primary.id:
         return False
     # A replica that uses TLS dials port 0 if it started before its primary had a tls-port.
     portless = replica.info.get("master_port") == "0" and to_int(primary.config.get("tls-port", "")) > 0

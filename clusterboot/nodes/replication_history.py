@@ -72,7 +72,8 @@ def bytes_ahead(replica: View, primary: View) -> float:
         info.get("master_replid2"): to_int(info.get("second_repl_offset", "")) - 1,
         info.get("master_replid"): to_int(info.get("master_repl_offset", "")),
     }
-    return replica.repl_offset - ends.get(replica.info.get("master_replid", ""), -inf) if replica.keys else 0
+    shared_offset = ends.get(replica.info.get("master_replid", ""), -inf)
+    return replica.repl_offset - shared_offset if replica.key_count else 0
 
 
 def bytes_ahead_of_replica(replica: View, other: View) -> float:

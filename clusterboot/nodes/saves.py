@@ -28,7 +28,7 @@ def save_progress(node: View, persistence: Mapping[str, str]) -> list[int]:
     therefore counts too, but only for as long as a slow disk would need. Both limits come from the earlier
     view `node`, because otherwise the periodic saves of a growing node would keep setting new records.
     """
-    keys = min(to_int(persistence.get("current_save_keys_processed", "")), node.keys)
+    keys = min(to_int(persistence.get("current_save_keys_processed", "")), node.key_count)
     max_seconds = (memory_and_limit(node)[0] or 0) // _MIN_BYTES_PER_SECOND
     counters: list[int] = []
     for running, age in _CHILD_PROCESS_FIELDS.items():

@@ -15,7 +15,7 @@ from itertools import permutations
 from typing import Literal
 
 from clusterboot.base.command_lines import DOWN
-from clusterboot.base.wording import it_or_them, join_some, join_words, with_verb
+from clusterboot.base.wording import it_or_them, join_few, join_words, with_verb
 from clusterboot.errors import Kind, Lasting, Problem, not_ready, refusal, warning
 from clusterboot.nodes.views import View, Views, group_pairs
 
@@ -73,7 +73,7 @@ def rdb_format_of(view: View) -> RdbFormat:
     return next((number for since, number in formats.items() if version >= since), None)
 
 
-def is_readable(sent: RdbFormat, reader: RdbFormat) -> bool:
+def rdb_readable(sent: RdbFormat, reader: RdbFormat) -> bool:
     """Return whether a server whose own format is `reader` can read the format `sent`; True if unknown."""
     if sent is None or reader is None:
         return True
@@ -88,7 +88,7 @@ def server_title(view: View) -> str:
 
 def can_replicate(primary: View, replica: View) -> bool:
     """Return whether the version of `replica` can replicate that of `primary`, whatever data it has."""
-    return is_readable(rdb_format_of(primary), rdb_format_of(replica))
+    return rdb_readable(rdb_format_of(primary), rdb_format_of(replica))
 
 
 def can_replicate_for_now(primary: View, replica: View) -> bool:
@@ -147,7 +147,7 @@ def replica_version_refusals(primary_of: Mapping[str, str], views: Views) -> Ite
         replica = views[name]
         if can_replicate(views[primary], replica):
             continue
-        if replica.me.primary != views[primary].id:
+        if replica.me.primary_id != views[primary].id:
             planned.append((name, primary))
         elif not replica.in_sync and replica.info.get("master_link_down_since_seconds") == "-1":
             running.append((name, primary))
@@ -158,7 +158,7 @@ def replica_version_refusals(primary_of: Mapping[str, str], views: Views) -> Ite
             if len(group) > 1:
                 what = f"{len(group)} nodes cannot replicate their primaries"
                 pairings = [f"{replica} with primary {source}" for replica, source in group]
-                details = f" ({join_some(pairings)})"
+                details = f" ({join_few(pairings)})"
             message = f"{what}: {_incompatibility(views[primary], views[name])}{details}."
             hint = advice.format(join_words([replica for replica, _ in group]))
             yield refusal("versions-cannot-replicate", message, name, primary, hint, kind=Kind.CANNOT_SYNC)
@@ -173,7 +173,7 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
     older: list[_Pair] = []
     for name, source in primary_of.items():
         replica, primary = views[name], views[source]
-        same_shard = (replica.me.primary or replica.id) == (primary.me.primary or primary.id)
+        same_shard = (replica.me.primary_id or replica.id) == (primary.me.primary_id or primary.id)
         if not can_replicate(primary, replica):
             older += [(name, source)] if same_shard and replica.in_sync else []
         elif not can_replicate(replica, primary):
@@ -181,7 +181,7 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
     for group in _group_by_versions(newer, views):
         name, source = group[0]
         sources = list(dict.fromkeys(source for _, source in group))
-        what = f"{join_some(sources)} cannot replicate {name if len(group) == 1 else 'the newer replicas'}"
+        what = f"{join_few(sources)} cannot replicate {name if len(group) == 1 else 'the newer replicas'}"
         message = f"after a failover {what}: {_incompatibility(views[name], views[source])}."
         hint = "finish the upgrade soon: run CLUSTER FAILOVER on the newer node, then upgrade the older one"
         yield warning("failover-not-followed", message, source, name, hint)
@@ -243,7 +243,7 @@ def non_atomic_reason(source: View, target: View, members: Iterable[View] = ()) 
 def move_version_refusal(source: View, target: View, method: MoveMethod) -> Problem | None:
     """Return why slots cannot move from `source` to `target`; None if they can or a version is unknown."""
     by_commands = method == "atomic" and source.kind == "valkey"
-    if by_commands or is_readable(rdb_format_of(source), rdb_format_of(target)):
+    if by_commands or rdb_readable(rdb_format_of(source), rdb_format_of(target)):
         return None
     message = f"slots cannot move from {source.name} to {target.name}: {_format_mismatch(source, target)}."
     hint = f"upgrade {target.name} first, or leave the slots on {source.name}"

@@ -27,8 +27,8 @@ Item = TypeVar("Item")
 class Peer(NamedTuple):
     """One line of CLUSTER NODES: how a node (the lister) describes another node or itself.
 
-    `ip` is empty and `port` is 0 if the lister does not know them; `bus_port` is 0 before Redis 4. `primary`
-    is the ID of a replica's primary. `connected` is the state of the lister's link to the node, and is True
+    `ip` is empty and `port` is 0 if the lister does not know them; `bus_port` is 0 before Redis 4. Only a
+    replica has a `primary_id`. `connected` is the state of the lister's link to the node, and is True
     in the lister's own line. `hostname` is the node's announced hostname, or empty.
 
     `migrating` and `importing` have the open slots, each with the ID of the other node in the move. They
@@ -40,7 +40,7 @@ class Peer(NamedTuple):
     port: int
     bus_port: int
     flags: frozenset[str]
-    primary: str | None
+    primary_id: str | None
     epoch: int
     connected: bool
     slots: Slots
@@ -56,7 +56,7 @@ class Peer(NamedTuple):
     @property
     def assignment(self) -> tuple[bool, str | None, Slots]:
         """Its role, its primary and its slots."""
-        return self.is_replica, self.primary, self.slots
+        return self.is_replica, self.primary_id, self.slots
 
     @property
     def open_slots(self) -> Slots:
@@ -148,12 +148,12 @@ class View:
     last_heard: Mapping[str, float] = field(default_factory=dict)  # see `parsing.last_pong_times`
 
     @property
-    def keys(self) -> int:
+    def key_count(self) -> int:
         """The number of keys in all databases."""
         return sum(self.databases.values())
 
     @property
-    def last_database(self) -> int:
+    def highest_database(self) -> int:
         """The highest database that has keys; 0 if there are no keys."""
         return max((database for database, keys in self.databases.items() if keys), default=0)
 
@@ -193,7 +193,7 @@ class View:
         return not (self.misconf.startswith("MISCONF") if me.is_replica else self.misconf and me.slots)
 
     @property
-    def good_replicas(self) -> tuple[int, int]:
+    def replica_quorum(self) -> tuple[int, int]:
         """How many replicas are keeping up with it, and how many a write requires (min-replicas-to-write).
 
         INFO has the first number only if writes require replicas. If CONFIG is refused, assume they need one.
@@ -206,7 +206,7 @@ class View:
     @property
     def lacks_replicas(self) -> bool:
         """Whether it rejects all writes because too few replicas are keeping up with it."""
-        good, wanted = self.good_replicas
+        good, wanted = self.replica_quorum
         return good < wanted
 
     @property
@@ -320,19 +320,19 @@ class Views(dict[str, View]):
     """
 
     @cached_property
-    def names(self) -> Mapping[str, str]:
+    def name_by_id(self) -> Mapping[str, str]:
         """The name of each node, by ID."""
         return {view.id: name for name, view in self.items()}
 
     @property
-    def ids(self) -> dict[str, str]:
+    def id_by_name(self) -> dict[str, str]:
         """The ID of each node, by name."""
         return {name: view.id for name, view in self.items()}
 
     @cached_property
     def fresh(self) -> bool:
         """Whether no node knows another one or has slots or keys, so there is nothing to keep."""
-        return all(len(view.peers) == 1 and not (view.me.slots or view.keys) for view in self.values())
+        return all(len(view.peers) == 1 and not (view.me.slots or view.key_count) for view in self.values())
 
     @cached_property
     def mixed_versions(self) -> bool:
@@ -350,7 +350,7 @@ class Views(dict[str, View]):
         lines: defaultdict[str, dict[str, Peer]] = defaultdict(dict)
         for name, view in self.items():
             for peer in view.peers:
-                if peer.id not in self.names and not peer.handshake:
+                if peer.id not in self.name_by_id and not peer.handshake:
                     lines[peer.id][name] = peer
         return dict(lines)
 

@@ -38,7 +38,7 @@ def waiting_replicas(views: Views) -> Mapping[str, list[View]]:
     for view in views.values():
         if view.me.is_replica and not view.in_sync:
             dialed = (name for name, other in views.items() if is_dialing(view, other))
-            if source := views.names.get(view.me.primary or "") or next(dialed, None):
+            if source := views.name_by_id.get(view.me.primary_id or "") or next(dialed, None):
                 waiting.setdefault(source, []).append(view)
     return waiting
 
@@ -60,7 +60,7 @@ def is_superseded(replica: View, primary: View) -> bool:
     """
     # The uptimes are whole seconds, and a rolling restart can do both nodes within one.
     restarted_later = link_down_seconds(replica) is None and primary.uptime >= replica.uptime - 1
-    follows = replica.me.primary == primary.id and not (replica.shard_keys or replica.reassigned_keys)
+    follows = replica.me.primary_id == primary.id and not (replica.shard_keys or replica.reassigned_keys)
     elected = "cluster_stats_messages_auth-ack_received" in primary.cluster
     by_operator = "told_to_fail_over" in primary.info or not elected
     protected = has_hold_delay(primary) and by_operator and replica.info.get("sync_full") != "0"
@@ -102,7 +102,7 @@ def may_be_newer(replica: View, source: View) -> bool:
     return restarted or (bytes_ahead(replica, source) < inf and replica.uptime < 2 * replica.node_timeout)
 
 
-def has_outlived(replica: View, primary: View) -> bool:
+def is_newer_than(replica: View, primary: View) -> bool:
     """Whether a replica is newer than its primary, which has had no writes since it loaded its RDB file."""
     ahead, link_down = bytes_ahead(replica, primary), link_down_seconds(replica)
     # Without a common history, the replica is newer if it stayed connected until the primary stopped.
@@ -111,7 +111,7 @@ def has_outlived(replica: View, primary: View) -> bool:
     return is_newer and is_unchanged_since_load(primary)
 
 
-def loses_nothing(replica: View, source: View) -> bool:
+def is_sync_lossless(replica: View, source: View) -> bool:
     """Whether a comparison has shown that a full sync undoes none of a replica's writes.
 
     If the replica is known to be newer, keys that only `source` has are deletions that the sync would undo.
@@ -119,10 +119,10 @@ def loses_nothing(replica: View, source: View) -> bool:
     difference = replica.difference
     if difference is None or not difference.harmless:
         return False
-    return not (difference.source_only and has_outlived(replica, source))
+    return not (difference.source_only and is_newer_than(replica, source))
 
 
 def newest_replica(replicas: list[View]) -> View:
     """Return the replica that most likely has every other replica's writes; only a comparison proves it."""
     common_history = len({replica.info.get("master_replid") for replica in replicas}) == 1
-    return max(replicas, key=lambda replica: (replica.repl_offset if common_history else 0, replica.keys))
+    return max(replicas, key=lambda view: (view.repl_offset if common_history else 0, view.key_count))

@@ -35,7 +35,7 @@ async def find_urgent_problems(
 
     `ids` maps the names of the nodes that are `away` to their IDs.
     """
-    merged = await _merge_problems(fleet, topology, views, ids, until=until)
+    merged = await _check_cluster_merge(fleet, topology, views, ids, until=until)
     return merged or rescue.urgent_problems(views, ids, away)
 
 
@@ -65,16 +65,16 @@ async def examine_closely(
     return goal
 
 
-async def _merge_problems(
+async def _check_cluster_merge(
     fleet: Asker, topology: Topology, views: Views, away: Mapping[str, str], *, until: float
 ) -> tuple[Problem, ...]:
     """Return a problem if members that are not in the topology belong, or may belong, to another cluster."""
     auth, unlisted, silent, asked = topology.nodes[0].auth, Views(), dict[str, Problem](), set[str]()
-    sync_sources = {view.me.primary for view in views.values() if view.keys and not view.in_sync}
+    sync_sources = {view.me.primary_id for view in views.values() if view.key_count and not view.in_sync}
 
     def is_unrelated(line: Peer) -> bool:
         """Whether an unlisted node neither replicates one of our nodes nor is about to sync to one."""
-        return line.id not in sync_sources and line.primary not in views.names
+        return line.id not in sync_sources and line.primary_id not in views.name_by_id
 
     while len(asked) < SMALL_CLUSTER:  # unlisted nodes may know more unlisted nodes
         outside = views.with_views(unlisted).outside_lines
@@ -91,12 +91,12 @@ async def _merge_problems(
         unlisted = unlisted.with_views(look.views)
         silent |= {others[name].id: problem for name, problem in look.away.items()}
     try:
-        lost = await nodes_losing_keys(fleet, views, unlisted)
+        at_risk = await nodes_losing_keys(fleet, views, unlisted)
         old_primaries = (
-            await home_shards(fleet, unlisted) if lost and not unheld_nodes(unlisted.values()) else {}
+            await home_shards(fleet, unlisted) if at_risk and not unheld_nodes(unlisted.values()) else {}
         )
         merged = rescue.merged_cluster_problems(
-            views, unlisted, lost, away=away, auth=auth, old_primaries=old_primaries
+            views, unlisted, at_risk, away=away, auth=auth, old_primaries=old_primaries
         )
         if problems := tuple(merged):
             return problems

@@ -27,7 +27,7 @@ from clusterboot.diagnosis.replica_buffer import LIMIT_SETTING, BufferStats, has
 from clusterboot.diagnosis.replicas import sync_state, with_sync_crash_advice
 from clusterboot.diagnosis.wrong_address import real_bus_addresses
 from clusterboot.errors import NodeFailed, Problem
-from clusterboot.nodes.parsing import flag_silent, flag_unlinked, link_states, parse_fields, parse_nodes
+from clusterboot.nodes.parsing import link_states, parse_fields, parse_nodes, with_silent, with_unlinked
 from clusterboot.nodes.views import handshake_addresses, to_int
 from clusterboot.topology import Topology
 from clusterboot.wire import ask, replies
@@ -104,7 +104,7 @@ async def find_away(fleet: Asker, names: Iterable[str], seconds: float = AWAY_CH
     async def check(name: str) -> Problem | None:
         try:
             async with asyncio.timeout(seconds):
-                info, state = await fleet.ask(name, ask.PERSISTENCE, ask.CLUSTER_INFO)
+                info, state = await fleet.ask(name, ask.INFO_PERSISTENCE, ask.CLUSTER_INFO)
         except NodeFailed as error:
             return error.problems[0]
         except TimeoutError:
@@ -130,7 +130,7 @@ class _Investigation:
         self._fleet = fleet
         self._bus = bus
         self._views = bus.views
-        self._names = bus.views.names
+        self._names = bus.views.name_by_id
         self.seconds = seconds
         self.evidence = evidence
 
@@ -138,12 +138,12 @@ class _Investigation:
         """Yield the queries, to be run concurrently. None of them raises NodeFailed."""
         gaps = tuple(self._bus.gaps.values())
         endpoints = [gap.address for gap in gaps]
-        endpoints += [self._bus.endpoint(peer) for _, peer in self._bus.one_sided_pairs()]
+        endpoints += [self._bus.bus_endpoint(peer) for _, peer in self._bus.one_sided_pairs()]
         endpoints += [*real_bus_addresses(self._bus), *possible_bus_addresses(self._bus)]
         yield from map(self._probe, _sample(end for end in endpoints if is_ip_address(end.host)))
         yield from map(self._wait_for_links, _sample(name for gap in gaps for name in (gap.node, gap.peer)))
         replicas = _sample(name for name in unsynced if name in self._views)
-        primaries = [self._names.get(self._views[name].me.primary or "") for name in replicas]
+        primaries = [self._names.get(self._views[name].me.primary_id or "") for name in replicas]
         yield from map(self._watch_replica, replicas, primaries)
         yield from map(self._watch_primary, filter(None, _sample(primaries)))
         yield self._find_forgotten(suspects[:MAX_SAMPLE])
@@ -173,9 +173,9 @@ class _Investigation:
             lines = parse_nodes(as_text(nodes))
             self.evidence.handshakes[name] |= handshake_addresses(lines)
             if isinstance(links, list):
-                lines = flag_unlinked(lines, links)
+                lines = with_unlinked(lines, links)
             elif self._views[name].just_restarted:
-                lines = flag_silent(lines, as_text(nodes), parse_fields(info))
+                lines = with_silent(lines, as_text(nodes), parse_fields(info))
             linked = {line.id for line in lines if line.healthy} & self._names.keys()
             self.evidence.healed.update((name, self._names[id_]) for id_ in linked)
             if not isinstance(links, list):
@@ -191,12 +191,12 @@ class _Investigation:
         replication = self.evidence.replication
 
         async def is_idle() -> bool:
-            info, user = await self._fleet.ask(name, ask.REPLICATION, ("CONFIG", "GET", "masteruser"))
+            info, user = await self._fleet.ask(name, ask.INFO_REPLICATION, ("CONFIG", "GET", "masteruser"))
             replication[name] = parse_fields(info)
             if isinstance(user, list) and len(user) == 2:
                 self.evidence.masteruser[name] = str(user[1])
             if primary is not None:
-                replication[primary] = parse_fields(*await self._fleet.ask(primary, ask.REPLICATION))
+                replication[primary] = parse_fields(*await self._fleet.ask(primary, ask.INFO_REPLICATION))
             syncing = replication[name].get("master_sync_in_progress") == "1"
             queued = sync_state(self._views[name], replication.get(primary or "", {}), self._views)
             return not (syncing or queued or replication[name].get("master_link_status") == "up")
@@ -208,7 +208,7 @@ class _Investigation:
         """Watch a primary to see which requests from replicas it rejects and how many syncs start."""
         with suppress(NodeFailed):
             until = now() + _RETRY_SECONDS
-            queries = ("CONFIG", "GET", "repl-diskless-sync-delay"), ask.PERSISTENCE, *_COUNTER_QUERIES
+            queries = ("CONFIG", "GET", "repl-diskless-sync-delay"), ask.INFO_PERSISTENCE, *_COUNTER_QUERIES
             delay, saves, *counters = await self._fleet.ask(name, *queries)
             persistence = parse_fields(saves)
             if persistence.get("rdb_last_bgsave_status") == "err":

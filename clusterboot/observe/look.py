@@ -12,10 +12,10 @@ from dataclasses import replace
 from math import inf
 from typing import NamedTuple
 
-from clusterboot.base.wording import duration, join_some
+from clusterboot.base.wording import duration, join_few
 from clusterboot.errors import Cause, Lasting, NodeFailed, Problem
 from clusterboot.events import Note, Reporter
-from clusterboot.keys.key_copies import with_copies, with_shard_keys
+from clusterboot.keys.key_copies import with_copy_of, with_shard_keys
 from clusterboot.nodes import parsing
 from clusterboot.nodes.views import View, Views, group_pairs
 from clusterboot.observe.survey import SMALL_CLUSTER, survey
@@ -157,7 +157,7 @@ def _all_temporary(away: Mapping[str, Problem]) -> bool:
 def waiting_note(away: Mapping[str, Problem]) -> Note:
     """Return the progress note, such as "waiting for a and b: connection refused; c: loading data"."""
     by_reason = group_pairs((_WAIT_REASONS[problem.cause], name) for name, problem in away.items())
-    groups = (f"{join_some(names)}: {reason}" for reason, names in by_reason.items())
+    groups = (f"{join_few(names)}: {reason}" for reason, names in by_reason.items())
     return Note("waiting for " + "; ".join(groups))
 
 
@@ -187,8 +187,8 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
     silent = any(problem.cause is Cause.SILENT for problem in look.away.values())
     if silent and len(views) <= SMALL_CLUSTER and (until is None or now() + _PINGS_SECONDS < until):
         views = await _disconnect_silent_peers(fleet, views)
-    if any(view.keys for view in views.values()):
-        views = await with_copies(fleet, await with_shard_keys(fleet, views))
+    if any(view.key_count for view in views.values()):
+        views = await with_copy_of(fleet, await with_shard_keys(fleet, views))
     return look._replace(views=views, seconds=seconds)
 
 
@@ -205,8 +205,8 @@ async def _disconnect_silent_peers(fleet: Asker, views: Views) -> Views:
                 return parsing.silent_ids(as_text((await fleet.ask(name, CLUSTER_NODES))[0]))
         return set()
 
-    lost = set().union(*await asyncio.gather(*map(ask, views))) - views.names.keys()
-    peers = {name: parsing.flag_disconnected(view.peers, lost) for name, view in views.items()}
+    lost = set().union(*await asyncio.gather(*map(ask, views))) - views.name_by_id.keys()
+    peers = {name: parsing.with_disconnected(view.peers, lost) for name, view in views.items()}
     return Views({name: replace(view, peers=peers[name]) for name, view in views.items()})
 
 

@@ -161,5 +161,5 @@ async def with_verified_links(fleet: Asker, view: View, nodes: Reply) -> View:
     # Skip CLUSTER LINKS in a large cluster, where its replies would cost more than all the others together.
     links = (await fleet.ask(view.name, ask.CLUSTER_LINKS))[0] if len(view.peers) <= SMALL_CLUSTER else None
     if isinstance(links, list):
-        return replace(view, peers=parsing.flag_unlinked(view.peers, links))
-    return replace(view, peers=parsing.flag_silent(view.peers, as_text(nodes), view.cluster))
+        return replace(view, peers=parsing.with_unlinked(view.peers, links))
+    return replace(view, peers=parsing.with_silent(view.peers, as_text(nodes), view.cluster))

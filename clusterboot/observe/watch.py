@@ -132,11 +132,11 @@ class Watch:
     async def _read_summary(self, name: str) -> View:
         view = self.views[name]
         more = () if view.in_sync and not view.me.is_replica else (_replication_query(view),)
-        cluster, *link = await self._fleet.ask(name, ask.CLUSTER_INFO, *more, timeout=self.timeout)
+        cluster, *repl_info = await self._fleet.ask(name, ask.CLUSTER_INFO, *more, timeout=self.timeout)
         self._answered_at[name] = now()
         raise_errors(name, cluster)
         view = replace(view, cluster=parse_fields(cluster))
-        return _with_replication(view, *link) if link else view
+        return _with_replication(view, *repl_info) if repl_info else view
 
     async def _read_in_full(self, names: Iterable[str]) -> Look:
         gate = asyncio.Semaphore(MAX_FULL_REPLIES)
@@ -164,7 +164,7 @@ class Watch:
 
 
 def _replication_query(view: View) -> Command:
-    return ask.ROLE if view.hides_info else ask.REPLICATION
+    return ask.ROLE if view.hides_info else ask.INFO_REPLICATION
 
 
 def _with_replication(view: View, reply: Reply) -> View:

@@ -59,7 +59,7 @@ async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before
     after = await look_at_shards(session)
     await refuse_moving_slots(session.fleet, after)
     # Compare by shard: a failover moves no keys, but handing all slots to another primary does.
-    shard_of = {view.id: view.me.primary or view.id for view in before.values()}
+    shard_of = {view.id: view.me.primary_id or view.id for view in before.values()}
     slots_before = {view.id: view.me.slots for view in slot_owners(before)}
     if slots_before != {shard_of.get(view.id): view.me.slots for view in slot_owners(after)}:
         hint = "rerun the same command once the move has finished"

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from clusterboot.base.wording import inflect, join_some
+from clusterboot.base.wording import inflect, join_few
 from clusterboot.errors import Cause, NodeFailed, Problem, node_problem
 from clusterboot.results import Answer, CallResult
 from clusterboot.wire import replies
 from clusterboot.wire.ask import ROLE, Asker, ask_all, ask_or_raise
 from clusterboot.wire.node_commands import command_name, is_read_only
-from clusterboot.wire.replies import CHECK_PROCESS, Command, Rejected, Reply, as_list
+from clusterboot.wire.replies import PROCESS_HINT, Command, Rejected, Reply, as_list
 
 # These commands get either no reply or more than one.
 UNSUPPORTED_COMMANDS = (
@@ -43,7 +43,7 @@ def _rejection_problems(nodes: Sequence[str], command: Command, reply: Rejected)
     if reply.needs_login or reply.denied:
         return explained
     reason = replies.sanitize_error(reply)
-    message = f"{join_some(nodes)} {inflect('rejects', nodes)} {command_name(command)}: {reason}"
+    message = f"{join_few(nodes)} {inflect('rejects', nodes)} {command_name(command)}: {reason}"
     remedy = explained[0].remedy if explained[0].cause is Cause.BUSY else {}
     return [node_problem("call-refused", message, nodes[0], **remedy)]
 
@@ -60,7 +60,7 @@ async def _ask(fleet: Asker, name: str, command: Command, seconds: float) -> Rep
         if stops_server and problem.cause is Cause.HUNG_UP:
             return None
         if problem.cause is Cause.SILENT:
-            hint = f"if {command_name(command)} needs more time, raise --timeout; otherwise {CHECK_PROCESS}"
+            hint = f"if {command_name(command)} needs more time, raise --timeout; otherwise {PROCESS_HINT}"
             raise NodeFailed(problem.with_hint(hint)) from error
         raise
     return reply

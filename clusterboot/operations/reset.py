@@ -16,11 +16,11 @@ from clusterboot.base.wording import count_of, duration, join_words
 from clusterboot.control.boost import Boost, Helper
 from clusterboot.control.grace import revert_on_failure
 from clusterboot.control.lock import find_other_run
-from clusterboot.control.write_disks import FLUSH_FUNCTIONS, read_disk, write_disk
+from clusterboot.control.write_disks import FLUSH_FUNCTIONS, persist, read_persistence
 from clusterboot.errors import Exit, Kind, NodeFailed, OutOfTime, Problem, not_ready, raise_problems
 from clusterboot.events import Phase, Reporter, Warnings
 from clusterboot.nodes.borrowed import handshake_seconds
-from clusterboot.nodes.data_files import SAVE, Disk, outdated_disk_warning
+from clusterboot.nodes.data_files import SAVE, Persistence, outdated_disk_warning
 from clusterboot.nodes.views import View, Views
 from clusterboot.observe.clone_search import find_clones
 from clusterboot.observe.investigate import AWAY_CHECK_SECONDS, find_away
@@ -80,8 +80,8 @@ async def reset(
             if not confirmed:
                 return ()
             report(Phase("down", count_of(len(names), "node")))
-            disks = await asyncio.gather(*(read_disk(fleet, view) for view in views.values() if flush))
-            flushes = {disk.node.name: _flush_commands(disk) for disk in disks}
+            disks = await asyncio.gather(*(read_persistence(fleet, view) for view in views.values() if flush))
+            flushes = {disk.view.name: _flush_commands(disk) for disk in disks}
             await _reset_until_fresh(fleet, views, boost, flushes)
             warnings.add(chain(*await asyncio.gather(*(_ensure_flushed(fleet, disk) for disk in disks))))
             if boost.must_revert:
@@ -106,11 +106,15 @@ async def _check_reset(
         # Suggest resetting the empty nodes only if there is no other problem. For example, nodes with peers
         # outside the topology may be part of a live cluster.
         groups = [] if problems else connected_groups(views, connected=False)
-        empty = [name for names in groups if not any(views[node].keys for node in names) for name in names]
-        problems += [_has_keys_refusal(name, view.keys, empty) for name, view in views.items() if view.keys]
+        empty = [
+            name for names in groups if not any(views[node].key_count for node in names) for name in names
+        ]
+        problems += [
+            _has_keys_refusal(name, view.key_count, empty) for name, view in views.items() if view.key_count
+        ]
     if not problems:
         commands = [(name, command) for name, view in views.items() for command in _reset_commands(view)]
-        commands += [(name, ("FLUSHALL",)) for name, view in views.items() if view.keys]
+        commands += [(name, ("FLUSHALL",)) for name, view in views.items() if view.key_count]
         problems = await missing_permissions(fleet, commands)
     raise_problems(problems)
 
@@ -133,10 +137,10 @@ async def _reset_until_fresh(
     while True:
         await asyncio.sleep(wait)
         look = await look_at(fleet, views)
-        connected = [view for view in look.views.values() if len(view.peers) > 1 or view.me.slots]
-        if not connected and not look.away:
+        not_fresh = [view for view in look.views.values() if len(view.peers) > 1 or view.me.slots]
+        if not not_fresh and not look.away:
             return
-        await _send_resets(fleet, connected, flushes)
+        await _send_resets(fleet, not_fresh, flushes)
 
 
 async def _send_resets(fleet: Asker, views: Iterable[View], flushes: Mapping[str, Sequence[Command]]) -> None:
@@ -158,22 +162,23 @@ async def _send_resets(fleet: Asker, views: Iterable[View], flushes: Mapping[str
         raise NodeFailed(*problems)
 
 
-def _flush_commands(disk: Disk) -> list[Command]:
+def _flush_commands(disk: Persistence) -> list[Command]:
     """Return the commands that delete a node's functions and empty its files, which a reset does not."""
-    if disk.node.keys:
+    if disk.view.key_count:
         return [FLUSH_FUNCTIONS, ("FLUSHALL",), (SAVE,)]
     return [FLUSH_FUNCTIONS, *((command,) for command in disk.commands_after_reset)]
 
 
-async def _ensure_flushed(fleet: Asker, disk: Disk) -> Iterable[Problem]:
+async def _ensure_flushed(fleet: Asker, disk: Persistence) -> Iterable[Problem]:
     """Make sure that a node will start empty, or else return a warning. `disk` is from before the reset."""
-    if not disk.node.keys and disk.was_flushed:
+    if not disk.view.key_count and disk.was_flushed:
         reason = "it was empty already, so its dump.rdb was kept as a possible last copy"
         return [outdated_disk_warning(disk, reason)]
-    saved = disk.has_aof or (disk.node.keys and disk.config.get("save"))  # with save points, FLUSHALL saves
-    return await write_disk(fleet, disk, () if saved else disk.commands_after_reset)
+    # With save points, FLUSHALL saves.
+    saved = disk.has_aof or (disk.view.key_count and disk.config.get("save"))
+    return await persist(fleet, disk, () if saved else disk.commands_after_reset)
 
 
 def _reset_commands(view: View) -> list[Command]:
     reset: Command = ("CLUSTER", "RESET", "HARD")
-    return [("FLUSHALL",), reset] if view.keys and not view.me.is_replica else [reset]
+    return [("FLUSHALL",), reset] if view.key_count and not view.me.is_replica else [reset]

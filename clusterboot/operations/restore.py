@@ -31,7 +31,7 @@ from clusterboot.transfer.key_writer import KeyWriter
 from clusterboot.transfer.libraries import plan_libraries
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.live_source import live_source
-from clusterboot.transfer.rdb_files import RdbFile, verify_checksum, with_other_files
+from clusterboot.transfer.rdb_files import RdbFile, verify_checksum, with_partial_hint
 from clusterboot.transfer.rdb_server import local_memory_refusal, rdb_server
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import look_at_shards, refuse_moving_slots, replicas_of, slot_owners
@@ -160,7 +160,7 @@ class _Restore:
                     await asyncio.sleep(0)  # let signals and the deadline interrupt
             except Refused as damaged:
                 others = [other for other in files if other != file]
-                raise Refused(with_other_files(damaged.problems[0], others)) from None
+                raise Refused(with_partial_hint(damaged.problems[0], others)) from None
         return [FileSource(session, file, server) for file in files]
 
     async def _check_sources(self, sources: Sequence[Source], views: Views) -> Inventory:
@@ -206,7 +206,7 @@ class _Restore:
         await writer.check_evictions()
         pairs = [(owner, replica) for owner in slot_owners(after) for replica in replicas_of(owner, after)]
         with session.deadline.extended(_CATCH_UP_SECONDS):
-            waits = (shards.catches_up(session.fleet, *pair, _CATCH_UP_SECONDS) for pair in pairs)
+            waits = (shards.wait_caught_up(session.fleet, *pair, _CATCH_UP_SECONDS) for pair in pairs)
             done = await asyncio.gather(*waits)
         if behind := [replica.name for (_, replica), has_all in zip(pairs, done, strict=True) if not has_all]:
             subject = with_verb(behind, "has")

@@ -18,7 +18,7 @@ from dataclasses import dataclass, replace
 from clusterboot import errors
 from clusterboot.base.command_lines import REBALANCE, UP
 from clusterboot.base.deadline import Deadline
-from clusterboot.base.wording import count_of, inflect, join_some
+from clusterboot.base.wording import count_of, inflect, join_few
 from clusterboot.control.act import Actor
 from clusterboot.control.boost import Helper
 from clusterboot.control.grace import on_early_exit
@@ -38,7 +38,7 @@ from clusterboot.rebalance.role_changes import fail_over, wait_for_resync
 from clusterboot.results import RecordAddedKeys, RollResult, SaveValue, UpResult
 from clusterboot.safety.absent_nodes import READ_LOG_STEP
 from clusterboot.topology import Node, Topology
-from clusterboot.wire.ask import PERSISTENCE, Asker, now
+from clusterboot.wire.ask import INFO_PERSISTENCE, Asker, now
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import loading_problem
 
@@ -154,8 +154,8 @@ async def _save_unserved(
     up_result = await _up(request, topology, rebalance=True, dry_run=dry_run)
     if not dry_run:
         views = await _current_views(request)
-        lost = await count_unserved_keys(request.fleet, views.values())
-        raise_problems(problem._replace(exit=Exit.REFUSED) for problem in unserved_warnings(views, lost))
+        unserved = await count_unserved_keys(request.fleet, views.values())
+        raise_problems(problem._replace(exit=Exit.REFUSED) for problem in unserved_warnings(views, unserved))
     return _with_up_result(result, up_result)
 
 
@@ -203,7 +203,7 @@ async def _run_step(
     await wait_for_resync(request.fleet, views[step.node], views)
     up_result = await _up(request, topology)
     if others := restarted_since(views, await _current_views(request)).keys() - {step.node}:
-        message = f"{join_some(sorted(others))} {inflect('was', others)} restarted along with {step.node}."
+        message = f"{join_few(sorted(others))} {inflect('was', others)} restarted along with {step.node}."
         hint = "make the command restart only one server by including {port} in it"
         raise NodeFailed.of("restarted-too", message, node=step.node, hint=hint)
     return up_result
@@ -272,7 +272,7 @@ async def _restart(request: RollRequest, name: str, views: Views, finished: Iter
     # run can give the node slots while it restarts.
     if status := await request.restart(node, request.lock.descriptors() if request.lock is not None else ()):
         # A service manager's command also fails if the server exits at startup, so check the server too.
-        away = await _restart_state(request.fleet, before)
+        away = await _why_not_back(request.fleet, before)
         message = f"the command for {name} failed with exit status {status}."
         problem = node_problem("restart-failed", message, name, hint="check the command's output")
         raise NodeFailed(problem.with_remarks(_startup_hint(before, away[0]) if away else ""))
@@ -304,7 +304,7 @@ def _restart_problems(before: View, after: View, finished: Iterable[View]) -> It
 async def _wait_until_back(request: RollRequest, before: View) -> None:
     """Wait until a server is a new process and has loaded its data, for as long as it makes progress."""
     deadline, reported = Deadline(request.seconds, bounded=False), set()
-    while (away := await _restart_state(request.fleet, before)) is not None:
+    while (away := await _why_not_back(request.fleet, before)) is not None:
         problem, loaded = away
         waits_for = "restarts" if problem.kind is Kind.NOT_RESTARTED else "is back"
         if problem.cause is Cause.LOADING:
@@ -320,11 +320,11 @@ async def _wait_until_back(request: RollRequest, before: View) -> None:
         await asyncio.sleep(_POLL_SECONDS)
 
 
-async def _restart_state(fleet: Asker, before: View) -> tuple[Problem, int] | None:
+async def _why_not_back(fleet: Asker, before: View) -> tuple[Problem, int] | None:
     """Return why a server is not back yet and how many bytes it has loaded, or None once it is back."""
     name = before.name
     try:
-        fields = parse_fields(*await fleet.ask(name, ("INFO", "server"), PERSISTENCE))
+        fields = parse_fields(*await fleet.ask(name, ("INFO", "server"), INFO_PERSISTENCE))
     except NodeFailed as failed:
         [problem] = failed.problems
         if problem.cause in _SERVER_STEPS:

@@ -13,13 +13,13 @@ from clusterboot.base.wording import count_of
 from clusterboot.diagnosis.priority import prioritize
 from clusterboot.diagnosis.reasons import Findings, memory_problems, missing_slots_problem
 from clusterboot.diagnosis.slow_nodes import slow_node_warnings
-from clusterboot.diagnosis.verdict import UNRESPONSIVE, Judge, lost_slots, served_slots
+from clusterboot.diagnosis.verdict import UNRESPONSIVE, Judge, failed_slots, served_slots
 from clusterboot.diagnosis.wait_times import seconds_to_confirm_any
 from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, Problem, Urgency
 from clusterboot.events import Note, Phase, Reporter
 from clusterboot.goal.examine import Goal, examine
 from clusterboot.keys import unserved_keys
-from clusterboot.keys.compare_replicas import with_differences
+from clusterboot.keys.compare_replicas import with_replica_diffs
 from clusterboot.nodes.borrowed import Settings, with_marks
 from clusterboot.nodes.leftover_settings import borrowed_setting_warnings, unmarked_setting_warnings
 from clusterboot.nodes.memory import uneven_memory_warnings
@@ -93,11 +93,11 @@ async def _result_of_look(
     away_ids = away_node_ids(topology, look.views, look.away, fleet.ip)
     topology, views = members.topology, with_marks(views, recorded)
     unresponsive = {away_ids[name]: problem.cause in UNRESPONSIVE for name, problem in look.away.items()}
-    views = await with_differences(fleet, views, until)
+    views = await with_replica_diffs(fleet, views, until)
     urgent = await find_urgent_problems(fleet, topology, views, away_ids, look.away, until=until)
     if any(not problem.transient for problem in urgent):
         # Return now, because keys may be lost within seconds and other problems would only distract.
-        judge = Judge(place_nodes(topology), views.ids | away_ids, mesh_only=True, gone=topology.gone)
+        judge = Judge(place_nodes(topology), views.id_by_name | away_ids, mesh_only=True, gone=topology.gone)
         verdict = judge.verdict(views)
         verdict = verdict._replace(mesh=False, served=served_slots(views, verdict.nodes, unresponsive))
         problems = (*urgent, *look.away.values(), *topology.warnings)
@@ -166,7 +166,7 @@ def _soften_attach_refusals(refusals: Iterable[Problem], views: Views) -> Iterat
     """
     for refusal in refusals:
         replica, primary = views.get(refusal.node or ""), views.get(refusal.peer or "")
-        if refusal.kind is Kind.CANNOT_SYNC and replica and primary and replica.me.primary == primary.id:
+        if refusal.kind is Kind.CANNOT_SYNC and replica and primary and replica.me.primary_id == primary.id:
             if replica.in_sync:
                 yield refusal._replace(exit=Exit.DONE)
         else:
@@ -176,16 +176,16 @@ def _soften_attach_refusals(refusals: Iterable[Problem], views: Views) -> Iterat
 async def _stranded_key_refusals(fleet: Asker, goal: Goal) -> Iterable[Problem]:
     """Return why `up` would refuse to assign the unassigned slots: another node has their keys."""
     if any(isinstance(step, AddSlots) for step in goal.plan.steps):
-        holders = [view for view in goal.views.primaries if view.keys]
+        holders = [view for view in goal.views.primaries if view.key_count]
         with suppress(NodeFailed):  # `up` checks again
-            lost = await unserved_keys.count_unserved_keys(fleet, holders)
+            unserved = await unserved_keys.count_unserved_keys(fleet, holders)
             names = [view.name for view in holders]
-            return await unserved_keys.keys_elsewhere_problems(fleet, goal.plan.steps, names, lost)
+            return await unserved_keys.keys_elsewhere_problems(fleet, goal.plan.steps, names, unserved)
     return ()
 
 
 def _lost_slot_problems(views: Views) -> Iterator[Problem]:
-    if slots := lost_slots(views):
+    if slots := failed_slots(views):
         effect = "clients get errors until the nodes above are back or replaced"
         yield missing_slots_problem(slots, effect)._replace(urgency=Urgency.CAUSE)
 

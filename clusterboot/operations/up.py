@@ -28,7 +28,7 @@ from clusterboot.forming.final_result import add_outcome, final_error, final_res
 from clusterboot.forming.first_goal import first_goal
 from clusterboot.forming.form import form
 from clusterboot.forming.request import UpRequest
-from clusterboot.forming.run import Run, Work, adopt_lowered, next_goal
+from clusterboot.forming.run import Run, Work, adopt_lowered, poll_goal
 from clusterboot.goal.examine import Goal
 from clusterboot.results import UpResult
 
@@ -101,4 +101,4 @@ async def revert_timers(run: Run, goal: Goal) -> Goal:
     run.report(Phase("restore"))
     stable = await run.boost.revert()
     run.warn(run.boost.warnings)
-    return goal if stable else await next_goal(run)
+    return goal if stable else await poll_goal(run)

@@ -38,7 +38,7 @@ _MAX_ROUNDS = 5
 _Weights = Mapping[str, float]
 
 
-class Contents(NamedTuple):
+class SlotUsage(NamedTuple):
     """The keys, estimated bytes and µs of CPU time of each nonempty slot. `by` is the measure to balance."""
 
     by: Balance
@@ -64,7 +64,7 @@ class BalanceTotals(NamedTuple):
     after: Mapping[str, int]
 
 
-def balance_totals(owned: Mapping[str, Slots], steps: Iterable[Step], contents: Contents) -> BalanceTotals:
+def balance_totals(owned: Mapping[str, Slots], steps: Iterable[Step], contents: SlotUsage) -> BalanceTotals:
     """Return the totals before and after `steps`. A replica that takes over inherits its primary's total."""
     before = {name: contents.total(slots) for name, slots in owned.items()}
     after = Counter(before)
@@ -78,7 +78,7 @@ def balance_totals(owned: Mapping[str, Slots], steps: Iterable[Step], contents: 
 
 
 def moves_by_contents(
-    owned: Mapping[str, Slots], weights: _Weights, contents: Contents
+    owned: Mapping[str, Slots], weights: _Weights, contents: SlotUsage
 ) -> tuple[MoveSlots, ...]:
     """Return the moves that bring each primary as close to its share as whole slots allow.
 
@@ -90,10 +90,10 @@ def moves_by_contents(
     owners, tolerance = before, _TRIGGER_PERCENT[contents.by] / 100
     for _ in range(_MAX_ROUNDS):
         best = _Round(owners, [*owned], weights, contents, big_first=False)
-        if best.fullest > 1 + tolerance:
+        if best.max_fill > 1 + tolerance:
             big_first = _Round(owners, [*owned], weights, contents, big_first=True)
             # Placing big slots first moves more data, so it has to be clearly better.
-            if big_first.fullest + tolerance < best.fullest:
+            if big_first.max_fill + tolerance < best.max_fill:
                 best = big_first
         if best.owners == owners:
             break
@@ -103,24 +103,24 @@ def moves_by_contents(
     return tuple(MoveSlots(*pair, Slots.from_numbers(steps[pair])) for pair in sort_pairs(steps, owned))
 
 
-def slot_stats_value(view: View) -> str:
+def slot_stats_setting(view: View) -> str:
     """Return the `cluster-slot-stats-enabled` value that makes a server track load, or "" if it cannot."""
     if view.kind == "valkey":
         return "yes" if view.version >= (8, 0) else ""
     return "cpu" if view.version >= (8, 6) else "yes" if view.version >= (8, 2) else ""
 
 
-def load_refusal(view: View) -> Problem:
+def no_stats_refusal(view: View) -> Problem:
     """Return the refusal to balance by load when a node does not track it."""
     needed = "at least Redis 8.2 or Valkey 8.0"
-    if slot_stats_value(view):
+    if slot_stats_setting(view):
         needed = "permission to run CLUSTER SLOT-STATS and CONFIG SET cluster-slot-stats-enabled"
     message = f"{view.name} does not track load per slot, which requires {needed}."
     hint = "set 'balance: memory' in the topology file, which works on all servers"
     return refusal("load-not-counted", message, view.name, hint=hint)
 
 
-def oversized_slots(weights: Iterable[float], contents: Contents) -> list[int]:
+def oversized_slots(weights: Iterable[float], contents: SlotUsage) -> list[int]:
     """Return the slots that are too big for any primary's share, even with the tolerance. Biggest first."""
     sizes, shares = contents.sizes, [*weights]
     limit = (1 + _AIM_PERCENT / 100) * sum(sizes.values()) * max(shares) / sum(shares)
@@ -131,17 +131,17 @@ def oversized_slots(weights: Iterable[float], contents: Contents) -> list[int]:
 class _Round:
     """One round of balancing, in which each primary either gives or receives slots.
 
-    `owners` holds each slot's resulting owner. `fullest` is the fullest primary's total divided by its share.
+    `owners` has each slot's resulting owner. `max_fill` is the fullest primary's total divided by its share.
     """
 
     def __init__(
-        self, owners: list[str], names: list[str], weights: _Weights, contents: Contents, *, big_first: bool
+        self, owners: list[str], names: list[str], weights: _Weights, contents: SlotUsage, *, big_first: bool
     ) -> None:
         self._weights = weights
         sizes, total = contents.sizes, sum(contents.sizes.values())
         # Empty slots are also distributed, because clients may fill them later.
         self._sizes = [sizes.get(slot, 0) + total * _BASE_FRACTION / SLOT_COUNT for slot in range(SLOT_COUNT)]
-        self._share = sum(self._sizes) / sum(weights.values())  # for a weight of 1
+        self._unit_share = sum(self._sizes) / sum(weights.values())  # for a weight of 1
         self._data_sizes = contents.memory if contents.by == "load" else contents.sizes
         self._runs = _RUNS_PER_SOURCE if contents.by == "load" else 1
         self.owners = [*owners]
@@ -158,7 +158,7 @@ class _Round:
             if not forced and imbalance - self._imbalance() < 4 * self._slack:
                 self.owners = unchanged  # the gain is within the measurement noise
         totals = self._current_totals(names)
-        self.fullest = max(totals[name] / weight for name, weight in weights.items()) / self._share
+        self.max_fill = max(totals[name] / weight for name, weight in weights.items()) / self._unit_share
 
     def _current_totals(self, names: Iterable[str]) -> dict[str, float]:
         totals = dict.fromkeys(names, 0.0)
@@ -197,13 +197,13 @@ class _Round:
     def _place_big_slots(self) -> None:
         """Assign the big slots, biggest first. A slot is big if it exceeds the smallest share's tolerance."""
         weights, headroom = self._weights, 1 + _AIM_PERCENT / 100
-        min_size = self._share * min(weights.values()) * _AIM_PERCENT / 100
+        min_size = self._unit_share * min(weights.values()) * _AIM_PERCENT / 100
         placed = dict.fromkeys(weights, 0.0)
         for size, slot in sorted(zip(self._sizes, range(SLOT_COUNT), strict=True), reverse=True):
             if size < min_size:
                 break
             name = self.owners[slot]
-            if name not in weights or placed[name] + size > self._share * weights[name] * headroom:
+            if name not in weights or placed[name] + size > self._unit_share * weights[name] * headroom:
                 name = self._emptiest(placed, size)
             placed[name] += size
             self.owners[slot] = name

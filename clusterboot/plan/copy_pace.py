@@ -23,7 +23,7 @@ def leading_slots(slots: Sequence[int], keys: Mapping[int, int], limit: float) -
     return slots
 
 
-class Pace:
+class CopyPace:
     """How fast one source copies its keys. `batch_size` is the current maximum number of keys per MIGRATE.
 
     `JobPace`, the counterpart for atomic slot migration, also has `exclusive` and `next_window`.
@@ -61,7 +61,7 @@ class Pace:
         limit = max(1, min(self._MAX_SLOTS, served // self._SERVED_PER_SLOT))
         return leading_slots(remaining[:limit], keys, self._window_seconds / max(self._key_seconds, 1e-9))
 
-    def learn(self, calls: int, keys: int, seconds: float) -> None:
+    def record_calls(self, calls: int, keys: int, seconds: float) -> None:
         """Adjust the pace after `calls` MIGRATEs moved a total of `keys` keys in `seconds`."""
         duration, size = seconds / calls, keys / calls
         self._call_seconds = min(self._call_seconds, duration)

@@ -94,10 +94,10 @@ KeyCounts = Mapping[str, Mapping[int, int]]
 
 
 class SetOwner(NamedTuple):
-    """Tell `node` that `owner` owns `slots`, because `node` lists another owner or is still MIGRATING."""
+    """Tell `node` that `owner_id` owns `slots`, because `node` lists another owner or is still MIGRATING."""
 
     node: str
-    owner: str
+    owner_id: str
     slots: Slots
 
 
@@ -146,8 +146,8 @@ def stale_open_slots(views: Views) -> dict[str, Slots]:
     return {
         view.name: stale
         for view in views.values()
-        if view.me.has_open_slots and view.in_sync and view.me.primary in primaries
-        if (stale := view.me.open_slots - primaries[view.me.primary].me.open_slots)
+        if view.me.has_open_slots and view.in_sync and view.me.primary_id in primaries
+        if (stale := view.me.open_slots - primaries[view.me.primary_id].me.open_slots)
     }
 
 
@@ -176,7 +176,7 @@ def disputed_slots(views: Views) -> Slots:
 
 def slotless_nodes_with_keys(views: Views) -> tuple[str, ...]:
     """Return the primaries that have keys but no slots. Clients cannot reach those keys."""
-    return tuple(view.name for view in views.primaries if view.keys and not view.me.slots)
+    return tuple(view.name for view in views.primaries if view.key_count and not view.me.slots)
 
 
 def lone_nodes_with_keys(views: Views) -> frozenset[str]:
@@ -235,7 +235,7 @@ class _Planner:
 
     def __init__(self, views: Views, keys: KeyCounts, merged: Container[str]) -> None:
         self._views, self._keys, self._merged = views, keys, merged
-        self._names = views.names
+        self._names = views.name_by_id
         owned = _slots_by_owner(views)
         self._owners = {slot: self._names[node_id] for node_id, slots in owned.items() for slot in slots}
         self._unlisted = [peer for peer in views.lines if peer.id not in self._names and peer.slots]
@@ -255,7 +255,7 @@ class _Planner:
         for name, stale in stale_open_slots(views).items():
             if to_close := stale - undecided:
                 # A primary accepts STABLE even if the slot is closed, and propagates it to its replicas.
-                self._decisions[SetStable, self._names[views[name].me.primary or ""]] += to_close
+                self._decisions[SetStable, self._names[views[name].me.primary_id or ""]] += to_close
         for slot in undecided:
             self._plan_slot(slot, is_open=slot in opened)
         steps = [make(*names, Slots.from_numbers(slots)) for (make, *names), slots in self._decisions.items()]
@@ -385,7 +385,7 @@ class _Planner:
         if name is None:
             return None
         me = self._views[name].me
-        return self._names.get(me.primary or "") if me.is_replica else name
+        return self._names.get(me.primary_id or "") if me.is_replica else name
 
     def _lists_owner(self, name: str, slot: int, owner: str) -> bool:
         """Return whether node `name` lists `owner` as the slot's owner."""

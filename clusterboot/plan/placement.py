@@ -17,9 +17,9 @@ from typing import NamedTuple
 from clusterboot.base.addresses import is_loopback
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import NO_SLOTS, Slots, allot_slots, split_by_weight, union
-from clusterboot.base.wording import count_of, inflect, join_some, join_words
+from clusterboot.base.wording import count_of, inflect, join_few, join_words
 from clusterboot.errors import Kind, Problem, warning
-from clusterboot.nodes.versions import RdbFormats, is_readable
+from clusterboot.nodes.versions import RdbFormats, rdb_readable
 from clusterboot.plan import spread
 from clusterboot.topology import Node, Role, Topology
 
@@ -164,7 +164,7 @@ def _primary_choices(
     """Yield choices of `count` primaries: first by zone and host alone, then preferring older versions."""
     yield [node.name for node in spread.pick_evenly(candidates, taken, count)]
     names = [node.name for node in candidates]
-    for share in spread.format_quotas(map(formats.get, names), count) if formats else ():
+    for share in spread.quotas_by_format(map(formats.get, names), count) if formats else ():
         picked: list[Node] = []
         for version, quota in share.items():
             same_format = [node for node in candidates if formats.get(node.name) == version]
@@ -255,7 +255,7 @@ def _assign_replicas(
         if spread.closeness(nodes[primary], nodes[name]) <= spread.closeness(nodes[planned], nodes[name]):
             preferred[name] = primary
     chosen = [node for node in topology.nodes if node.name in primaries]
-    return primary_of | spread.pair_replicas(free, chosen, Counter(primary_of.values()), preferred, formats)
+    return primary_of | spread.assign_replicas(free, chosen, Counter(primary_of.values()), preferred, formats)
 
 
 def _warnings(
@@ -271,11 +271,13 @@ def _warnings(
         yield warning("few-primaries", message, hint=hint)
     if slotless := [name for name in primaries if not slots.get(name) and nodes[name].slots is None]:
         senders = {formats.get(name) for name in primaries if slots.get(name)}
-        old = [name for name in slotless if not all(is_readable(sent, formats.get(name)) for sent in senders)]
+        old = [
+            name for name in slotless if not all(rdb_readable(sent, formats.get(name)) for sent in senders)
+        ]
         upgrade = f"upgrade {join_words(old)}, which cannot read the other nodes' data; then " if old else ""
         yield warning(
             "primary-without-slots",
-            f"{join_some(slotless)} {'is a primary' if len(slotless) == 1 else 'are primaries'} "
+            f"{join_few(slotless)} {'is a primary' if len(slotless) == 1 else 'are primaries'} "
             "without slots. Plain 'up' never moves slots, and a very small weight rounds down to none.",
             slotless[0],
             hint=f"{upgrade}run '{REBALANCE}' to move slots there",
@@ -291,6 +293,6 @@ def _warnings(
     for domain, code, pairs in (("zone", "replica-same-zone", zones), ("host", "replica-same-host", hosts)):
         if pairs:
             share = count_of(len(pairs), "replica shares", "replicas share")
-            message = f"{share} a {domain} with {inflect('its', pairs)} primary: {join_some(pairs)}."
+            message = f"{share} a {domain} with {inflect('its', pairs)} primary: {join_few(pairs)}."
             hint = f"losing one {domain} can take down both a primary and its replica"
             yield warning(code, message, hint=hint)

@@ -16,7 +16,7 @@ from typing import NamedTuple
 from clusterboot.base.addresses import BUS_PROTECTED_MODE
 from clusterboot.base.command_lines import UP
 from clusterboot.base.slots import NO_SLOTS
-from clusterboot.base.wording import join_some, join_words
+from clusterboot.base.wording import join_few, join_words
 from clusterboot.errors import Problem, refusal
 from clusterboot.nodes.masterauth import masterauth_refusals
 from clusterboot.nodes.views import View, Views
@@ -85,7 +85,7 @@ def plan_restarts(topology: Topology, views: Views, done: Collection[str]) -> tu
     shards: dict[str, list[str]] = {view.name: [] for view in views.primaries}
     for name, view in views.items():
         if view.me.is_replica:
-            shards.setdefault(views.names.get(view.me.primary or "", name), []).append(name)
+            shards.setdefault(views.name_by_id.get(view.me.primary_id or "", name), []).append(name)
 
     def order(primary: str) -> tuple[bool, bool, int]:
         replicas = shards[primary]
@@ -127,7 +127,7 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
     nodes = []
     for node in topology.nodes:
         role: Role = "replica" if node.name in replicas else "primary"
-        primary = views.names.get(views[node.name].me.primary or "")
+        primary = views.name_by_id.get(views[node.name].me.primary_id or "")
         slots = NO_SLOTS if node.name == name else node.slots if as_written and role == "primary" else None
         nodes.append(node._replace(role=role, replica_of=primary, slots=slots))
     # Unset `primaries`, or reaching that number could change the nodes' roles.
@@ -151,12 +151,12 @@ def restart_refusals(
     `needed` holds the number of replicas that each node needs to accept writes (min-replicas-to-write).
     `nodes` are the topology's nodes, which say where each password comes from.
     """
-    primary_ids = {name: view.me.primary or view.id for name, view in views.items()}
-    replicas = Counter(view.me.primary for view in views.values() if view.me.is_replica)
+    primary_ids = {name: view.me.primary_id or view.id for name, view in views.items()}
+    replicas = Counter(view.me.primary_id for view in views.values() if view.me.is_replica)
     shards = {primary_ids[step.node] for step in steps}
     affected = {name: least for name, least in needed.items() if primary_ids[name] in shards}
     if blocked := [name for name, least in affected.items() if 0 < replicas[primary_ids[name]] <= least]:
-        names = join_some(blocked)
+        names = join_few(blocked)
         message = f"{names} would reject writes while a replica restarts, because of min-replicas-to-write."
         hint = f"run 'CONFIG SET min-replicas-to-write 0' on {join_words(blocked)} for these restarts only"
         yield refusal("writes-would-stop", message, blocked[0], hint=hint)

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from heapq import heapify, heappop, heappush
 from itertools import combinations
 
-from clusterboot.nodes.versions import RdbFormat, RdbFormats, is_readable
+from clusterboot.nodes.versions import RdbFormat, RdbFormats, rdb_readable
 from clusterboot.nodes.views import group_pairs
 from clusterboot.topology import Node
 
@@ -59,7 +59,7 @@ def fill_level(counts: Iterable[int], more: int) -> tuple[int, int]:
     return divmod(total, len(heights))
 
 
-def pair_replicas(
+def assign_replicas(
     replicas: Sequence[Node],
     primaries: Sequence[Node],
     existing: Mapping[str, int],
@@ -224,13 +224,13 @@ class VersionFit:
     def possible(self) -> bool:
         """Whether an assignment exists (Hall's marriage theorem, checked for replicas and for primaries)."""
         return not self.formats or (
-            _has_enough_matches(self._unassigned, self._room, lambda reader, sent: is_readable(sent, reader))
-            and _has_enough_matches(self._need, self._unassigned, is_readable)
+            _has_enough_matches(self._unassigned, self._room, lambda reader, sent: rdb_readable(sent, reader))
+            and _has_enough_matches(self._need, self._unassigned, rdb_readable)
         )
 
     def can_replicate(self, primary: str, replica: str) -> bool:
         """Return whether `replica` can replicate `primary`."""
-        return not self.formats or is_readable(self.formats.get(primary), self.formats.get(replica))
+        return not self.formats or rdb_readable(self.formats.get(primary), self.formats.get(replica))
 
     def try_assign(self, primary: str, replica: str, existing: int) -> bool:
         """Assign `replica` to `primary`, which has `existing` replicas, if the rest can still be placed."""
@@ -268,7 +268,7 @@ def _has_enough_matches(
     )
 
 
-def format_quotas(candidates: Iterable[RdbFormat], count: int) -> Iterator[dict[RdbFormat, int]]:
+def quotas_by_format(candidates: Iterable[RdbFormat], count: int) -> Iterator[dict[RdbFormat, int]]:
     """Yield how many primaries of each format to try when choosing `count` primaries from `candidates`.
 
     Nodes with the oldest formats become primaries first. This loses nothing, because a replica that is older
@@ -277,7 +277,7 @@ def format_quotas(candidates: Iterable[RdbFormat], count: int) -> Iterator[dict[
     """
     available = Counter(candidates)
     known = sorted(version for version in available if version is not None)
-    ranked = [version for version in known if all(is_readable(*sorted((version, other))) for other in known)]
+    ranked = [version for version in known if all(rdb_readable(*sorted((version, other))) for other in known)]
     unranked = [version for version in known if version not in ranked]
     for unknown in range(min(available[None], count) + 1):
         left = count - unknown

@@ -258,7 +258,7 @@ def plan_steps(topology: Topology, target: Placement, views: Views | None = None
         if views is None
         # Skip a replica that has the same primary as its planned primary. That shared primary is lost, and
         # its replicas switch on their own once the planned primary takes over.
-        or (views[name].me.primary or name) not in (views[primary].id, views[primary].me.primary)
+        or (views[name].me.primary_id or name) not in (views[primary].id, views[primary].me.primary_id)
         or dials_old_address(views[name], views[primary])
     ]
     return Plan((*_epoch_steps(target, views), *slots, *meets, *replicates), len(groups))
@@ -317,6 +317,8 @@ def _outranking_epochs(views: Views) -> dict[str, int]:
     owner had the higher epoch, the node would lose its slots and keys when it joined.
     """
     owners = [name for name, view in views.items() if view.me.slots]
-    alone = [name for name in owners if len(owners) > 1 and views[name].keys and len(views[name].peers) == 1]
+    alone = [
+        name for name in owners if len(owners) > 1 and views[name].key_count and len(views[name].peers) == 1
+    ]
     highest = max(peer.epoch for peer in views.lines) if alone else 0
     return {name: highest + offset for offset, name in enumerate(alone, 1) if not views[name].me.epoch}

@@ -12,12 +12,12 @@ from clusterboot.base.slots import Slots
 from clusterboot.base.wording import join_words
 from clusterboot.errors import Kind, NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.events import Note
-from clusterboot.forming.run import Run, next_goal
+from clusterboot.forming.run import Run, poll_goal
 from clusterboot.goal.examine import Goal
 from clusterboot.nodes.borrowed import SLOT_STATS, has_cpu_stats, with_cpu_stats
 from clusterboot.nodes.views import View, group_pairs
-from clusterboot.plan.contents import Contents, oversized_slots, slot_stats_value
-from clusterboot.rebalance.slot_survey import count_load, describe_top_key, read_contents
+from clusterboot.plan.contents import SlotUsage, oversized_slots, slot_stats_setting
+from clusterboot.rebalance.slot_survey import describe_top_key, measure_load, read_contents
 
 # Seconds for which load is measured, and seconds between countdown messages.
 _LOAD_SECONDS, _COUNTDOWN_SECONDS = 60, 5
@@ -41,7 +41,7 @@ async def measure_slots(run: Run, goal: Goal) -> Goal:
     if balance == "load":
         contents = contents._replace(load=await _measure_load(run, goal))
     run.rebalance.contents = contents
-    goal = await next_goal(run)
+    goal = await poll_goal(run)
     note_progress()  # this happens once per run, and the next checks may list the same keys again
     run.warn(await _oversized_warnings(run, goal, contents))
     return goal
@@ -59,11 +59,11 @@ async def _measure_load(run: Run, goal: Goal) -> dict[int, int]:
         try:
             load = await _count_load(run, _owners(goal), retry_note)
         except (NodeFailed, Refused):
-            goal = await next_goal(run)
+            goal = await poll_goal(run)
             if before == _ownership(goal):
                 raise
         else:
-            goal = await next_goal(run)
+            goal = await poll_goal(run)
             if before == _ownership(goal):
                 return load
         retry_note = " again after a restart or failover"
@@ -85,7 +85,7 @@ def _nodes_not_counting(owners: Iterable[View]) -> list[View]:
 
 async def _count_load(run: Run, owners: Sequence[View], retry_note: str) -> dict[int, int]:
     """Return each slot's load over one minute. Where load counting is off, turn it on for that time."""
-    by_value = group_pairs((slot_stats_value(view), view.name) for view in _nodes_not_counting(owners))
+    by_value = group_pairs((slot_stats_setting(view), view.name) for view in _nodes_not_counting(owners))
     for value, names in by_value.items():
         await run.boost.borrow(names, slot_stats=value)
 
@@ -97,7 +97,7 @@ async def _count_load(run: Run, owners: Sequence[View], retry_note: str) -> dict
             note_progress(-seconds_left, key=("load", retry_note))
             await asyncio.sleep(min(seconds_left, _COUNTDOWN_SECONDS))
 
-    load = await count_load(run.fleet, owners, wait)
+    load = await measure_load(run.fleet, owners, wait)
     await run.boost.revert_borrowed(chain(*by_value.values()))
     if not load:
         message = f"there is no load to balance: clients sent no commands with keys for {_LOAD_SECONDS} s."
@@ -113,13 +113,13 @@ def _load_unknown_warning(nodes: Sequence[View]) -> Problem:
     hint = "without --dry-run, load is measured for a minute before any slot moves. To preview the moves, "
     hint += f"turn on counting (it stays on until you set it back to {original}), then repeat the dry run:"
     values = {
-        view.name: with_cpu_stats(view.config.get(SLOT_STATS, ""), slot_stats_value(view)) for view in nodes
+        view.name: with_cpu_stats(view.config.get(SLOT_STATS, ""), slot_stats_setting(view)) for view in nodes
     }
     lines = config_set_lines({name: {SLOT_STATS: value} for name, value in values.items()})
     return warning("load-unknown", message, nodes[0].name, hint=hint, commands=lines, kind=Kind.LOAD_UNKNOWN)
 
 
-async def _oversized_warnings(run: Run, goal: Goal, contents: Contents) -> list[Problem]:
+async def _oversized_warnings(run: Run, goal: Goal, contents: SlotUsage) -> list[Problem]:
     """Warn about slots that are each larger than any primary's share, because no move can balance them."""
     nodes = run.topology.without_leaving.nodes
     weights = [node.weight for node in nodes if goal.target.places[node.name].role == "primary"]

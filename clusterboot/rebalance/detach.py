@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable
 
 from clusterboot.base.command_lines import STATUS
 from clusterboot.control.act import Actor
-from clusterboot.control.write_disks import commands_after_reset, read_disk, wait_for_saves, write_disk
+from clusterboot.control.write_disks import commands_after_reset, persist, read_persistence, wait_for_saves
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.moves.slot_owners import read_replication
 from clusterboot.nodes.views import Views
@@ -34,7 +34,7 @@ async def detach(
     members = dict(views)
     for step in steps:
         await wait_for_saves(fleet, views[step.node])
-        disk = await read_disk(fleet, views[step.node])
+        disk = await read_persistence(fleet, views[step.node])
         await _check_spare(fleet, step)
         if step.changes_id:
             # Forget the old ID before the reset. In the other order, a run that is killed in between would
@@ -45,7 +45,7 @@ async def detach(
                 raise NodeFailed(*failures)
             await _check_spare(fleet, step)
         await send_or_fail(actor, [step], views, seconds=0.0, then=commands_after_reset(disk))
-        warn(await write_disk(fleet, disk, disk.commands_after_reset))
+        warn(await persist(fleet, disk, disk.commands_after_reset))
 
 
 def was_interrupted(step: Detach, views: Views) -> bool:
@@ -54,7 +54,7 @@ def was_interrupted(step: Detach, views: Views) -> bool:
     Those members would reject the replica for a minute.
     """
     replica = views[step.node]
-    members = (views[views.names[peer.id]] for peer in replica.peers if peer.id in views.names)
+    members = (views[views.name_by_id[peer.id]] for peer in replica.peers if peer.id in views.name_by_id)
     return step.changes_id and any(member.line_for(replica.id) is None for member in members)
 
 

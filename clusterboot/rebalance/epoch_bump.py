@@ -43,9 +43,9 @@ async def resolve_disputes(fleet: Asker, actor: Actor, names: Collection[str]) -
 
 async def _check_claims(fleet: Asker, owner: View, disputed: Slots, views: Views) -> None:
     """Raise NodeFailed if a node in another shard claims, or has keys in, any of `owner`'s slots."""
-    for other in (view for view in views.values() if owner.id not in (view.id, view.me.primary)):
+    for other in (view for view in views.values() if owner.id not in (view.id, view.me.primary_id)):
         # There is no way to count the keys that a replica hides.
-        countable = other.keys and not (other.me.is_replica and other.hides_unowned_keys)
+        countable = other.key_count and not (other.me.is_replica and other.hides_unowned_keys)
         with_keys = await count_keys(fleet, other, owner.me.slots) if countable else {}
         if at_risk := Slots.from_numbers(with_keys) | (other.me.slots & owner.me.slots):
             message = f"{owner.name} needs a higher config epoch for {disputed.phrase}, but that would also "

@@ -26,7 +26,7 @@ _JOIN = acl_probes("CLUSTER MEET")
 _COUNT_KEYS = acl_probes("CLUSTER COUNTKEYSINSLOT")  # for keys that clients cannot reach
 _COPY_FUNCTIONS = acl_probes("FUNCTION LIST", "FUNCTION LOAD")
 _MEASURE_SLOTS = acl_probes("CLUSTER GETKEYSINSLOT", "MEMORY USAGE", "SCAN")
-_COUNT_LOAD = acl_probes("CLUSTER SLOT-STATS", "CONFIG SET")
+_MEASURE_LOAD = acl_probes("CLUSTER SLOT-STATS", "CONFIG SET")
 _RUN_JOBS = acl_probes("CLUSTER MIGRATESLOTS", "CLUSTER GETSLOTMIGRATIONS")
 _COPY_KEYS = acl_probes(
     *("CLUSTER SETSLOT", "CLUSTER GETKEYSINSLOT", "MIGRATE"),
@@ -54,7 +54,7 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
     job_nodes = {view.name for view in valkeys if not non_atomic_reason(view, view)}
     common = (
         ((("INFO",),), any(view.me.is_replica for view in views.values())),
-        (_COUNT_KEYS, any(view.keys for view in views.values())),
+        (_COUNT_KEYS, any(view.key_count for view in views.values())),
         (_FAILOVER, measured or kinds & {Failover, Replicate, Detach}),
         (_LEAVE, run.members.leaving.leavers or any(step.changes_id for step in detaches)),
         (_JOIN, not all(step.stays_member for step in detaches)),
@@ -66,6 +66,6 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
     by_load = measured and run.topology.balance == "load"
     for name, view in views.items():
         starts_counting = by_load and not has_cpu_stats(view.config)
-        own = (_RUN_JOBS, moves and name in job_nodes), (_COUNT_LOAD, starts_counting)
+        own = (_RUN_JOBS, moves and name in job_nodes), (_MEASURE_LOAD, starts_counting)
         commands = chain(*(commands for commands, needed in (*common, *own) if needed))
         yield from ((name, command) for command in commands)

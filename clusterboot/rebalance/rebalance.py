@@ -11,12 +11,12 @@ from contextlib import suppress
 from itertools import chain
 
 from clusterboot.base.slots import union
-from clusterboot.base.wording import count_of, join_some
+from clusterboot.base.wording import count_of, join_few
 from clusterboot.control.lock import find_other_run
 from clusterboot.errors import ClusterbootError, Kind, NodeFailed, Problem, Refused, error_from
 from clusterboot.events import Event, Note, Phase, StepDone, Warned
 from clusterboot.forming.first_goal import first_goal
-from clusterboot.forming.run import NoRebalance, Run, Work, accept_goal, goal_for, look_again, next_goal
+from clusterboot.forming.run import NoRebalance, Run, Work, accept_goal, goal_for, look_again, poll_goal
 from clusterboot.goal.examine import Goal
 from clusterboot.goal.stages import balances_by_contents
 from clusterboot.keys.functions import copy_functions
@@ -31,7 +31,7 @@ from clusterboot.moves.slot_owners import wait_for_agreement
 from clusterboot.nodes.memory import without_keys
 from clusterboot.nodes.views import View, Views, group_pairs
 from clusterboot.plan import open_slots
-from clusterboot.plan.contents import Contents
+from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.steps import (
     AddSlots,
     Detach,
@@ -61,7 +61,7 @@ from clusterboot.wire.replies import Command
 _MEET_SECONDS = 0.35
 # Max stages that may fail because a node was lost partway through.
 _MAX_FAILED_STAGES = 5
-_FIXED_KINDS = {Kind.NEEDS_REBALANCE, Kind.KEYS_UNSERVED}
+_FIXABLE_KINDS = {Kind.NEEDS_REBALANCE, Kind.KEYS_UNSERVED}
 _SETSLOT_KINDS = {Kind.SETSLOT_REFUSED, Kind.SETSLOT_AT_REPLICA}
 
 
@@ -97,7 +97,7 @@ class Rebalance(NoRebalance):
 
     def unfixed(self, warnings: Iterable[Problem]) -> Iterable[Problem]:
         """Return the warnings that no stage fixes. A dry run fixes none."""
-        return (problem for problem in warnings if self._run.dry_run or problem.kind not in _FIXED_KINDS)
+        return (problem for problem in warnings if self._run.dry_run or problem.kind not in _FIXABLE_KINDS)
 
     def gets_slots_back(self, view: View, unserved_keys: Mapping[str, int]) -> bool:
         """Return whether a node is known to have keys in slots that it does not own."""
@@ -179,7 +179,7 @@ class Rebalance(NoRebalance):
                 goal = await measure_slots(run, goal)
             else:
                 # This run balances by slot count, even if clients start writing.
-                self.contents = Contents(run.topology.balance, {})
+                self.contents = SlotUsage(run.topology.balance, {})
         if moves := _move_steps(chain(*goal.stages)):
             emptied = {step.node: without_keys(goal.views[step.node]) for step in _detach_steps(*goal.stages)}
             views = goal.views.with_views(emptied)
@@ -216,7 +216,7 @@ class Rebalance(NoRebalance):
         # Another run may have changed the cluster since the first look, so look again. If nodes have to join
         # and we did not wait for the lock, the look that follows the join is enough.
         if waited or not goal.plan.steps:
-            goal = await next_goal(run)
+            goal = await poll_goal(run)
         goal = await self.measure(goal)
         run.boost.adopt_lowered(goal.views)
         unserved_keys = None if waited else self._unserved
@@ -246,7 +246,7 @@ class Rebalance(NoRebalance):
         if await settle_slots(run.fleet, run.names, goal.views, self._mover, unserved_keys):
             await resolve_disputes(run.fleet, run.actor, run.names)
             self.planned_moves, self.repaired, self._disk_update.due = (), True, True
-            return await next_goal(run)
+            return await poll_goal(run)
         return goal
 
     def next_stage(self, goal: Goal) -> Work | None:
@@ -301,7 +301,7 @@ class Rebalance(NoRebalance):
             if not changed or self._failed_stages > _MAX_FAILED_STAGES:
                 raise failed from failed.__cause__
             return await self._settle(accept_goal(run, goal_for(run, views)))
-        goal = await next_goal(run)
+        goal = await poll_goal(run)
         self.unfinished = None
         # A failover may have left keys on a node that does not own their slots.
         unsettled = self._mover.failed_over or open_slots.slotless_nodes_with_keys(goal.views)
@@ -343,7 +343,7 @@ class Rebalance(NoRebalance):
         outgoing = group_pairs((step.node, step.slots) for step in steps)
         emptied = [name for name, slots in outgoing.items() if not views[name].me.slots - union(slots)]
         ids = {views[name].id for name in emptied}
-        pinned = [*emptied, *(name for name, view in views.items() if view.me.primary in ids)]
+        pinned = [*emptied, *(name for name, view in views.items() if view.me.primary_id in ids)]
         await run.boost.borrow(pinned, migration=True)
         if run.request.boost and run.topology.boost:
             # Shorten the job logs. They are reverted only once the cluster is Ready, because a source may die
@@ -371,7 +371,7 @@ def _describe(stage: Sequence[Step], moved: int = 0) -> str:
     """Describe what a stage has left to do. `moved` is the number of its slots that have already moved."""
     first = stage[0]
     nodes = (step.peer if isinstance(step, Forget | MoveSlots) else step.node for step in stage)
-    names = join_some(list(dict.fromkeys(nodes)))
+    names = join_few(list(dict.fromkeys(nodes)))
     if isinstance(first, MoveSlots):
         slots = _slot_count(stage) - moved
         amount = f"{slots:,} slot{'s' if slots > 1 else ''}"

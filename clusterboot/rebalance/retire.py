@@ -16,12 +16,12 @@ import asyncio
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 
-from clusterboot.base.wording import count_of, duration, join_some
+from clusterboot.base.wording import count_of, duration, join_few
 from clusterboot.control import write_disks
 from clusterboot.control.act import Actor
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal
 from clusterboot.keys.key_copies import nodes_losing_keys
-from clusterboot.nodes.data_files import Disk
+from clusterboot.nodes.data_files import Persistence
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.saves import is_saving
 from clusterboot.nodes.views import View, Views
@@ -78,7 +78,7 @@ async def retire(
         look = await _look_and_check(fleet, staying, leavers)
     quiet_seconds = _QUIET_SECONDS if any(view.kind == "valkey" for view in look.views.values()) else 0.0
     start = quiet_since = now()
-    disks: dict[str, Disk] = {}
+    disks: dict[str, Persistence] = {}
     while True:
         reason = next((problem.message for problem in look.away.values()), None)
         reason = reason or _remaining_link(staying, ids, names, look.views)
@@ -100,7 +100,7 @@ async def retire(
             quiet_since = now()
         await asyncio.sleep(POLL_SECONDS)
         look = await look_at(fleet, (*staying, *ids))
-    writes = (write_disks.write_disk(fleet, disk, disk.commands_after_reset) for disk in disks.values())
+    writes = (write_disks.persist(fleet, disk, disk.commands_after_reset) for disk in disks.values())
     for warnings in await asyncio.gather(*writes):
         warn(warnings)
     return tuple(leaver.name for leaver in leavers)
@@ -113,7 +113,7 @@ async def _look_and_check(fleet: Asker, staying: Sequence[str], leavers: Sequenc
         raise Refused(*problems)
     # A replica that has just come from another cluster may have the last copy of that cluster's keys.
     own = look.views.only(staying)
-    loaded = [view for view in look.views.values() if view.me.is_replica and view.keys]
+    loaded = [view for view in look.views.values() if view.me.is_replica and view.key_count]
     unsynced = look.views.only({view.name for view in loaded if not view.in_sync} - own.keys())
     losing = await nodes_losing_keys(fleet, own, unsynced) if unsynced else ()
     if unsynced and (problems := [*merged_cluster_problems(own, unsynced, losing)]):
@@ -162,11 +162,11 @@ def _removal_refusals(staying: Sequence[str], leavers: Sequence[Leaver], views: 
         name, node_id = leaver.name, leaver.id
         lines = views.lines_about(node_id).items()
         if owners := [member for member, line in lines if line.slots or line.has_open_slots]:
-            message = f"cannot remove {name}: it still has slots, according to {join_some(owners)}."
+            message = f"cannot remove {name}: it still has slots, according to {join_few(owners)}."
             hint = "rerun the same command, which moves the remaining slots first"
             problems.append(refusal("still-has-slots", message, node=name, hint=hint))
-        if replicas := [other for other in staying if views[other].me.primary == node_id]:
-            message = f"cannot remove {name}: it is still the primary of {join_some(replicas)}."
+        if replicas := [other for other in staying if views[other].me.primary_id == node_id]:
+            message = f"cannot remove {name}: it is still the primary of {join_few(replicas)}."
             hint = "rerun the same command, which moves its replicas to another primary first"
             problems.append(refusal("still-followed", message, node=name, hint=hint))
     members = {views[name].id for name in staying}
@@ -174,8 +174,10 @@ def _removal_refusals(staying: Sequence[str], leavers: Sequence[Leaver], views: 
         name, view = leaver.name, views[leaver.name]
         if view.id != leaver.id or _is_alone(view):
             continue
-        if view.keys and not view.me.is_replica:
-            message = f"cannot remove {name}: it has no slots, but still has {count_of(view.keys, 'key')}."
+        if view.key_count and not view.me.is_replica:
+            message = (
+                f"cannot remove {name}: it has no slots, but still has {count_of(view.key_count, 'key')}."
+            )
             hint = "inspect these keys, which clients cannot reach; if you do not need them, run FLUSHALL on "
             hint += "that node"
             problems.append(refusal("has-keys", message, node=name, hint=hint))
@@ -217,7 +219,7 @@ async def _forget(
         # A node cannot forget itself or its own primary. If its primary is retiring, so is the node.
         if name in views
         and views[name].line_for(node_id) is not None
-        and node_id not in (views[name].id, views[name].me.primary)
+        and node_id not in (views[name].id, views[name].me.primary_id)
     ]
     await actor.send(steps, views)
     if failures := dict.fromkeys(actor.failures[name] for name in staying if name in actor.failures):
@@ -225,7 +227,7 @@ async def _forget(
 
 
 async def _reset(
-    fleet: Asker, actor: Actor, ids: Mapping[str, str], views: Views, disks: dict[str, Disk]
+    fleet: Asker, actor: Actor, ids: Mapping[str, str], views: Views, disks: dict[str, Persistence]
 ) -> dict[str, str]:
     """Reset the nodes in `ids` (IDs by name), and return the new IDs of those that were reset.
 
@@ -237,7 +239,7 @@ async def _reset(
     async def reset(name: str) -> None:
         disk = None
         with suppress(NodeFailed):
-            disk = await write_disks.read_disk(fleet, views[name])
+            disk = await write_disks.read_persistence(fleet, views[name])
         # Check the ID, because another server may have taken this address since the look.
         if disk and await _ask_or_none(fleet, name, _MYID) == ids[name]:
             disk = disks.setdefault(name, disk)
@@ -250,7 +252,7 @@ async def _reset(
             if new_id not in (None, ids[name]):
                 new_ids[name] = str(new_id)
 
-    replicas = [name for name in ids if views[name].me.primary in ids.values()]
+    replicas = [name for name in ids if views[name].me.primary_id in ids.values()]
     if resetting := [asyncio.ensure_future(reset(name)) for name in replicas]:
         await asyncio.wait(resetting, timeout=_REPLICA_RESET_SECONDS)
     await asyncio.gather(*resetting, *(reset(name) for name in ids if name not in replicas))

@@ -31,7 +31,7 @@ from clusterboot.wire.ask import POLL_SECONDS, Asker, as_text, now, poll_while
 from clusterboot.wire.replies import Command
 
 # Max seconds that a sync may go without progress. A busy primary needs a long time for its snapshot.
-_SYNC_SECONDS = 60.0
+_STALL_SECONDS = 60.0
 # The INFO fields that grow on a replica during a sync.
 _SYNC_COUNTERS = ("master_sync_read_bytes", "loading_loaded_bytes")
 # Max bytes that a replica may lag when it is asked to take over. Clients are paused until it catches up.
@@ -75,7 +75,7 @@ async def fail_over(
         if not await poll_while(lambda: _is_replica(fleet, step.node), _failover_timeout(views[step.node])):
             timeout = max(view.node_timeout for view in views.values())
             # Roles spread through pings, and a node pings every other node within half the node timeout.
-            seconds = 2 * timeout + _SYNC_SECONDS
+            seconds = 2 * timeout + _STALL_SECONDS
             return await _wait_or_fail(lambda: _disagreement(fleet, views, step), step, seconds)
     tries = f"{_FAILOVER_ATTEMPTS} attempts of {duration(_failover_timeout(views[step.node]))}"
     message = f"{step.node} did not take over from {step.peer} in {tries}: the servers aborted the failover."
@@ -159,7 +159,7 @@ async def _disagreement(fleet: Asker, views: Views, step: Failover) -> str | Non
         raise NodeFailed.of("failover-undone", message, node=step.node, hint=hint)
     for name, view in look.views.items():
         new, old = view.line_for(new_id), view.line_for(old_id)
-        if new is None or old is None or new.is_replica or old.primary != new_id or old.slots:
+        if new is None or old is None or new.is_replica or old.primary_id != new_id or old.slots:
             return f"{name} does not yet know that {step.node} took over from {step.peer}"
     if not look.views[step.peer].in_sync:
         return f"{step.peer} is not in sync with {step.node}, its new primary"
@@ -211,7 +211,7 @@ async def send_or_fail(
 async def _wait_for_sync(fleet: Asker, step: Replicate, primary: View, progress: OnProgress) -> None:
     """Wait until a replica has its new primary's data, for as long as the sync makes progress."""
     # Allow for repl-diskless-sync-delay, the time that a primary waits for more replicas before a full sync.
-    deadline = Deadline(_SYNC_SECONDS + to_int(primary.config.get(SYNC_DELAY, "")), bounded=False)
+    deadline = Deadline(_STALL_SECONDS + to_int(primary.config.get(SYNC_DELAY, "")), bounded=False)
     while True:
         reason, stage, counters = await _sync_state(fleet, step, primary)
         if reason is None:
@@ -232,11 +232,11 @@ async def wait_for_resync(fleet: Asker, replica: View, views: Views) -> None:
     Until then, the replica has keys that clients have deleted, which a look could take for the primary's
     loss. If the primary changes or the sync stalls, this returns, so that the next look finds out why.
     """
-    primary = views.get(views.names.get(replica.me.primary or "", ""))
-    if primary is None or not replica.keys:
+    primary = views.get(views.name_by_id.get(replica.me.primary_id or "", ""))
+    if primary is None or not replica.key_count:
         return
     step = Replicate(replica.name, primary.name)
-    delay = min(to_int(primary.config.get(SYNC_DELAY, "5")), _SYNC_SECONDS)
+    delay = min(to_int(primary.config.get(SYNC_DELAY, "5")), _STALL_SECONDS)
     deadline = Deadline(delay + _RECONNECT_SECONDS, bounded=False)
 
     async def is_syncing() -> bool:
@@ -253,8 +253,10 @@ async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str
     """Return why a sync is not done (None if it is), its stage, and the counters that show its progress."""
     try:
         # Ask the replica first, so that an earlier save is never mistaken for the save of a started sync.
-        link, load, nodes = await fleet.ask(step.node, ask.REPLICATION, ask.PERSISTENCE, ask.CLUSTER_NODES)
-        [saving] = await fleet.ask(step.primary, ask.PERSISTENCE)
+        link, load, nodes = await fleet.ask(
+            step.node, ask.INFO_REPLICATION, ask.INFO_PERSISTENCE, ask.CLUSTER_NODES
+        )
+        [saving] = await fleet.ask(step.primary, ask.INFO_PERSISTENCE)
     except NodeFailed as failed:
         return failed.problems[0].message.removesuffix("."), "no answer", [0]
     fields = parse_fields(link, load)

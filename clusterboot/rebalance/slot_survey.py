@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 
-from clusterboot.base.deadline import work_counter
+from clusterboot.base.deadline import progress_counter
 from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import Refused
 from clusterboot.keys.big_keys import iter_key_sizes
@@ -22,7 +22,7 @@ from clusterboot.keys.node_keys import ask_in_db, ask_per_key, batches, count_ke
 from clusterboot.nodes.memory import data_size
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View, group_pairs
-from clusterboot.plan.contents import Contents, load_refusal
+from clusterboot.plan.contents import SlotUsage, no_stats_refusal
 from clusterboot.topology.model import Balance
 from clusterboot.wire.ask import Asker, as_text
 from clusterboot.wire.replies import Command, as_list, as_strings
@@ -46,7 +46,7 @@ _INFO_MEMORY: Command = ("INFO", "memory")
 _HOTKEYS: Command = ("HOTKEYS", "GET")  # since Redis 8.6
 
 
-async def read_contents(fleet: Asker, owners: Sequence[View], by: Balance) -> Contents:
+async def read_contents(fleet: Asker, owners: Sequence[View], by: Balance) -> SlotUsage:
     """Return the key count and memory, but not the load, of the slots of `owners`. Raises NodeFailed."""
     nodes = await asyncio.gather(*(_sample_node(fleet, view) for view in owners))
     overhead = _min_overhead(nodes)
@@ -59,7 +59,7 @@ async def read_contents(fleet: Asker, owners: Sequence[View], by: Balance) -> Co
         for counts in node.keys.values():
             keys.update(counts)
             memory.update({slot: overhead * key_count for slot, key_count in counts.items() if node.used})
-    return Contents(by, keys, memory)
+    return SlotUsage(by, keys, memory)
 
 
 async def slot_stats(fleet: Asker, view: View) -> dict[int, dict[str, int]]:
@@ -77,7 +77,7 @@ async def slot_stats(fleet: Asker, view: View) -> dict[int, dict[str, int]]:
     return stats
 
 
-async def count_load(
+async def measure_load(
     fleet: Asker, owners: Sequence[View], wait: Callable[[], Awaitable[None]]
 ) -> dict[int, int]:
     """Return each slot's CPU time in µs while `wait()` is awaited. Raises Refused or NodeFailed."""
@@ -86,7 +86,7 @@ async def count_load(
         stats = await asyncio.gather(*(slot_stats(fleet, view) for view in owners))
         for view, slots in zip(owners, stats, strict=True):
             if not any("cpu-usec" in fields for fields in slots.values()):
-                raise Refused(load_refusal(view))
+                raise Refused(no_stats_refusal(view))
         return [{slot: fields.get("cpu-usec", 0) for slot, fields in slots.items()} for slots in stats]
 
     before = await read_cpu_times()
@@ -97,7 +97,7 @@ async def count_load(
 
 
 async def describe_top_key(
-    fleet: Asker, view: View, slot: int, contents: Contents, *, read_only: bool
+    fleet: Asker, view: View, slot: int, contents: SlotUsage, *, read_only: bool
 ) -> str:
     """Describe the key that best explains an oversized slot, or return "" if the slot is empty.
 
@@ -193,7 +193,7 @@ async def _measure_all_keys(fleet: Asker, node: _NodeSizes) -> None:
 async def _estimate_sizes(fleet: Asker, name: str, database: int, keys: Mapping[int, int]) -> dict[int, int]:
     """Estimate how many bytes each slot's keys use. `keys` has the key count of each slot."""
     samples: list[tuple[int, int]] = []
-    note_progress = work_counter("sample", name, database)
+    note_progress = progress_counter("sample", name, database)
     for slots in batches([*keys], _MAX_SLOTS):
         commands = getkeys_commands(slots, _SAMPLE_KEYS)
         lists = await ask_in_db(fleet, name, database, *commands, batch_size=_PIPELINE_DEPTH)

@@ -17,7 +17,7 @@ from functools import partial
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.passwords import mask_password
 from clusterboot.base.slots import NO_SLOTS
-from clusterboot.base.wording import inflect, it_or_them, join_some, join_words
+from clusterboot.base.wording import inflect, it_or_them, join_few, join_words
 from clusterboot.control.act import command_for
 from clusterboot.diagnosis.verdict import Judge, served_slots
 from clusterboot.errors import Cause, Exit, NodeFailed, Problem, Refused, refusal, usage_error, warning
@@ -56,7 +56,7 @@ class TakeoverStage:
         self._topology = run.members.listed
         self._names = [node.name for node in self._topology.all_nodes]
         self._gone: dict[str, str] = {}  # names by ID
-        self._latest = Look(Views(), {})
+        self._last_look = Look(Views(), {})
 
     async def goal(self) -> Goal | None:
         """Return a goal in which replicas replace the lost primaries, or None if no takeover is needed.
@@ -65,12 +65,12 @@ class TakeoverStage:
         """
         run = self._run
         await self._look()
-        if not self._latest.views:
-            raise NodeFailed(*self._latest.away.values())
+        if not self._last_look.views:
+            raise NodeFailed(*self._last_look.away.values())
         named = tuple(dict.fromkeys(run.request.take_over))
         for given in named:
             ids = self._find_node(given)
-            if not ids and (gone := [*map(_address_or_id, find_lost_primaries(self._latest.views))]):
+            if not ids and (gone := [*map(_address_or_id, find_lost_primaries(self._last_look.views))]):
                 message = f"--take-over {mask_password(given)}: no member knows this node."
                 raise usage_error(message, f"name the primaries whose slots are unserved: {join_words(gone)}")
             self._gone |= ids
@@ -80,12 +80,12 @@ class TakeoverStage:
         run.rebalance.gone = frozenset(self._gone)
         if steps:
             if run.dry_run:
-                emptied = newer_replica_problems(self._latest.views)
+                emptied = newer_replica_problems(self._last_look.views)
                 run.warn(problem._replace(exit=Exit.DONE) for problem in emptied)
             return self._publish_goal(steps)
         if not self._lost_primaries():
             shown = [*map(mask_password, named)]
-            message = f"no takeover is needed for {join_some(shown)}: all slots are served."
+            message = f"no takeover is needed for {join_few(shown)}: all slots are served."
             run.warn([warning("all-served", message, shown[0], hint="omit --take-over")])
         self._exclude_lost_nodes()
         run.deadline.note_progress()
@@ -95,13 +95,13 @@ class TakeoverStage:
         """Continue without the lost nodes. Raises NodeFailed if the topology still requires any of them."""
         run = self._run
         listed = {*self._topology.names} & {*self._gone.values()}
-        if away := {name: problem for name, problem in self._latest.away.items() if name in listed}:
-            ids = away_node_ids(self._topology, self._latest.views, away, run.fleet.ip)
+        if away := {name: problem for name, problem in self._last_look.away.items() if name in listed}:
+            ids = away_node_ids(self._topology, self._last_look.views, away, run.fleet.ip)
             advised = with_start_advice(away, ids, self._members(), has_retire=bool(self._topology.retire))
             raise NodeFailed(*advised.values())
-        skipped = {node_id for entry in self._topology.retire for node_id in self._find_node(entry.name)}
-        skipped |= self._latest.views.names.keys()  # do not retire a lost node that is back
-        entries = (RetireEntry(node_id, node_id) for node_id in self._gone if node_id not in skipped)
+        not_retired = {node_id for entry in self._topology.retire for node_id in self._find_node(entry.name)}
+        not_retired |= self._last_look.views.name_by_id.keys()  # do not retire a lost node that is back
+        entries = (RetireEntry(node_id, node_id) for node_id in self._gone if node_id not in not_retired)
         topology = self._topology._replace(retire=(*self._topology.retire, *entries))
         run.members = Members(topology, topology)
 
@@ -110,7 +110,7 @@ class TakeoverStage:
 
         Nodes that did not answer last time get a shorter timeout.
         """
-        run, away = self._run, self._latest.away
+        run, away = self._run, self._last_look.away
         first, again = await asyncio.gather(
             look_at(run.fleet, [name for name in self._names if name not in away]),
             look_at(run.fleet, away, until=now() + _AWAY_TIMEOUT_SECONDS),
@@ -128,12 +128,12 @@ class TakeoverStage:
         more = await look_at(run.fleet, map(str, new))
         self._names += map(str, new)
         views = first.views.with_views(again.views).with_views(more.views)
-        self._latest = Look(views, {**first.away, **again.away, **more.away})
-        run.record_look(views, self._latest.away)
+        self._last_look = Look(views, {**first.away, **again.away, **more.away})
+        run.record_look(views, self._last_look.away)
 
     def _members(self) -> Views:
         """Return the nodes that know a lost node. The rest may be new or belong to another cluster."""
-        views = self._latest.views
+        views = self._last_look.views
         return views.only({name for name, view in views.items() if any(map(view.line_for, self._gone))})
 
     def _lost_primaries(self) -> list[LostPrimary]:
@@ -141,17 +141,17 @@ class TakeoverStage:
 
     def _find_node(self, given: str) -> dict[str, str]:
         """Return {ID: name} for the node with the `given` name, address or ID, or {} if there is none."""
-        run, views = self._run, self._latest.views
+        run, views = self._run, self._last_look.views
         members = {view.id: view for view in views.values() if len(view.peers) > 1 or view.me.slots}
         addresses: defaultdict[str, set[tuple[str, int]]] = defaultdict(set)
         for view in views.values():
             for peer in view.peers:
                 if not peer.handshake:
                     addresses[peer.id].add((peer.ip or (view.ip if peer.myself else ""), peer.port))
-            if view.me.primary and view.me.primary not in members:
+            if view.me.primary_id and view.me.primary_id not in members:
                 # If another server has taken the primary's address, only its replicas know where it was.
                 address = view.info.get("master_host", ""), to_int(view.info.get("master_port", ""))
-                addresses[view.me.primary].add(address)
+                addresses[view.me.primary_id].add(address)
         nodes = [node for node in self._topology.all_nodes if given in (node.name, node.address)]
         wanted = {address for node in nodes for address in possible_addresses(node, run.fleet.ip(node.name))}
         matching = [
@@ -161,9 +161,9 @@ class TakeoverStage:
         ]
         if nodes and not matching:
             # The node's address has changed, and the members still list the old one.
-            ids = away_node_ids(self._topology, views, self._latest.away, run.fleet.ip)
+            ids = away_node_ids(self._topology, views, self._last_look.away, run.fleet.ip)
             matching = [node_id for node_id in addresses if node_id == ids.get(nodes[0].name)]
-        gone = [node_id for node_id in matching if node_id not in views.names]
+        gone = [node_id for node_id in matching if node_id not in views.name_by_id]
         name = nodes[0].name if nodes else given
         return dict.fromkeys(gone or [node_id for node_id in matching if node_id in members], name)
 
@@ -194,17 +194,17 @@ class TakeoverStage:
         for node_id, name in self._gone.items():
             if name in replaced:
                 continue
-            if node_id in self._latest.views.names:
+            if node_id in self._last_look.views.name_by_id:
                 raise Refused(_alive_refusal(name, "still answers"))
             lines = self._members().lines_about(node_id)
-            away = self._latest.away.get(name)
+            away = self._last_look.away.get(name)
             # If members list the node without an address, another server has taken its address.
             moved = any("noaddr" in line.flags for line in lines.values())
             if away is not None and away.cause not in Cause.MAYBE_DEAD and not moved:
                 raise Refused(_alive_refusal(name, "is still running"), away._replace(exit=Exit.REFUSED))
             if witnesses := [witness for witness, line in lines.items() if line.healthy]:
-                self._run.report(Note(f"waiting until {name} is no longer seen by {join_some(witnesses)}"))
-                return Refused(_alive_refusal(name, f"is still seen by {join_some(witnesses)}", witnesses[0]))
+                self._run.report(Note(f"waiting until {name} is no longer seen by {join_few(witnesses)}"))
+                return Refused(_alive_refusal(name, f"is still seen by {join_few(witnesses)}", witnesses[0]))
         return None
 
     async def promote_replicas(self, planned: Sequence[TakeOver]) -> None:
@@ -251,7 +251,7 @@ class TakeoverStage:
         self._publish_goal()
         run.rebalance.taken_over = result_so_far(run)
         run.set_goal(None)
-        run.record_look(self._latest.views, self._latest.away)
+        run.record_look(self._last_look.views, self._last_look.away)
         self._exclude_lost_nodes()
 
     async def _meet_members(self, successor: str) -> None:
@@ -269,9 +269,9 @@ class TakeoverStage:
         return [
             name
             for primary in self._lost_primaries()
-            if primary.successor is None or primary.successor.keys
+            if primary.successor is None or primary.successor.key_count
             for name, view in self._members().items()
-            if view.me.primary == primary.id and not view.shard_keys
+            if view.me.primary_id == primary.id and not view.shard_keys
         ]
 
     def _move_back_steps(self, empty_replicas: Sequence[str]) -> list[Replicate]:
@@ -285,7 +285,7 @@ class TakeoverStage:
         return [
             Replicate(name, by_replid[replid])
             for name in empty_replicas
-            if name in members and members[name].me.primary in gone
+            if name in members and members[name].me.primary_id in gone
             if (replid := members[name].info.get("master_replid")) in by_replid
         ]
 
@@ -315,15 +315,15 @@ class TakeoverStage:
 
     def _publish_goal(self, steps: Sequence[TakeOver] = ()) -> Goal:
         """Return the goal of a run that stops here: the current members, with `steps` applied."""
-        run, views = self._run, self._latest.views
+        run, views = self._run, self._last_look.views
         replaced = {step.node: step.peer for step in steps}
         successors = {peer: name for name, peer in replaced.items()}
-        names = {**views.names, **self._gone}
+        names = {**views.name_by_id, **self._gone}
         slots = {self._gone.get(primary.id): primary.slots for primary in self._lost_primaries()}
         places = {}
         for node in self._topology.nodes:
             view = views.get(node.name)
-            primary_name = None if view is None else names.get(view.me.primary or "")
+            primary_name = None if view is None else names.get(view.me.primary_id or "")
             if node.name in replaced:
                 places[node.name] = Place("primary", None, slots.get(replaced[node.name], NO_SLOTS))
             elif primary_name is None:
@@ -332,8 +332,8 @@ class TakeoverStage:
                 places[node.name] = Place("replica", successors.get(primary_name, primary_name))
         target = Placement(places)
         own_views = views.only({*self._topology.names})
-        away = {name: problem for name, problem in self._latest.away.items() if name in places}
-        ids = own_views.ids | away_node_ids(self._topology, views, away, run.fleet.ip)
+        away = {name: problem for name, problem in self._last_look.away.items() if name in places}
+        ids = own_views.id_by_name | away_node_ids(self._topology, views, away, run.fleet.ip)
         judge = Judge(target, ids, mesh_only=True)
         verdict = judge.verdict(own_views, away)
         served = served_slots(own_views, verdict.nodes, {ids[name]: True for name in away})
@@ -354,7 +354,7 @@ def _alive_refusal(name: str, evidence: str, witness: str | None = None) -> Prob
 
 
 def _others_missing_error(others: Sequence[str]) -> Refused:
-    message = f"{join_some(others)} {inflect('does', others)} not answer either, but --take-over does not "
+    message = f"{join_few(others)} {inflect('does', others)} not answer either, but --take-over does not "
     message += f"name {it_or_them(others)}. If a majority is still running elsewhere, a takeover would "
     message += "create a second cluster."
     flags = " ".join(f"--take-over {name}" for name in others)

@@ -12,7 +12,7 @@ from clusterboot.errors import Problem
 from clusterboot.nodes.views import group_pairs
 from clusterboot.plan.steps import Meet
 from clusterboot.render import words
-from clusterboot.render.words import MAX_MESSAGE, clean, format_seconds
+from clusterboot.render.words import MAX_MESSAGE, format_seconds, sanitize
 from clusterboot.results import PlannedMove, UpResult, ValidateResult
 
 # Mermaid's default limits. A diagram cannot raise them; only the page that embeds it can (see `secure` in
@@ -43,7 +43,7 @@ def workflow_command(name: str, message: str = "", **properties: object) -> str:
 
 
 def _escape_command(text: str) -> str:
-    return clean(text, MAX_MESSAGE).replace("%", "%25").replace("\r", "%0D").replace("\n", "%0A")
+    return sanitize(text, MAX_MESSAGE).replace("%", "%25").replace("\r", "%0D").replace("\n", "%0A")
 
 
 def _workspace_path(file: str) -> str:
@@ -95,7 +95,7 @@ def _flowchart(
 def _escape_label(text: str) -> str:
     """Escape text for a label, so that none of it is read as Mermaid, Markdown or HTML."""
     # Mermaid's numeric entities have the form #NN;.
-    return re.sub(r"[^A-Za-z0-9 .:\[\]/_-]", lambda match: f"#{ord(match[0])};", clean(text))
+    return re.sub(r"[^A-Za-z0-9 .:\[\]/_-]", lambda match: f"#{ord(match[0])};", sanitize(text))
 
 
 def job_summary(result: UpResult, errors: Sequence[Problem] = (), max_bytes: int = MAX_SUMMARY_BYTES) -> str:
@@ -168,5 +168,5 @@ def _moves_table(moves: Sequence[PlannedMove], max_rows: int) -> list[str]:
 
 def _escape_cell(text: str) -> str:
     """Escape text for a table cell, so that none of it is read as Markdown or HTML."""
-    shown = re.sub(r"([\\`*_{}\[\]()#+!|~$@])", r"\\\1", clean(text))
+    shown = re.sub(r"([\\`*_{}\[\]()#+!|~$@])", r"\\\1", sanitize(text))
     return shown.replace("&", "&amp;").replace("<", "&lt;")

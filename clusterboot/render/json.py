@@ -88,9 +88,9 @@ def init(result: results.InitResult) -> Document:
 
 def validate(result: results.ValidateResult, command: str = "validate") -> Document:
     """Return the document of `validate`, or of `plan`, which has the same keys."""
-    topology, spots = result.topology, result.placement.places
-    rows = [results.NodeRow(node.name, node.address, None, *spots[node.name]) for node in topology.nodes]
-    placement = {name: _fields(spot, "role", "primary", "slots") for name, spot in spots.items()}
+    topology, places = result.topology, result.placement.places
+    rows = [results.NodeRow(node.name, node.address, None, *places[node.name]) for node in topology.nodes]
+    placement = {name: _fields(spot, "role", "primary", "slots") for name, spot in places.items()}
     fields: Document = {"nodes": nodes(rows, topology), "placement": placement, "plan": _plan(result)}
     return _document(command, (), result.warnings, **fields)
 

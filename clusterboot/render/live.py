@@ -19,7 +19,7 @@ from clusterboot.events import Event, MoveProgress, Warned
 from clusterboot.render import text, words
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, OPTIONAL, WARN, Column, Page, Part
 from clusterboot.render.reporter import CLOSED_STREAM_ERRORS, Clock, LogReporter, RunReporter, warn
-from clusterboot.render.words import clean, join_names
+from clusterboot.render.words import join_names, sanitize
 from clusterboot.results import StatusResult
 
 if TYPE_CHECKING:
@@ -148,7 +148,7 @@ def _add_nodes(page: Page, run: RunReporter) -> None:
         shown: list[Part] = [(state, _STATE_STYLES.get(state, WARN)) for state in states.values()]
         page.line()
         page.table(
-            Column("", [clean(name) for name in states], min_width=16),
+            Column("", [sanitize(name) for name in states], min_width=16),
             Column("", [spot.role for spot in target.places.values()], OPTIONAL),
             Column("", sees, 1),
             Column("", shown),

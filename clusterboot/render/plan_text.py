@@ -16,7 +16,7 @@ from clusterboot.plan import steps as kinds
 from clusterboot.plan.steps import Forget, Meet, MoveSlots, Plan, Step
 from clusterboot.render import tables, words
 from clusterboot.render.page import DIM, GOOD, HEADING, OPTIONAL, Column, Page, Part
-from clusterboot.render.words import clean, format_size, join_names, large_count
+from clusterboot.render.words import format_size, join_names, large_count, sanitize
 from clusterboot.results import PlannedMove, ValidateResult
 
 MAX_STEPS = 6  # steps shown per kind in a large cluster's plan
@@ -59,7 +59,7 @@ def _format_shares(sizes: Sequence[int]) -> str:
 
 def validated(page: Page, result: ValidateResult, file: str) -> None:
     """Add a line saying that a topology file is valid, with its plan for fresh nodes."""
-    page.line((clean(file), HEADING), (" is valid", GOOD), f": {plan_summary(result)}")
+    page.line((sanitize(file), HEADING), (" is valid", GOOD), f": {plan_summary(result)}")
 
 
 def plan_summary(result: ValidateResult) -> str:
@@ -86,7 +86,7 @@ def add_steps(page: Page, planned: Plan, moves: Sequence[PlannedMove] = (), *, b
 
 def _add_rows(page: Page, steps: Sequence[Step], limit: int) -> None:
     """Add a line for each step: its node, and what the step does to that node."""
-    rows = [(clean(step.node), _step_detail(step)) for step in steps[:limit]]
+    rows = [(sanitize(step.node), _step_detail(step)) for step in steps[:limit]]
     columns = list(zip(*rows, strict=True))
     if isinstance(steps[0], kinds.Replicate | kinds.Failover | kinds.Detach) and not _fits(page, columns):
         # Put the second name below the first, so that neither is truncated.
@@ -117,18 +117,18 @@ def _step_detail(step: Step) -> str:
         case kinds.AddSlots() | kinds.BumpEpoch():
             return step.slots.summary
         case kinds.DropSlots():
-            return f"{step.slots.summary}, which {clean(step.peer)} keeps"
+            return f"{step.slots.summary}, which {sanitize(step.peer)} keeps"
         case kinds.Replicate():
-            return f"of {clean(step.primary)}"
+            return f"of {sanitize(step.primary)}"
         case kinds.Failover():
-            return f"in place of {clean(step.peer)}"
+            return f"in place of {sanitize(step.peer)}"
         case kinds.Detach():
-            return f"drops its copy of {clean(step.peer)}'s data ({step.by})"
+            return f"drops its copy of {sanitize(step.peer)}'s data ({step.by})"
         case kinds.TakeOver():
             since = "since it started" if step.silence is None else f"for {duration(step.silence)}"
             how = "by vote" if step.votes else "by TAKEOVER"
             keys = large_count(step.keys, "key")
-            return f"in place of {clean(step.peer)}, {how}: {keys}, no contact {since}"
+            return f"in place of {sanitize(step.peer)}, {how}: {keys}, no contact {since}"
         case _:
             return "HARD"  # a RESET; the remaining kinds are drawn elsewhere
 
@@ -144,7 +144,7 @@ def _add_meets(page: Page, meets: Sequence[Meet], limit: int) -> None:
         peers = [_format_peer(meet) for meet in meets[start : min(end, start + limit)]]
         if end - start > limit:
             peers.append(f"{end - start - limit} more")
-        hub = clean(meets[start].node)
+        hub = sanitize(meets[start].node)
         if chained or len(peers) == 1:
             arrows: list[Part] = [part for peer in peers for part in ((" ─▶ ", DIM), peer)]
             page.line(f"    {hub}", *arrows, hang=4)
@@ -160,7 +160,7 @@ def _format_peer(meet: Meet) -> str:
     """Return a MEET's peer, with its address and bus port unless its name already shows them."""
     bus = f"@{meet.bus_port}" if meet.bus_port is not None else ""
     address = str(Endpoint(meet.host, meet.port))
-    return f"{clean(meet.peer)}{bus if address == meet.peer else f' ({clean(address + bus)})'}"
+    return f"{sanitize(meet.peer)}{bus if address == meet.peer else f' ({sanitize(address + bus)})'}"
 
 
 def _add_moves(page: Page, planned: Sequence[MoveSlots], moves: Sequence[PlannedMove], limit: int) -> None:
@@ -171,7 +171,7 @@ def _add_moves(page: Page, planned: Sequence[MoveSlots], moves: Sequence[Planned
         keys += f", about {format_size(sum(sizes))}"
     slots = large_count(sum(len(step.slots) for step in steps), "slot")
     page.line(f"  {count_of(len(steps), words.STEP_NAMES['slots-move'])}: {slots}{keys}", hang=4)
-    rows = [[clean(step.node), clean(step.peer), f"{len(step.slots):,}"] for step in steps[:limit]]
+    rows = [[sanitize(step.node), sanitize(step.peer), f"{len(step.slots):,}"] for step in steps[:limit]]
     for row, move in zip(rows, moves, strict=False):
         row += [f"{move.keys:,}", move.method]
     columns = list(zip(("from", "to", "slots", "keys", "by"), *rows, strict=False))
@@ -186,7 +186,7 @@ def _add_moves(page: Page, planned: Sequence[MoveSlots], moves: Sequence[Planned
             page.line((f"      {slot_count} slots{more}", DIM), hang=6)
     _add_omitted_count(page, len(steps), limit)
     for reason in dict.fromkeys(move.why_copied for move in moves if move.why_copied):
-        page.line((f"    keys must be copied: {clean(reason)}", DIM), hang=6)
+        page.line((f"    keys must be copied: {sanitize(reason)}", DIM), hang=6)
 
 
 def _add_forgets(page: Page, steps: Sequence[Forget], limit: int) -> None:
@@ -194,5 +194,5 @@ def _add_forgets(page: Page, steps: Sequence[Forget], limit: int) -> None:
     forgotten_by = group_pairs((step.peer, step.node) for step in steps)
     for peer, nodes in list(forgotten_by.items())[:limit]:
         on_nodes = join_names(nodes, _MAX_NAMED) if len(nodes) <= _MAX_NAMED else count_of(len(nodes), "node")
-        page.line(f"    {clean(words.node_label(peer))} on {on_nodes}", hang=6)
+        page.line(f"    {sanitize(words.node_label(peer))} on {on_nodes}", hang=6)
     _add_omitted_count(page, len(forgotten_by), limit)

@@ -17,7 +17,14 @@ from rich.console import Console
 from clusterboot.errors import Exit, Problem
 from clusterboot.render.page import BAD, DIM, HEADING, WARN, Page, Part
 from clusterboot.render.troubleshooting import Entry
-from clusterboot.render.words import MAX_HINT, MAX_MESSAGE, clean, format_advice, is_routine, routine_summary
+from clusterboot.render.words import (
+    MAX_HINT,
+    MAX_MESSAGE,
+    format_advice,
+    is_routine,
+    routine_summary,
+    sanitize,
+)
 
 MAX_PER_CODE = 10  # problems shown per code; a network failure produces hundreds
 _MAX_LINES = 30  # per message
@@ -68,7 +75,7 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
         following = shown[index + 1][0] if index + 1 < len(shown) and not omitted else Problem("", "")
         hint = format_advice(problem)
         like_next = (problem.code, hint) == (following.code, format_advice(following))
-        code = "" if like_next else f" [{clean(problem.code)}]"
+        code = "" if like_next else f" [{sanitize(problem.code)}]"
         page.line(*_message_prefix(problem, label), first, (code, DIM), hang=len(margin))
         for line in other_lines:
             page.line((f"    {line}", DIM), hang=4)
@@ -79,11 +86,11 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
             # Hints are never truncated, because a command with a node missing is useless.
             text, *commands = hint.split("\n")
             indent = 5 if _NUMBERED_STEP.match(text) else 2
-            page.line((f"{margin}→ ", DIM), clean(text, MAX_HINT), hang=len(margin) + indent)
+            page.line((f"{margin}→ ", DIM), sanitize(text, MAX_HINT), hang=len(margin) + indent)
             for line in commands:
                 # Users paste commands, so these must never wrap.
                 hang = len(margin) + 5 if _NUMBERED_STEP.match(line) else None
-                page.line(f"{margin}  ", clean(line, MAX_HINT), hang=hang)
+                page.line(f"{margin}  ", sanitize(line, MAX_HINT), hang=hang)
     if label == REASON:
         _add_explain_hint(page, problems)
 
@@ -136,7 +143,7 @@ def _message_prefix(problem: Problem, label: Part) -> list[Part]:
     """Return the text before the message, with the location first, as compilers print it."""
     if problem.location is None:
         return [label, " "]
-    location = problem.location._replace(file=clean(problem.location.file, MAX_MESSAGE))
+    location = problem.location._replace(file=sanitize(problem.location.file, MAX_MESSAGE))
     where: Part = (f"{location}:", HEADING)
     if location.line is None:
         return [label, " ", where, " "]
@@ -149,7 +156,7 @@ def _safe_lines(message: str) -> list[str]:
     lines = message.strip("\n").split("\n")
     if len(lines) > _MAX_LINES:
         lines = [*lines[: _MAX_LINES - 1], f"… ({len(lines) - _MAX_LINES + 1} more lines)"]
-    return [clean(line, MAX_MESSAGE) for line in lines]
+    return [sanitize(line, MAX_MESSAGE) for line in lines]
 
 
 def _first_of_each_code(problems: Sequence[Problem]) -> Iterator[tuple[Problem, int]]:

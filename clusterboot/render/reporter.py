@@ -23,7 +23,7 @@ from clusterboot.events import CopyProgress, Event, MoveProgress, Phase, PhaseNa
 from clusterboot.plan.placement import Placement
 from clusterboot.render import problems, words
 from clusterboot.render.page import DIM, WARN, Page
-from clusterboot.render.words import clean, format_seconds, format_size, join_names
+from clusterboot.render.words import format_seconds, format_size, join_names, sanitize
 
 if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange
@@ -179,7 +179,7 @@ class RunReporter:
             case MoveProgress() | CopyProgress():
                 self.speed = self.speed.with_event(event)
             case events.Note():
-                self.note = clean(event.text, 400)
+                self.note = sanitize(event.text, 400)
             case events.Warned():
                 self.warnings.append(event.problem)
 
@@ -201,7 +201,7 @@ class RunReporter:
         if self.phase is None:
             return "start"
         label = _PHASE_LABELS.get(self.phase.name, self.phase.name)
-        return f"{label}: {clean(self.phase.detail, 400)}" if self.phase.detail else label
+        return f"{label}: {sanitize(self.phase.detail, 400)}" if self.phase.detail else label
 
     def progress(self) -> str:
         """Return what was done and seen in this phase, which may be empty."""

@@ -15,7 +15,7 @@ from clusterboot.base.addresses import is_ip_address
 from clusterboot.base.wording import count_of
 from clusterboot.plan.steps import AddSlots, Meet, Plan, Replicate, SetEpoch, Step
 from clusterboot.render import words
-from clusterboot.render.words import clean
+from clusterboot.render.words import sanitize
 from clusterboot.topology import Auth, Node, Tls, Topology
 
 # Maps each password source (an Auth without a username) to its shell variable and the lines that set it.
@@ -225,4 +225,4 @@ def _for_each_node(nodes: Sequence[str], body: str) -> str:
 
 def _comment_text(text: str) -> str:
     """Return topology text that is safe in a comment: printable ASCII on one line."""
-    return clean(text).encode("ascii", "backslashreplace").decode("ascii")
+    return sanitize(text).encode("ascii", "backslashreplace").decode("ascii")

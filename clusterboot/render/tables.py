@@ -16,7 +16,7 @@ from clusterboot.plan.placement import Placement
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.render import words
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, OPTIONAL, WARN, Column, Page, Part
-from clusterboot.render.words import clean, format_size, join_names
+from clusterboot.render.words import format_size, join_names, sanitize
 from clusterboot.results import NodeRow
 from clusterboot.topology import Topology
 from clusterboot.topology.model import Balance
@@ -46,10 +46,12 @@ def _tree_order(primary_of: Mapping[str, str | None]) -> Iterator[tuple[str, str
 def version_suffix(rows: Sequence[NodeRow]) -> str:
     """Return ", Valkey 9.1.2" for the headline if every node answers and runs that version, otherwise ""."""
     [version, *others] = {row.version for row in rows} or {None}
-    return f", {clean(version.capitalize())}" if version and not others else ""
+    return f", {sanitize(version.capitalize())}" if version and not others else ""
 
 
-def add_nodes(page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set[str] | None = None) -> None:
+def add_node_table(
+    page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set[str] | None = None
+) -> None:
     """Add a table of the nodes' current state. It shows versions only if `version_suffix` does not.
 
     If `slow` (the names of the slow nodes) is given, the table also shows each node's activity.
@@ -67,7 +69,7 @@ def add_nodes(page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set
     # change, and the tree already shows the roles.
     timed, role_rank, slots_rank = ([], 1, 0) if slow is None else (shown, OPTIONAL + 2, OPTIONAL + 1)
     page.table(
-        Column("node", [f"{branch}{clean(name)}" for name, branch in order], min_width=_NAME_WIDTH),
+        Column("node", [f"{branch}{sanitize(name)}" for name, branch in order], min_width=_NAME_WIDTH),
         Column("address", [_address_cell(row) for row in shown], OPTIONAL + 3, min_width=_NAME_WIDTH),
         Column("role", [] if mesh_only else roles, role_rank),
         Column("slots", [row.slots.summary for row in shown], slots_rank, min_width=12),
@@ -78,8 +80,8 @@ def add_nodes(page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set
         # This column is dropped first. It rarely varies, and `add_link_matrix` shows any missing links.
         Column("sees", [_sees_cell(row, len(rows) - 1, isolated) for row in shown], OPTIONAL + 5, right=True),
         Column("state", [_state_cell(row, mesh_only, isolated) for row in shown]),
-        Column("server", [] if version_suffix(rows) else [clean(row.version or "") for row in shown], 2),
-        Column("zone", [(clean(zones.get(row.name, "")), DIM) for row in shown], OPTIONAL + 4),
+        Column("server", [] if version_suffix(rows) else [sanitize(row.version or "") for row in shown], 2),
+        Column("zone", [(sanitize(zones.get(row.name, "")), DIM) for row in shown], OPTIONAL + 4),
     )
 
 
@@ -88,9 +90,9 @@ def add_busiest_and_slowest(page: Page, rows: Sequence[NodeRow], slow: Set[str])
     busiest = nlargest(_TOP_NODES, filter(_OPS, rows), key=_OPS)
     slowest = nlargest(_TOP_NODES, filter(_RESPONSE_TIME, rows), key=_RESPONSE_TIME)
     page.table(
-        Column("busiest", [clean(row.name) for row in busiest], min_width=_NAME_WIDTH),
+        Column("busiest", [sanitize(row.name) for row in busiest], min_width=_NAME_WIDTH),
         Column("ops/s", [_ops_cell(row) for row in busiest], right=True),
-        Column("slowest", [clean(row.name) for row in slowest], min_width=_NAME_WIDTH),
+        Column("slowest", [sanitize(row.name) for row in slowest], min_width=_NAME_WIDTH),
         Column("response", [_response_cell(row, slow) for row in slowest], right=True),
     )
 
@@ -107,16 +109,16 @@ def _response_cell(row: NodeRow, slow: Container[str]) -> Part:
 
 def _address_cell(row: NodeRow) -> str:
     """Return the address if it differs from the name, and the IP address if the host is a hostname."""
-    address = clean(row.address) if row.address != row.name else ""
+    address = sanitize(row.address) if row.address != row.name else ""
     if row.ip is None or row.ip in row.address:
         return address
-    return f"{address} ({clean(row.ip)})" if address else clean(row.ip)
+    return f"{address} ({sanitize(row.ip)})" if address else sanitize(row.ip)
 
 
 def _role_cell(row: NodeRow, branch: str, topology: Topology) -> str:
     retiring = ", retiring" if row.name in topology.leaving else ""
     if row.role == "replica" and not branch:
-        return f"replica of {clean(words.node_label(row.primary or '?'))}{retiring}"
+        return f"replica of {sanitize(words.node_label(row.primary or '?'))}{retiring}"
     return f"{row.role}{retiring}" if row.role else ""
 
 
@@ -142,7 +144,7 @@ def _state_cell(row: NodeRow, mesh_only: bool, isolated: Set[str]) -> Part:
         return ("away", BAD)
     if row.name in isolated:
         return ("not seen", BAD)
-    return "" if mesh_only else (clean(row.state), GOOD if row.state == "ok" else BAD)
+    return "" if mesh_only else (sanitize(row.state), GOOD if row.state == "ok" else BAD)
 
 
 def add_placement(
@@ -165,7 +167,7 @@ def add_placement(
         slots_after[step.node] -= len(step.slots)
         slots_after[step.peer] += len(step.slots)
     sizes = [slots_after[name] for name, _ in order]
-    addresses = [clean(node.address) if node.address != node.name else "" for node in nodes]
+    addresses = [sanitize(node.address) if node.address != node.name else "" for node in nodes]
     retiring = dict.fromkeys(topology.leaving, ", retiring")
     roles = [f"{target.places[name].role}{retiring.get(name, '')}" for name, _ in order]
     shares = [f"{size:,} ({words.slot_percent(size)}%)" if size > 0 else "" for size in sizes]
@@ -177,13 +179,13 @@ def add_placement(
         if balanced.before == balanced.after:
             title, now = balanced.by, []
     page.table(
-        Column("node", [f"{branch}{clean(name)}" for name, branch in order], min_width=_NAME_WIDTH),
+        Column("node", [f"{branch}{sanitize(name)}" for name, branch in order], min_width=_NAME_WIDTH),
         Column("address", addresses, OPTIONAL, min_width=_NAME_WIDTH),
         Column("role", [] if topology.slots == "none" else roles, 1),
         Column("slots", [target.places[name].slots.summary for name, _ in order], min_width=12),
         Column(balanced.by if balanced else "", now, right=True),
         Column(title, shares, 0 if balanced else 2, right=True),
-        Column("zone", [(clean(node.zone or ""), DIM) for node in nodes], 2),
+        Column("zone", [(sanitize(node.zone or ""), DIM) for node in nodes], 2),
     )
 
 
@@ -206,7 +208,7 @@ def add_distribution(page: Page, topology: Topology, target: Placement) -> None:
     omitted = len(roles_at) - MAX_NODES
     shown = list(roles_at.items())[: MAX_NODES if omitted > 1 else None]
     page.table(
-        Column(kind, [clean(place) for place, _ in shown], min_width=_NAME_WIDTH),
+        Column(kind, [sanitize(place) for place, _ in shown], min_width=_NAME_WIDTH),
         Column("primaries", [str(roles.count("primary")) for _, roles in shown], right=True),
         Column("replicas", [str(roles.count("replica")) for _, roles in shown], right=True),
     )
@@ -225,8 +227,8 @@ def add_slow_log(page: Page, reply: object) -> bool:
                 0 <= timestamp < 2**32 and 0 <= microseconds < 2**63
             ):
                 when = f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%d %H:%M:%S}"
-                line = clean(" ".join(map(str, command)), words.MAX_MESSAGE)
-                rows.append((when, milliseconds(microseconds / 10**6), clean(client), line))
+                line = sanitize(" ".join(map(str, command)), words.MAX_MESSAGE)
+                rows.append((when, milliseconds(microseconds / 10**6), sanitize(client), line))
             case _:
                 return False
     if not rows:
@@ -263,7 +265,7 @@ def add_link_matrix(page: Page, rows: Sequence[NodeRow]) -> None:
     above: list[Part] = [""] * digits
     page.table(
         Column("", [*above, *((number, DIM) for number in numbers)]),
-        Column("", [*above, *(clean(row.name) for row in rows)], 1, min_width=4),
+        Column("", [*above, *(sanitize(row.name) for row in rows)], 1, min_width=4),
         Column("", [*heading, *cells]),
     )
 
@@ -289,6 +291,6 @@ def _add_unseen_nodes(page: Page, rows: Sequence[NodeRow], answering: Set[str]) 
     for row in missed[:_MAX_UNSEEN_NODES]:
         by_all = len(row.unseen_by) >= len(answering) - 1 > 1
         others = f"all {len(row.unseen_by)} others" if by_all else join_names(row.unseen_by, 4)
-        page.line(f"  {clean(row.name)} is not seen by {others}", hang=4)
+        page.line(f"  {sanitize(row.name)} is not seen by {others}", hang=4)
     if omitted := missed[_MAX_UNSEEN_NODES:]:
         page.line((f"  and {count_of(len(omitted), 'more node')}; -o json lists them all", DIM))

@@ -15,7 +15,14 @@ from clusterboot.plan.restart_order import Restart, describe_step
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.render import plan_text, problems, tables, words
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, WARN, Page, Part
-from clusterboot.render.words import MAX_MESSAGE, clean, format_seconds, format_size, join_names, large_count
+from clusterboot.render.words import (
+    MAX_MESSAGE,
+    format_seconds,
+    format_size,
+    join_names,
+    large_count,
+    sanitize,
+)
 
 _SUCCESS = f"bold {GOOD}"
 _MAX_NAMES = 10
@@ -27,8 +34,8 @@ _SLOW_RUN_SECONDS = 5.0  # seconds; if a run takes longer, the user will want to
 def init(page: Page, result: results.InitResult) -> None:
     """Add what was written, and the command to run next."""
     shape = words.cluster_shape(result.topology, result.placement)
-    page.line((clean(result.file or ""), HEADING), (" written", GOOD), f": {shape}")
-    page.line(("  → ", DIM), clean(result.next_command, MAX_MESSAGE), hang=4)
+    page.line((sanitize(result.file or ""), HEADING), (" written", GOOD), f": {shape}")
+    page.line(("  → ", DIM), sanitize(result.next_command, MAX_MESSAGE), hang=4)
 
 
 def _headline(*, ready: bool, mesh_only: bool, already: bool = False) -> Part:
@@ -67,11 +74,11 @@ def _add_outcome(page: Page, result: results.UpResult, *, verbose: bool) -> None
         _add_boost(page, result.boost, verbose=verbose, slow=slow)
     if len(result.nodes) <= tables.MAX_NODES:
         page.start_details()
-        tables.add_nodes(page, result.topology, result.nodes)
+        tables.add_node_table(page, result.topology, result.nodes)
 
 
 def _add_boost(page: Page, boost: results.BoostReport, *, verbose: bool, slow: bool) -> None:
-    reason = clean(boost.reason or "", 400)
+    reason = sanitize(boost.reason or "", 400)
     if not boost.used:
         if reason and (verbose or slow):
             page.line((f"  timers not lowered (no boost): {reason}", DIM), hang=4)
@@ -146,7 +153,7 @@ def status(page: Page, result: results.StatusResult, *, watched: bool = False) -
         _add_activity(page, result)
     else:
         page.start_details()
-        tables.add_nodes(page, result.topology, result.nodes)
+        tables.add_node_table(page, result.topology, result.nodes)
     if not verdict.ready:
         tables.add_link_matrix(page, result.nodes)
 
@@ -165,7 +172,7 @@ def _add_activity(page: Page, result: results.StatusResult) -> None:
     if cropped or len(result.nodes) > tables.MAX_NODES:
         tables.add_busiest_and_slowest(page, result.nodes, {*slow})
         page.line()
-    tables.add_nodes(page, result.topology, result.nodes, {*slow})
+    tables.add_node_table(page, result.topology, result.nodes, {*slow})
 
 
 def standalone(page: Page, result: results.StandaloneResult) -> None:
@@ -175,7 +182,7 @@ def standalone(page: Page, result: results.StandaloneResult) -> None:
     server = f"{row.version}, {large_count(row.keys or 0, 'key')}"
     page.line(("✗ ", BAD), (head.message.removesuffix("."), BAD), f" ({server})")
     problems.add(page, obstacles, problems.REASON)
-    first, *others = (clean(step, MAX_MESSAGE) for step in head.advice.split("\n"))
+    first, *others = (sanitize(step, MAX_MESSAGE) for step in head.advice.split("\n"))
     if not others:
         page.line(("  → ", DIM), first, hang=4)
         return
@@ -204,11 +211,11 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
     page.start_details()
     if result.dry_run:
         for position, step in enumerate(result.steps, 1):
-            page.line(f"  {position:>2}. {clean(describe_step(step), MAX_MESSAGE)}", hang=6)
+            page.line(f"  {position:>2}. {sanitize(describe_step(step), MAX_MESSAGE)}", hang=6)
             if isinstance(step, Restart):
-                page.line((f"      {clean(commands[step.node], MAX_MESSAGE)}", DIM), hang=8)
+                page.line((f"      {sanitize(commands[step.node], MAX_MESSAGE)}", DIM), hang=8)
     elif len(result.nodes) <= tables.MAX_NODES:
-        tables.add_nodes(page, result.topology, result.nodes)
+        tables.add_node_table(page, result.topology, result.nodes)
 
 
 def backup(page: Page, result: results.BackupResult) -> None:
@@ -216,7 +223,7 @@ def backup(page: Page, result: results.BackupResult) -> None:
     keys, size = (sum(getattr(shard, field) for shard in result.shards) for field in ("keys", "bytes"))
     what = f"{large_count(keys, 'key')} from {count_of(len(result.shards), 'shard')}, {format_size(size)}"
     page.line(("● Backed up", _SUCCESS), f" in {format_seconds(result.seconds)}: {what}")
-    restore_it = f"clusterboot restore {clean(shlex.quote(result.directory), MAX_MESSAGE)} TOPOLOGY"
+    restore_it = f"clusterboot restore {sanitize(shlex.quote(result.directory), MAX_MESSAGE)} TOPOLOGY"
     page.line(("  → ", DIM), f"to restore it into a cluster: {restore_it}", hang=4)
 
 
@@ -310,7 +317,7 @@ def ls(page: Page, result: results.LsResult) -> None:
     for index, cluster in enumerate(result.clusters):
         if index:
             page.line()
-        name: Part = (clean(cluster.name), HEADING)
+        name: Part = (sanitize(cluster.name), HEADING)
         running = [server.address for server in cluster.servers if server.running]
         exited = [server.address for server in cluster.servers if not server.running]
         if not running:
@@ -321,8 +328,8 @@ def ls(page: Page, result: results.LsResult) -> None:
         else:
             page.line(("● ", GOOD), name, f": {count_of(len(running), 'server')} running")
         for label, value, style in (
-            ("file", clean(cluster.file or "", MAX_MESSAGE), ""),
-            ("server", clean(words.server_label(cluster.version) or ""), ""),
+            ("file", sanitize(cluster.file or "", MAX_MESSAGE), ""),
+            ("server", sanitize(words.server_label(cluster.version) or ""), ""),
             ("running", join_names(running, tables.MAX_NODES), ""),
             ("exited", join_names(exited, tables.MAX_NODES), DIM if cluster.kept and not running else BAD),
         ):
@@ -330,4 +337,4 @@ def ls(page: Page, result: results.LsResult) -> None:
                 page.line((f"  {label.ljust(7)} ", DIM), (value, style), hang=10)
         if cluster.logs:
             # Users paste this pattern, so it must never wrap.
-            page.line(("  logs    ", DIM), clean(cluster.logs, MAX_MESSAGE), hang=None)
+            page.line(("  logs    ", DIM), sanitize(cluster.logs, MAX_MESSAGE), hang=None)

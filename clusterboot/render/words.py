@@ -1,7 +1,7 @@
 """The wording that all output formats share: counts, durations, names, steps, states and hints.
 
 Terminals obey escape sequences, and invisible or right-to-left text misleads readers (Boucher and Anderson,
-"Trojan Source", 2021). So `clean` escapes every character that is not plain and printable: ESC becomes \\x1b.
+"Trojan Source", 2021). So `sanitize` escapes all but plain, printable characters: ESC becomes \\x1b.
 CI runners treat certain output as commands: `::` at the start of a line and `##[` anywhere (GitHub), `##vso[`
 (Azure) and `##teamcity[`. `CiSafeStream` disables these sequences.
 """
@@ -60,7 +60,7 @@ STEP_NAMES = {
 _ROUTINE_WARNINGS = {"failed-over": "failover", "replica-moved": "moved replica"}
 
 
-def clean(text: str, limit: int = MAX_NAME) -> str:
+def sanitize(text: str, limit: int = MAX_NAME) -> str:
     """Return `text` as one line of at most `limit` characters, with unsafe characters escaped.
 
     Unsafe characters are control and format characters (bidi overrides, zero-width characters), surrogates,
@@ -77,7 +77,7 @@ def clean(text: str, limit: int = MAX_NAME) -> str:
 
 
 def escape(text: str) -> str:
-    """Return `text` with unsafe characters (see `clean`) escaped as in a Python string."""
+    """Return `text` with unsafe characters (see `sanitize`) escaped as in a Python string."""
     if text.isascii() and text.isprintable():
         return text
     shown: list[str] = []
@@ -136,7 +136,7 @@ def format_seconds(value: float) -> str:
 
 def join_names(words: Sequence[str], limit: int) -> str:
     """Return up to `limit` names, and how many more there are."""
-    shown = ", ".join(clean(word) for word in words[:limit])
+    shown = ", ".join(sanitize(word) for word in words[:limit])
     return f"{shown} and {len(words) - limit} more" if len(words) > limit else shown
 
 

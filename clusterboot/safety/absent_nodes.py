@@ -76,8 +76,8 @@ class _Away(NamedTuple):
         return [
             view
             for view in views.values()
-            if view.keys and not view.in_sync
-            if view.me.primary == self.id or any(may_dial(view, line) for line in self.lines)
+            if view.key_count and not view.in_sync
+            if view.me.primary_id == self.id or any(may_dial(view, line) for line in self.lines)
         ]
 
     def stranded_replicas(self, views: Views) -> list[str]:
@@ -92,7 +92,7 @@ class _Away(NamedTuple):
 
     def is_outdated(self, views: Views) -> bool:
         """Whether it is a replica that was in sync when it stopped, and its primary has kept running."""
-        primaries = {views.names.get(line.primary or "") for line in self.lines}
+        primaries = {views.name_by_id.get(line.primary_id or "") for line in self.lines}
         if len(primaries) != 1 or (name := primaries.pop()) is None or not views[name].me.slots:
             return False
         delay = to_int(views[name].config.get(SYNC_DELAY, ""))
@@ -148,7 +148,7 @@ def _all_outdated(nodes: Sequence[_Away], former: Sequence[_Away], views: Views)
     ids = {node.id for node in former}
 
     def is_outdated(node: _Away) -> bool:
-        in_shard = node.id in ids or (bool(node.lines) and all(line.primary in ids for line in node.lines))
+        in_shard = node.id in ids or (bool(node.lines) and all(line.primary_id in ids for line in node.lines))
         outdated = in_shard or node.is_outdated(views)
         return node.maybe_stopped and outdated and not node.replicas_at_risk(views)
 
@@ -187,7 +187,7 @@ def with_status_first_hint(problem: Problem, views: Views, *, writes_keys: bool 
     """
     stopped = problem.cause in Cause.NOT_LISTENING | Cause.HUNG_UP and problem.node in views
     advised = problem.server_steps or problem.urgency is Urgency.SERVER_STEP
-    replicated = any(view.me.is_replica and (view.keys or writes_keys) for view in views.values())
+    replicated = any(view.me.is_replica and (view.key_count or writes_keys) for view in views.values())
     if not (stopped and replicated) or advised:
         return problem
     hint = "do not start it yet: if its data is older, it would overwrite newer keys. For the next step, run:"

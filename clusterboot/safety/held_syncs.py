@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator, Sequence
 
 from clusterboot.base.command_lines import RERUN_STATUS, call_line, call_lines, config_set_lines
-from clusterboot.base.wording import inflect, it_or_them, join_some, join_words, with_verb
+from clusterboot.base.wording import inflect, it_or_them, join_few, join_words, with_verb
 from clusterboot.errors import Exit, Kind, Problem, Remedy, Urgency, join_steps, warning
 from clusterboot.nodes.borrowed import DEFAULTS, SYNC_DELAY
 from clusterboot.nodes.views import View, Views, to_int
@@ -20,7 +20,7 @@ from clusterboot.nodes.waiting_replicas import (
     has_syncs_on_hold,
     is_contained_in,
     is_superseded,
-    loses_nothing,
+    is_sync_lossless,
     waiting_replicas,
 )
 
@@ -171,20 +171,22 @@ def reasons_to_hold(views: Views) -> Iterator[str]:
     for name, view in views.items():
         replicas = waiting.get(name, [])
         for replica in replicas:
-            if not any(is_safe(replica, view) for is_safe in (is_contained_in, is_superseded, loses_nothing)):
+            if not any(
+                is_safe(replica, view) for is_safe in (is_contained_in, is_superseded, is_sync_lossless)
+            ):
                 yield f"{replica.name} may have newer data than {name}"
-        in_sync = sum(other.me.primary == view.id and other.in_sync for other in views.values())
+        in_sync = sum(other.me.primary_id == view.id and other.in_sync for other in views.values())
         if has_hold_delay(view) and to_int(view.info.get("connected_slaves", "")) > len(replicas) + in_sync:
             yield f"a server outside the topology is waiting to sync from {name} (INFO replication)"
     # A former primary becomes a replica as soon as it learns that another node has replaced it.
     if unaware := [name for name, view in views.items() if _has_missed_failover(view, views)]:
-        yield f"{join_some(unaware)} may still have to switch to another primary"
+        yield f"{join_few(unaware)} may still have to switch to another primary"
 
 
 def _has_missed_failover(view: View, views: Views) -> bool:
     """Whether a node with keys has yet to learn that another member owns its shard's slots."""
-    primary = view.line_for(view.me.primary or "") or view.me
+    primary = view.line_for(view.me.primary_id or "") or view.me
     rivals = (other for other in views.primaries if other.id != primary.id and view.line_for(other.id))
     # A claim with a lower epoch never wins a slot (clusterUpdateSlotsConfigWith).
     claims = (other.me.slots for other in rivals if other.me.epoch >= primary.epoch)
-    return bool(view.keys) and any(slots & primary.slots for slots in claims)
+    return bool(view.key_count) and any(slots & primary.slots for slots in claims)

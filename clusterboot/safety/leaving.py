@@ -91,7 +91,7 @@ def find_leaving(
     for entry in topology.retire:
         view = retiring.get(entry.name)
         own = view if view is not None and entry.id in (None, view.id) else None
-        if name := views.names.get(own.id if own else entry.id or ""):
+        if name := views.name_by_id.get(own.id if own else entry.id or ""):
             refusals.append(_both_lists_refusal(entry, name))
             continue
         if own and (leaver := _leaver_from_view(entry, own, members)):
@@ -138,7 +138,7 @@ def _flag_orphans(leavers: Sequence[Leaver], views: Views, retiring: Views) -> I
         alive = leaver.alive
         if alive and leaver.replica:
             view = retiring[leaver.name]
-            primary = primaries.get(view.me.primary or "")
+            primary = primaries.get(view.me.primary_id or "")
             alive = primary is not None and (view.in_sync or can_replicate(primary, view))
         yield leaver._replace(alive=alive)
 
@@ -165,7 +165,7 @@ def _address_line(entry: RetireEntry, views: Views) -> Peer | None:
 
 def _leaver_from_view(entry: RetireEntry, view: View, views: Views) -> Leaver | None:
     lines = views.lines_about(view.id)
-    if not lines and not any(peer.id in views.names for peer in view.peers):
+    if not lines and not any(peer.id in views.name_by_id for peer in view.peers):
         return None
     members = [name for name, member in views.items() if len(member.peers) > 1]
     served = view.me.slots or any(line.slots for line in lines.values())
@@ -212,7 +212,7 @@ def _other_cluster_warning(entry: RetireEntry, views: Views) -> Problem:
         f"nodes while they are empty, then '{REBALANCE}'"
     )
     message = f"{entry.name} under 'retire' owns slots in a different cluster, so its data is not moved."
-    hint = f"delete the entry{'' if any(view.keys for view in views.values()) else move}"
+    hint = f"delete the entry{'' if any(view.key_count for view in views.values()) else move}"
     return warning("retire-unknown", message, entry.name, hint=hint)
 
 
@@ -243,7 +243,7 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
     slots = union(line.slots for line in lines.values()) - views.served_slots
     if not slots or not is_lost_to_all(lines.values()):
         return
-    with_keys = [view for view in views.values() if view.keys]
+    with_keys = [view for view in views.values() if view.key_count]
     # A member started from a backup shows the slots of its keys as importing (verifyClusterConfigWithData).
     importers = (view.name for view in with_keys if node_id in dict(view.me.importing).values())
     steps = f"if you can start {name} with its data, list it under 'nodes' instead, and stop here"

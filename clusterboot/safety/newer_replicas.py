@@ -13,7 +13,7 @@ from math import inf
 from typing import NamedTuple
 
 from clusterboot.base.command_lines import RERUN_STATUS, STATUS, TAKEOVER, call_line
-from clusterboot.base.wording import count_of, duration, inflect, it_or_them, join_some, join_words, with_verb
+from clusterboot.base.wording import count_of, duration, inflect, it_or_them, join_few, join_words, with_verb
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, refusal
 from clusterboot.nodes.borrowed import SYNC_DELAY
 from clusterboot.nodes.lost_primaries import link_down_seconds, successor_of
@@ -21,11 +21,11 @@ from clusterboot.nodes.replication_history import bytes_ahead, was_promoted
 from clusterboot.nodes.views import KeyDifference, View, Views, to_int
 from clusterboot.nodes.waiting_replicas import (
     DISKLESS_SYNC,
-    has_outlived,
     has_syncs_on_hold,
     is_contained_in,
+    is_newer_than,
+    is_sync_lossless,
     is_unchanged_since_load,
-    loses_nothing,
     newest_replica,
     waiting_replicas,
 )
@@ -52,19 +52,19 @@ class _Shard(NamedTuple):
     def promotable(self) -> bool:
         """Whether the best replica has every write that any other node in the shard has."""
         source, best = self.source, self.best
-        if best.me.primary != source.id:
+        if best.me.primary_id != source.id:
             return True  # the server at that address is not a member; its keys are merged when it joins
         if not all(view.difference is None or view.difference.covered_by_newest for view in self.at_risk):
             return False
         difference = best.difference or KeyDifference()
         superset = difference.complete and not (difference.changed or difference.source_only)
-        return not source.keys or superset or has_outlived(best, source)
+        return not source.key_count or superset or is_newer_than(best, source)
 
     @property
     def may_undo_deletions(self) -> bool:
         """Whether the source may lack the best replica's keys because clients have deleted them."""
-        started_empty = is_unchanged_since_load(self.source) and not self.source.keys
-        return not (started_empty or has_outlived(self.best, self.source))
+        started_empty = is_unchanged_since_load(self.source) and not self.source.key_count
+        return not (started_empty or is_newer_than(self.best, self.source))
 
 
 def newer_replica_problems(views: Views) -> Iterator[Problem]:
@@ -72,10 +72,10 @@ def newer_replica_problems(views: Views) -> Iterator[Problem]:
     shards = []
     for name, waiting in waiting_replicas(views).items():
         if at_risk := [replica for replica in waiting if _is_at_risk(replica, views[name])]:
-            replicas = [view for view in views.values() if view.me.primary == views[name].id]
+            replicas = [view for view in views.values() if view.me.primary_id == views[name].id]
             members = {view.name: view for view in (views[name], *waiting, *replicas)}
             shards.append(_Shard(views[name], [*members.values()], at_risk))
-    emptied = [shard for shard in shards if not shard.source.keys and shard.promotable]
+    emptied = [shard for shard in shards if not shard.source.key_count and shard.promotable]
     unheld = [shard for shard in shards if held_syncs.unheld_nodes(shard.members)]
     if any(shard not in emptied for shard in unheld):
         # One command covers all shards, because the syncs start within seconds.
@@ -95,15 +95,16 @@ def newer_replica_problems(views: Views) -> Iterator[Problem]:
 def _is_at_risk(replica: View, source: View) -> bool:
     difference = replica.difference
     # If the source has all of the replica's writes, the replica's extra keys have been deleted since.
-    if loses_nothing(replica, source) or (source.keys and is_contained_in(replica, source)):
+    if is_sync_lossless(replica, source) or (source.key_count and is_contained_in(replica, source)):
         return False
     down = difference.cluster_down if difference else not (source.state_ok and replica.state_ok)
-    if down and source.keys and has_syncs_on_hold(source) and replica.me.primary == source.id:
+    if down and source.key_count and has_syncs_on_hold(source) and replica.me.primary_id == source.id:
         # Values cannot be read until the cluster is back up, and the hold leaves time for `up` to do that.
-        return difference is not None and has_outlived(replica, source)
-    if difference is None or not source.keys:
+        return difference is not None and is_newer_than(replica, source)
+    if difference is None or not source.key_count:
         return bool(replica.shard_keys or replica.reassigned_keys)
-    if difference.cluster_down and replica.me.primary != source.id and source.info.get("aof_enabled") == "1":
+    has_aof = source.info.get("aof_enabled") == "1"
+    if difference.cluster_down and replica.me.primary_id != source.id and has_aof:
         return bool(replica.shard_keys or replica.reassigned_keys)
     return True
 
@@ -150,7 +151,7 @@ def _emptied_problem(shards: Sequence[_Shard], views: Views) -> Problem:
     """Return the problem of primaries that restarted empty, or of empty servers at a primary's address."""
     best = [shard.best for shard in shards]
     successors = [
-        view if view.difference else successor_of(view.me.primary or "", views) or view for view in best
+        view if view.difference else successor_of(view.me.primary_id or "", views) or view for view in best
     ]
     emptied, replicas = [shard.source.name for shard in shards], [successor.name for successor in successors]
     keys = count_of(sum(successor.shard_keys or successor.reassigned_keys for successor in successors), "key")
@@ -159,7 +160,7 @@ def _emptied_problem(shards: Sequence[_Shard], views: Views) -> Problem:
     verb = "taken over" if all(was_promoted(shard.source) for shard in shards) else "started"
     when = _sync_time_phrase(shards[0].source)
     message = (
-        f"{with_verb(emptied, f'has {verb} without its')} data. {join_some(replicas)}, which still "
+        f"{with_verb(emptied, f'has {verb} without its')} data. {join_few(replicas)}, which still "
         f"{inflect('has', replicas)} {keys}, will sync from {it_or_them(emptied)} {when}."
     )
     remedy = promote_remedy(replicas, unheld, advice, older=any(shard.may_undo_deletions for shard in shards))

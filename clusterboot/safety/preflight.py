@@ -14,7 +14,7 @@ from functools import partial
 from clusterboot.base.addresses import BUS_OFFSET, is_loopback_address
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import Slots
-from clusterboot.base.wording import join_some, join_words, with_verb
+from clusterboot.base.wording import join_few, join_words, with_verb
 from clusterboot.errors import Exit, Kind, Problem, Urgency, refusal, warning
 from clusterboot.nodes import addressing
 from clusterboot.nodes.masterauth import masterauth_refusals, masterauth_warnings
@@ -51,7 +51,9 @@ def databases_needed(views: Iterable[View]) -> int:
     A lower value could require another restart, because clients may write to a database that is still empty.
     For a node that rejects CONFIG, the highest database that has keys determines the value.
     """
-    counts = (max(to_int(view.config.get("cluster-databases", "")), view.last_database + 1) for view in views)
+    counts = (
+        max(to_int(view.config.get("cluster-databases", "")), view.highest_database + 1) for view in views
+    )
     return max(counts, default=1)
 
 
@@ -62,7 +64,7 @@ def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[P
     link as up. `primary_of` has the current and planned replicas. If a planned replica lacks the database,
     all primaries without slots that lack it are named too, because they may receive such keys later.
     """
-    last, owner = max(((view.last_database, name) for name, view in views.items()), default=(0, ""))
+    last, owner = max(((view.highest_database, name) for name, view in views.items()), default=(0, ""))
     lacking = [name for name, databases in _database_counts(views).items() if databases <= last]
     replicas = [name for name in lacking if views[name].me.is_replica]
     slotless = [name for name in lacking if not (views[name].me.is_replica or views[name].me.slots)]
@@ -153,7 +155,7 @@ def _databases_differ(views: Views) -> Iterator[Problem]:
 def _keys_unchecked(views: Views) -> Iterator[Problem]:
     if names := [name for name, view in views.items() if view.compare_error]:
         message = (
-            f"{join_some(names)} may have keys that the primary lacks, which a full sync would delete: "
+            f"{join_few(names)} may have keys that the primary lacks, which a full sync would delete: "
             f"{views[names[0]].compare_error}"
         )
         hint = "allow clusterboot's user to run CLUSTER COUNTKEYSINSLOT and CLUSTER GETKEYSINSLOT"
@@ -164,7 +166,7 @@ def _failed_saves(views: Views) -> Iterator[Problem]:
     # A node that also rejects writes makes the cluster not Ready, so `diagnosis.reasons` reports it instead.
     if names := [name for name, view in views.items() if view.cannot_save and view.writable]:
         message = (
-            f"the last save failed on {join_some(names)} (INFO persistence), so the newest data may exist "
+            f"the last save failed on {join_few(names)} (INFO persistence), so the newest data may exist "
             "only in memory."
         )
         hint = "check the server log; the usual cause is a full disk or missing permissions"
@@ -176,7 +178,7 @@ def _open_slot_warnings(views: Views) -> Iterator[Problem]:
     if names := [view.name for view in views.primaries if view.me.has_open_slots]:
         message = (
             f"{with_verb(names, 'has')} slots in migrating or importing state: "
-            f"{join_some(_describe_open_slots(views))}. A move is in progress or was interrupted."
+            f"{join_few(_describe_open_slots(views))}. A move is in progress or was interrupted."
         )
         hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
         if not any(view.me.migrating for view in views.primaries):
@@ -190,16 +192,16 @@ def _describe_open_slots(views: Views) -> list[str]:
     moves: dict[str, set[int]] = defaultdict(set)
     for view in views.primaries:
         for slot, other in view.me.migrating:
-            moves[f"from {view.name} to {views.names.get(other, other)}"].add(slot)
+            moves[f"from {view.name} to {views.name_by_id.get(other, other)}"].add(slot)
         for slot, other in view.me.importing:
-            moves[f"from {views.names.get(other, other)} to {view.name}"].add(slot)
+            moves[f"from {views.name_by_id.get(other, other)} to {view.name}"].add(slot)
     return [f"{Slots.from_numbers(slots).phrase} {move}" for move, slots in moves.items()]
 
 
 def stale_slot_warnings(stale: Mapping[str, Slots]) -> Iterator[Problem]:
     """Warn about replicas that list open slots that their primaries do not (`stale_open_slots`)."""
     if stale:
-        details = join_some([f"{slots.phrase} on {name}" for name, slots in stale.items()])
+        details = join_few([f"{slots.phrase} on {name}" for name, slots in stale.items()])
         message = (
             f"replicas still list slots as open, although their primaries do not: {details}. If such a "
             "replica takes over, it can redirect clients to the wrong node."
@@ -216,9 +218,7 @@ def _duplicate_servers(views: Views) -> Iterator[Problem]:
     """Refuse one process listed at two addresses; a server gets a new random run_id at every start."""
     for run_id, names in group_pairs((view.run_id, name) for name, view in views.items()).items():
         if run_id and len(names) > 1:
-            message = (
-                f"{join_some(names)} are the same server: one process answers at all of these addresses."
-            )
+            message = f"{join_few(names)} are the same server: one process answers at all of these addresses."
             hint = "list each server only once; if there is a load balancer, use the servers' own addresses"
             yield _clone_refusal("same-server", message, names[0], names[1], hint)
 
@@ -230,12 +230,12 @@ def _duplicate_ids(views: Views) -> Iterator[Problem]:
         if len(processes) > 1:
             # The original is the server that has been running longer, or has more keys. The address that
             # other nodes list proves nothing, because they use the latest address that they saw for an ID.
-            original = max(processes, key=lambda name: (views[name].uptime, views[name].keys))
+            original = max(processes, key=lambda name: (views[name].uptime, views[name].key_count))
             copies = [name for name in processes if name != original]
-            has_keys = any(views[name].keys for name in copies)
+            has_keys = any(views[name].key_count for name in copies)
             step = start_empty_step(copies) if has_keys else f"run CLUSTER RESET HARD on {join_words(copies)}"
             message = (
-                f"{join_some(processes)} have the same node ID {node_id}. This can happen when nodes.conf "
+                f"{join_few(processes)} have the same node ID {node_id}. This can happen when nodes.conf "
                 "or a whole data directory is copied."
             )
             hint = "rerun the same command"

@@ -12,7 +12,7 @@ from types import MappingProxyType
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS, TAKEOVER, call_line, call_lines
-from clusterboot.base.wording import count_of, duration, inflect, it_or_them, join_some, join_words, with_verb
+from clusterboot.base.wording import count_of, duration, inflect, it_or_them, join_few, join_words, with_verb
 from clusterboot.errors import Cause, Lasting, Problem, Remedy, join_steps
 from clusterboot.nodes.borrowed import BARRIER
 from clusterboot.nodes.lost_primaries import (
@@ -85,17 +85,17 @@ def merged_cluster_problems(
     remedy: Remedy
     migratable = _migratable_replicas(others)
     if unheld or unheld_others or migratable:
-        settings = held_syncs.old_settings_note([*unheld, *unheld_others])
+        settings_note = held_syncs.old_settings_note([*unheld, *unheld_others])
         if migratable:
             barriers = join_words(sorted({view.config[BARRIER] for view in migratable}))
-            settings += f". The commands also raise {BARRIER} to keep replicas in their shards; set it back "
-            settings += f"to {barriers} later"
+            settings_note += f". The commands also raise {BARRIER} to keep replicas in their shards; "
+            settings_note += f"set it back to  {barriers} later"
         holds = {view.name: held_syncs.hold_commands(view) for view in unheld}
         lines = [*call_lines(holds, all_nodes=not away and len(unheld) == len(ours))]
         for view in unheld_others:
             lines += [f"{cli[view.name]} {command}" for command in held_syncs.hold_commands(view)]
         lines += [f"{cli[view.name]} CONFIG SET {BARRIER} {_NO_MIGRATION}" for view in migratable]
-        hint = f"put full syncs on hold in both clusters immediately{settings}"
+        hint = f"put full syncs on hold in both clusters immediately{settings_note}"
         remedy = {"hint": f"{hint}. Run this, then {RERUN_STATUS}:", "commands": tuple(lines)}
     else:
         stop = held_syncs.save_and_stop_step([*ours], ours.values())
@@ -106,7 +106,7 @@ def merged_cluster_problems(
             "leave those nodes stopped. The commands below promote the other cluster's nodes and make them "
             f"forget the stopped nodes (ignore errors about replicas). Run them, then {RERUN_STATUS}:"
         )
-        commands = _separation_lines(others, cli, [*ours.names, *away.values()], old_primaries or {})
+        commands = _separation_lines(others, cli, [*ours.name_by_id, *away.values()], old_primaries or {})
         remedy = {"server_steps": steps, "hint": hint, "commands": tuple(commands)}
     when = "in seconds" if unheld or unheld_others else "once the hold is released"
     message = (
@@ -122,7 +122,9 @@ def _migratable_replicas(others: Views) -> list[View]:
     A Valkey node that is promoted in its new shard deletes its keys, because they belong to the old shard.
     """
     barriers = ((view, view.config.get(BARRIER)) for view in others.values() if view.kind == "valkey")
-    return [view for view, barrier in barriers if view.keys and barrier and to_int(barrier) < _NO_MIGRATION]
+    return [
+        view for view, barrier in barriers if view.key_count and barrier and to_int(barrier) < _NO_MIGRATION
+    ]
 
 
 def _separation_lines(
@@ -132,7 +134,7 @@ def _separation_lines(
     yield from (f"{cli[name]} CLUSTER REPLICATE {primary}" for name, primary in old_primaries.items())
     for name, view in others.items():
         # A node that is still a primary may become a replica in the meantime.
-        if view.keys and view.me.primary not in others.names:
+        if view.key_count and view.me.primary_id not in others.name_by_id:
             yield f"{cli[name]} {TAKEOVER}"
     for name, view in others.items():
         # Valkey sends a MEET to any server at the address of a node that has been missing for a long time.
@@ -163,7 +165,7 @@ def _rdb_ignored(views: Views) -> Iterator[Problem]:
     )
     # Replicas that are waiting for their first sync still have their own dump.rdb, which may be newer.
     ids = {view.id for view in primaries}
-    names += [name for name, view in views.items() if view.me.primary in ids and started_without_aof(view)]
+    names += [name for name, view in views.items() if view.me.primary_id in ids and started_without_aof(view)]
     if unheld := held_syncs.unheld_nodes(views.values()):
         advice = "copy dump.rdb from these nodes to a safe place now, then put all full syncs on hold"
         yield urgent_problem("rdb-ignored", message, names[0], **held_syncs.hold_remedy(unheld, advice))
@@ -191,7 +193,7 @@ def _primaries_still_replicating(views: Views) -> Iterator[Problem]:
     for name, view in views.items():
         seconds = link_down_seconds(view)
         persistent = seconds is None or seconds > 3 * view.node_timeout
-        if view.keys and not (view.me.is_replica or view.in_sync) and persistent:
+        if view.key_count and not (view.me.is_replica or view.in_sync) and persistent:
             message = (
                 f"{name} is a primary in the cluster (CLUSTER NODES), but is still trying to replicate "
                 "another node (INFO replication)."
@@ -264,7 +266,7 @@ def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: M
     - A replica that has restarted may have older data than the primary.
     """
     ids, dead = {primary.id for primary in gone}, [_name_of(primary, names) for primary in gone]
-    replicas = [view for view in views.values() if view.me.primary in ids]
+    replicas = [view for view in views.values() if view.me.primary_id in ids]
     up_to_date = all(
         link_down_seconds(view) is not None and view.info.get("aof_enabled") != "1" for view in replicas
     )
@@ -290,7 +292,7 @@ def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: M
 
 def _failover_pending_problem(gone: Sequence[str], successors: Sequence[View]) -> Problem:
     names, wait = [successor.name for successor in successors], duration(2 * successors[0].node_timeout + 2)
-    message = f"{with_verb(gone, 'is')} gone, and {join_some(names)} should take over within about {wait}."
+    message = f"{with_verb(gone, 'is')} gone, and {join_few(names)} should take over within about {wait}."
     hint = f"do not start any server yet. Wait for the failover, then {RERUN_STATUS}"
     return urgent_problem("failover-pending", message, gone[0], names[0], hint, lasting=Lasting.TRANSIENT)
 
@@ -306,9 +308,9 @@ def give_up_keys_remedy(node_id: str, views: Views, hint: str = "give up the key
     """Return the remedy that gives up a lost node's keys and reassigns its slots to other nodes."""
     # A replica cannot forget its own primary. So if the lost node has a replica, even one without keys, that
     # replica takes over the slots instead.
-    replicas = [view.name for view in views.values() if view.me.primary == node_id]
-    shard = {peer.id for peer in views.lines if node_id in (peer.id, peer.primary)}
-    gone = sorted(shard - views.names.keys())
+    replicas = [view.name for view in views.values() if view.me.primary_id == node_id]
+    shard = {peer.id for peer in views.lines if node_id in (peer.id, peer.primary_id)}
+    gone = sorted(shard - views.name_by_id.keys())
     forget = (call_line(views.lines_about(lost_id), f"CLUSTER FORGET {lost_id}") for lost_id in gone)
     commands = (*((call_line(replicas[:1], TAKEOVER),) if replicas else forget), REBALANCE)
     return {"hint": hint, "commands": commands}

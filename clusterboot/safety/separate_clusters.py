@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from clusterboot.base.command_lines import DOWN, REBALANCE, call_line, restore_line
 from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots, union
-from clusterboot.base.wording import count_of, inflect, it_or_them, join_some, join_words, with_verb
+from clusterboot.base.wording import count_of, inflect, it_or_them, join_few, join_words, with_verb
 from clusterboot.errors import Problem, Remedy, refusal
-from clusterboot.nodes.versions import is_readable, rdb_format_of
+from clusterboot.nodes.versions import rdb_format_of, rdb_readable
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.placement import Placement
 from clusterboot.plan.steps import DropSlots, connected_groups
@@ -35,7 +35,7 @@ class _Group(NamedTuple):
     keys: int
 
     @property
-    def size(self) -> tuple[bool, int]:
+    def rank(self) -> tuple[bool, int]:
         return len(self.slots) == SLOT_COUNT, len(self.names)
 
 
@@ -44,7 +44,7 @@ def _owning_groups(views: Views) -> list[_Group]:
     for names in connected_groups(views, connected=False):
         if owners := [name for name in names if views[name].me.slots]:
             slots = union(views[name].me.slots for name in owners)
-            groups.append(_Group(names, owners, slots, sum(views[name].keys for name in names)))
+            groups.append(_Group(names, owners, slots, sum(views[name].key_count for name in names)))
     return groups
 
 
@@ -62,9 +62,9 @@ def join_refusals(
     # Until a lost node is under `retire`, `unlisted_nodes` reports it and the node restored from its backup.
     from_backup = {node.name for lost, node in nodes_from_backups(views).items() if lost not in topology.gone}
     # If no group has keys, the largest group that serves all slots is the cluster.
-    largest, second = sorted(groups, key=lambda cluster: cluster.size, reverse=True)[:2]
-    serves = len(largest.slots) == SLOT_COUNT and largest.size > second.size
-    main = with_keys[0] if with_keys else largest if serves else None
+    largest, second = sorted(groups, key=lambda cluster: cluster.rank, reverse=True)[:2]
+    dominates = len(largest.slots) == SLOT_COUNT and largest.rank > second.rank
+    main = with_keys[0] if with_keys else largest if dominates else None
     if main is None:
         yield from _leftover_refusals(topology, views, fresh, groups)
         return
@@ -86,7 +86,7 @@ def with_merge_caution(problem: Problem, views: Views) -> Problem:
     The problem may be about something else entirely, such as an old ID to retire.
     """
     joining = (view for view in views.primaries if len(view.peers) == 1 or not view.me.slots)
-    merges = REBALANCE in problem.commands and any(view.keys for view in joining)
+    merges = REBALANCE in problem.commands and any(view.key_count for view in joining)
     if not merges or OLD_KEYS_CAUTION in problem.advice:  # the search only avoids repeating the sentence
         return problem
     if problem.unmentioned_commands:  # a remark would come between the hint and its commands
@@ -158,7 +158,7 @@ def _leftover_refusals(
             if extra := views[name].me.slots - planned:
                 others = [other.owners[0] for other in groups if other is not cluster]
                 message = (
-                    f"{name} does not know {join_some(others)} and already owns {extra.phrase}, which this "
+                    f"{name} does not know {join_few(others)} and already owns {extra.phrase}, which this "
                     "topology does not assign to it. Two clusters would be merged."
                 )
                 yield refusal("two-clusters", message, name, hint=hint)
@@ -173,10 +173,10 @@ def _leftover_refusals(
 
 def _empty_groups_refusal(main: _Group, empty: Sequence[_Group], views: Views) -> Problem:
     names = [name for group in empty for name in group.names]
-    owner = next((name for name in main.names if views[name].keys), main.owners[0])
+    owner = next((name for name in main.names if views[name].key_count), main.owners[0])
     hint = f"remove {it_or_them(names)} from 'nodes'"
     # Nodes that know nodes outside the topology may belong to a live cluster.
-    if all(peer.id in views.names for name in names for peer in views[name].peers):
+    if all(peer.id in views.name_by_id for name in names for peer in views[name].peers):
         reset = f"run CLUSTER RESET HARD on {join_words(names)}, which {inflect('has', names)} no keys"
         hint = f"{reset}, then rerun the same command; or {hint}"
     return refusal(
@@ -194,12 +194,12 @@ def _copied_keys_refusal(views: Views) -> Problem | None:
     copies = {name: view.copy_of for name, view in views.items() if view.copy_of}
     if not copies:
         return None
-    keys = {name: count_of(view.keys, "key") for name, view in views.items()}
+    keys = {name: count_of(view.key_count, "key") for name, view in views.items()}
     pairs = [f"{name} ({keys[name]}) has keys from {owner} ({keys[owner]})" for name, owner in copies.items()]
     first, originals = next(iter(copies)), list(dict.fromkeys(copies.values()))
     return refusal(
         "slots-overlap",
-        f"some keys exist on two separate nodes, as happens when nodes.conf is lost: {join_some(pairs)}.",
+        f"some keys exist on two separate nodes, as happens when nodes.conf is lost: {join_few(pairs)}.",
         first,
         copies[first],
         f"join the nodes. {join_words(originals)} {inflect('keeps its', originals)} keys and "
@@ -224,7 +224,7 @@ def _rival_keys_refusal(pairs: list[tuple[_Group, _Group]], views: Views, merge:
         return _overlap_refusal(owner, peer, shared, merge or _remove_remedy(smaller[0].names))
     lone = {view.name: view for group in smaller if len((view := views[group.names[0]]).peers) == 1}
     # Only the operator knows which cluster these keys belong to.
-    names, keys = [*lone], count_of(sum(view.keys for view in lone.values()), "key")
+    names, keys = [*lone], count_of(sum(view.key_count for view in lone.values()), "key")
     nodes = join_words(names)
     remedy: Remedy = {
         "server_steps": f"if the data on {nodes} ({keys}) belongs to another cluster, remove {nodes} "
@@ -264,7 +264,7 @@ def _merge_remedy(topology: Topology, clusters: Sequence[_Group], views: Views) 
     listed = (union(peer.slots for peer in views[group.owners[0]].peers) for group in clusters)
     if any(len(slots) < SLOT_COUNT for slots in listed):
         return None
-    by_size = sorted(clusters, key=lambda group: group.size, reverse=True)
+    by_size = sorted(clusters, key=lambda group: group.rank, reverse=True)
     target = next((group for group in by_size if _can_read_all(group, clusters, views)), None)
     if target is None:
         return None
@@ -287,7 +287,7 @@ def _can_read_all(target: _Group, clusters: Sequence[_Group], views: Views) -> b
     """Return whether every node in `target` can read the keys of all other clusters."""
     sources = (group for group in clusters if group is not target)
     written = {rdb_format_of(views[name]) for group in sources for name in group.owners}
-    return all(is_readable(sent, rdb_format_of(views[name])) for sent in written for name in target.names)
+    return all(rdb_readable(sent, rdb_format_of(views[name])) for sent in written for name in target.names)
 
 
 def _outside_owner_refusal(parts: Sequence[_Group], views: Views) -> Problem | None:
@@ -297,18 +297,18 @@ def _outside_owner_refusal(parts: Sequence[_Group], views: Views) -> Problem | N
     """
     peers = {peer.id: peer for part in parts for peer in views[part.names[0]].peers if peer.connected}
     for peer in peers.values():
-        for part in parts if peer.id not in views.names else ():
+        for part in parts if peer.id not in views.name_by_id else ():
             if shared := peer.slots & part.slots:
                 return _overlap_refusal(peer.address, part.owners[0], shared, _remove_remedy(part.names))
     return None
 
 
 def _disjoint_parts_refusal(parts: Sequence[_Group], views: Views) -> Problem:
-    owner = next(name for name in parts[0].names if views[name].keys)
+    owner = next(name for name in parts[0].names if views[name].key_count)
     others = [part.owners[0] for part in parts[1:]]
     return refusal(
         "two-clusters-with-keys",
-        f"{owner} has {count_of(views[owner].keys, 'key')} and does not know {join_some(others)}, which "
+        f"{owner} has {count_of(views[owner].key_count, 'key')} and does not know {join_few(others)}, which "
         f"{inflect('has', others)} keys in other slots.",
         owner,
         hint=f"run '{REBALANCE}'. No slot has two owners, so all keys are kept",

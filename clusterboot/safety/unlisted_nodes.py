@@ -19,7 +19,7 @@ from typing import NamedTuple
 from clusterboot.base.addresses import Endpoint, is_loopback_address
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.slots import Slots, union
-from clusterboot.base.wording import count_of, inflect, it_or_them, join_some, join_words, with_verb
+from clusterboot.base.wording import count_of, inflect, it_or_them, join_few, join_words, with_verb
 from clusterboot.errors import Kind, Problem, Remedy, refusal
 from clusterboot.nodes.lost_primaries import is_lost_to_all
 from clusterboot.nodes.views import Peer, View, Views
@@ -52,10 +52,10 @@ def nodes_from_backups(views: Views) -> dict[str, NodeFromBackup]:
     config epoch above the lost node's, it can also take the lost node's other slots. A lost node is skipped
     if it has a surviving replica, because the replica's data is newer than a backup.
     """
-    alone = [view for view in views.values() if len(view.peers) == 1 and view.keys and view.me.slots]
+    alone = [view for view in views.values() if len(view.peers) == 1 and view.key_count and view.me.slots]
     if not alone:
         return {}
-    replicated = {view.me.primary for view in views.values() if view.shard_keys}
+    replicated = {view.me.primary_id for view in views.values() if view.shard_keys}
     served = union(view.me.slots for view in views.values() if view not in alone)
     restored: dict[str, NodeFromBackup] = {}
     for node_id, by_node in views.outside_lines.items():
@@ -87,7 +87,7 @@ def replacement_refusals(
     mistake the empty server for it, and lose their data in a full sync. The nodes in `restarted` would come
     back with the same ID but without their data.
     """
-    replicated = {view.me.primary for view in views.values()}
+    replicated = {view.me.primary_id for view in views.values()}
     for name, (ip, port) in addresses.items():
         for reporter, view in views.items():
             lines = (line for line in view.peers if (line.ip, line.port) == (ip, port))
@@ -170,7 +170,7 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
     nodes = [_Unlisted(node_id, by_node, successors.get(node_id)) for node_id, by_node in lines.items()]
     # An unlisted node may have come back without its data, and therefore with a new ID.
     alone = [
-        name for name, view in views.items() if len(view.peers) == 1 and not (view.me.slots or view.keys)
+        name for name, view in views.items() if len(view.peers) == 1 and not (view.me.slots or view.key_count)
     ]
     newcomer = alone[0] if len(alone) == len(nodes) == 1 else None
     suspect = None if any(node.connected for node in nodes) else newcomer
@@ -179,7 +179,7 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
     # A dead primary's disk may have the last copy of its keys. Its lost replicas are given up only with it.
     unserved = (node for node in nodes if node.peer.slots - views.served_slots)
     last_copies = {node.id for node in unserved if node.dead and node.id not in restored}
-    replicas = {node.id for node in nodes if node.id in gone and node.peer.primary in last_copies}
+    replicas = {node.id for node in nodes if node.id in gone and node.peer.primary_id in last_copies}
     # Servers list nodes in arbitrary order.
     nodes.sort(key=lambda node: (node.id not in last_copies, node.peer.ip, node.peer.port, node.id))
     # A topology has only one `retire` list, so all lost members share one hint. Running members are left out.
@@ -232,7 +232,7 @@ def _has_backup_refusal(lost: _Unlisted, restored: View, retire: Remedy) -> Prob
     deletes its own keys (clusterUpdateSlotsConfigWith). That cannot happen if another node has its address.
     """
     names = tuple(lost.lines)
-    keys = f"{restored.name} has {count_of(restored.keys, 'key')} in its slots"
+    keys = f"{restored.name} has {count_of(restored.key_count, 'key')} in its slots"
     message = f"{_lost_contact_text(lost)}. {keys}, as if restored from a backup."
     step = None if lost.successor or not lost.peer.ip else _relist_step(lost)
     problem = refusal("data-lost", message, names[0], restored.name, **retire)._replace(server_steps=step)
@@ -257,13 +257,15 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
     elif suspect:
         detail = f". This may be the former ID of {suspect}, which is empty and knows no other node"
     message = (
-        f"{join_some(names)} still {inflect('lists', names)} a node that is gone: "
+        f"{join_few(names)} still {inflect('lists', names)} a node that is gone: "
         f"{address or 'address unknown'} (ID {dead.id}){detail}."
     )
     step = FROM_BACKUP_STEP if half_moved or lost else None
     remedy = give_up_keys_remedy(dead.id, views) if lost else retire
     # A replica of a node outside the topology cannot be in sync.
-    orphans = (view for view in views.values() if view.me.is_replica and view.me.primary not in views.names)
+    orphans = (
+        view for view in views.values() if view.me.is_replica and view.me.primary_id not in views.name_by_id
+    )
     hides = frozenset(("replica-out-of-sync", view.name) for view in orphans) | {"stranger"}
     peer = successor or suspect or address
     return refusal("ghost", message, names[0], peer, hides=hides, **remedy)._replace(server_steps=step)
@@ -302,7 +304,7 @@ def _live_nodes_refusal(
 
     `retire` is the remedy that retires them, or None if there may be several clusters.
     """
-    listed = join_some([f"{peer.address} (ID {peer.id})" for peer in members])
+    listed = join_few([f"{peer.address} (ID {peer.id})" for peer in members])
     wait = ""
     if newcomer:  # the other nodes need a few seconds to notice that the old node is gone
         wait = f"if {newcomer} has just lost its data, rerun the same command in 30 seconds. Otherwise, "

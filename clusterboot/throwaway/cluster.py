@@ -68,13 +68,13 @@ def topology_on_ports(topology: Topology, ports: Sequence[int]) -> Topology:
 
     pairs = list(zip(topology.nodes, ports, strict=True))
     names = {node.name: f"{HOST}:{port}" if node.name == node.address else node.name for node, port in pairs}
-    spots = place_nodes(topology).places if topology.slots != "none" else {}
+    places = place_nodes(topology).places if topology.slots != "none" else {}
     nodes = []
     for node, port in pairs:
         moved = Node(names[node.name], HOST, port, zone=node.zone, weight=node.weight)
-        if spot := spots.get(node.name):
-            slots = spot.slots if spot.role == "primary" else None
-            moved = moved._replace(role=spot.role, replica_of=names.get(spot.primary or ""), slots=slots)
+        if place := places.get(node.name):
+            slots = place.slots if place.role == "primary" else None
+            moved = moved._replace(role=place.role, replica_of=names.get(place.primary or ""), slots=slots)
         nodes.append(moved)
     hub = names.get(topology.hub or "")
     return topology._replace(nodes=tuple(nodes), hub=hub, tls=None, retire=(), warnings=())
@@ -211,17 +211,17 @@ class ThrowawayCluster:
             return False
         raise NodeFailed(exited_problem(server, self.guardian.server_exits[server.port]))
 
-    async def form(self, timeout: float, tap: OnExchange | None = None) -> UpResult:
+    async def form(self, timeout: float, on_exchange: OnExchange | None = None) -> UpResult:
         """Form the cluster and return once it is Ready. Call `wait` first.
 
-        `timeout` counts from when the servers started. `tap` is called for each command sent to a node.
+        `timeout` counts from when the servers started. `on_exchange` is called for each command to a node.
         Raises the same errors as `operations/up`.
         """
         from clusterboot.operations.up import UpRequest, up
         from clusterboot.wire.client import Fleet
 
         topology = topology_on_ports(self.topology, [server.port for server in self._servers])
-        fleet = Fleet(topology, lambda node: (None, None), on_exchange=tap)
+        fleet = Fleet(topology, lambda node: (None, None), on_exchange=on_exchange)
         try:
             # `up` needs no helper process to revert lowered settings. If this process is killed, the
             # guardian stops the servers anyway.

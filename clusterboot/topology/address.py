@@ -17,7 +17,7 @@ from math import prod
 from typing import TYPE_CHECKING
 
 from clusterboot.base.addresses import Endpoint
-from clusterboot.topology.excerpts import excerpt, may_have_login
+from clusterboot.topology.excerpts import excerpt, may_have_password
 
 if TYPE_CHECKING:
     from ipaddress import IPv6Address
@@ -92,14 +92,14 @@ def parse(text: str) -> AddressPattern:
     text = _without_hostnames(text)
     _refuse_list(text)
     if "://" in text:
-        if may_have_login(text):
+        if may_have_password(text):
             raise AddressError(f"an address must be host:port, without a scheme or credentials; {_AUTH_HINT}")
         scheme = text.partition("://")[0] + "://"
         raise AddressError(f"an address must be host:port, without {excerpt(scheme)}")
     address, at, bus = _BRACED_PORTS.sub(r"\1-\2", text).rpartition("@")
     if not at:
         address = bus
-    elif may_have_login(address) or ":" not in address or not _PORTS.fullmatch(bus):
+    elif may_have_password(address) or ":" not in address or not _PORTS.fullmatch(bus):
         # Do not quote the text before the @, because it may be a password.
         raise AddressError(f"only a bus port may follow '@', as in 10.0.0.1:7001@17001; {_AUTH_HINT}")
     host, port = _split_host_port(address)
@@ -133,7 +133,7 @@ def split_list(text: str) -> list[str]:
     entries = [entry.strip() for entry in _without_hostnames(text).split(",") if entry.strip()]
     # A comma in a password (user:pass,word@host:port) splits it. Drop the first piece, because the error for
     # that piece would print it.
-    return [entry for entry in entries if may_have_login(entry.rpartition(":")[0])] or entries
+    return [entry for entry in entries if may_have_password(entry.rpartition(":")[0])] or entries
 
 
 def client_address(text: str) -> str:

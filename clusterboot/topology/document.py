@@ -155,7 +155,7 @@ class _Parser:
                 hint = "if a value starts with '{' or '[', put it in quotes"
                 self._problems.add("topology-key", message, key_span, hint=hint)
             elif key == "<<" and key_span.unquoted:
-                merged += self._merge_sources(value, value_span)
+                merged += self._mappings_to_merge(value, value_span)
             elif key in values:
                 # Do not show the key. Under auth it may be a password, as in {hunter2, hunter2}.
                 message = f"this key appears twice, first on line {span.keys[key].line}"
@@ -171,7 +171,7 @@ class _Parser:
                     span.keys[key], span.items[key] = source_span.keys[key], source_span.items[key]
         return values
 
-    def _merge_sources(self, value: Any, span: Span) -> list[_Value]:
+    def _mappings_to_merge(self, value: Any, span: Span) -> list[_Value]:
         """Return the mappings that '<<' copies keys from."""
         if isinstance(value, dict):
             return [(value, span)]

@@ -54,14 +54,14 @@ def span_of_index(text: str, index: int, start: Span | None = None) -> Span:
     return Span(before.line + line - 1, column if line > 1 else before.column + column - 1)
 
 
-def may_have_login(text: str) -> bool:
+def may_have_password(text: str) -> bool:
     """Return whether `text` may contain a password before an @, as in user:password@host."""
     return any(char in text for char in "@＠﹫")
 
 
 def is_showable(text: str) -> bool:
     """Return whether `text` is safe to print as is, with no password and no unprintable characters."""
-    return text.isprintable() and not may_have_login(text) and not PASSWORD_AFTER_KEYWORD.search(text)
+    return text.isprintable() and not may_have_password(text) and not PASSWORD_AFTER_KEYWORD.search(text)
 
 
 def excerpt(text: str) -> str:
@@ -75,7 +75,7 @@ def excerpt(text: str) -> str:
 
 def found_clause(text: str) -> str:
     """Return ", not 'text'", or an empty string if `text` may contain a password."""
-    return "" if may_have_login(text) else f", not {excerpt(text)}"
+    return "" if may_have_password(text) else f", not {excerpt(text)}"
 
 
 def truncate(text: str, limit: int = 300) -> str:

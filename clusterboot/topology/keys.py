@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.slots import Slots
 from clusterboot.topology.address import EXAMPLES, AddressPattern, check_host, parse
-from clusterboot.topology.excerpts import Span, excerpt, may_have_login
+from clusterboot.topology.excerpts import Span, excerpt, may_have_password
 from clusterboot.topology.model import Announce, Auth, Role, Secret, Servers, Tls
 
 Schema = dict[str, Any]
@@ -59,7 +59,7 @@ class Section(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Draft:
+class NodeDraft:
     """A node or a retiring member while the file is being validated. `span` is its entry in the file.
 
     The fields are those of `Node` and `RetireEntry`. `host` is empty if the file gives only a member's `id`.
@@ -106,7 +106,7 @@ def _parse_member(text: str) -> AddressPattern | str:
         return text.lower()
     if re.fullmatch("[0-9a-fA-F]{20,}", text):
         raise ValueError(f"a node ID has 40 hex digits, but {excerpt(text)} has {len(text)}")
-    if ":" not in text and not may_have_login(text):
+    if ":" not in text and not may_have_password(text):
         unknown = f"{excerpt(text)} is neither an address (host:port)"
         raise ValueError(f"{unknown} nor a node ID (40 hex digits)")
     return parse(text)
@@ -274,7 +274,7 @@ SECTIONS = {
     "": Section(
         "clusterboot topology, version 1", "A topology file.", dict, _FILE_KEYS, ("version", "nodes")
     ),
-    "nodes": Section("NodeForm", "One node in long form.", Draft, _NODE_KEYS, ("host", "port")),
+    "nodes": Section("NodeForm", "One node in long form.", NodeDraft, _NODE_KEYS, ("host", "port")),
     "announce": Section(
         "AnnounceForm",
         "How other nodes reach this node, if that differs from its address in the topology.",
@@ -291,7 +291,7 @@ SECTIONS = {
     "retire": Section(
         "RetireForm",
         "One member to remove, in long form: its address, its node ID, or both.",
-        Draft,
+        NodeDraft,
         _MEMBER_KEYS,
     ),
     "plan": Section("PlanForm", "How the nodes meet.", dict, _PLAN_KEYS),

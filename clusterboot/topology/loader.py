@@ -7,7 +7,7 @@ from pathlib import Path
 from clusterboot.errors import TopologyError
 from clusterboot.topology.document import decode, read_yaml
 from clusterboot.topology.file_problems import Problems
-from clusterboot.topology.keys import Draft
+from clusterboot.topology.keys import NodeDraft
 from clusterboot.topology.model import Auth, Node, RetireEntry, Topology
 from clusterboot.topology.node_list import check_addresses, expand, expand_retired
 from clusterboot.topology.reader import read_values
@@ -64,7 +64,7 @@ def _load(text: str, directory: Path, problems: Problems) -> Topology:
     return topology._replace(nodes=nodes, hub=hub, retire=retire, warnings=problems.warnings)
 
 
-def _build_node(draft: Draft, auth: Auth | None) -> Node:
+def _build_node(draft: NodeDraft, auth: Auth | None) -> Node:
     """Return the node with its own auth, or with the top-level auth if it has none."""
     fields = {field: getattr(draft, field) for field in Node._fields}
     return Node(**{**fields, "auth": draft.auth or auth})

@@ -9,15 +9,15 @@ from clusterboot.base.wording import join_words
 from clusterboot.topology.address import MAX_PORT, AddressError, AddressPattern, endpoint_of, parse_endpoint
 from clusterboot.topology.excerpts import Span, excerpt
 from clusterboot.topology.file_problems import Problems
-from clusterboot.topology.keys import Draft
+from clusterboot.topology.keys import NodeDraft
 from clusterboot.topology.model import MAX_NODES, Topology
 
-Entries = Sequence[AddressPattern | str | Draft]
-Index = dict[str | Endpoint, Draft]
+Entries = Sequence[AddressPattern | str | NodeDraft]
+Index = dict[str | Endpoint, NodeDraft]
 """Drafts by name and by endpoint."""
 
 
-def expand(key: str, entries: Entries, span: Span, problems: Problems) -> list[Draft]:
+def expand(key: str, entries: Entries, span: Span, problems: Problems) -> list[NodeDraft]:
     """Return a draft for each node under `key`. Raises TopologyError up front if there are too many."""
     if not entries:
         return []
@@ -26,15 +26,15 @@ def expand(key: str, entries: Entries, span: Span, problems: Problems) -> list[D
         number = f"{total:,}" if total < 10**12 else "more than 10^12"
         message = f"'{key}' expands to {number} nodes, but a topology can have at most {MAX_NODES:,}"
         problems.fail("topology-too-many-nodes", message, span.at(key))
-    drafts: list[Draft] = []
+    drafts: list[NodeDraft] = []
     for entry, place in zip(entries, span.items[key].items.values(), strict=True):
         if isinstance(entry, AddressPattern):
             try:
-                drafts.extend(Draft(*address, span=place) for address in entry.addresses())
+                drafts.extend(NodeDraft(*address, span=place) for address in entry.addresses())
             except AddressError as error:
                 problems.add("topology-invalid-address", str(error), place)
         else:
-            drafts.append(Draft(id=entry) if isinstance(entry, str) else entry)
+            drafts.append(NodeDraft(id=entry) if isinstance(entry, str) else entry)
             drafts[-1].span = place
     for draft in drafts:
         draft.name = draft.name or (str(Endpoint(draft.host, draft.port)) if draft.host else draft.id or "")
@@ -42,17 +42,17 @@ def expand(key: str, entries: Entries, span: Span, problems: Problems) -> list[D
     return drafts
 
 
-def index_drafts(drafts: Iterable[Draft]) -> Index:
+def index_drafts(drafts: Iterable[NodeDraft]) -> Index:
     """Return the drafts by name and by endpoint."""
     return {key: draft for draft in drafts for key in (draft.name, draft.endpoint)}
 
 
-def find_draft(text: str, index: Index) -> Draft | None:
+def find_draft(text: str, index: Index) -> NodeDraft | None:
     """Return the node whose name or address is `text`."""
     return index.get(text) or index.get(parse_endpoint(text) or "")
 
 
-def check_unique(drafts: list[Draft], problems: Problems) -> Index:
+def check_unique(drafts: list[NodeDraft], problems: Problems) -> Index:
     """Return the drafts by name and by address, and report duplicate names and addresses."""
     index = _check_listed_once(drafts, "topology-duplicate-address", "list each node once", problems)
     for draft in drafts:
@@ -70,7 +70,7 @@ def check_unique(drafts: list[Draft], problems: Problems) -> Index:
     return index
 
 
-def _check_listed_once(drafts: Iterable[Draft], code: str, hint: str, problems: Problems) -> Index:
+def _check_listed_once(drafts: Iterable[NodeDraft], code: str, hint: str, problems: Problems) -> Index:
     """Return the drafts by address, and report addresses that are listed twice."""
     index: Index = {}
     firsts = [(draft, index.setdefault(draft.endpoint, draft)) for draft in drafts]
@@ -81,12 +81,14 @@ def _check_listed_once(drafts: Iterable[Draft], code: str, hint: str, problems: 
     return index
 
 
-def _group_by_entry(pairs: Iterable[tuple[Draft, Draft]]) -> Iterator[tuple[Draft, Draft, str]]:
+def _group_by_entry(
+    pairs: Iterable[tuple[NodeDraft, NodeDraft]],
+) -> Iterator[tuple[NodeDraft, NodeDraft, str]]:
     """Group conflicting drafts by their entries in the file, so that a duplicate range is only one problem.
 
     Yields the first pair in each group, and the start of a message, such as "'h:1' and 5 more are".
     """
-    groups: dict[tuple[int, int], list[tuple[Draft, Draft]]] = {}
+    groups: dict[tuple[int, int], list[tuple[NodeDraft, NodeDraft]]] = {}
     for draft, other in pairs:
         groups.setdefault((id(draft.span), id(other.span)), []).append((draft, other))
     for group in groups.values():
@@ -95,16 +97,16 @@ def _group_by_entry(pairs: Iterable[tuple[Draft, Draft]]) -> Iterator[tuple[Draf
         yield draft, other, f"{address} and {len(group) - 1} more are" if group[1:] else f"{address} is"
 
 
-def check_addresses(drafts: list[Draft], retiring: list[Draft], problems: Problems) -> None:
+def check_addresses(drafts: list[NodeDraft], retiring: list[NodeDraft], problems: Problems) -> None:
     """Check bus ports, announced addresses, and conflicts between retiring members and the other nodes."""
     _check_bus_ports(drafts, problems)
     _check_announced(drafts, problems)
     _check_retiring(retiring, drafts, problems)
 
 
-def _check_announced(drafts: list[Draft], problems: Problems) -> None:
+def _check_announced(drafts: list[NodeDraft], problems: Problems) -> None:
     """Find nodes that announce the same address or bus address as another node."""
-    seen: dict[tuple[str, str, int], Draft] = {}
+    seen: dict[tuple[str, str, int], NodeDraft] = {}
     for draft in drafts:
         public, addresses = draft.announce or draft, []
         if draft.announce:
@@ -120,9 +122,9 @@ def _check_announced(drafts: list[Draft], problems: Problems) -> None:
                 problems.add("topology-duplicate-address", message, place, node=draft.name, peer=first.name)
 
 
-def _check_bus_ports(drafts: list[Draft], problems: Problems) -> None:
+def _check_bus_ports(drafts: list[NodeDraft], problems: Problems) -> None:
     """Find bus ports that equal the client port or would be above 65535. Such a server cannot start."""
-    too_high: dict[int, list[Draft]] = {}
+    too_high: dict[int, list[NodeDraft]] = {}
     for draft in drafts:
         bus_port = draft.bus_port or (draft.announce and draft.announce.bus_port)
         if draft.bus_port == draft.port:
@@ -141,7 +143,7 @@ def _check_bus_ports(drafts: list[Draft], problems: Problems) -> None:
         problems.add("topology-bus-port", message, draft.span.at("port"), node=draft.name, hint=hint)
 
 
-def expand_retired(entries: Entries, topology: Topology, span: Span, problems: Problems) -> list[Draft]:
+def expand_retired(entries: Entries, topology: Topology, span: Span, problems: Problems) -> list[NodeDraft]:
     """Return the retiring members in file order. Raises TopologyError if there are too many."""
     if entries and topology.slots == "none":
         message = "'retire' has no effect with slots: none, which never moves slots off a member"
@@ -151,7 +153,7 @@ def expand_retired(entries: Entries, topology: Topology, span: Span, problems: P
     return [member for member in members if _check_member_entry(member, problems)]
 
 
-def _check_member_entry(member: Draft, problems: Problems) -> bool:
+def _check_member_entry(member: NodeDraft, problems: Problems) -> bool:
     """Return whether an entry identifies a member by host and port, by ID, or both."""
     place = member.span
     if bool(member.host) != bool(member.port):
@@ -169,10 +171,10 @@ def _check_member_entry(member: Draft, problems: Problems) -> bool:
     return True
 
 
-def _check_retiring(retiring: list[Draft], drafts: list[Draft], problems: Problems) -> None:
+def _check_retiring(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: Problems) -> None:
     """Find retiring members that are listed twice, or that share an address or name with one of `drafts`."""
     once = "list each member once"
-    ids: dict[str, Draft] = {}
+    ids: dict[str, NodeDraft] = {}
     for member in retiring:
         first = ids.setdefault(member.id, member) if member.id else member
         if first is not member:
@@ -192,10 +194,10 @@ def _check_retiring(retiring: list[Draft], drafts: list[Draft], problems: Proble
     _check_names(retiring, drafts, problems)
 
 
-def _check_names(retiring: list[Draft], drafts: list[Draft], problems: Problems) -> None:
+def _check_names(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: Problems) -> None:
     """Find duplicate names. Messages, passwords and connections all identify nodes by name."""
     staying = index_drafts(drafts)
-    seen: dict[str, Draft] = {}
+    seen: dict[str, NodeDraft] = {}
     for member in retiring:
         draft = find_draft(member.name, staying)
         first = seen.setdefault(member.name, member)

@@ -11,21 +11,21 @@ from functools import partial
 
 from clusterboot.base.addresses import is_loopback
 from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots, split_by_weight, union
-from clusterboot.base.wording import count_of, inflect, join_some, join_words
-from clusterboot.topology.excerpts import Span, excerpt, found_clause, may_have_login
+from clusterboot.base.wording import count_of, inflect, join_few, join_words
+from clusterboot.topology.excerpts import Span, excerpt, found_clause, may_have_password
 from clusterboot.topology.file_problems import Problems
-from clusterboot.topology.keys import Draft
+from clusterboot.topology.keys import NodeDraft
 from clusterboot.topology.model import RESERVED_SETTINGS, Topology
 from clusterboot.topology.node_list import Index, check_unique, find_draft, index_drafts
 from clusterboot.topology.typos import closest_match, to_ascii
 
-FindNode = Callable[[str, Span, str | None], Draft | None]
+FindNode = Callable[[str, Span, str | None], NodeDraft | None]
 """`_find_node`, bound to the nodes of this file."""
 _SETTING_CHARACTERS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-")
 
 
 def check_nodes(
-    topology: Topology, drafts: list[Draft], retiring: list[Draft], span: Span, problems: Problems
+    topology: Topology, drafts: list[NodeDraft], retiring: list[NodeDraft], span: Span, problems: Problems
 ) -> str | None:
     """Check references between nodes and to `retiring`, fill in roles, and return the hub's name."""
     find = partial(_find_node, check_unique(drafts, problems), index_drafts(retiring), problems)
@@ -51,7 +51,7 @@ def check_nodes(
 
 def _find_node(
     index: Index, retiring: Index, problems: Problems, text: str, place: Span, name: str | None
-) -> Draft | None:
+) -> NodeDraft | None:
     """Return the node whose name or address is `text`. If there is none, report a problem at `place`.
 
     `name` is the name of the node that contains the reference.
@@ -64,13 +64,13 @@ def _find_node(
     else:
         closest = closest_match(text[:128], (draft.name for draft in index.values()))
         question = f"; did you mean {excerpt(closest)}?" if closest else ""
-        given = "given here" if may_have_login(text) else excerpt(text)
+        given = "given here" if may_have_password(text) else excerpt(text)
         message = f"no node has the name or address {given}{question}"
     problems.add("topology-unknown-node", message, place, node=name, peer=member.name if member else None)
     return None
 
 
-def _check_roles(drafts: list[Draft], find: FindNode, problems: Problems) -> None:
+def _check_roles(drafts: list[NodeDraft], find: FindNode, problems: Problems) -> None:
     """Fill in each draft's `role` and `replica_of`. A replica's primary must exist and not be a replica."""
     for draft in drafts:
         if draft.replica_of is not None and draft.role == "primary":
@@ -81,7 +81,7 @@ def _check_roles(drafts: list[Draft], find: FindNode, problems: Problems) -> Non
         elif draft.slots is not None and draft.role is None:
             draft.role = "primary"
     primaries = _find_primaries(drafts, find, problems)
-    cyclic: set[Draft] = set()
+    cyclic: set[NodeDraft] = set()
     for draft, primary in primaries.items():
         if draft in cyclic:
             continue
@@ -89,7 +89,7 @@ def _check_roles(drafts: list[Draft], find: FindNode, problems: Problems) -> Non
         place, hint = draft.span.at("replica_of"), None
         if cycle := _cycle_from(draft, primaries):
             cyclic |= cycle.keys()
-            names = join_some([excerpt(node.name) for node in cycle])
+            names = join_few([excerpt(node.name) for node in cycle])
             message = f"{names} are replicas of each other; one of them must be a primary"
         elif primary.role == "replica":
             upstream = primaries.get(primary)
@@ -102,9 +102,9 @@ def _check_roles(drafts: list[Draft], find: FindNode, problems: Problems) -> Non
         problems.add("topology-replica-of", message, place, node=draft.name, peer=peer, hint=hint)
 
 
-def _cycle_from(draft: Draft, primaries: dict[Draft, Draft]) -> dict[Draft, None]:
+def _cycle_from(draft: NodeDraft, primaries: dict[NodeDraft, NodeDraft]) -> dict[NodeDraft, None]:
     """Follow the chain of primaries from `draft`, and return its nodes if it leads back to `draft`."""
-    cycle: dict[Draft, None] = {}
+    cycle: dict[NodeDraft, None] = {}
     node = draft
     while node in primaries and node not in cycle:
         cycle[node] = None
@@ -112,9 +112,11 @@ def _cycle_from(draft: Draft, primaries: dict[Draft, Draft]) -> dict[Draft, None
     return cycle if node is draft else {}
 
 
-def _find_primaries(drafts: list[Draft], find: FindNode, problems: Problems) -> dict[Draft, Draft]:
+def _find_primaries(
+    drafts: list[NodeDraft], find: FindNode, problems: Problems
+) -> dict[NodeDraft, NodeDraft]:
     """Map each replica to the node that its `replica_of` names."""
-    primaries: dict[Draft, Draft] = {}
+    primaries: dict[NodeDraft, NodeDraft] = {}
     for draft in drafts:
         if (text := draft.replica_of) is None:
             continue
@@ -128,7 +130,7 @@ def _find_primaries(drafts: list[Draft], find: FindNode, problems: Problems) -> 
     return primaries
 
 
-def _check_unused_keys(drafts: list[Draft], topology: Topology, problems: Problems) -> None:
+def _check_unused_keys(drafts: list[NodeDraft], topology: Topology, problems: Problems) -> None:
     """Find slots and weights that have no effect."""
     given = [(draft, key) for draft in drafts for key in ("slots", "weight") if key in draft.span.keys]
     for draft, key in given:
@@ -159,7 +161,7 @@ def _check_hub(topology: Topology, span: Span, find: FindNode, problems: Problem
     return hub.name if (hub := find(topology.hub, place, None)) else None
 
 
-def _check_counts(drafts: list[Draft], topology: Topology, span: Span, problems: Problems) -> int:
+def _check_counts(drafts: list[NodeDraft], topology: Topology, span: Span, problems: Problems) -> int:
     """Check that the roles and `replicas` fit the number of nodes, and return the number of primaries.
 
     If `replicas` is not set and some nodes are replicas, all other nodes become primaries.
@@ -209,7 +211,7 @@ def _per_primary_hint(replicas: int, nodes: int) -> str | None:
 
 
 def _check_primaries(
-    retires: bool, drafts: list[Draft], topology: Topology, span: Span, problems: Problems
+    retires: bool, drafts: list[NodeDraft], topology: Topology, span: Span, problems: Problems
 ) -> int:
     """Check `primaries` against the roles and nodes, and return it plus the primaries with slots: none."""
     wanted, place = topology.primaries or 0, span.at("primaries")
@@ -247,7 +249,7 @@ def _check_primaries(
     return wanted + empty
 
 
-def _check_overlaps(drafts: list[Draft], problems: Problems) -> None:
+def _check_overlaps(drafts: list[NodeDraft], problems: Problems) -> None:
     given = [draft.slots or Slots() for draft in drafts]
     claims = sorted((*ends, number) for number, slots in enumerate(given) for ends in slots.ranges)
     top, owner = -1, -1  # the highest slot claimed so far, and the node that claims it
@@ -263,7 +265,7 @@ def _check_overlaps(drafts: list[Draft], problems: Problems) -> None:
             top, owner = high, number
 
 
-def _check_coverage(drafts: list[Draft], primaries: int, problems: Problems) -> None:
+def _check_coverage(drafts: list[NodeDraft], primaries: int, problems: Problems) -> None:
     """Check that some primary can take the unassigned slots, and that no primary is left without a slot."""
     given = [draft for draft in drafts if draft.slots is not None]
     if not given:
@@ -285,7 +287,7 @@ def _check_coverage(drafts: list[Draft], primaries: int, problems: Problems) -> 
         problems.add("topology-slots", message, place, hint=hint)
 
 
-def _slot_range_hint(draft: Draft) -> str | None:
+def _slot_range_hint(draft: NodeDraft) -> str | None:
     """Return a hint if a list of two slots, such as [0, 5460], looks like it was meant as a range."""
     ends = [slot.text or "" for slot in draft.span.at("slots").items.values()]
     if len(ends) != 2 or not all(map(str.isdecimal, ends)) or int(ends[0]) + 1 >= int(ends[1]):
@@ -293,7 +295,7 @@ def _slot_range_hint(draft: Draft) -> str | None:
     return f"if you meant a range, set slots: {'-'.join(ends)}"
 
 
-def _warn_of_slot_pairs(drafts: list[Draft], problems: Problems) -> None:
+def _warn_of_slot_pairs(drafts: list[NodeDraft], problems: Problems) -> None:
     """Warn about lists such as [0, 5460], which assign only two slots and not the range between them."""
     for draft in drafts:
         if draft.slots and (hint := _slot_range_hint(draft)):
@@ -301,7 +303,7 @@ def _warn_of_slot_pairs(drafts: list[Draft], problems: Problems) -> None:
             problems.warn("topology-slots", message, draft.span.at("slots"), draft.name, hint)
 
 
-def _check_weights(drafts: list[Draft], primaries: int, topology: Topology, problems: Problems) -> None:
+def _check_weights(drafts: list[NodeDraft], primaries: int, topology: Topology, problems: Problems) -> None:
     """Check that each weight yields at least one slot. Skipped if clusterboot chooses the primaries."""
     candidates = sum(draft.role != "replica" for draft in drafts)
     chosen = primaries < candidates if topology.primaries else topology.replicas
@@ -319,11 +321,11 @@ def _check_weights(drafts: list[Draft], primaries: int, topology: Topology, prob
             problems.add("topology-slots", message, draft.span.at("weight"), node=draft.name, hint=hint)
 
 
-def _free_slots(drafts: list[Draft]) -> Slots:
+def _free_slots(drafts: list[NodeDraft]) -> Slots:
     return union(draft.slots for draft in drafts if draft.slots is not None).complement()
 
 
-def _warn_of_loopback(drafts: list[Draft], problems: Problems) -> None:
+def _warn_of_loopback(drafts: list[NodeDraft], problems: Problems) -> None:
     """Warn about the first loopback address if other nodes have non-loopback addresses."""
     local = [draft for draft in drafts if is_loopback((draft.announce or draft).host)]
     if local and len(local) < len(drafts):
@@ -334,7 +336,7 @@ def _warn_of_loopback(drafts: list[Draft], problems: Problems) -> None:
         problems.warn("topology-loopback-mixed", message, local[0].span.at("host"), name, hint)
 
 
-def _warn_of_zones(drafts: list[Draft], problems: Problems) -> None:
+def _warn_of_zones(drafts: list[NodeDraft], problems: Problems) -> None:
     """Warn about zone names that only look the same, because a replica could land in its primary's zone."""
     firsts: dict[str, str] = {}
     reported: set[str] = set()
@@ -348,7 +350,7 @@ def _warn_of_zones(drafts: list[Draft], problems: Problems) -> None:
             problems.warn("topology-zones-alike", message, draft.span.at("zone"), draft.name, hint)
 
 
-def check_sections(span: Span, drafts: Iterable[Draft], problems: Problems) -> None:
+def check_sections(span: Span, drafts: Iterable[NodeDraft], problems: Problems) -> None:
     """Check the `auth`, `tls` and `servers` mappings, both at the top level (`span`) and in each node."""
     checks = {"auth": _check_auth, "tls": _check_tls, "servers": _check_servers}
     owners = (*(draft.span for draft in drafts), span)

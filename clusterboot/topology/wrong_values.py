@@ -12,7 +12,14 @@ from clusterboot.base.slots import SLOT_COUNT
 from clusterboot.base.wording import join_words
 from clusterboot.topology import keys
 from clusterboot.topology.document import EMPTY, plain_value
-from clusterboot.topology.excerpts import Span, excerpt, found_clause, is_showable, may_have_login, truncate
+from clusterboot.topology.excerpts import (
+    Span,
+    excerpt,
+    found_clause,
+    is_showable,
+    may_have_password,
+    truncate,
+)
 from clusterboot.topology.file_problems import MAX_PROBLEMS, Problems
 from clusterboot.topology.keys import SECTIONS
 from clusterboot.topology.model import MAX_NODES
@@ -155,7 +162,7 @@ def _report_unknown_key(violation: Violation, problems: Problems, rewritten: str
     valid_keys = join_words(list(SECTIONS[section].keys))
     allowed = f"valid keys{f' in {section!r}' if section else ''} are {valid_keys}"
     # Under auth, a key may be a password, as in {hunter2}.
-    hide = may_have_login(word) or "auth" in path[:-1]
+    hide = may_have_password(word) or "auth" in path[:-1]
     message = "unknown key" if hide else f"unknown key {excerpt(word)}"
     owner = next((name for name, other in SECTIONS.items() if name and word in other.keys), None)
     if intended:
@@ -184,7 +191,7 @@ def _explain_value(violation: Violation) -> tuple[str, str, str | None]:
         return "topology-invalid-value", f"a topology file must be {spec.expected}{suffix}", None
     # Setting names are free text, so they are quoted like values.
     name = f"an entry of '{path[-2]}'" if isinstance(path[-1], int) else excerpt(path[-1])
-    name = "this key" if may_have_login(name) else name
+    name = "this key" if may_have_password(name) else name
     if value is EMPTY:
         return "topology-no-value", *_explain_empty(violation, name)
     if spec is keys.VERSION and type(value) is int:
@@ -194,7 +201,7 @@ def _explain_value(violation: Violation) -> tuple[str, str, str | None]:
         noun = "nodes" if spec is keys.NODES else "members under 'retire'"
         message = f"{name} has {len(value):,} entries, but a topology can have at most {MAX_NODES:,} {noun}"
         return "topology-too-many-nodes", message, None
-    if reason and not ("slots" in path and may_have_login(span.text or "")):
+    if reason and not ("slots" in path and may_have_password(span.text or "")):
         is_address = spec in (keys.HOST, keys.ANNOUNCED_HOST, keys.SERVER_NAME, keys.NODE, keys.MEMBER)
         code = "topology-invalid-address" if is_address else "topology-invalid-value"
         return code, truncate(reason), _value_hint(violation)

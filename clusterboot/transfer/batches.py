@@ -63,7 +63,7 @@ class Origin(NamedTuple):
     @property
     def average_size(self) -> int:
         """The average memory per key, in bytes."""
-        return max(1, data_size(self.view.info) // max(1, self.view.keys))
+        return max(1, data_size(self.view.info) // max(1, self.view.key_count))
 
     @property
     def batch_bytes(self) -> int:

@@ -14,7 +14,7 @@ from clusterboot.observe.survey import with_peers
 from clusterboot.topology import Node
 from clusterboot.transfer.batches import BatchHandler, Origin
 from clusterboot.transfer.live_session import LiveSession
-from clusterboot.transfer.node_scan import NodeScan, ReadKeys, stable_slots
+from clusterboot.transfer.node_scan import NodeScan, ScanPass, stable_slots
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import look_at_nodes, look_at_shards, slot_owners, with_status_hint
 from clusterboot.transfer.source import KeyTotals
@@ -55,7 +55,7 @@ class ClusterSource:
 
     async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
         """Call `handle` for each batch of keys, one primary at a time, until all slots have been read."""
-        read_keys, unread, keys = ReadKeys(), ALL_SLOTS, 0
+        read_keys, unread, keys = ScanPass(), ALL_SLOTS, 0
         while unread:
             views, before = await self._look(), unread
             stable = unread - _open_slots(views)
@@ -76,7 +76,7 @@ class ClusterSource:
         await asyncio.sleep(_POLL_SECONDS if slots else 0)
 
     async def _scan(
-        self, view: View, slots: Slots, read_keys: ReadKeys, target: Views, handle: BatchHandler
+        self, view: View, slots: Slots, read_keys: ScanPass, target: Views, handle: BatchHandler
     ) -> NodeScan:
         """Read slots from a primary. The result's `slots` are the ones that were read completely."""
         session = self._session
@@ -111,7 +111,7 @@ class ClusterSource:
         raise_problems(problem for problem in away.values() if problem.cause is Cause.CLUSTER_DISABLED)
         with_slots = {line.id for line in views.lines if line.slots}
         # Skip unreachable replicas. Each attempt takes seconds, and nothing is read from them.
-        skipped = views.names.keys() | (self._unreached - with_slots)
+        skipped = views.name_by_id.keys() | (self._unreached - with_slots)
         first = next(node for node in session.topology.all_nodes if node.name in views)
         known = [views[first.name], *views.values()]
         reached, failures = await reach_members(session.fleet, first.host, known, skipped)

@@ -13,7 +13,7 @@ from clusterboot.keys.big_keys import MAX_SECONDS_PER_BYTE, measure_key
 from clusterboot.keys.functions import Library, read_libraries
 from clusterboot.keys.modules import first_module_type
 from clusterboot.nodes import memory
-from clusterboot.nodes.memory import backlog_growth, data_size, free_memory, memory_and_limit
+from clusterboot.nodes.memory import backlog_headroom, data_size, free_memory, memory_and_limit
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.results import OnExisting
 from clusterboot.transfer import target_checks
@@ -50,7 +50,7 @@ class Inventory:
         self._policy = policy
         self._dry_run = dry_run
         self._measures_keys = dry_run or any(memory_and_limit(view)[1] for view in slot_owners(views))
-        self._asks_target = self._measures_keys and any(view.keys for view in slot_owners(views))
+        self._asks_target = self._measures_keys and any(view.key_count for view in slot_owners(views))
         self._max_value_bytes = max_value
         self.shards = self.keys = self.outdated = self.expired = self.existing = 0
         self.needed_bytes: Counter[str] = Counter()
@@ -74,7 +74,7 @@ class Inventory:
         if may_overlap or lacking or self._has_to_measure(source, size):
             await self._add_keys(source, origins, lacking, may_overlap=may_overlap)
         else:  # skip the scan, which takes a third of the run
-            self.keys += sum(origin.view.keys for origin in origins)
+            self.keys += sum(origin.view.key_count for origin in origins)
 
     def _has_to_measure(self, source: Source, size: int) -> bool:
         """Return whether individual keys have to be measured, for a source with `size` bytes of data."""
@@ -83,7 +83,7 @@ class Inventory:
             blocks_at = min(view.node_timeout for view in targets) / 2 / MAX_SECONDS_PER_BYTE
             return self._measures_keys or size > min(blocks_at, self._max_value_bytes)
         # Measuring means reading a live source twice, so skip it if all keys would easily fit on any primary.
-        return self._dry_run or any(free_memory(view) - backlog_growth(view) < 2 * size for view in targets)
+        return self._dry_run or any(free_memory(view) - backlog_headroom(view) < 2 * size for view in targets)
 
     async def _add_keys(
         self, source: Source, origins: Sequence[Origin], lacking: Mapping[str, str], *, may_overlap: bool
@@ -190,7 +190,7 @@ class Inventory:
     def peak_memory(self, view: View) -> int:
         """Estimate a primary's peak memory use during the restore, in bytes, including a reserve."""
         name = view.name
-        backlog = min(self._sent_bytes[name], backlog_growth(view)) if memory.has_backlog(view) else 0
+        backlog = min(self._sent_bytes[name], backlog_headroom(view)) if memory.has_backlog(view) else 0
         used = memory_and_limit(view)[0] or 0
         # A big key is in memory twice while it arrives.
         return int(used + _HEADROOM_FACTOR * self.needed_bytes[name] + backlog + self._largest_key[name])

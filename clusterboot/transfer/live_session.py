@@ -54,7 +54,7 @@ class LiveSession(Session):
         self._has_file = has_file
         self._run_ids: dict[str, str] = {}
 
-    def explain(self, problem: Problem) -> Problem:
+    def reword(self, problem: Problem) -> Problem:
         """Return the problem, reworded to name the source and with advice that applies to it."""
         if problem.source:
             return problem
@@ -92,11 +92,11 @@ class LiveSession(Session):
         try:
             yield
         except ClusterbootError as failed:
-            raise error_from(map(self.explain, failed.problems)) from failed
+            raise error_from(map(self.reword, failed.problems)) from failed
 
     def warn(self, problems: Iterable[Problem]) -> None:
         """Report each warning once."""
-        super().warn(map(self.explain, problems))
+        super().warn(map(self.reword, problems))
 
     async def away_problems(self) -> list[Problem]:
         """Return the problems of nodes that do not answer, but only those that may be temporary.

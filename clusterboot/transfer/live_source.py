@@ -39,7 +39,7 @@ class ServerSource:
             if not origin.view.in_sync:
                 name, hint = origin.view.name, "use its primary as the source, if the primary is running"
                 message = f"{name} is a replica that is not in sync, so its keys may be outdated or missing."
-                if not origin.view.keys:
+                if not origin.view.key_count:
                     raise Refused(refusal("replica-behind", message, name, hint=hint))
                 session.warn([warning("replica-behind", message, name, hint=hint)])
         return [origin]

@@ -24,7 +24,7 @@ _REDIRECT_ERRORS = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN Hash slot not se
 _CLUSTER_NODES = encode_command(b"CLUSTER", b"NODES")
 
 
-class ReadKeys:
+class ScanPass:
     """One pass over the cluster. `hashes` identifies the keys that were read before their slots moved."""
 
     def __init__(self) -> None:
@@ -39,7 +39,7 @@ def stable_slots(view: View) -> Slots:
 class NodeScan(Scan):
     """One scan of a primary. It removes slots that move from `slots`, and skips keys already read."""
 
-    def __init__(self, origin: Origin, read_keys: ReadKeys) -> None:
+    def __init__(self, origin: Origin, read_keys: ScanPass) -> None:
         super().__init__(origin)
         self._read_keys = read_keys
         self._own_line = b""

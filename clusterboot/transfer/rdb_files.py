@@ -84,11 +84,11 @@ def _backup_files(directory: Path) -> list[RdbFile]:
         message = f"{directory / MANIFEST_FILE} lists no file for {missing.phrase}."
         problems.append(refusal("backup-incomplete", message, hint=RECOPY_HINT))
     if problems:
-        raise Refused(*(with_other_files(problem, files) for problem in problems))
+        raise Refused(*(with_partial_hint(problem, files) for problem in problems))
     return files
 
 
-def with_other_files(problem: Problem, files: Sequence[RdbFile]) -> Problem:
+def with_partial_hint(problem: Problem, files: Sequence[RdbFile]) -> Problem:
     """Add a remark to the problem about one file, explaining how to restore only the other `files`."""
     paths = shlex.join(str(file.path) for file in files)
     return problem.with_remarks(paths and f"to restore only the other shards, pass their files: {paths}")

@@ -24,7 +24,7 @@ from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, to_int
 from clusterboot.topology import Node, Topology
 from clusterboot.transfer.rdb_files import RdbFile, damage_refusal
-from clusterboot.wire.ask import PERSISTENCE, Asker, poll_while
+from clusterboot.wire.ask import INFO_PERSISTENCE, Asker, poll_while
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.traffic import OnExchange
 
@@ -98,7 +98,7 @@ class RdbServer:
             if not await self._is_running():
                 raise self.exit_error()
             with suppress(NodeFailed):  # it is not listening yet, or is busy with a big key
-                fields = parse_fields(*await fleet.ask(self.name, PERSISTENCE))
+                fields = parse_fields(*await fleet.ask(self.name, INFO_PERSISTENCE))
                 progress(to_int(fields.get("loading_loaded_bytes", "")))
         info, databases = parse_info(*await fleet.ask(self.name, ("INFO",)))
         view = View(self.name, "", (), info, databases=databases)
@@ -110,7 +110,7 @@ class RdbServer:
             hint += "'appendonly'"
             raise self._load_error("it started without loading the file", hint)
         in_file = sum(map(int, _LOG_KEY_COUNTS.findall(log)))
-        self._loaded = LoadedFile(file, fleet, view, max(view.keys, in_file))
+        self._loaded = LoadedFile(file, fleet, view, max(view.key_count, in_file))
         return self._loaded
 
     def _start(self) -> str:

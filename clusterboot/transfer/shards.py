@@ -18,7 +18,7 @@ from clusterboot.observe.members import find_members
 from clusterboot.safety.preflight import away_node_ids
 from clusterboot.safety.rescue import urgent_problems
 from clusterboot.transfer.session import Session
-from clusterboot.wire.ask import POLL_SECONDS, REPLICATION, Asker, poll_while
+from clusterboot.wire.ask import INFO_REPLICATION, POLL_SECONDS, Asker, poll_while
 from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.permissions import missing_permissions
 
@@ -40,7 +40,7 @@ def slot_owners(views: Views) -> list[View]:
 
 def replicas_of(primary: View, views: Views) -> list[View]:
     """Return a primary's reachable replicas."""
-    return [view for view in views.values() if view.me.primary == primary.id]
+    return [view for view in views.values() if view.me.primary_id == primary.id]
 
 
 async def look_at_shards(session: Session, look: _LookFunction | None = None) -> Views:
@@ -66,9 +66,9 @@ async def look_at_shards(session: Session, look: _LookFunction | None = None) ->
     hiding = [name for name, view in views.items() if view.hides_info]
     raise_problems(await missing_permissions(fleet, [(name, ("INFO",)) for name in hiding]))
     # Without key counts, a primary that has lost its keys looks like one that never had any.
-    empty = {view.id for view in slot_owners(views) if not view.keys}
+    empty = {view.id for view in slot_owners(views) if not view.key_count}
     for view in views.values():
-        if view.compare_error and view.me.primary in empty:
+        if view.compare_error and view.me.primary_id in empty:
             message = f"{view.name} has keys, but its primary has none and may have started without its data."
             emptied = refusal("primary-emptied", message, view.name)
             raise_problems([with_status_hint(emptied, as_command=True)])
@@ -97,7 +97,9 @@ async def look_at_nodes(session: Session) -> tuple[Views, dict[str, Problem]]:
 def _unserved_problems(views: Views, away: Mapping[str, Problem]) -> Iterator[Problem]:
     """Yield problems for slots that none of these nodes serves. `away` has the unreachable nodes by ID."""
     missing = ALL_SLOTS - views.served_slots
-    absent = {line.id: line for line in views.lines if line.slots & missing and line.id not in views.names}
+    absent = {
+        line.id: line for line in views.lines if line.slots & missing and line.id not in views.name_by_id
+    }
     for node_id, line in absent.items():
         if node_id in away:
             name = away[node_id].node
@@ -118,7 +120,7 @@ def _unserved_problems(views: Views, away: Mapping[str, Problem]) -> Iterator[Pr
 def _dispute_refusals(views: Views) -> Iterator[Problem]:
     """Yield a refusal for each primary with slots that another node also claims or has taken over."""
     # Gossip lags behind moves, so rely on what others say about a node only if it did not answer.
-    lines = (line for line in views.lines if line.slots and (line.myself or line.id not in views.names))
+    lines = (line for line in views.lines if line.slots and (line.myself or line.id not in views.name_by_id))
     claims = {(line.id, line.epoch, line.slots): line for line in lines}
     stable = [line._replace(slots=line.slots - line.open_slots) for line in claims.values()]
     for view in slot_owners(views):
@@ -126,7 +128,7 @@ def _dispute_refusals(views: Views) -> Iterator[Problem]:
         rivals = (line for line in stable if line.id != view.id)
         rivals = (line for line in rivals if line.epoch >= view.me.epoch and line.slots & own)
         if rival := next(rivals, None):
-            name = views.names.get(rival.id, rival.address)
+            name = views.name_by_id.get(rival.id, rival.address)
             message = f"{view.name} and {name} both claim {(rival.slots & own).phrase}."
             yield with_status_hint(refusal("slots-disagree", message, view.name, name), as_command=True)
 
@@ -140,11 +142,11 @@ async def refuse_moving_slots(fleet: Asker, views: Views) -> None:
         raise_problems([refusal("slots-open", message, names[0], hint=hint)])
 
 
-async def catches_up(fleet: Asker, primary: View, replica: View, seconds: float) -> bool:
+async def wait_caught_up(fleet: Asker, primary: View, replica: View, seconds: float) -> bool:
     """Return whether a replica catches up, within `seconds`, to the offset in its primary's view."""
 
     async def is_behind() -> bool:
-        [reply] = await fleet.ask(replica.name, REPLICATION)
+        [reply] = await fleet.ask(replica.name, INFO_REPLICATION)
         now = replace(replica, info=parse_info(reply)[0])
         same_history = now.info.get("master_replid") == primary.info.get("master_replid")
         return not (

@@ -11,10 +11,10 @@ from contextlib import aclosing, suppress
 
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.manifest import Shard, rdb_format
-from clusterboot.base.wording import join_some, megabytes
+from clusterboot.base.wording import join_few, megabytes
 from clusterboot.errors import Cause, Exit, NodeFailed, Refused, warning
 from clusterboot.events import CopyProgress, Note
-from clusterboot.nodes.memory import backlog_growth, has_backlog, memory_and_limit
+from clusterboot.nodes.memory import backlog_headroom, has_backlog, memory_and_limit
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.saves import is_saving, save_progress
 from clusterboot.nodes.versions import server_title
@@ -22,8 +22,8 @@ from clusterboot.nodes.views import View, to_int
 from clusterboot.nodes.waiting_replicas import HOLD_MIN_SECONDS
 from clusterboot.transfer.new_backup import PartialFile
 from clusterboot.transfer.session import Session
-from clusterboot.transfer.shards import catches_up
-from clusterboot.wire.ask import PERSISTENCE, now, poll_while
+from clusterboot.transfer.shards import wait_caught_up
+from clusterboot.wire.ask import INFO_PERSISTENCE, now, poll_while
 from clusterboot.wire.raw import RawConnection, encode_command
 from clusterboot.wire.replies import Rejected, permission_problem
 
@@ -47,7 +47,7 @@ class Snapshot:
         self._primary = self.sender = primary
         self._replicas = replicas
         self._file = file
-        self.keys, self.all_keys = 0, primary.keys
+        self.keys, self.all_keys = 0, primary.key_count
         self.forked = asyncio.Event()
         self.requested = self.saving = self.done = False
         # The time of the last request or of the fork. A new save can start at either time.
@@ -71,7 +71,7 @@ class Snapshot:
         """
         fleet = self._session.fleet
         for replica in self._replicas:
-            if replica.in_sync and await catches_up(fleet, self._primary, replica, _CATCH_UP_SECONDS):
+            if replica.in_sync and await wait_caught_up(fleet, self._primary, replica, _CATCH_UP_SECONDS):
                 try:
                     return await self._receive_from(replica)
                 except NodeFailed as failed:
@@ -100,7 +100,7 @@ class Snapshot:
         return (await self._read_persistence()).get("rdb_bgsave_in_progress") == "1"
 
     async def _read_persistence(self) -> dict[str, str]:
-        return parse_fields(*await self._session.fleet.ask(self.sender.name, PERSISTENCE))
+        return parse_fields(*await self._session.fleet.ask(self.sender.name, INFO_PERSISTENCE))
 
     async def _save(self, connection: RawConnection) -> None:
         self.forked.set()
@@ -166,7 +166,7 @@ async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> No
 
 def _describe_activity(waiting: Sequence[Snapshot], running: Sequence[Snapshot]) -> str:
     """Return what a backup is waiting for. The senders of `waiting` have not forked yet."""
-    names = join_some([snapshot.sender.name for snapshot in waiting or running])
+    names = join_few([snapshot.sender.name for snapshot in waiting or running])
     if not waiting:
         sending = any(snapshot.size for snapshot in running)
         return f"receiving from {names}" if sending else f"waiting for {names} to finish saving"
@@ -179,7 +179,7 @@ def _describe_activity(waiting: Sequence[Snapshot], running: Sequence[Snapshot])
 
 def _check_backlog(session: Session, primary: View) -> None:
     """Warn if PSYNC would create a backlog that a primary has no room for. Refuse if keys could be lost."""
-    (used, limit), growth = memory_and_limit(primary), backlog_growth(primary)
+    (used, limit), growth = memory_and_limit(primary), backlog_headroom(primary)
     if has_backlog(primary) or not (used and limit and used + growth > limit):
         return
     evicts = primary.info.get("maxmemory_policy") != "noeviction"

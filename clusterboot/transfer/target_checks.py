@@ -11,7 +11,7 @@ from clusterboot.base.wording import count_of, join_words
 from clusterboot.errors import Problem, UsageError, node_problem, refusal
 from clusterboot.keys.node_keys import select_rejection
 from clusterboot.local.binary import Binary
-from clusterboot.nodes.versions import is_readable, missing_modules, rdb_format_of, server_title
+from clusterboot.nodes.versions import missing_modules, rdb_format_of, rdb_readable, server_title
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.safety.preflight import databases_needed
 from clusterboot.transfer.batches import Origin
@@ -36,8 +36,8 @@ def receivers(views: Views) -> list[View]:
 
 def existing_keys_refusals(views: Views) -> Iterator[Problem]:
     """Yield a refusal if the cluster has keys."""
-    if nonempty := [view for view in slot_owners(views) if view.keys]:
-        keys, first = sum(view.keys for view in nonempty), nonempty[0].name
+    if nonempty := [view for view in slot_owners(views) if view.key_count]:
+        keys, first = sum(view.key_count for view in nonempty), nonempty[0].name
         message = f"the cluster already has {keys:,} {'key, on' if keys == 1 else 'keys, some on'} {first}."
         hint = "check that this is the right cluster. Then add '--existing keep' to restore only the keys "
         hint += "that it lacks, or '--existing replace' to overwrite keys with the same name"
@@ -55,7 +55,7 @@ def unwritable_problems(views: Views) -> Iterator[Problem]:
 def file_format_refusals(files: Sequence[RdbFile], views: Views) -> Iterator[Problem]:
     """Yield a refusal if a node cannot read a file's RDB format."""
     pairs = product(files, receivers(views))
-    unreadable = [(file, view) for file, view in pairs if not is_readable(file.format, rdb_format_of(view))]
+    unreadable = [(file, view) for file, view in pairs if not rdb_readable(file.format, rdb_format_of(view))]
     if unreadable:
         file, view = unreadable[0]
         origin = f" from {file.shard.server}" if file.shard else ""
@@ -71,10 +71,10 @@ def choose_server(binaries: Iterable[Binary], files: Sequence[RdbFile], views: V
     for binary in binaries:
         # `rdb_format_of` needs a view, so build one with only the binary's version.
         version = rdb_format_of(View("", "", (), {f"{binary.kind.lower()}_version": binary.version}))
-        if too_recent := next((file for file in files if not is_readable(file.format, version)), None):
+        if too_recent := next((file for file in files if not rdb_readable(file.format, version)), None):
             reasons.append(f"{binary.title} cannot load {too_recent.path}")
         elif node := next(
-            (view for view in receivers(views) if not is_readable(version, rdb_format_of(view))), None
+            (view for view in receivers(views) if not rdb_readable(version, rdb_format_of(view))), None
         ):
             reasons.append(f"{binary.title} writes a format that {server_title(node)} cannot read")
         else:
@@ -88,7 +88,7 @@ def dump_format_refusal(origin: Origin, views: Views) -> Problem | None:
     """Return a refusal if a node cannot read a live server's DUMP format."""
     written = rdb_format_of(origin.view)
     for view in receivers(views):
-        if not is_readable(written, rdb_format_of(view)):
+        if not rdb_readable(written, rdb_format_of(view)):
             message = f"{view.name} runs {server_title(view)}, which cannot read {origin.source} "
             message += f"(RDB format {written} from {server_title(origin.view)})."
             return refusal("versions-cannot-load", message, view.name, hint=_SAME_SERVER_HINT)
@@ -116,7 +116,7 @@ async def database_refusals(
 
     The hint also covers the databases of the `later` sources, which are queried only if there is a refusal.
     """
-    last = max(origin.view.last_database for origin in origins)
+    last = max(origin.view.highest_database for origin in origins)
     if not last:
         return []
     if lacking := await missing_permissions(fleet, [(view.name, ("SELECT",)) for view in receivers(views)]):

@@ -17,9 +17,9 @@ CLUSTER_INFO: Command = ("CLUSTER", "INFO")
 CLUSTER_NODES: Command = ("CLUSTER", "NODES")
 FIRST_QUERIES: tuple[Command, ...] = (("INFO",), CLUSTER_INFO)  # a run sends these to each node first
 CLUSTER_LINKS: Command = ("CLUSTER", "LINKS")  # since Redis 7.0
-REPLICATION: Command = ("INFO", "replication")
+INFO_REPLICATION: Command = ("INFO", "replication")
 COMMAND_STATS: Command = ("INFO", "commandstats")  # lists subcommands since Redis 7.0
-PERSISTENCE: Command = ("INFO", "persistence")  # shows that Valkey is loading its data
+INFO_PERSISTENCE: Command = ("INFO", "persistence")  # shows that Valkey is loading its data
 # These two provide the most important INFO fields when INFO is renamed or forbidden.
 ROLE: Command = ("ROLE",)
 DBSIZE: Command = ("DBSIZE",)

@@ -43,7 +43,7 @@ _RAW_FILES_PER_NODE = 6
 _OTHER_FILES = 100
 
 
-def allow_open_files(connections: int) -> None:
+def raise_nofile_limit(connections: int) -> None:
     """Raise the soft limit on open files as far as needed. Raises NodeFailed if the hard limit is too low."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     needed = connections + _OTHER_FILES
@@ -104,7 +104,7 @@ class Fleet:
         its reply. Raises UsageError if a `tls` file cannot be used, NodeFailed if the open file limit is too
         low.
         """
-        allow_open_files(len(topology.all_nodes))
+        raise_nofile_limit(len(topology.all_nodes))
         self._tls = topology.tls
         # All connections share one context, because reading the certificates takes longer than a handshake.
         self.tls_context = None if topology.tls is None else tls_context(topology.tls)
@@ -122,7 +122,7 @@ class Fleet:
         Does nothing if the name is already known. Raises NodeFailed if the open file limit is too low.
         """
         if node.name not in self._links:
-            allow_open_files(len(self._links) + 1)
+            raise_nofile_limit(len(self._links) + 1)
             self._links[node.name] = _Link(node)
 
     @contextmanager
@@ -139,7 +139,7 @@ class Fleet:
     @asynccontextmanager
     async def raw(self, name: str) -> AsyncIterator[RawConnection]:
         """Yield a separate connection to a node for raw bytes, and close it when the block ends."""
-        allow_open_files(len(self._links) * (1 + _RAW_FILES_PER_NODE))
+        raise_nofile_limit(len(self._links) * (1 + _RAW_FILES_PER_NODE))
         link = self._links[name].sibling()
         recorder = None if self._on_exchange is None else Recorder(self._on_exchange, name, (), now)
         async with self._drop_on_failure(link, recorder):
@@ -202,7 +202,7 @@ class Fleet:
         acknowledged the replica's previous reply. So all connections are written to in one go.
         """
         if name not in self._pools:
-            allow_open_files(len(self._links) + _POOL_SIZE * (len(self._pools) + 1))
+            raise_nofile_limit(len(self._links) + _POOL_SIZE * (len(self._pools) + 1))
             self._pools[name] = [self._links[name].sibling() for _ in range(_POOL_SIZE)]
         parts = [commands[start::_POOL_SIZE] for start in range(min(_POOL_SIZE, len(commands)))]
         links = self._pools[name][: len(parts)]
@@ -235,7 +235,7 @@ class Fleet:
         recorder = None if self._on_exchange is None else Recorder(self._on_exchange, name, commands, now)
         async with link.lock, self._drop_on_failure(link, recorder):
             if not sent:
-                await _drop_idle(link)
+                await _drop_if_closed(link)
             connection = link.connection or await self._connect(link, recorder)
             timeout = self._cap_timeout(timeout, link)
             # Record the time before the exchange, because the server may close the connection as idle
@@ -376,7 +376,7 @@ class Fleet:
         return inf if link.answered or self._deadline is None else self._deadline
 
 
-async def _drop_idle(link: _Link) -> None:
+async def _drop_if_closed(link: _Link) -> None:
     """Drop a connection that the server closed for being idle, so that the caller reconnects.
 
     Servers close idle connections after their `timeout` setting, which is at least 1 s. If the connection

@@ -17,7 +17,7 @@ from clusterboot.base.command_lines import UP
 from clusterboot.base.wording import join_words
 from clusterboot.errors import Cause, Problem, node_problem
 from clusterboot.topology import Auth, Node, Tls
-from clusterboot.wire.replies import CHECK_AUTH, CHECK_PROCESS, Rejected, explain_reply
+from clusterboot.wire.replies import AUTH_HINT, PROCESS_HINT, Rejected, explain_reply
 from clusterboot.wire.tls import ssl_reason
 
 # Timeouts below this many seconds may be too short for a healthy node that is far away or on a busy host.
@@ -48,31 +48,31 @@ _ALERTS = {
 def explain_failure(error: BaseException, node: Node, ip: str, tls: Tls | None) -> Problem:
     """Explain an exception from redis-py, the network or the reply reader. `ip` was tried, or is empty."""
     chain = _exception_chain(error)
-    for cause in chain:
-        if isinstance(cause, ssl.SSLError):
-            return _handshake_problem(cause, node, tls)
-    problems = (_network_problem(cause, node, ip, tls) for cause in chain)
+    for exception in chain:
+        if isinstance(exception, ssl.SSLError):
+            return _handshake_problem(exception, node, tls)
+    problems = (_network_problem(exception, node, ip, tls) for exception in chain)
     return next(filter(None, problems), None) or hung_up_problem(node, ip, answered=False)
 
 
-def _network_problem(cause: BaseException, node: Node, ip: str, tls: Tls | None) -> Problem | None:
+def _network_problem(exception: BaseException, node: Node, ip: str, tls: Tls | None) -> Problem | None:
     """Explain an exception from the network or the reply reader. Return None for any other exception."""
-    if isinstance(cause, socket.gaierror):
+    if isinstance(exception, socket.gaierror):
         hint = "check the name and this machine's name server"
         text = f"cannot be found because the name {node.host} does not resolve."
         return _problem("name-not-resolved", text, node, hint)
-    if isinstance(cause, ConnectionRefusedError):
+    if isinstance(exception, ConnectionRefusedError):
         return _not_listening_problem(node, ip, tls)
-    if isinstance(cause, (ConnectionResetError, ConnectionAbortedError, BrokenPipeError)):
+    if isinstance(exception, (ConnectionResetError, ConnectionAbortedError, BrokenPipeError)):
         return hung_up_problem(node, ip, answered=False)
-    if isinstance(cause, TimeoutError):  # the kernel timed out an established connection
+    if isinstance(exception, TimeoutError):  # the kernel timed out an established connection
         return connect_timeout_problem(node, ip, None)
-    if isinstance(cause, ValueError):
+    if isinstance(exception, ValueError):
         hint = "check the host and port. If the server requires TLS, add 'tls' to the topology"
         return _problem("not-redis", "answers, but not like a Redis or Valkey server.", node, hint, ip)
-    if isinstance(cause, OSError) and cause.errno is not None:
+    if isinstance(exception, OSError) and exception.errno is not None:
         hint = "check the address and the network path to it: routes, firewalls, security groups"
-        text = f"cannot be reached at {_format_address(node, ip)}: {cause.strerror or cause}."
+        text = f"cannot be reached at {_format_address(node, ip)}: {exception.strerror or exception}."
         return _problem("unreachable", text, node, hint)
     return None
 
@@ -150,12 +150,12 @@ def _server_cert_problem(error: ssl.SSLCertVerificationError, node: Node, tls: T
 def _exception_chain(error: BaseException) -> list[BaseException]:
     """Return `error` and its causes, since redis-py wraps network exceptions."""
     chain: list[BaseException] = []
-    cause: BaseException | None = error
-    while cause is not None and cause not in chain:
+    exception: BaseException | None = error
+    while exception is not None and exception not in chain:
         # Skip SSLWantReadError, which only means that asyncio was waiting for the rest of a handshake.
-        if not isinstance(cause, ssl.SSLWantReadError):
-            chain.append(cause)
-        cause = cause.__cause__ or cause.__context__
+        if not isinstance(exception, ssl.SSLWantReadError):
+            chain.append(exception)
+        exception = exception.__cause__ or exception.__context__
     return chain
 
 
@@ -194,7 +194,7 @@ def connect_timeout_problem(node: Node, ip: str, seconds: float | None) -> Probl
 
 def no_reply_problem(node: Node, seconds: float) -> Problem:
     """Return the problem for a node that accepts connections but did not answer within `seconds`."""
-    hint = _with_timeout_hint(CHECK_PROCESS, seconds)
+    hint = _with_timeout_hint(PROCESS_HINT, seconds)
     text = f"accepts connections but did not answer within {_format_seconds(seconds)}."
     return _problem("not-answering", text, node, hint)
 
@@ -240,7 +240,7 @@ def login_problem(reply: Rejected, node: Node, password: str) -> Problem:
     if not notes:
         return problem
     message = f"{problem.message.removesuffix('.')}. Note that {join_words(notes)}."
-    hint = f"remove any stray characters, or {CHECK_AUTH}"
+    hint = f"remove any stray characters, or {AUTH_HINT}"
     if auth.password and (variable := re.fullmatch(r"\$\{(\w+)\}", password)):
         hint = f"replace 'password' with 'password_env: {variable[1]}' in the topology"
     return problem._replace(message=message).with_hint(hint)

@@ -13,7 +13,7 @@ from math import inf
 from operator import add
 from typing import TypeAlias
 
-from clusterboot.base.deadline import work_counter
+from clusterboot.base.deadline import progress_counter
 from clusterboot.base.wording import count_of
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.wire.replies import Rejected, raise_errors
@@ -106,8 +106,8 @@ class RawConnection:
         """Whether the node has closed the connection."""
         return self._reader.at_eof()
 
-    async def ask(self, name: str, commands: bytes, count: int, max_bytes: float = inf) -> list[RawReply]:
-        """Send `commands`, which encodes `count` commands that are all called `name`. Return the replies.
+    async def ask(self, label: str, commands: bytes, count: int, max_bytes: float = inf) -> list[RawReply]:
+        """Send `commands`, which encodes `count` commands that are all called `label`. Return the replies.
 
         Only SCAN may reply with a list, which is flattened into the cursor and the keys. Error replies are
         `Rejected` values. The call fails if the replies total more than `max_bytes`. The bytes count as
@@ -115,13 +115,13 @@ class RawConnection:
         """
         start = asyncio.get_running_loop().time()
         async with self._translate_errors():
-            await write_chunks(self._writer, commands, work_counter("send", self.node, name))
-            replies = await self._read_replies(name, count, max_bytes)
+            await write_chunks(self._writer, commands, progress_counter("send", self.node, label))
+            replies = await self._read_replies(label, count, max_bytes)
         if self._on_exchange is not None:
             # Show only the error codes, because the rest of an error may contain a key name.
             errors = [reply.partition(" ")[0] for reply in replies if isinstance(reply, Rejected)]
             answer = f"({count_of(len(errors), 'error')}: {', '.join(sorted({*errors}))})" if errors else "OK"
-            sent = f"{name} ({count_of(count, 'command')}, {len(commands):,} bytes)"
+            sent = f"{label} ({count_of(count, 'command')}, {len(commands):,} bytes)"
             seconds = asyncio.get_running_loop().time() - start
             self._on_exchange(Exchange(self.node, sent, answer, bool(errors), seconds))
         return replies
@@ -134,7 +134,7 @@ class RawConnection:
 
     async def _read_replies(self, name: str, count: int, max_bytes: float) -> list[RawReply]:
         replies: list[RawReply] = []
-        rest, missing, expected, on_progress = b"", 1, count, work_counter("receive", self.node, name)
+        rest, missing, expected, on_progress = b"", 1, count, progress_counter("receive", self.node, name)
         while len(replies) < expected:
             if not 0 < missing <= max_bytes:
                 raise ValueError("reply is too long")

@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Self, TypeAlias
 
 from clusterboot.base.command_lines import STATUS, call_line
-from clusterboot.base.wording import join_some
+from clusterboot.base.wording import join_few
 from clusterboot.errors import Cause, Kind, Lasting, NodeFailed, Problem, Remedy, node_problem
 from clusterboot.wire.node_commands import acl_rules_for, command_name
 
@@ -20,8 +20,8 @@ MAX_SHOWN_LENGTH = 300
 _MIN_HIDDEN_LENGTH = 4
 
 # Hints that are also used inside longer hints.
-CHECK_AUTH = "check this node's 'auth' in the topology (each node can have its own)"
-CHECK_PROCESS = "check whether the process is stopped, stuck or overloaded"
+AUTH_HINT = "check this node's 'auth' in the topology (each node can have its own)"
+PROCESS_HINT = "check whether the process is stopped, stuck or overloaded"
 ENABLE_CLUSTER = (
     "set 'cluster-enabled yes' in its config file (Redis 8.12 and later also need "
     "cluster-bus-port-protected-mode no) and change nothing else in that file. Stop it with 'SHUTDOWN SAVE', "
@@ -40,7 +40,7 @@ _KNOWN_ERRORS = {
     "wrong-password": (
         r"WRONGPASS\b|ERR invalid password",
         "{node} rejected the username or password.",
-        CHECK_AUTH,
+        AUTH_HINT,
     ),
     "password-not-set": (
         r"ERR .*AUTH.* without any password|ERR Client sent AUTH, but no password is set",
@@ -261,7 +261,7 @@ def sanitize_error(text: str) -> str:
 def permission_problem(node: str, refused: Sequence[Rejected], rules: Iterable[str] = ()) -> Problem:
     """Return the problem for denied commands. Its hint grants the missing ACL rules, or `rules` if given."""
     commands = dict.fromkeys(reply.command for reply in refused if not reply.denied_data)
-    lacks = [f"run {join_some(list(commands))}"] if commands else []
+    lacks = [f"run {join_few(list(commands))}"] if commands else []
     lacks += dict.fromkeys(f"access all {reply.denied_data}s" for reply in refused if reply.denied_data)
     user = refused[0].user
     message = f"{node} does not allow the user {user} to {' or to '.join(lacks)}."

@@ -124,8 +124,8 @@ def redact_reply(command: Command, reply: Reply) -> str:
 def _redact_error(command: Command, text: str) -> str:
     # A server that does not know CONFIG echoes the values of CONFIG SET.
     echoes_values = command_name(command) == "CONFIG SET" and "with args" in text
-    whole = _visible_word_count(command) == len(command) and not echoes_values
-    part = None if whole else _SAFE_ERROR_PREFIX.match(text)
+    all_shown = _visible_word_count(command) == len(command) and not echoes_values
+    part = None if all_shown else _SAFE_ERROR_PREFIX.match(text)
     return text if part is None else truncate_with_note(text, part.end())
 
 

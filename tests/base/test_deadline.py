@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from clusterboot.base.deadline import Deadline, note_progress, work_counter
+from clusterboot.base.deadline import Deadline, note_progress, progress_counter
 from tests.models import virtual_clock
 
 
@@ -100,7 +100,7 @@ def test_work_counts_unless_it_is_a_mere_repeat(steps: str, bounded: bool, ends:
                 if step == "+":
                     note_progress()
                     continue
-                worked = work_counter(step)
+                worked = progress_counter(step)
                 for _ in range(5):
                     await asyncio.sleep(1)
                     worked()
@@ -118,7 +118,7 @@ def test_work_counts_unless_it_is_a_mere_repeat(steps: str, bounded: bool, ends:
 def test_progress_after_an_enforced_block_is_harmless() -> None:
     async def main() -> None:
         async with Deadline(2, bounded=False).enforced():
-            worked = work_counter("a")
+            worked = progress_counter("a")
         worked()
         note_progress()
 

@@ -22,7 +22,7 @@ from clusterboot.cli.main import _EQUIVALENTS
 from clusterboot.commands import run as run_command
 from clusterboot.commands import spawn
 from clusterboot.commands import up as up_command
-from clusterboot.commands.connect import ConnectOptions, read_access
+from clusterboot.commands.connect import ConnectOptions, load_access
 from clusterboot.commands.process import interrupted_error
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit, NodeFailed
@@ -157,7 +157,7 @@ def test_a_node_that_is_known_only_by_its_id_has_the_password_of_most_nodes(file
         "version: 1\nnodes: [10.0.0.1:1, 10.0.0.2:1, {host: 10.0.0.3, port: 1, auth: {password: b}}]\n"
         "auth: {username: ops, password: a}\n"
     )
-    access = read_access(file, ConnectOptions())
+    access = load_access(file, ConnectOptions())
     assert [access.credential(node) for node in access.topology.nodes] == [
         ("ops", "a"),
         ("ops", "a"),
@@ -353,7 +353,7 @@ def test_the_help_shows_arguments_and_global_options(command: str, arguments: st
 
 def test_the_examples_of_the_help_are_command_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     begun = []
-    monkeypatch.setattr(Shell, "guard", lambda _, name, __: begun.append(name))
+    monkeypatch.setattr(Shell, "run_command", lambda _, name, __: begun.append(name))
     monkeypatch.setattr(run_command, "run", lambda *_, **options: begun.append("run"))
     monkeypatch.setattr("clusterboot.cli.app.flush_and_exit", lambda _: None)
     every = get_command(flags.app)

@@ -36,7 +36,7 @@ def test_every_form_works_in_every_position(
     calls, shell = [], Shell()
     monkeypatch.setattr(cli, "shell", shell)
     monkeypatch.setattr(cli, "flush_and_exit", calls.append)
-    monkeypatch.setattr(Shell, "guard", lambda _, name, work: (name, *work()))
+    monkeypatch.setattr(Shell, "run_command", lambda _, name, work: (name, *work()))
     monkeypatch.setattr(call, "call", lambda _, file, words, __, nodes, **___: (file, nodes, words))
     app(f"{line.format(options)} --node --debug -- ECHO -v -- x".split(), standalone_mode=False)
     assert calls == [("call", Path("t.yaml"), ["--debug"], ["ECHO", "-v", "--", "x"])]

@@ -1,6 +1,6 @@
 """A hint is the user's next step, so the nodes and commands in or next to it are never shortened.
 
-These tests check every message by reading the source. Shortened text (`wording.join_some`, "and 3 more") must
+These tests check every message by reading the source. Shortened text (`wording.join_few`, "and 3 more") must
 not end up in a hint, not even through a variable or another function.
 """
 
@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from clusterboot.base.wording import inflect, join_some, join_words
+from clusterboot.base.wording import inflect, join_few, join_words
 
 ROOT = Path(__file__).resolve().parents[2] / "clusterboot"
 Function = ast.FunctionDef | ast.AsyncFunctionDef
@@ -26,7 +26,7 @@ def test_joined_names_are_never_shortened() -> None:
     names = [f"n{index}" for index in range(12)]
     assert join_words(names) == "n0, n1, n2, n3, n4, n5, n6, n7, n8, n9, n10 and n11"
     assert join_words(names[:1]) == "n0"
-    assert join_some(names) == "n0, n1, n2, n3, n4 and 7 more"
+    assert join_few(names) == "n0, n1, n2, n3, n4 and 7 more"
 
 
 def test_verbs_agree_with_their_subjects() -> None:

@@ -139,7 +139,7 @@ def test_without_a_limit_a_result_waits_for_its_reader(
     monkeypatch.setattr(connect.ConnectOptions, "time_limit", lambda *_: 0.0)  # the default has expired
     with os.fdopen(writer, "w") as stream, os.fdopen(reader, "rb") as result:
         monkeypatch.setattr(sys, "stdout", process._with_time_limit(stream))
-        connect.read_access(tmp_path / "topology.yaml", connect.ConnectOptions())
+        connect.load_access(tmp_path / "topology.yaml", connect.ConnectOptions())
         late = threading.Timer(1.5, lambda: result.read(4096))
         late.start()
         Shell(json=True).show(lambda: {"ok": True, "long": "x" * 5_000}, lambda _: None)
@@ -237,7 +237,7 @@ def test_a_log_that_takes_no_more_is_told_once_and_changes_nothing(
             shell.on_exchange(Exchange("a", "PING", "PONG", False, 0.0))
         return Exit.DONE
 
-    assert shell.guard("up", work) is Exit.DONE
+    assert shell.run_command("up", work) is Exit.DONE
     os.close(reader)
     assert capfd.readouterr().err.count("clusterboot: the log is incomplete: ") == 1
 
@@ -246,5 +246,5 @@ def test_the_log_names_options_and_files_but_no_values(file: Path, monkeypatch: 
     words = ["run", str(file), "--set", "requirepass=canary", "--set=masterauth=canary", "--", "sh", "canary"]
     monkeypatch.setattr(sys, "argv", ["clusterboot", *words])
     log = file.parent / "log"
-    Shell(log=log).guard("run", lambda: 0)
+    Shell(log=log).run_command("run", lambda: 0)
     assert json.loads(log.read_text().splitlines()[0])["arguments"] == ["run", str(file), "--set", "--set"]

@@ -174,7 +174,7 @@ async def test_events_that_count_as_progress(events: Sequence[Event | int], near
     """A number stands for a look at a replica that has received that many bytes of its sync."""
     top = topology("a", "b", "c")
     world = fresh(top)
-    judge = Judge(place_nodes(top), world.views().ids)
+    judge = Judge(place_nodes(top), world.views().id_by_name)
 
     run = Run(UpRequest(top, Fleet("abc"), lambda event: None, Deadline(60, bounded=False)))
     progress = []

@@ -62,7 +62,7 @@ def diagnosed(
 ) -> list[tuple[str, str]]:
     """The code and the message of each problem; `met` are the nodes that were told to meet."""
     top = topology(len(views))
-    judge = Judge(place_nodes(top), views.ids, mesh_only=True)
+    judge = Judge(place_nodes(top), views.id_by_name, mesh_only=True)
     findings = Findings(judge.verdict(views), judge, views)
     problems = diagnose(BusView(top, views, met), findings, evidence or Evidence())
     assert all(problem.exit is Exit.NOT_READY for problem in problems)

@@ -131,7 +131,7 @@ def test_a_node_that_has_just_come_back_is_not_reported_as_blocked() -> None:
 def test_a_node_that_does_not_answer_is_the_only_problem_if_the_others_miss_it() -> None:
     nodes = views(3, a={"b": "fail?"}, c={"b": "fail?"})
     top = topology(3)
-    judge = Judge(place_nodes(top), nodes.ids, mesh_only=True)
+    judge = Judge(place_nodes(top), nodes.id_by_name, mesh_only=True)
     refused = Problem("connection-refused", "b cannot be reached.", node="b", exit=Exit.NODE)
     del nodes["b"]
     findings = Findings(judge.verdict(nodes, ["b"]), judge, nodes, (refused,))
@@ -273,9 +273,9 @@ def test_a_lost_owner_of_served_slots_is_forgotten(gone: bool, follows_it: bool,
     nodes["a"] = with_own_line(nodes["a"], slots=ALL_SLOTS)
     peers = (peer._replace(slots=ALL_SLOTS) if peer.id == lost_id else peer for peer in nodes["b"].peers)
     primary = lost_id if follows_it else nodes["a"].id
-    nodes["b"] = with_own_line(replace(nodes["b"], peers=tuple(peers)), primary=primary)
+    nodes["b"] = with_own_line(replace(nodes["b"], peers=tuple(peers)), primary_id=primary)
     target = Placement({"a": Place("primary", None, ALL_SLOTS), "b": Place("replica", "a")})
-    judge = Judge(target, nodes.ids, gone=frozenset([lost_id] * gone))
+    judge = Judge(target, nodes.id_by_name, gone=frozenset([lost_id] * gone))
     problems = diagnose(BusView(topology(2), nodes), Findings(judge.verdict(nodes), judge, nodes), Evidence())
     commands = [problem.commands for problem in problems if problem.code == "old-slot-owner"]
     assert commands == [(f"clusterboot call TOPOLOGY --node b -- CLUSTER FORGET {lost_id}",)] * named
@@ -334,7 +334,7 @@ def test_a_replica_takes_over_from_a_primary_that_left_the_topology() -> None:
     """The topology lists another node in place of its primary, c."""
     nodes = views(3, b={"c": "fail"})
     primary_id = nodes.pop("c").id
-    nodes["b"] = with_own_line(nodes["b"], primary=primary_id)
+    nodes["b"] = with_own_line(nodes["b"], primary_id=primary_id)
     assert "TAKEOVER" not in str(behind(nodes, {}, Evidence()).hint), "a disk may have the keys"
     nodes["b"] = replace(nodes["b"], databases={0: 1}, shard_keys=1)
     problem = behind(nodes, {}, Evidence())
@@ -354,7 +354,7 @@ def test_no_command_speeds_up_the_sync_of_a_replica_with_more_keys_than_its_prim
     evidence = Evidence(replication={"a": of_a}, sync_delay={"a": 5})
     for keys, hurry in ((0, True), (1, False)):
         nodes = views(2)
-        nodes["b"] = replace(with_own_line(nodes["b"], primary=nodes["a"].id), databases={0: keys})
+        nodes["b"] = replace(with_own_line(nodes["b"], primary_id=nodes["a"].id), databases={0: keys})
         assert ("CONFIG SET repl-diskless-sync-delay 0" in (behind(nodes, {}, evidence).hint or "")) == hurry
         # A delay of an hour is intended.
         replica = with_own_line(nodes["b"], flags=frozenset({"myself", "slave"}))
@@ -369,7 +369,7 @@ def test_missing_connections_to_a_node_with_a_clone_are_not_reported() -> None:
     """Only the missing connection between c and d is reported besides the clone."""
     nodes = views(4, b={"a": "down"}, c={"a": "fail?", "d": "down"}, d={"a": "down"})
     top = topology(4)
-    judge = Judge(place_nodes(top), nodes.ids)
+    judge = Judge(place_nodes(top), nodes.id_by_name)
     clone = refusal("same-id", "a and x have the same node ID.", "a", "x", urgency=Urgency.CLONE)
     findings = Findings(judge.verdict(nodes), judge, nodes, (clone,))
     first, *others = diagnose(BusView(top, findings.usable_views), findings, Evidence())
@@ -391,7 +391,9 @@ def test_a_replica_out_of_sync_is_not_reported_if_its_primary_cannot_save() -> N
 
 def lagging(nodes: Views, unserved: Slots = NO_SLOTS) -> Findings:
     """The findings if b is a replica of a that is out of sync, and all nodes are connected."""
-    judge = Judge(Placement({"a": Place("primary", None, unserved), "b": Place("replica", "a")}), nodes.ids)
+    judge = Judge(
+        Placement({"a": Place("primary", None, unserved), "b": Place("replica", "a")}), nodes.id_by_name
+    )
     health = {name: NodeHealth(in_sync=name == "a") for name in nodes}
     return Findings(Verdict(False, True, health, 2, 2, NO_SLOTS), judge, nodes)
 

@@ -133,8 +133,10 @@ def test_a_node_with_an_announced_address_is_not_told_to_announce_one() -> None:
 def test_a_missing_connection_takes_fewer_than_two_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
     """A cluster of 1,000 nodes may lack 50,000 connections."""
     lookups: list[str] = []
-    endpoint = BusView.endpoint
-    monkeypatch.setattr(BusView, "endpoint", lambda bus, name: lookups.append(name) or endpoint(bus, name))
+    endpoint = BusView.bus_endpoint
+    monkeypatch.setattr(
+        BusView, "bus_endpoint", lambda bus, name: lookups.append(name) or endpoint(bus, name)
+    )
     nodes = with_config(views(12, **{name: missing_all(name, 12, "fail?") for name in NAMES}))
     diagnosed(nodes)
     connections = 12 * 11

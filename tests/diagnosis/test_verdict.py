@@ -33,7 +33,7 @@ def ready() -> World:
 
 
 def judge(views: Views, *, mesh_only: bool = False) -> Judge:
-    return Judge(TARGET, views.ids, mesh_only=mesh_only)
+    return Judge(TARGET, views.id_by_name, mesh_only=mesh_only)
 
 
 def test_a_cluster_is_ready_after_all_steps_of_its_plan() -> None:
@@ -92,8 +92,8 @@ REASONS: dict[str, Change] = {
     "a handshake": lists_too("b", SHAKING),
     "a handshake with the node that is missing": lists_too("b", SHAKING, but="a"),
     "strangers": lists_too("b", stranger(2), stranger(1)),
-    "a replica that one takes for a primary": lists("e", "d", flags=frozenset({"master"}), primary=None),
-    "a replica of a stranger": lists("e", "d", primary="f" * 40),
+    "a replica that one takes for a primary": lists("e", "d", flags=frozenset({"master"}), primary_id=None),
+    "a replica of a stranger": lists("e", "d", primary_id="f" * 40),
     "slots of another": lists("e", "a", slots=slots("0-5459")),
     "one slot is missing": lists("a", "a", slots=slots("0-5459")),
     "many slots are missing": lists("a", "a", slots=slots(",".join(map(str, range(0, 5461, 2))))),
@@ -217,7 +217,7 @@ def test_a_missing_replica_is_reported_once_though_all_nodes_list_it(primary: st
 
 def test_nodes_that_differ_from_the_others_about_a_missing_replica_are_reported_too() -> None:
     views = halfway("e").views()
-    views["a"] = relist(views["a"], "e", flags=frozenset({"slave"}), primary=views["c"].id)
+    views["a"] = relist(views["a"], "e", flags=frozenset({"slave"}), primary_id=views["c"].id)
     views["d"] = relist(views["d"], "b", slots=slots("5461-10000"))
     views["f"] = replace(views["f"], cluster={"cluster_state": "fail"})
     assert [reason.message for reason in judged(judge(views), views).reasons] == [

@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from clusterboot.base.slots import ALL_SLOTS, Slots, split_by_weight
 from clusterboot.goal.adopt import Adoption, adopt_cluster
 from clusterboot.nodes.views import Views
-from clusterboot.plan.contents import Contents
+from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.steps import Forget, MoveSlots, Reset, Step, plan_steps
 from clusterboot.safety.leaving import Leaving, find_leaving, retiring_nodes
 from clusterboot.topology import Node, RetireEntry, Topology
@@ -61,7 +61,7 @@ def look(world: World, top: Topology) -> tuple[Topology, Views, Leaving]:
 
 
 def assess(
-    world: World, top: Topology, contents: Contents | None = None, *, rebalance: bool = True
+    world: World, top: Topology, contents: SlotUsage | None = None, *, rebalance: bool = True
 ) -> tuple[Adoption, tuple[Step, ...]]:
     extended, views, leaving = look(world, top)
     adopted = adopt_cluster(extended, views, leaving.leavers, contents, rebalance=rebalance)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, split_by_weight
-from clusterboot.diagnosis.verdict import lost_slots
+from clusterboot.diagnosis.verdict import failed_slots
 from clusterboot.goal.adopt import adopt_cluster
 from clusterboot.goal.differences import replica_count_warnings, role_warnings
 from clusterboot.nodes.views import Views
@@ -112,10 +112,10 @@ def test_a_replica_is_refused_unless_it_lists_its_primary() -> None:
     world = build(THREE)
     world["c"].lines, world["c"].flags = (stranger(1),), frozenset({"slave"})
     views = world.views()
-    me = views["c"].me._replace(primary=stranger(1).id)
+    me = views["c"].me._replace(primary_id=stranger(1).id)
     views["c"] = replace(views["c"], peers=(me, stranger(1)))
     assert adopt_cluster(THREE, views).refusals == ()
-    views["c"] = replace(views["c"], peers=(me._replace(primary=None),))
+    views["c"] = replace(views["c"], peers=(me._replace(primary_id=None),))
     [refusal] = adopt_cluster(THREE, views).refusals
     assert refusal.message == "c is a replica but has no known primary."
     assert refusal.hint == "reset c, which has 0 keys:"
@@ -407,7 +407,7 @@ def test_all_slots_of_a_lost_node_stay_together() -> None:
     """This holds even if a fresh node could get some of them."""
     world = restored_shard()
     lost = slots("10923-10999,11001-11999,12001-16383")
-    assert lost_slots(world.views()) == lost
+    assert failed_slots(world.views()) == lost
     world.add(Server("d", "10.0.0.4", 7004))
     four = file("a b c d")._replace(gone=frozenset({stranger(1).id}))
     spots = adopt_cluster(four, world.views(), rebalance=True).target.places

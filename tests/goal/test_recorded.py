@@ -49,7 +49,7 @@ def outcome(situation: str) -> dict[str, Any]:
     views = recorded(situation)
     adopted = adopt_cluster(topology, views)
     missing = plan_steps(topology, adopted.target, views)
-    verdict = judged(Judge(adopted.target, views.ids), views)
+    verdict = judged(Judge(adopted.target, views.id_by_name), views)
     refusals = (*preflight.node_refusals(topology, views), *adopted.refusals)
     return {
         "refusals": brief(refusals),

@@ -9,7 +9,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, Slots, split_by_weight
-from clusterboot.plan.contents import Contents
+from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.placement import declared_role
 from clusterboot.plan.shares import slot_shares, slots_or_weights
 from clusterboot.plan.steps import Failover, Forget, MoveSlots, Replicate, Reset, Step
@@ -47,7 +47,7 @@ def test_a_cluster_without_keys_is_balanced_by_load_before_its_load_is_counted()
     world = running(4, 0)
     top = file(world, ["p1", "p2", "p3"], leave="p4")._replace(balance="load", replicas=0)
 
-    def codes_and_kinds(contents: Contents | None) -> tuple[list[str], list[str]]:
+    def codes_and_kinds(contents: SlotUsage | None) -> tuple[list[str], list[str]]:
         adopted, _ = assess(world, top, contents)
         return codes_of(adopted.refusals), kinds([step for stage in adopted.stages for step in stage])
 
@@ -57,7 +57,7 @@ def test_a_cluster_without_keys_is_balanced_by_load_before_its_load_is_counted()
         server.keys = 5
     # Now the load decides what moves, and Redis 7.0 cannot count it.
     assert codes_and_kinds(None) == (["load-not-counted"] * 4, [])
-    assert codes_and_kinds(Contents("load", {})) == ([], all_kinds)
+    assert codes_and_kinds(SlotUsage("load", {})) == ([], all_kinds)
 
 
 def test_a_load_that_a_primary_cannot_count_is_refused_along_with_other_problems() -> None:

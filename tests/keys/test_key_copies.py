@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.errors import NodeFailed
-from clusterboot.keys.key_copies import home_shards, nodes_losing_keys, with_copies, with_shard_keys
+from clusterboot.keys.key_copies import home_shards, nodes_losing_keys, with_copy_of, with_shard_keys
 from clusterboot.nodes.views import Views
 from clusterboot.safety.preflight import node_warnings
 from clusterboot.wire.replies import Command, Rejected, Reply
@@ -121,7 +121,7 @@ async def test_the_copy_with_most_keys_is_the_original(
 ) -> None:
     asked = Keys(keys)
     world = World(*(Server(name, slots=SLOTS) for name in keys))
-    views = await with_copies(asked, views_of(world, asked))
+    views = await with_copy_of(asked, views_of(world, asked))
     assert {name: view.copy_of for name, view in views.items() if view.copy_of} == copies
 
 
@@ -129,7 +129,7 @@ async def test_a_node_that_serves_in_a_cluster_is_the_original_however_few_keys_
     asked = Keys({"a": {1: "xyz"}, "c": {1: "xyzuvw"}})
     world = World(Server("a", slots=SLOTS), Server("b"), Server("c", slots=SLOTS))
     world.join("a", "b")
-    assert (await with_copies(asked, views_of(world, asked)))["c"].copy_of == "a"
+    assert (await with_copy_of(asked, views_of(world, asked)))["c"].copy_of == "a"
 
 
 @pytest.mark.parametrize(

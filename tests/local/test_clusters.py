@@ -31,9 +31,9 @@ from clusterboot.local.spawn_plan import link_saved_keys, plan_starts, server_fo
 from clusterboot.local.spawned import (
     SpawnedCluster,
     SpawnedNode,
+    cluster_key,
     encode,
     machine_name,
-    record_key,
     record_key_by_name,
     remove_stale_clusters,
     spawned_clusters,
@@ -76,11 +76,11 @@ def spawn(
 
 
 def stop(topology: Topology, file: Path) -> tuple[tuple[str, ...], tuple[str, ...]] | None:
-    return clusters.stop(record_key(file, topology.nodes), wait=5)
+    return clusters.stop(cluster_key(file, topology.nodes), wait=5)
 
 
 def keep(topology: Topology, file: Path) -> tuple[tuple[str, ...], tuple[str, ...]] | None:
-    return clusters.stop(record_key(file, topology.nodes), wait=5, save_timeout=20)
+    return clusters.stop(cluster_key(file, topology.nodes), wait=5, save_timeout=20)
 
 
 def the_cluster() -> SpawnedCluster:
@@ -659,14 +659,14 @@ def test_a_cluster_is_found_by_its_name_the_path_of_a_file_that_is_gone_or_its_n
     assert record_key_by_name("other") is None
     assert record_key_by_name("orders") == record_key_by_name(str(first)) == str(first)
     moved = tmp_path / "moved.yaml"
-    assert record_key(moved, ONE.nodes) == str(first)
+    assert cluster_key(moved, ONE.nodes) == str(first)
     others = [ONE.nodes[0]._replace(port=2)]
-    assert record_key(moved, others) == str(moved)
-    assert record_key(first, others) == str(first), "of the one that ended nothing is left"
+    assert cluster_key(moved, others) == str(moved)
+    assert cluster_key(first, others) == str(first), "of the one that ended nothing is left"
     # 'up --spawn' has restarted the servers since the file was moved.
     moved.touch()
     put(first, ENDED, file=str(moved))
-    assert record_key(moved, ONE.nodes) == str(first)
+    assert cluster_key(moved, ONE.nodes) == str(first)
     put(first, ENDED)
     put(second, ENDED)
     with pytest.raises(UsageError, match="2 spawned clusters are named orders"):

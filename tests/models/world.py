@@ -128,7 +128,7 @@ class World:
             port=server.port,
             bus_port=server.port + 10000,
             flags=frozenset({"slave" if server.primary else "master"} | myself | server.flags),
-            primary=self[server.primary].id if server.primary else None,
+            primary_id=self[server.primary].id if server.primary else None,
             epoch=server.epoch,
             connected=name not in self[teller].cut,
             slots=server.slots,

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from clusterboot.nodes.data_files import Disk, has_aof_move_bug, outdated_disk_warning
+from clusterboot.nodes.data_files import Persistence, has_aof_move_bug, outdated_disk_warning
 from tests.models.world import Server, World
 
 AOF, CHANGED = {"aof_enabled": "1"}, {"rdb_changes_since_last_save": "7"}
@@ -17,7 +17,7 @@ RAN, PROBED = (
 
 
 def disk(info, keys=0, config=()):
-    return Disk(World(Server("a", keys=keys)).views()["a"], info, dict(config))
+    return Persistence(World(Server("a", keys=keys)).views()["a"], info, dict(config))
 
 
 @pytest.mark.parametrize(
@@ -50,7 +50,7 @@ def test_only_files_with_keys_that_are_safe_elsewhere_are_emptied(keys, info, co
     ],
 )
 def test_only_some_versions_need_a_rewrite_after_a_move(info, faulty) -> None:
-    assert has_aof_move_bug(replace(disk({}).node, info=info)) == faulty
+    assert has_aof_move_bug(replace(disk({}).view, info=info)) == faulty
 
 
 @pytest.mark.parametrize(

@@ -119,7 +119,7 @@ def test_the_heir_is_the_replica_with_the_most_data_of_its_primary(
     replicas: dict[str, tuple[int, int, int, str, int]], heir: str | None
 ) -> None:
     views = cluster(3, "a")
-    gone = views["A"].me.primary
+    gone = views["A"].me.primary_id
     assert gone
     for name, (shard_keys, keys, offset, history, seconds) in replicas.items():
         info = {
@@ -128,7 +128,7 @@ def test_the_heir_is_the_replica_with_the_most_data_of_its_primary(
             "master_replid": history,
             "master_link_down_since_seconds": str(seconds),
         }
-        me = views[name].me._replace(primary=gone)
+        me = views[name].me._replace(primary_id=gone)
         others = tuple(peer for peer in views[name].peers if not peer.myself)
         views[name] = replace(
             views[name], peers=(me, *others), info=info, databases={0: keys}, shard_keys=shard_keys
@@ -140,7 +140,7 @@ def test_the_heir_is_the_replica_with_the_most_data_of_its_primary(
 def test_an_empty_replica_that_follows_another_server_now_is_not_an_heir() -> None:
     views = cluster(3, "a", master_link_status="up")
     views["A"] = replace(views["A"], databases={}, shard_keys=0)
-    assert successor_of(views["A"].me.primary or "", views) is None
+    assert successor_of(views["A"].me.primary_id or "", views) is None
 
 
 @pytest.mark.parametrize(

@@ -210,7 +210,7 @@ def test_replicas_that_cannot_follow_are_named_together(old: str) -> None:
     assert problem.message.startswith(f"{what}: ")
     # First they were never in sync, and the hint names each of them. Then they are in sync.
     for name in names:
-        me = views[name].me._replace(primary=views["c"].id)
+        me = views[name].me._replace(primary_id=views["c"].id)
         info = {**views[name].info, "master_link_status": "down", "master_link_down_since_seconds": "-1"}
         views[name] = replace(views[name], peers=(me,), info=info)
     [problem] = versions.replica_version_refusals(dict.fromkeys("bda", "c"), views)
@@ -292,7 +292,7 @@ def solvable_clusters(draw: st.DrawFn) -> tuple[Topology, dict[str, Place], dict
         for number in range(replicas + (index < more)):
             name = f"r{index}{number}"
             known[name] = draw(
-                st.sampled_from([reader for reader in formats if versions.is_readable(head, reader)])
+                st.sampled_from([reader for reader in formats if versions.rdb_readable(head, reader)])
             )
             role = draw(st.sampled_from([{}, {"role": "replica"}, {"replica_of": primary}]))
             nodes.append(node(name, **role))
@@ -311,6 +311,6 @@ def test_a_placement_in_which_all_can_replicate_is_found(
     assert {name: spots[name].primary for name in pins} == {name: pin.primary for name, pin in pins.items()}
     primary_of = {name: spot.primary for name, spot in spots.items() if spot.primary}
     assert not [
-        name for name, primary in primary_of.items() if not versions.is_readable(known[primary], known[name])
+        name for name, primary in primary_of.items() if not versions.rdb_readable(known[primary], known[name])
     ]
     assert set(Counter(primary_of.values()).values()) <= {top.replicas, top.replicas + 1}

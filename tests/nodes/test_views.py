@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.nodes.parsing import LineCache, flag_silent, flag_unlinked, parse_info, parse_nodes
+from clusterboot.nodes.parsing import LineCache, parse_info, parse_nodes, with_silent, with_unlinked
 from clusterboot.nodes.views import Peer, View
 from tests.models.world import examples, slots
 
@@ -46,10 +46,10 @@ def test_every_form_of_an_address_is_parsed(address: str, ip: str, port: int, bu
 
 def test_flags_primary_epoch_link_and_slots_are_parsed() -> None:
     line = peer(f"h:1@2 slave,fail? {ID} 5 6 7 connected")
-    assert (line.flags, line.primary, line.epoch) == ({"slave", "fail?"}, ID, 7)
+    assert (line.flags, line.primary_id, line.epoch) == ({"slave", "fail?"}, ID, 7)
     assert (line.is_replica, line.connected, line.healthy, line.myself) == (True, True, False, False)
     line = peer("h:1@2 master - 5 6 7 connected 3 0-1 5461-10922 7")
-    assert (line.primary, line.slots, line.healthy) == (None, slots("0-1,3,7,5461-10922"), True)
+    assert (line.primary_id, line.slots, line.healthy) == (None, slots("0-1,3,7,5461-10922"), True)
     assert not peer("h:1@2 master - 5 6 7 disconnected").healthy
     for flag in ("fail", "fail?", "handshake", "noaddr"):
         assert not peer(f"h:1@2 master,{flag} - 5 6 7 connected").healthy
@@ -163,7 +163,7 @@ _A, _B, _C = (letter * 40 for letter in "abc")
 
 
 def _seen(nodes: str, received: str = "9") -> dict[str, bool]:
-    peers = flag_silent(parse_nodes(nodes), nodes, {"cluster_stats_messages_received": received})
+    peers = with_silent(parse_nodes(nodes), nodes, {"cluster_stats_messages_received": received})
     return {peer.id[0]: peer.healthy for peer in peers}
 
 
@@ -195,7 +195,7 @@ def test_only_established_links_count_in_cluster_links() -> None:
         return ["direction", direction, "node", node, "create-time", 1, "events", events]
 
     links = [link(_B, "r"), link(_C, ""), link(_C, "r", "from"), "odd", ["odd"]]
-    peers = flag_unlinked(parse_nodes(_nodes("0 1", "0 1")), links)
+    peers = with_unlinked(parse_nodes(_nodes("0 1", "0 1")), links)
     assert {peer.id[0]: peer.healthy for peer in peers} == {"a": True, "b": True, "c": False}
 
 

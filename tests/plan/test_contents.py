@@ -14,12 +14,12 @@ from clusterboot.errors import Exit
 from clusterboot.nodes.views import View
 from clusterboot.plan.contents import (
     BalanceTotals,
-    Contents,
+    SlotUsage,
     balance_totals,
-    load_refusal,
     moves_by_contents,
+    no_stats_refusal,
     oversized_slots,
-    slot_stats_value,
+    slot_stats_setting,
 )
 from clusterboot.plan.steps import Failover, MoveSlots, Replicate
 from clusterboot.topology.model import Balance
@@ -31,7 +31,7 @@ Weights = dict[str, float]
 
 
 @st.composite
-def loaded(draw: st.DrawFn) -> tuple[Owned, Weights, Contents]:
+def loaded(draw: st.DrawFn) -> tuple[Owned, Weights, SlotUsage]:
     """Owners of all slots, some retiring or new, and slots of which a few hold nearly everything."""
     chance = Random(draw(st.integers(0, 2**32)))
     count = draw(st.integers(2, 9))
@@ -61,7 +61,7 @@ def loaded(draw: st.DrawFn) -> tuple[Owned, Weights, Contents]:
     return (
         owned,
         weights,
-        Contents(
+        SlotUsage(
             by,
             keys=sizes if by == "keys" else other,
             memory=sizes if by == "memory" else other,
@@ -70,7 +70,7 @@ def loaded(draw: st.DrawFn) -> tuple[Owned, Weights, Contents]:
     )
 
 
-def parts(owned: Owned, weights: Weights, contents: Contents) -> dict[str, float]:
+def parts(owned: Owned, weights: Weights, contents: SlotUsage) -> dict[str, float]:
     """Each remaining primary's data as a multiple of its share."""
     whole = contents.total(ALL_SLOTS) / sum(weights.values())
     return {name: contents.total(owned[name]) / (whole * weight) for name, weight in weights.items()}
@@ -79,7 +79,7 @@ def parts(owned: Owned, weights: Weights, contents: Contents) -> dict[str, float
 @examples(300)
 @given(loaded())
 @pytest.mark.slow
-def test_only_the_excess_of_a_primary_leaves_it(cluster: tuple[Owned, Weights, Contents]) -> None:
+def test_only_the_excess_of_a_primary_leaves_it(cluster: tuple[Owned, Weights, SlotUsage]) -> None:
     owned, weights, contents = cluster
     if not contents.total(ALL_SLOTS):
         return
@@ -106,11 +106,11 @@ def test_only_the_excess_of_a_primary_leaves_it(cluster: tuple[Owned, Weights, C
     assert not moves_by_contents(ends, weights, contents)
 
 
-def three(*sizes: int) -> tuple[Owned, Weights, Contents]:
+def three(*sizes: int) -> tuple[Owned, Weights, SlotUsage]:
     """Three primaries with a third of the slots each, and these sizes spread over the slots of each."""
     owned = dict(zip("abc", split_by_weight(ALL_SLOTS, [1.0] * 3), strict=True))
     spread = {slot: size for name, size in zip("abc", sizes, strict=True) for slot in owned[name]}
-    return owned, dict.fromkeys("abc", 1.0), Contents("memory", {}, spread)
+    return owned, dict.fromkeys("abc", 1.0), SlotUsage("memory", {}, spread)
 
 
 @pytest.mark.parametrize(
@@ -128,7 +128,7 @@ def test_moves_begin_where_a_primary_is_far_off_its_share(
     by: Balance, sizes: Sequence[int], moves: bool
 ) -> None:
     owned, weights, contents = three(*sizes)
-    same = Contents(by, contents.memory, contents.memory, contents.memory)
+    same = SlotUsage(by, contents.memory, contents.memory, contents.memory)
     steps = moves_by_contents(owned, weights, same)
     assert bool(steps) == moves
     if moves:
@@ -146,7 +146,7 @@ def test_slots_with_much_load_and_little_data_go_first() -> None:
     owned, weights, _ = three(0, 0, 0)
     load = dict.fromkeys(range(SLOT_COUNT), 1) | dict.fromkeys(range(1000, 1100), 40)
     memory = dict.fromkeys(range(SLOT_COUNT), 10) | dict.fromkeys(range(1000, 1050), 9_000)
-    contents = Contents("load", {}, memory, load)
+    contents = SlotUsage("load", {}, memory, load)
     steps = moves_by_contents(owned, weights, contents)
     assert max(parts(after(owned, steps), weights, contents).values()) <= 1.05
     assert {slot for step in steps for slot in step.slots if slot < 5461}.isdisjoint(range(1000, 1050))
@@ -175,7 +175,7 @@ def test_of_two_big_slots_one_leaves(big: Mapping[int, int]) -> None:
     owned = dict(zip("abcd", split_by_weight(ALL_SLOTS, [1.0] * 4), strict=True))
     weights = dict.fromkeys(owned, 1.0)
     sizes = dict.fromkeys(range(SLOT_COUNT), 10) | {slot: 1000 * size for slot, size in big.items()}
-    contents = Contents("memory", {}, sizes)
+    contents = SlotUsage("memory", {}, sizes)
     ends = after(owned, moves_by_contents(owned, weights, contents))
     assert len({name for name, slots in ends.items() if slots & Slots(((1, 2),))}) == 2
     best = max(1, 4 * max(sizes.values()) / sum(sizes.values()))
@@ -185,12 +185,12 @@ def test_of_two_big_slots_one_leaves(big: Mapping[int, int]) -> None:
 def test_tiny_improvements_do_not_move_slots() -> None:
     owned, weights, _ = three(0, 0, 0)
     sizes = {1: 560, 2: 560, 3: 10, 6000: 465, 7000: 465, 11000: 470, 12000: 470}
-    assert moves_by_contents(owned, weights, Contents("memory", {}, sizes)) == ()
+    assert moves_by_contents(owned, weights, SlotUsage("memory", {}, sizes)) == ()
 
 
 def test_empty_slots_are_spread_too() -> None:
     owned = {"new": NO_SLOTS, **three(0, 0, 0)[0]}
-    ends = after(owned, moves_by_contents(owned, dict.fromkeys(owned, 1.0), Contents("keys", {16000: 7})))
+    ends = after(owned, moves_by_contents(owned, dict.fromkeys(owned, 1.0), SlotUsage("keys", {16000: 7})))
     assert {name: len(slots) for name, slots in ends.items() if name != "c"} == pytest.approx(
         dict.fromkeys(("new", "a", "b"), SLOT_COUNT / 3), rel=0.06
     )
@@ -199,20 +199,22 @@ def test_empty_slots_are_spread_too() -> None:
 
 def test_primaries_can_leave_even_if_one_slot_has_everything() -> None:
     owned = dict(zip("abcd", split_by_weight(ALL_SLOTS, [1.0] * 4), strict=True))
-    ends = after(owned, moves_by_contents(owned, {"b": 1.0, "c": 1.0}, Contents("memory", {}, {5000: 10**9})))
+    ends = after(
+        owned, moves_by_contents(owned, {"b": 1.0, "c": 1.0}, SlotUsage("memory", {}, {5000: 10**9}))
+    )
     assert {name for name, slots in ends.items() if slots} == {"b", "c"}
 
 
 def test_a_replica_that_takes_over_has_what_its_primary_had() -> None:
     owned, _, _ = three(0, 0, 0)
     steps = [Failover("a-1", "a"), MoveSlots("a-1", "b", slots("0"))]
-    change = balance_totals(owned, steps, Contents("keys", {0: 5, 1: 7}))
+    change = balance_totals(owned, steps, SlotUsage("keys", {0: 5, 1: 7}))
     assert change.after == {"a-1": 7, "b": 5, "c": 0}
 
 
 def test_the_contents_of_each_primary_before_and_after_moves() -> None:
     owned, _, _ = three(0, 0, 0)
-    contents = Contents("keys", {0: 5, 1: 7, 16383: 1})
+    contents = SlotUsage("keys", {0: 5, 1: 7, 16383: 1})
     steps = [Replicate("d", "a"), MoveSlots("a", "b", slots("0")), MoveSlots("c", "a", slots("16383"))]
     assert balance_totals(owned, steps, contents) == BalanceTotals(
         "keys", {"a": 12, "b": 0, "c": 1}, {"a": 8, "b": 5, "c": 0}
@@ -231,8 +233,8 @@ def test_load_is_counted_since_redis_8_2_and_valkey_8_0(
 ) -> None:
     fields = {f"{kind}_version": f"{version[0]}.{version[1]}.0"}
     view = View("a", "", (), {"redis_version": "7.2.4", "server_name": kind, **fields})
-    assert slot_stats_value(view) == word
-    problem = load_refusal(view)
+    assert slot_stats_setting(view) == word
+    problem = no_stats_refusal(view)
     assert (problem.code, problem.exit, "permission to" in problem.message) == (
         *("load-not-counted", Exit.REFUSED),
         bool(word),

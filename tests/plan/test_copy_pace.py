@@ -6,18 +6,18 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from clusterboot.plan.copy_pace import Pace, first_window
+from clusterboot.plan.copy_pace import CopyPace, first_window
 from tests.models.world import examples
 
 
-def move(pace: Pace, *, call: float, key: float, calls: int = 20, slot: int = 1000) -> float:
+def move(pace: CopyPace, *, call: float, key: float, calls: int = 20, slot: int = 1000) -> float:
     """Move slots with `slot` keys each, and return the seconds that the last MIGRATE took.
 
     Any MIGRATE takes `call` seconds, and `key` more for each key.
     """
     for _ in range(calls):
         keys = min(slot, pace.batch_size)
-        pace.learn(1, keys, call + keys * key)
+        pace.record_calls(1, keys, call + keys * key)
     return call + min(slot, pace.batch_size) * key
 
 
@@ -27,7 +27,7 @@ def move(pace: Pace, *, call: float, key: float, calls: int = 20, slot: int = 10
 )
 @examples(200)
 def test_windows_are_cut_from_the_front_and_stay_small(slots: list[int], keys: dict[int, int]) -> None:
-    pace, left, windows = Pace(), list(slots), []
+    pace, left, windows = CopyPace(), list(slots), []
     while left:
         taken = pace.next_window(left, keys, 16384)
         windows.append(list(taken))
@@ -45,20 +45,20 @@ def test_the_first_slot_of_a_target_has_the_fewest_keys() -> None:
 
 @pytest.mark.parametrize("key", [1e-6, 1e-5, 1e-4])
 def test_a_call_blocks_the_source_for_a_millisecond_at_most(key: float) -> None:
-    assert move(Pace(), call=0.0001, key=key) < 0.0011
+    assert move(CopyPace(), call=0.0001, key=key) < 0.0011
 
 
 def test_over_a_long_distance_calls_have_many_keys() -> None:
     """Between two zones, for example, one key at a time would take a hundred times as long."""
-    pace = Pace()
+    pace = CopyPace()
     assert move(pace, call=0.002, key=1e-5) < 0.005
     assert pace.batch_size > 100
 
 
 def test_large_keys_make_the_next_calls_and_windows_small() -> None:
-    pace = Pace()
-    pace.learn(20, 200, 0.004)
-    pace.learn(1, 16, 0.4)
+    pace = CopyPace()
+    pace.record_calls(20, 200, 0.004)
+    pace.record_calls(1, 16, 0.4)
     assert pace.batch_size == 1
     assert len(pace.next_window(range(9), dict.fromkeys(range(9), 10), 16384)) == 1
     move(pace, call=0.0001, key=1e-5, calls=60)
@@ -66,7 +66,7 @@ def test_large_keys_make_the_next_calls_and_windows_small() -> None:
 
 
 def test_windows_are_smaller_while_replicas_lag() -> None:
-    pace, keys = Pace(), dict.fromkeys(range(64), 12)
+    pace, keys = CopyPace(), dict.fromkeys(range(64), 12)
     assert len(pace.next_window(range(64), keys, 16384)) == 64
     pace.record_lag(1.0)
     assert 32 < len(pace.next_window(range(64), keys, 16384)) < 64
@@ -81,4 +81,4 @@ def test_windows_are_smaller_while_replicas_lag() -> None:
 @given(st.integers(0, 16384), st.integers(1, 16384))
 @examples(100)
 def test_a_window_is_at_most_a_twentieth_of_the_slots_of_its_target(served: int, left: int) -> None:
-    assert len(Pace().next_window(range(left), {}, served)) <= max(1, served / 20)
+    assert len(CopyPace().next_window(range(left), {}, served)) <= max(1, served / 20)

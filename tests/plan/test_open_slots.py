@@ -72,7 +72,7 @@ def described(settlement: Settlement) -> str:
     return ", ".join(
         (
             *(f"give {step.node} {step.slots}" for step in settlement.add_slots),
-            *(f"tell {step.node} {names[step.owner]} {step.slots}" for step in settlement.set_owners),
+            *(f"tell {step.node} {names[step.owner_id]} {step.slots}" for step in settlement.set_owners),
             *(f"left {step.node} {''.join(step.valid_on)} {step.slots}" for step in settlement.leftovers),
             *(f"clear {step.node} {step.slots}" for step in settlement.set_stable),
             *(f"move {step.node} {step.peer} {step.slots}" for step in settlement.moves),

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 
 from clusterboot.base.slots import ALL_SLOTS, SLOT_COUNT, union
 from clusterboot.plan.placement import Place, place_nodes, primary_count
-from clusterboot.plan.spread import closeness, pair_replicas
+from clusterboot.plan.spread import assign_replicas, closeness
 from clusterboot.topology import Topology
 from tests.harness.problem_cases import sections, shown
 from tests.models.world import examples, node, sketch, slots
@@ -180,7 +180,7 @@ def test_replicas_are_as_far_from_their_primaries_as_possible(seed: int, *, grow
             for heads in product(primaries, repeat=len(replicas))
             if dealt_evenly(have, {head.name: have[head.name] + heads.count(head) for head in primaries})
         )
-        primary_of = pair_replicas(replicas, primaries, have, {})
+        primary_of = assign_replicas(replicas, primaries, have, {})
         by_name = {listed.name: listed for listed in nodes}
         assert dealt_evenly(have, Counter(have) + Counter(primary_of.values()))
         worse += sum(closeness(by_name[head], by_name[name]) for name, head in primary_of.items()) - best

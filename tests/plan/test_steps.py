@@ -28,7 +28,9 @@ def again(top: Topology, world: World) -> Plan:
 
 def is_ready(top: Topology, world: World) -> bool:
     views = world.views()
-    verdict = judged(Judge(adopt_cluster(top, views).target, views.ids, mesh_only=top.slots == "none"), views)
+    verdict = judged(
+        Judge(adopt_cluster(top, views).target, views.id_by_name, mesh_only=top.slots == "none"), views
+    )
     assert verdict.ready == (verdict.reasons == ())
     return verdict.ready
 

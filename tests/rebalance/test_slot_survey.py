@@ -15,7 +15,7 @@ from clusterboot.base.deadline import Deadline
 from clusterboot.errors import Problem, Refused
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
-from clusterboot.plan.contents import Contents
+from clusterboot.plan.contents import SlotUsage
 from clusterboot.rebalance import balance
 from clusterboot.rebalance.slot_survey import describe_top_key, read_contents
 from clusterboot.topology.model import Balance
@@ -165,7 +165,7 @@ def test_the_most_telling_key_of_a_slot_is_named(
     monkeypatch.setattr("clusterboot.rebalance.slot_survey._HOTKEYS_SECONDS", 0)
     nodes = Nodes({1: small(10, big=5_000_000)})
     nodes.hot = hot
-    contents = Contents(by, {1: 11}, {1: 5_001_000})
+    contents = SlotUsage(by, {1: 11}, {1: 5_001_000})
     told_key = asyncio.run(describe_top_key(nodes, nodes.view(), 1, contents, read_only=only_look))
     assert told_key == told.replace("{1}", f"{{{tag(1).decode()}}}")
     assert asyncio.run(describe_top_key(Nodes({}), Nodes({}).view(), 1, contents, read_only=True)) == ""
@@ -189,10 +189,10 @@ def test_load_is_counted_again_if_a_node_restarts(monkeypatch: pytest.MonkeyPatc
         return goals.pop(0)
 
     async def nothing(*_: Any) -> Any:
-        return Contents("load", {1: 1})
+        return SlotUsage("load", {1: 1})
 
     monkeypatch.setattr(balance, "_count_load", count)
-    monkeypatch.setattr(balance, "next_goal", look)
+    monkeypatch.setattr(balance, "poll_goal", look)
     monkeypatch.setattr(balance, "read_contents", nothing)
     monkeypatch.setattr(balance, "_oversized_warnings", nothing)
     run = SimpleNamespace(
@@ -228,5 +228,5 @@ def test_measuring_load_over_and_over_is_not_progress(monkeypatch: pytest.Monkey
                     await balance._count_load(run, [], why)
         return deadline.elapsed
 
-    monkeypatch.setattr(balance, "count_load", count_load)
+    monkeypatch.setattr(balance, "measure_load", count_load)
     assert 120 < virtual_clock.run(main()) < 180

@@ -11,7 +11,7 @@ import pytest
 
 from clusterboot.base.manifest import Shard
 from clusterboot.base.slots import ALL_SLOTS
-from clusterboot.errors import SIGNALS, Exit, Location, Problem
+from clusterboot.errors import SIGNAL_EXITS, Exit, Location, Problem
 from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Failover, Plan
 from clusterboot.render import json
@@ -123,7 +123,7 @@ def test_every_key_is_explained() -> None:
     every_key -= {"cluster-node-timeout", "repl-diskless-sync-delay", "clusters", "pid", "running"}
     assert sorted(key for key in every_key if f"`{key}`" not in prose) == []
     rows = set(re.findall(r"^\| (\d+(?: \+ n)?) \|", prose, re.MULTILINE))
-    assert rows >= {*(str(int(status)) for status in Exit if status not in SIGNALS), "128 + n"}
+    assert rows >= {*(str(int(status)) for status in Exit if status not in SIGNAL_EXITS), "128 + n"}
 
 
 def test_the_common_keys_come_first_and_in_every_document() -> None:

@@ -16,7 +16,7 @@ from clusterboot.diagnosis.verdict import Verdict
 from clusterboot.errors import Exit, Location, Problem
 from clusterboot.render import json, plan_text, problems, script, text
 from clusterboot.render.page import Page
-from clusterboot.render.words import clean
+from clusterboot.render.words import sanitize
 from clusterboot.topology import Node, Topology
 from tests.render.paper import console, draw, formed, node_rows, valid, verdict, written
 
@@ -57,18 +57,18 @@ HOSTILE = (
     ],
 )
 def test_what_is_invisible_or_active_is_spelled_out(given: str, shown: str) -> None:
-    assert clean(given) == shown
+    assert sanitize(given) == shown
 
 
 def test_a_long_text_loses_its_middle() -> None:
-    assert clean("a" * 50 + "b" * 50, 9) == "aaaa…bbbb"
-    assert clean("a" * 10**7, 256).count("a") == 255
+    assert sanitize("a" * 50 + "b" * 50, 9) == "aaaa…bbbb"
+    assert sanitize("a" * 10**7, 256).count("a") == 255
 
 
 @given(st.text(st.characters(exclude_categories=()), max_size=200))
 @settings(max_examples=300, derandomize=True, deadline=None)
 def test_nothing_that_a_terminal_obeys_comes_through(given: str) -> None:
-    shown = clean(given, 4000)
+    shown = sanitize(given, 4000)
     assert shown.isprintable()
     shown.encode("utf-8")
 
@@ -147,7 +147,7 @@ def test_json_and_the_comments_of_a_script_are_harmless_too() -> None:
 @given(st.lists(st.tuples(st.text(max_size=60), st.sampled_from(["", "red", "bold"])), max_size=8))
 @settings(max_examples=200, derandomize=True, deadline=None)
 def test_wrapping_loses_no_word(parts: list[tuple[str, str]]) -> None:
-    shown = [(clean(text), style) for text, style in parts]
+    shown = [(sanitize(text), style) for text, style in parts]
     to = console(40)
     page = Page(to)
     page.line(*shown, hang=4)

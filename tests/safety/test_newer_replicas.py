@@ -129,7 +129,7 @@ def test_copies_stay_held_for_a_replica_outside_the_topology_and_while_a_node_is
 def test_copies_stay_held_while_a_primary_may_lose_its_slots_to_another_claim(epoch, step) -> None:
     """A has lost nodes.conf and claims slots of a, whose epoch is 5. It does not know a, but a knows it."""
     views = living(shards())
-    rival = views["A"].me._replace(flags=views["a"].me.flags, primary=None, slots=views["a"].me.slots)
+    rival = views["A"].me._replace(flags=views["a"].me.flags, primary_id=None, slots=views["a"].me.slots)
     views["A"] = replace(views["A"], peers=(rival._replace(epoch=epoch),), info={"role": "master"})
     peers = tuple(peer._replace(epoch=5) for peer in views["a"].peers)
     views["a"] = replace(views["a"], peers=peers)

@@ -109,7 +109,7 @@ def test_a_ghost_with_a_replica_among_us() -> None:
     world["c"].flags = frozenset({"slave"})
     world["c"].info = {"role": "slave", "master_link_status": "down", "slave_repl_offset": "14"}
     views = world.views()
-    peers = (views["c"].me._replace(primary=world["c"].lines[0].id), *views["c"].peers[1:])
+    peers = (views["c"].me._replace(primary_id=world["c"].lines[0].id), *views["c"].peers[1:])
     views["c"] = replace(views["c"], peers=peers)
     expected = sections("preflight.txt")["a ghost with a replica among us"]
     assert shown(node_refusals(THREE, views)) == expected

@@ -353,7 +353,7 @@ class _Connection:
         owned = [f"{low}-{high}" for low, high in peer.slots.ranges]
         if peer.myself:
             owned += [f"[{slot}->-{self._world[to].id}]" for slot, to in self._server.migrating.items()]
-        start = f"{peer.id} {peer.ip}:{peer.port}@{peer.bus_port} {flags} {peer.primary or '-'}"
+        start = f"{peer.id} {peer.ip}:{peer.port}@{peer.bus_port} {flags} {peer.primary_id or '-'}"
         return " ".join([start, f"0 0 {peer.epoch} connected", *owned]) + "\n"
 
 

@@ -20,7 +20,7 @@ from clusterboot.errors import Exit, NodeFailed
 from clusterboot.topology import Announce, Auth, Credential, Node, RetireEntry, Secret, Tls, Topology
 from clusterboot.wire import resolve
 from clusterboot.wire.ask import poll_while
-from clusterboot.wire.client import Fleet, allow_open_files
+from clusterboot.wire.client import Fleet, raise_nofile_limit
 from clusterboot.wire.connection import exchange
 from clusterboot.wire.failures import explain_failure, login_problem
 from clusterboot.wire.replies import Login, Rejected, Reply
@@ -241,11 +241,11 @@ def test_the_limit_on_open_files_is_raised_as_far_as_needed(
     monkeypatch.setattr(resource, "getrlimit", lambda _: (soft, hard))
     monkeypatch.setattr(resource, "setrlimit", change)
     if raised is not None:
-        allow_open_files(connections)
+        raise_nofile_limit(connections)
         assert limits_set == raised
         return
     with pytest.raises(NodeFailed, match=r"1000 nodes need 1100 open files, .* limited to 512") as caught:
-        allow_open_files(connections)
+        raise_nofile_limit(connections)
     (problem,) = caught.value.problems
     assert (problem.code, problem.exit) == ("too-few-open-files", Exit.NODE)
     assert "'ulimit -n 1100'" in (problem.hint or "")

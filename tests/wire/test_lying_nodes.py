@@ -126,7 +126,7 @@ def run(
         "status": lambda: status_command.status(shell, file, ConnectOptions(0.3), watch=False),
         "up": lambda: up_command.up(shell, file, ConnectOptions(0.3), boost=False),
     }[command]
-    status = shell.guard(command, work)
+    status = shell.run_command(command, work)
     return status, *capsys.readouterr()
 
 

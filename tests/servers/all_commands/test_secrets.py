@@ -66,7 +66,7 @@ def search(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> Search:
                 ),
                 "ls": partial(down.ls, shell),
             }
-            ends = {name: shell.guard(name, work) for name, work in works.items() if name != but}
+            ends = {name: shell.run_command(name, work) for name, work in works.items() if name != but}
             out, err = capfd.readouterr()
             clean(out + err, options)
         return ends

@@ -134,7 +134,7 @@ def test_a_sync_waits_for_slow_saves_but_not_for_a_stuck_one(
     two.ok(0, "CONFIG", "SET", "rdb-key-save-delay", key_microseconds)
     two.ok(0, "BGSAVE")
     two.ok(1, "CLUSTER", "REPLICATE", two.id(0))
-    monkeypatch.setattr(module, "_SYNC_SECONDS", 5.0 if finishes else 1.5)
+    monkeypatch.setattr(module, "_STALL_SECONDS", 5.0 if finishes else 1.5)
     primary, replica = two.addresses
 
     async def wait(fleet: Fleet, views: Views) -> None:

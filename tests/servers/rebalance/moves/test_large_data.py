@@ -11,7 +11,7 @@ import pytest
 
 from clusterboot.base.slots import slot_of
 from clusterboot.keys.compare_values import has_same_value, small_equal_keys
-from clusterboot.keys.key_copies import with_copies
+from clusterboot.keys.key_copies import with_copy_of
 from clusterboot.nodes.views import Views
 from clusterboot.wire.client import Fleet
 from tests.harness.asking import with_views
@@ -140,7 +140,7 @@ def test_nodes_with_the_same_long_key_names_are_recognized_as_copies(nodes: Take
     own_all_slots(two)
     for index in range(2):
         set_long_names(two, index, range(1), 1000, 9000)
-    views = with_views(two.addresses, with_copies)
+    views = with_views(two.addresses, with_copy_of)
     assert [view.name for view in views.values() if view.copy_of] == two.addresses[1:]
 
 

@@ -22,7 +22,7 @@ from clusterboot.keys.big_keys import big_key_refusals
 from clusterboot.keys.compare_values import has_same_value
 from clusterboot.keys.node_keys import count_keys
 from clusterboot.moves import half_moved_slots, move
-from clusterboot.moves.slot_owners import set_slots
+from clusterboot.moves.slot_owners import send_setslot
 from clusterboot.nodes.versions import MoveMethod
 from clusterboot.nodes.views import Views
 from clusterboot.operations.up import UpRequest, up
@@ -121,7 +121,7 @@ def test_comparing_a_long_value_counts(trio: Nodes) -> None:
 
 def test_marking_many_slots_counts(trio: Nodes) -> None:
     async def mark(fleet: Fleet, view: Any, *_: object) -> None:
-        await set_slots(fleet, view, range(1000), "STABLE")
+        await send_setslot(fleet, view, range(1000), "STABLE")
 
     assert counted(trio, mark).longest <= _MOST_REQUESTS
 

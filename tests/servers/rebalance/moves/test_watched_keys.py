@@ -13,7 +13,7 @@ from clusterboot.errors import NodeFailed, Refused, UsageError
 from clusterboot.moves.conflicting_values import ConflictingValues
 from clusterboot.moves.copying import WindowCopy, WindowState
 from clusterboot.nodes.views import Views
-from clusterboot.plan.copy_pace import Pace
+from clusterboot.plan.copy_pace import CopyPace
 from clusterboot.wire.ask import PING, ask_atomically
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.replies import Command, Reply
@@ -74,7 +74,7 @@ def test_a_copy_that_cannot_be_withdrawn_is_unwatched(
         state, doubles = WindowState(), ConflictingValues(fleet, None)
         with pytest.raises(type(error)):
             await WindowCopy(
-                fleet, source, target, Slots(), Pace(), ("", 0), state, doubles
+                fleet, source, target, Slots(), CopyPace(), ("", 0), state, doubles
             )._delete_target_copy(0, KEY)
         await assert_unwatched(importing, fleet)
 
