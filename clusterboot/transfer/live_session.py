@@ -62,8 +62,8 @@ class LiveSession(Session):
         if problem.advice and not needs_status:
             problem = self._with_source_hint(problem)
         if (stopped := with_status_first_hint(problem, self.views)) != problem:
-            problem = stopped
-        elif needs_status and self._has_file and not self.lists_all_members:
+            problem, needs_status = stopped, True
+        if needs_status and self._has_file and not self.lists_all_members:
             # `status` would treat the other members as unlisted nodes, and might suggest retiring them.
             step = f"add the other members to 'nodes' in {self.name}, at the addresses that clients use"
             problem = problem._replace(server_steps=join_steps(step, problem.server_steps or ""))

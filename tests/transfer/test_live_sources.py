@@ -104,6 +104,17 @@ async def test_a_source_that_fails_halfway_fails_the_restore_and_is_named(
     assert (problem.code, problem.source) == (code, source)
 
 
+async def test_all_members_are_listed_before_status_looks_at_a_stopped_source(world: KeyWorld) -> None:
+    """Otherwise `status` may suggest retiring the members that the source's file does not list."""
+    replica = world["older"]
+    replica.primary, replica.databases = "x", world["x"].databases
+    world.join("x", "y", "older")
+    world["x"].before("SCAN", world["x"].stop, skip=3)
+    problems = (await error_of(world.restore("x older"))).problems
+    [stopped] = [problem for problem in problems if "do not start it yet" in problem.advice]
+    assert stopped.advice.startswith("1. add the other members to 'nodes'")
+
+
 async def test_all_connections_have_to_reach_the_same_server(world: KeyWorld) -> None:
     world["old"].before("INFO", lambda: world["old"].info.update(run_id="behind-the-same-proxy"))
     world["old"].before("INFO", world["old"].info.clear)
