@@ -257,7 +257,7 @@ def stranger(number: int, *, flags: Sequence[str] = ("master",), ip: str = "10.9
             "port": 6379 if ip else 0,
             "bus_port": 16379 if ip else 0,
             "flags": frozenset(flags),
-            "primary": None,
+            "primary_id": None,
             "epoch": 9,
             "connected": not {"noaddr", "fail", "handshake"} & set(flags),
             "slots": NO_SLOTS,
