@@ -22,7 +22,7 @@ demo: $(VENV)/.installed
 	@sh examples/demo.sh $(BIN)/clusterboot topologies/local.yaml
 
 test: check $(VENV)/.servers
-	$(PYTEST) -m "not slow and not soak" -n 3 --dist worksteal
+	$(PYTEST) -m "not slow and not soak" -n 4 --dist worksteal
 
 # Most of these tests wait for servers, so five at a time are not too many for two cores.
 test-slow: $(VENV)/.servers

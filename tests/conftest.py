@@ -57,16 +57,18 @@ def pytest_collection_finish() -> None:
 def _is_smoke_test(item: pytest.Item) -> bool:
     """`smoke` selects all cases of a test, and `smoke("redis70")` only those on that kind of server."""
     marker = item.get_closest_marker("smoke")
-    return marker is not None and (not marker.args or _server_kind(item) in marker.args)
+    return marker is not None and (
+        not marker.args or any(kind in _parameters(item).values() for kind in marker.args)
+    )
 
 
-def _server_kind(item: pytest.Item) -> str:
-    return item.callspec.params.get("server_kind", "") if hasattr(item, "callspec") else ""
+def _parameters(item: pytest.Item) -> dict[str, Any]:
+    return item.callspec.params if hasattr(item, "callspec") else {}
 
 
 def _order(item: pytest.Item) -> tuple[bool, str]:
     """Tests with servers come last, kind by kind, so that each worker starts as few pools as possible."""
-    return item.get_closest_marker("server") is not None, _server_kind(item)
+    return item.get_closest_marker("server") is not None, _parameters(item).get("server_kind", "")
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

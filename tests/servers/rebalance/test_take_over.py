@@ -165,7 +165,6 @@ def test_an_interrupted_take_over_says_what_is_left_to_do(start: Start) -> None:
     assert f"{six.addresses[4]} takes over from" in problem.message
 
 
-@pytest.mark.smoke
 def test_primaries_that_may_be_alive_are_not_replaced(start: Start) -> None:
     six = start(6, node_timeout=1000, extra=NO_DELAY)
     form_shards(six)
