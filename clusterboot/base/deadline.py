@@ -27,14 +27,14 @@ class Deadline:
 
     If `bounded` is true, it limits the total time. Otherwise it limits only the time without progress.
 
-    If more than `gap` seconds pass between two calls to `note_progress`, the second call always counts as
+    If more than `long_pause` seconds pass between two calls to `note_progress`, the second always counts as
     progress, because such a pause means that a node has just come back or that this machine was suspended.
     """
 
-    def __init__(self, seconds: float = inf, *, bounded: bool = True, gap: float = inf) -> None:
+    def __init__(self, seconds: float = inf, *, bounded: bool = True, long_pause: float = inf) -> None:
         self.seconds = seconds
         self.bounded = bounded
-        self._max_gap = gap
+        self._max_gap = long_pause
         self._highest: dict[object, tuple[float, ...]] = {}
         self._furthest: dict[object, int] = {}
         self._timeout: Timeout | None = None

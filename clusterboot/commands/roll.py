@@ -81,7 +81,7 @@ def roll(
                     dry_run=dry_run,
                     helper=helper,
                     save_value=KeptValues().save,
-                    list_added=record_added_keys,
+                    record_added=record_added_keys,
                 )
                 return await operation.roll(request)
 

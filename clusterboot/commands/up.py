@@ -50,7 +50,7 @@ def up(
         raise usage_error("--exit-code needs --dry-run.", "add --dry-run, or omit --exit-code")
     _check_options(take_over, spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only)
     access = load_access(file, options, strategy, _check_slots if rebalance else lambda topology: None)
-    warnings, spawned, save_value, list_added = access.warnings, None, None, None
+    warnings, spawned, save_value, record_added = access.warnings, None, None, None
     if rebalance and options.timeout is None:
         limit_only_stalls(access.deadline)
     if spawn:
@@ -64,7 +64,7 @@ def up(
         from clusterboot.disk.kept_values import KeptValues
 
         values = KeptValues()
-        save_value, list_added = values.save, record_added_keys
+        save_value, record_added = values.save, record_added_keys
         warnings += values.old_file_warnings()
         if not take_over:
             # On a machine with few cores, moving slots would otherwise slow down local clients and servers.
@@ -80,7 +80,7 @@ def up(
         take_over=tuple(map(client_address, take_over)),
         warnings=warnings,
         save_value=save_value,
-        list_added=list_added,
+        record_added=record_added,
     )
     # Print nothing until the screen is cleared and the event loop has stopped.
     try:

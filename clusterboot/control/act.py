@@ -56,7 +56,7 @@ def _add_slots_arguments(slots: Slots, view: View) -> list[str]:
 class Actor:
     """Sends steps. `done` lists the successful ones, in order.
 
-    `failures` has the nodes that did not answer last time, and `refusals` the steps whose last attempt was
+    `unreachable` has the nodes that did not answer last time, and `rejections` the steps whose last try was
     rejected for a transient reason.
     """
 
@@ -64,8 +64,8 @@ class Actor:
         self._fleet = fleet
         self._report = report
         self.done: list[StepDone] = []
-        self.failures: dict[str, Problem] = {}
-        self.refusals: dict[steps.CommandStep, Problem] = {}
+        self.unreachable: dict[str, Problem] = {}
+        self.rejections: dict[steps.CommandStep, Problem] = {}
 
     async def send(
         self,
@@ -95,17 +95,17 @@ class Actor:
                     commands = [command_for(step, views) for step in batch]
                     replies = await self._fleet.ask(node, *commands, *then)
                 except NodeFailed as error:
-                    self.failures[node] = error.problems[0]
+                    self.unreachable[node] = error.problems[0]
                     return
-                self.failures.pop(node, None)
+                self.unreachable.pop(node, None)
                 for step, reply in zip(batch, replies, strict=False):
-                    self.refusals.pop(step, None)
+                    self.rejections.pop(step, None)
                     if not isinstance(reply, Rejected):
                         self.done.append(StepDone(step, resent=again, extra=extra))
                         self._report(self.done[-1])
                     elif reply.transient or ((again or extra) and reply.denied_or_unknown):
                         refused.add(step)
-                        self.refusals[step] = explain_reply(reply, node)
+                        self.rejections[step] = explain_reply(reply, node)
                     else:
                         fatal.append(explain_reply(reply, node))
 

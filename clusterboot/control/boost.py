@@ -220,7 +220,7 @@ class Boost:
     async def end_rejoin_delay(self, name: str) -> bool:
         """Briefly lower a new primary's timeout, so that it serves clients at its next check (every 100 ms).
 
-        Returns whether the node is back on its original timeout (see `forming/new_primaries`).
+        Returns whether the timeout was lowered and then reverted (see `forming/new_primaries`).
         """
         original = to_int(self._borrowed[name][NODE_TIMEOUT])
         lowered = await self._set_timeout(name, borrowed.REJOIN_TIMEOUT_MS)

@@ -84,7 +84,7 @@ def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) 
     if watch.is_small:
         for name, health in verdict.nodes.items():
             if health.handshakes:
-                run.handshakes[name] |= handshake_addresses(watch.views[name].peers)
+                run.dialed[name] |= handshake_addresses(watch.views[name].peers)
     else:
         # Not every node has been read in full yet, but each has reported how many nodes it knows.
         links = max(links, watch.known_total - len(watch.views))
@@ -144,7 +144,7 @@ class ReplicaAttacher:
             self.pending |= moved
         ready = [step for step in self.pending if self._knows_primary(step, watch)]
         refused = await actor.send(sorted(ready, key=lambda step: step.node), watch.views)
-        attached = {step for step in ready if step not in refused and step.node not in actor.failures}
+        attached = {step for step in ready if step not in refused and step.node not in actor.unreachable}
         if attached:
             self.pending -= attached
             watch.reset_completed()

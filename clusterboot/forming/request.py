@@ -28,7 +28,7 @@ class UpRequest:
     `take_over`: the nodes that the user declared permanently lost.
     `warnings`: warnings to report before anything else.
     `save_value`: saves a key's conflicting value to a file before the value is deleted.
-    `list_added`: lists keys in a file before a merge adds them to the cluster.
+    `record_added`: lists keys in a file before a merge adds them to the cluster.
     `recorded_settings`: the original settings of nodes that an earlier version of clusterboot left lowered
         (`borrowed.with_marks`). A dry run warns about these nodes.
     `lock`: the cluster's lock, if the caller has already acquired it.
@@ -46,6 +46,6 @@ class UpRequest:
     take_over: tuple[str, ...] = ()
     warnings: tuple[Problem, ...] = ()
     save_value: SaveValue | None = None
-    list_added: RecordAddedKeys | None = None
+    record_added: RecordAddedKeys | None = None
     recorded_settings: Mapping[str, Settings] = field(default_factory=dict)
     lock: Lock | None = None

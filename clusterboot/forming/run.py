@@ -138,7 +138,7 @@ class Run:
         self.boost = Boost(request.fleet, self.names, request.helper)
         self.actor = Actor(request.fleet, self.report)
         self.meets = SentMeets()
-        self.handshakes: defaultdict[str, set[Endpoint]] = defaultdict(set)  # client addresses, by node
+        self.dialed: defaultdict[str, set[Endpoint]] = defaultdict(set)  # client addresses, by node
         self.views = Views()
         self.away: Mapping[str, Problem] = {}
         self.verdict: Verdict | None = None

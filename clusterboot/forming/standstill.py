@@ -13,7 +13,7 @@ from clusterboot.diagnosis.wait_times import seconds_to_confirm_all
 from clusterboot.errors import Cause, Exit, OutOfTime, Problem, not_ready
 from clusterboot.forming.run import Run
 from clusterboot.observe.investigate import INVESTIGATION_SECONDS, find_away, find_reasons
-from clusterboot.observe.watch import MAX_GAP_SECONDS
+from clusterboot.observe.watch import LONG_PAUSE_SECONDS
 from clusterboot.plan.steps import Meet
 from clusterboot.wire.ask import now
 
@@ -33,7 +33,7 @@ async def not_ready_reasons(run: Run, seconds: float = INVESTIGATION_SECONDS) ->
     findings = Findings(run.verdict, run.goal.judge, run.views, tuple(run.away.values()))
     met = [(done.step.node, done.step.peer) for done in run.actor.done if isinstance(done.step, Meet)]
     return await find_reasons(
-        run.fleet, run.topology, findings, met, run.handshakes, seconds=seconds, in_run=True
+        run.fleet, run.topology, findings, met, run.dialed, seconds=seconds, in_run=True
     )
 
 
@@ -78,10 +78,10 @@ def step_failures(run: Run) -> list[Problem]:
     Nodes that are loading or down are omitted, because `investigate.find_reasons` reports them.
     """
     planned = run.goal.plan.steps if run.goal is not None else ()
-    refusals = [run.actor.refusals[step] for step in planned if step in run.actor.refusals]
+    refusals = [run.actor.rejections[step] for step in planned if step in run.actor.rejections]
     shown = [problem for problem in refusals if problem.cause is not Cause.LOADING][:_MAX_REFUSALS_SHOWN]
     down = Cause.NOT_LISTENING
-    failures = [problem for problem in run.actor.failures.values() if problem.cause is not down]
+    failures = [problem for problem in run.actor.unreachable.values() if problem.cause is not down]
     return [*failures, *(problem._replace(exit=Exit.NOT_READY) for problem in shown)]
 
 
@@ -92,7 +92,7 @@ class Standstill:
         """Start the clock. A lost MEET is resent after `handshake` seconds at the earliest."""
         self._run = run
         self._handshake = handshake
-        self._deadline = Deadline(bounded=False, gap=MAX_GAP_SECONDS)
+        self._deadline = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
         self._min_idle = _IDLE_SECONDS
         self._pause, self._next_check_at = _IDLE_SECONDS, 0.0
 

@@ -17,7 +17,7 @@ from clusterboot.errors import Problem, refusal
 from clusterboot.goal.primaries import more_primaries_hint, primaries_key_text
 from clusterboot.goal.situation import Situation
 from clusterboot.nodes.views import group_pairs, to_int
-from clusterboot.plan.contents import no_stats_refusal, slot_stats_setting
+from clusterboot.plan.contents import no_stats_refusal, stats_on_value
 from clusterboot.plan.placement import declared_primaries
 from clusterboot.plan.steps import connected_groups
 from clusterboot.safety.separate_clusters import join_refusals, outranked_owner_refusals
@@ -126,7 +126,7 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
 def _load_not_tracked(situation: Situation) -> Iterator[Problem]:
     if situation.rebalance and situation.topology.balance == "load" and not situation.measured:
         owners = (view for view in situation.views.primaries if view.me.slots)
-        yield from (no_stats_refusal(view) for view in owners if not slot_stats_setting(view))
+        yield from (no_stats_refusal(view) for view in owners if not stats_on_value(view))
 
 
 def _unpromotable_replicas(situation: Situation) -> Iterator[Problem]:

@@ -79,9 +79,9 @@ class Merge:
     Other nodes' keys are not copied, because a move left them behind and the owner has had them since.
     """
 
-    def __init__(self, fleet: Asker, list_added: RecordAddedKeys | None = None) -> None:
+    def __init__(self, fleet: Asker, record_added: RecordAddedKeys | None = None) -> None:
         self._fleet = fleet
-        self._list_added = list_added or (lambda node_id, keys: None)
+        self._record_added = record_added or (lambda node_id, keys: None)
         self._added: Counter[str] = Counter()
         self.nodes: frozenset[str] = frozenset()
 
@@ -115,7 +115,7 @@ class Merge:
         """List keys before they are added, so that a killed run cannot have added others. Raises Refused."""
         lines = [{"key": key, "database": database, "slot": slot_of(key)} for key in keys]
         try:
-            self._list_added(view.id, lines)
+            self._record_added(view.id, lines)
         except ClusterbootError as failed:
             hint = "a merge lists the keys that it adds, so set CLUSTERBOOT_STATE to a writable directory, "
             hint += "then rerun the same command"
@@ -124,7 +124,7 @@ class Merge:
     def report(self, views: Iterable[View], warn: Callable[[Problem], None]) -> None:
         """Warn about the keys that this run, or a killed one, has added from these nodes."""
         for view in filter(self.includes, views):
-            keys, file = self._added.pop(view.name, 0), self._list_added(view.id, ())
+            keys, file = self._added.pop(view.name, 0), self._record_added(view.id, ())
             if keys or file:
                 message = f"recovered {count_of(keys, 'key') if keys else 'keys'} that only {view.name} had. "
                 message += "This can include writes that no other node had, but also keys that clients had "

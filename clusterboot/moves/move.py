@@ -57,12 +57,12 @@ class Mover:
         fleet: Asker,
         report: Reporter,
         save_value: SaveValue | None = None,
-        list_added: RecordAddedKeys | None = None,
+        record_added: RecordAddedKeys | None = None,
     ) -> None:
         self._fleet = fleet
         self.report = report
         self.conflicts = ConflictingValues(fleet, save_value, self.warn)
-        self.merge = Merge(fleet, list_added)
+        self.merge = Merge(fleet, record_added)
         self._received: Counter[str] = Counter()  # number of slots received, by target ID
         self._schedule = Schedule()
         self._first_window_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by target

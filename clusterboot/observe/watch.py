@@ -28,7 +28,7 @@ from clusterboot.wire.replies import Command, Reply, raise_errors
 # least _MIN_SAMPLE nodes.
 _LINES_PER_ROUND, _MIN_SAMPLE = 2_500, 4
 # A longer gap (in seconds) between two looks means that a node has just come back or this machine was paused.
-MAX_GAP_SECONDS = 5.0
+LONG_PAUSE_SECONDS = 5.0
 
 
 class Watch:

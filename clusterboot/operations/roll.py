@@ -62,7 +62,7 @@ class RollRequest:
     `time` returns the current time. Both use Unix timestamps. If `nodes` is not empty, only those restart.
 
     `helper` is a separate process that reverts settings if this process is killed while slots are moving.
-    `save_value` and `list_added` are as for `up`. `lock` is set once this run has the cluster lock.
+    `save_value` and `record_added` are as for `up`. `lock` is set once this run has the cluster lock.
     """
 
     topology: Topology
@@ -76,7 +76,7 @@ class RollRequest:
     dry_run: bool = False
     helper: Helper | None = None
     save_value: SaveValue | None = None
-    list_added: RecordAddedKeys | None = None
+    record_added: RecordAddedKeys | None = None
     lock: Lock | None = None
 
 
@@ -249,7 +249,7 @@ async def _up(
         helper=request.helper,
         rebalance=rebalance,
         save_value=request.save_value,
-        list_added=request.list_added,
+        record_added=request.record_added,
         lock=request.lock,
     )
     return await (up.dry_run if dry_run else up.up)(up_request)

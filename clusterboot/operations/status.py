@@ -29,7 +29,7 @@ from clusterboot.observe.investigate import find_reasons
 from clusterboot.observe.look import Look, end_of_waiting, look_at
 from clusterboot.observe.members import find_members
 from clusterboot.observe.response_times import time_nodes
-from clusterboot.observe.watch import MAX_GAP_SECONDS
+from clusterboot.observe.watch import LONG_PAUSE_SECONDS
 from clusterboot.plan.open_slots import confirmed_stale_slots, stale_open_slots
 from clusterboot.plan.placement import place_nodes
 from clusterboot.plan.steps import AddSlots
@@ -68,7 +68,7 @@ async def status(
     until = now() + seconds
     end = end_of_waiting(wait, until)
     report(Phase("look", count_of(len(topology.nodes), "node")))
-    deadline = Deadline(bounded=False, gap=MAX_GAP_SECONDS)
+    deadline = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
     while True:
         look = await look_at(fleet, topology.names, until=until, wait=max(0.0, end - now()), report=report)
         result, views = await _result_of_look(topology, fleet, until, look, recorded or {})

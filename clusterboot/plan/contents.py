@@ -103,7 +103,7 @@ def moves_by_contents(
     return tuple(MoveSlots(*pair, Slots.from_numbers(steps[pair])) for pair in sort_pairs(steps, owned))
 
 
-def slot_stats_setting(view: View) -> str:
+def stats_on_value(view: View) -> str:
     """Return the `cluster-slot-stats-enabled` value that makes a server track load, or "" if it cannot."""
     if view.kind == "valkey":
         return "yes" if view.version >= (8, 0) else ""
@@ -113,7 +113,7 @@ def slot_stats_setting(view: View) -> str:
 def no_stats_refusal(view: View) -> Problem:
     """Return the refusal to balance by load when a node does not track it."""
     needed = "at least Redis 8.2 or Valkey 8.0"
-    if slot_stats_setting(view):
+    if stats_on_value(view):
         needed = "permission to run CLUSTER SLOT-STATS and CONFIG SET cluster-slot-stats-enabled"
     message = f"{view.name} does not track load per slot, which requires {needed}."
     hint = "set 'balance: memory' in the topology file, which works on all servers"

@@ -16,7 +16,7 @@ from clusterboot.forming.run import Run, poll_goal
 from clusterboot.goal.examine import Goal
 from clusterboot.nodes.borrowed import SLOT_STATS, has_cpu_stats, with_cpu_stats
 from clusterboot.nodes.views import View, group_pairs
-from clusterboot.plan.contents import SlotUsage, oversized_slots, slot_stats_setting
+from clusterboot.plan.contents import SlotUsage, oversized_slots, stats_on_value
 from clusterboot.rebalance.slot_survey import describe_top_key, measure_load, read_contents
 
 # Seconds for which load is measured, and seconds between countdown messages.
@@ -85,7 +85,7 @@ def _nodes_not_counting(owners: Iterable[View]) -> list[View]:
 
 async def _count_load(run: Run, owners: Sequence[View], retry_note: str) -> dict[int, int]:
     """Return each slot's load over one minute. Where load counting is off, turn it on for that time."""
-    by_value = group_pairs((slot_stats_setting(view), view.name) for view in _nodes_not_counting(owners))
+    by_value = group_pairs((stats_on_value(view), view.name) for view in _nodes_not_counting(owners))
     for value, names in by_value.items():
         await run.boost.borrow(names, slot_stats=value)
 
@@ -93,7 +93,7 @@ async def _count_load(run: Run, owners: Sequence[View], retry_note: str) -> dict
         for seconds_left in range(_LOAD_SECONDS, 0, -_COUNTDOWN_SECONDS):
             run.report(Note(f"measuring slot load{retry_note}: {seconds_left} s left"))
             # Only the first measurement and one repeat count, or a node that keeps crashing would keep the
-            # run from ever timing out.
+            # run from ever timing out. The countdown is negated, because only rising numbers are progress.
             note_progress(-seconds_left, key=("load", retry_note))
             await asyncio.sleep(min(seconds_left, _COUNTDOWN_SECONDS))
 
@@ -113,7 +113,7 @@ def _load_unknown_warning(nodes: Sequence[View]) -> Problem:
     hint = "without --dry-run, load is measured for a minute before any slot moves. To preview the moves, "
     hint += f"turn on counting (it stays on until you set it back to {original}), then repeat the dry run:"
     values = {
-        view.name: with_cpu_stats(view.config.get(SLOT_STATS, ""), slot_stats_setting(view)) for view in nodes
+        view.name: with_cpu_stats(view.config.get(SLOT_STATS, ""), stats_on_value(view)) for view in nodes
     }
     lines = config_set_lines({name: {SLOT_STATS: value} for name, value in values.items()})
     return warning("load-unknown", message, nodes[0].name, hint=hint, commands=lines, kind=Kind.LOAD_UNKNOWN)

@@ -41,7 +41,7 @@ async def detach(
             # leave the members with an ID that no later run can match to this node.
             old_id = members.pop(step.node).id
             await actor.send([Forget(name, step.node, old_id) for name in members], views)
-            if failures := [actor.failures[name] for name in members if name in actor.failures]:
+            if failures := [actor.unreachable[name] for name in members if name in actor.unreachable]:
                 raise NodeFailed(*failures)
             await _check_spare(fleet, step)
         await send_or_fail(actor, [step], views, seconds=0.0, then=commands_after_reset(disk))

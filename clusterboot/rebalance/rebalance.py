@@ -75,7 +75,7 @@ class Rebalance(NoRebalance):
         super().__init__(run)
         self._takeover_stage = TakeoverStage(run) if run.request.take_over else None
         self._begun = False
-        self._mover = Mover(run.fleet, self._report, run.request.save_value, run.request.list_added)
+        self._mover = Mover(run.fleet, self._report, run.request.save_value, run.request.record_added)
         self._failed_stages = 0
         self._disk_update = DiskUpdate(run)
         # Both have each node's count of keys that clients cannot reach. `_unserved` is set if the keys were

@@ -222,7 +222,7 @@ async def _forget(
         and node_id not in (views[name].id, views[name].me.primary_id)
     ]
     await actor.send(steps, views)
-    if failures := dict.fromkeys(actor.failures[name] for name in staying if name in actor.failures):
+    if failures := dict.fromkeys(actor.unreachable[name] for name in staying if name in actor.unreachable):
         raise NodeFailed(*failures)
 
 

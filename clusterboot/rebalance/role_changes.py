@@ -69,9 +69,9 @@ async def fail_over(
     for _ in range(_FAILOVER_ATTEMPTS):
         await _wait_or_fail(lambda: _lag_reason(fleet, step), step, _LAG_SECONDS)
         if await actor.send([step], views):
-            raise NodeFailed(actor.refusals[step])
-        if step.node in actor.failures:
-            raise NodeFailed(actor.failures[step.node])
+            raise NodeFailed(actor.rejections[step])
+        if step.node in actor.unreachable:
+            raise NodeFailed(actor.unreachable[step.node])
         if not await poll_while(lambda: _is_replica(fleet, step.node), _failover_timeout(views[step.node])):
             timeout = max(view.node_timeout for view in views.values())
             # Roles spread through pings, and a node pings every other node within half the node timeout.
@@ -202,8 +202,8 @@ async def send_or_fail(
         return refused
 
     await poll_while(send, seconds)
-    problems = [actor.refusals[step] for step in refused]
-    problems += [actor.failures[step.node] for step in steps if step.node in actor.failures]
+    problems = [actor.rejections[step] for step in refused]
+    problems += [actor.unreachable[step.node] for step in steps if step.node in actor.unreachable]
     if problems:
         raise NodeFailed(*problems)
 

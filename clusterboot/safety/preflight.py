@@ -22,7 +22,7 @@ from clusterboot.nodes.versions import bus_version_problems, replica_version_ref
 from clusterboot.nodes.views import Peer, View, Views, group_pairs, to_int
 from clusterboot.plan.steps import Meet
 from clusterboot.safety.held_syncs import OLD_KEYS_CAUTION, hold_warnings
-from clusterboot.safety.unlisted_nodes import UnknownId, start_empty_step, unlisted_refusals
+from clusterboot.safety.unlisted_nodes import UnknownId, start_empty_hint, unlisted_refusals
 from clusterboot.topology import Node, Topology
 
 
@@ -233,7 +233,7 @@ def _duplicate_ids(views: Views) -> Iterator[Problem]:
             original = max(processes, key=lambda name: (views[name].uptime, views[name].key_count))
             copies = [name for name in processes if name != original]
             has_keys = any(views[name].key_count for name in copies)
-            step = start_empty_step(copies) if has_keys else f"run CLUSTER RESET HARD on {join_words(copies)}"
+            step = start_empty_hint(copies) if has_keys else f"run CLUSTER RESET HARD on {join_words(copies)}"
             message = (
                 f"{join_few(processes)} have the same node ID {node_id}. This can happen when nodes.conf "
                 "or a whole data directory is copied."

@@ -70,7 +70,7 @@ def nodes_from_backups(views: Views) -> dict[str, NodeFromBackup]:
     return restored
 
 
-def start_empty_step(names: Sequence[str]) -> str:
+def start_empty_hint(names: Sequence[str]) -> str:
     """Return the step that moves nodes' data to another directory and restarts them empty."""
     return (
         f"run SAVE on {join_words(names)}, stop {it_or_them(names)}, move dump.rdb, "

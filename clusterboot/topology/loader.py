@@ -11,7 +11,7 @@ from clusterboot.topology.keys import NodeDraft
 from clusterboot.topology.model import Auth, Node, RetireEntry, Topology
 from clusterboot.topology.node_list import check_addresses, expand, expand_retired
 from clusterboot.topology.reader import read_values
-from clusterboot.topology.rules import check_nodes, check_sections
+from clusterboot.topology.rules import check_auth_tls_servers, resolve_nodes
 
 
 def load(data: bytes | str, file: str) -> Topology:
@@ -51,9 +51,9 @@ def _load(text: str, directory: Path, problems: Problems) -> Topology:
     drafts = expand("nodes", given["nodes"], span, problems)
     problems.raise_if_any()
     retiring = expand_retired(given.get("retire", []), topology, span, problems)
-    hub = check_nodes(topology, drafts, retiring, span, problems)
+    hub = resolve_nodes(topology, drafts, retiring, span, problems)
     check_addresses(drafts, retiring, problems)
-    check_sections(span, (*drafts, *retiring), problems)
+    check_auth_tls_servers(span, (*drafts, *retiring), problems)
     problems.raise_if_any()
     auth = given.get("auth")
     nodes = tuple(_build_node(draft, auth) for draft in drafts)

@@ -24,7 +24,7 @@ FindNode = Callable[[str, Span, str | None], NodeDraft | None]
 _SETTING_CHARACTERS = frozenset("abcdefghijklmnopqrstuvwxyz0123456789-")
 
 
-def check_nodes(
+def resolve_nodes(
     topology: Topology, drafts: list[NodeDraft], retiring: list[NodeDraft], span: Span, problems: Problems
 ) -> str | None:
     """Check references between nodes and to `retiring`, fill in roles, and return the hub's name."""
@@ -350,7 +350,7 @@ def _warn_of_zones(drafts: list[NodeDraft], problems: Problems) -> None:
             problems.warn("topology-zones-alike", message, draft.span.at("zone"), draft.name, hint)
 
 
-def check_sections(span: Span, drafts: Iterable[NodeDraft], problems: Problems) -> None:
+def check_auth_tls_servers(span: Span, drafts: Iterable[NodeDraft], problems: Problems) -> None:
     """Check the `auth`, `tls` and `servers` mappings, both at the top level (`span`) and in each node."""
     checks = {"auth": _check_auth, "tls": _check_tls, "servers": _check_servers}
     owners = (*(draft.span for draft in drafts), span)

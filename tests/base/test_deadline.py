@@ -51,7 +51,7 @@ def test_a_pause_is_not_time_without_progress(bounded: bool, pause: float, left:
 
 def test_the_first_report_after_a_long_gap_counts_as_progress() -> None:
     async def main() -> None:
-        deadline = Deadline(gap=5)
+        deadline = Deadline(long_pause=5)
         deadline.note_progress(1)
         for seconds, idle in ((3, 3), (4, 7), (6, 0)):
             await asyncio.sleep(seconds)

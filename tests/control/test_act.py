@@ -36,11 +36,11 @@ async def test_a_refusal_that_may_pass_is_kept_until_it_has_passed() -> None:
     step = STEPS[1]
     fleet.refuse("a", "CLUSTER", "ADDSLOTSRANGE", text="ERR Slot 102 is already busy")
     assert await actor.send([step], views) == {step}
-    [problem] = actor.refusals.values()
+    [problem] = actor.rejections.values()
     assert problem.message == "a refused CLUSTER ADDSLOTSRANGE: ERR Slot 102 is already busy"
     fleet.refuse("")
     assert await actor.send([step], views) == set()
-    assert actor.refusals == {}
+    assert actor.rejections == {}
     assert [done.step for done in actor.done] == [step]
 
 

@@ -279,11 +279,11 @@ class Cluster(Model):
         left = Leftover("n1", ("n0",), Slots(((7, 7),)))
         self.listed: list[object] = []
 
-        def list_added(node_id: str, keys: Sequence[Mapping[str, object]]) -> None:
+        def record_added(node_id: str, keys: Sequence[Mapping[str, object]]) -> None:
             assert not any(line["key"] in self.nodes["n0"].keys[7] for line in keys), "added before listed"
             self.listed += [line["key"] for line in keys]
 
-        mover = Mover(self, lambda event: None, keep, list_added)
+        mover = Mover(self, lambda event: None, keep, record_added)
         mover.merge.nodes = frozenset(["n1"] if joins else [])
         stuck = asyncio.run(drop_leftover(self, views, left, mover))
         assert self.marks == 0

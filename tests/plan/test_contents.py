@@ -19,7 +19,7 @@ from clusterboot.plan.contents import (
     moves_by_contents,
     no_stats_refusal,
     oversized_slots,
-    slot_stats_setting,
+    stats_on_value,
 )
 from clusterboot.plan.steps import Failover, MoveSlots, Replicate
 from clusterboot.topology.model import Balance
@@ -233,7 +233,7 @@ def test_load_is_counted_since_redis_8_2_and_valkey_8_0(
 ) -> None:
     fields = {f"{kind}_version": f"{version[0]}.{version[1]}.0"}
     view = View("a", "", (), {"redis_version": "7.2.4", "server_name": kind, **fields})
-    assert slot_stats_setting(view) == word
+    assert stats_on_value(view) == word
     problem = no_stats_refusal(view)
     assert (problem.code, problem.exit, "permission to" in problem.message) == (
         *("load-not-counted", Exit.REFUSED),
