@@ -11,12 +11,15 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import subprocess
 import sys
 import tempfile
 from collections.abc import Iterable
 from contextlib import ExitStack, chdir
 from pathlib import Path
+
+import pytest
 
 from tests.mutants import tree
 from tests.mutants.survivors import Survivor, accepted, explained, read
@@ -52,8 +55,10 @@ PARTS = {
 # This test is slow and covers other modules.
 _NOT = "tests/forming/test_order.py::test_a_large_cluster_is_ready_in_one_snapshot_only"
 
-# The exit statuses of a surviving mutant: the tests passed, or no test runs the function at all.
-_SURVIVED = {0, 33}
+# The exit statuses of a surviving mutant: the tests passed, no test runs the function, or pytest crashed.
+_SURVIVED = {0, 33, 35}
+# The exit status that mutmut counts as "skipped".
+_SKIPPED = 34
 
 
 def main() -> int:
@@ -71,6 +76,26 @@ def main() -> int:
                 part = folder / f"part-{number}"
                 fine &= _mutate(part, chosen, tests, arguments.children) and _judge(part, chosen)
     return 0 if fine else 1
+
+
+def pytest_cmdline_main() -> int | None:
+    """Skip a change that may survive without an entry. mutmut's pytest loads this module as a plugin.
+
+    Survivors take the longest, because all their tests run, and most of them only change wording.
+    """
+    name = os.environ.get("MUTANT_UNDER_TEST", "")
+    if "__mutmut_" not in name:
+        return None
+    module = "/".join(name.split(".")[1:-1])
+    change = Survivor.of(name, _difference(Path.cwd().parent, module, name))
+    return _SKIPPED if explained(change) else None
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Give each pytest its own temporary directory. In the shared one, they race to delete old files."""
+    directory = tempfile.TemporaryDirectory(prefix="mutant-")
+    config.option.basetemp = directory.name
+    config.add_cleanup(directory.cleanup)
 
 
 def _mutate(folder: Path, modules: list[str], tests: Iterable[str], children: int) -> bool:
@@ -117,7 +142,10 @@ def _configure(folder: Path, modules: list[str], tests: Iterable[str]) -> None:
         "source_paths": ["clusterboot"],
         "only_mutate": [f"clusterboot/{module}.py" for module in modules],
         "also_copy": ["topologies", "docs", "README.md"],
-        "pytest_add_cli_args": ["-p", "no:cacheprovider", "-m", "not server", "--deselect", _NOT],
+        "pytest_add_cli_args": [
+            *("-p", "no:cacheprovider", "-p", "tests.mutants.__main__"),
+            *("-m", "not server", "--deselect", _NOT),
+        ],
         # `make check` catches some changes. The code around the changed functions leaves its ignores unused.
         "type_check_command": [sys.executable, "-m", "mypy", "--output", "json", "--no-warn-unused-ignores"],
         "pytest_add_cli_args_test_selection": list(tests),
