@@ -241,7 +241,7 @@ def test_slots_on_another_node_than_planned_cause_a_warning_and_only_a_rebalance
 def test_keys_of_a_member_without_slots_are_refused_except_by_a_rebalance() -> None:
     views = build(THREE, "a:0-8191 b:8192-16383 c*3", "abc").views()
     [refusal] = adopt_cluster(THREE, views).refusals
-    assert refusal.code == "keys-without-slots"
+    assert brief([refusal]) == ["keys-without-slots c"]
     assert "up TOPOLOGY --rebalance" in str(refusal.hint)
     assert (refusal.server_steps, refusal.commands) == (None, (REBALANCE,))
     assert adopt_cluster(THREE, views, rebalance=True).refusals == ()

@@ -222,6 +222,10 @@ def test_replicas_that_cannot_follow_are_named_together(old: str) -> None:
     assert warning.message.startswith(f"{join_words(names)} {many} only until the next full sync")
 
 
+def test_a_title_has_the_official_spelling_of_the_server() -> None:
+    assert versions.server_title(running("valkey 9.1.2")) == "Valkey 9.1.2"
+
+
 def test_formats_are_empty_where_all_nodes_have_the_same() -> None:
     views = {"a": running("redis 7.0.15"), "b": running("redis 7.0.11", "b"), "c": running("", "c")}
     assert versions.mixed_formats(views) == {}

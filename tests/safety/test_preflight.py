@@ -20,9 +20,10 @@ from clusterboot.plan import restart_order
 from clusterboot.plan.placement import Place, Placement
 from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Failover, plan_steps
-from clusterboot.safety.held_syncs import hold_warnings
+from clusterboot.safety.held_syncs import OLD_KEYS_CAUTION, hold_warnings
 from clusterboot.safety.preflight import (
     database_refusals,
+    databases_needed,
     node_refusals,
     node_warnings,
     replication_refusals,
@@ -337,6 +338,17 @@ def test_slots_on_the_move_are_a_warning() -> None:
     assert not [*stale_slot_warnings({})]
 
 
+@pytest.mark.parametrize(("state", "move"), [("migrating", "from a to x"), ("importing", "from x to a")])
+def test_an_open_slot_names_an_unlisted_node_by_its_id(state: str, move: str) -> None:
+    """If no node is migrating the slot, old keys may be the cause, and the hint adds that."""
+    views = build(THREE, "", "abc").views()
+    views["a"] = replace(views["a"], peers=(views["a"].me._replace(**{state: ((7, "x"),)}),))
+    [problem] = node_warnings(views, {})
+    assert f"slot 7 {move}." in problem.message
+    assert str(problem.hint).startswith("wait for the move to finish")
+    assert (OLD_KEYS_CAUTION in str(problem.hint)) == (state == "importing")
+
+
 @pytest.mark.parametrize("known", [True, False])
 def test_a_node_that_was_replaced_during_the_run_is_named_and_its_consequences_are_not(known: bool) -> None:
     world = build(THREE, "", "abc")
@@ -456,3 +468,7 @@ def test_the_hint_names_the_most_databases_that_any_node_has(config: dict[str, s
     views["b"] = replace(views["b"], config={"cluster-databases": "1"})
     [problem] = database_refusals({"b": "a"}, views)
     assert str(problem.server_steps).startswith(f"on b, set 'cluster-databases {needed}' in the config file")
+
+
+def test_without_nodes_one_database_is_enough() -> None:
+    assert databases_needed([]) == 1

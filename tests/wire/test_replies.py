@@ -166,6 +166,13 @@ def test_refusals_that_another_look_explains_are_transient(text: str) -> None:
     assert not Rejected(text).denied_or_unknown
 
 
+def test_the_masterauth_line_is_shown_but_not_offered_to_scripts() -> None:
+    """It would overwrite a masterauth that the servers already have."""
+    problem = explain_reply(Rejected("NOAUTH Authentication required."), "a")
+    assert problem.advice.endswith('CONFIG SET masterauth "${REDIS_PASSWORD:?}"')
+    assert not problem.commands
+
+
 def test_a_missing_permission_names_the_user() -> None:
     problem = explain_reply(Rejected("NOPERM no permissions to run this command", "ann", "CLUSTER MEET"), "a")
     assert problem.message == "a does not allow the user ann to run CLUSTER MEET."
