@@ -232,7 +232,8 @@ class _Round:
         final_total, run_size = self._totals[source] - amount, amount / self._runs
         negligible = 0 if source in self._dedicated else self._slack
         while to_receive:
-            target = max(to_receive, key=to_receive.__getitem__)
+            # Empty primaries come first, because the slots that fit anywhere may run out.
+            target = max(to_receive, key=lambda name: (not self._totals[name], to_receive[name]))
             room = min(self._totals[source] - final_total, to_receive[target])
             if room <= negligible:
                 break

@@ -106,6 +106,15 @@ def test_only_the_excess_of_a_primary_leaves_it(cluster: tuple[Owned, Weights, S
     assert not moves_by_contents(ends, weights, contents)
 
 
+def test_a_small_new_primary_gets_slots_although_all_keys_are_in_slots_too_big_for_it() -> None:
+    owned = dict(zip("abcdef", split_by_weight(ALL_SLOTS, [0.0, *[1.0] * 5]), strict=True))
+    weights = {**dict.fromkeys(owned, 1.0), "a": 0.5}
+    usage = SlotUsage("keys", {3358: 11_000, 4218: 40_000, 15536: 59_000})
+    ends = after(owned, moves_by_contents(owned, weights, usage))
+    assert all(ends.values())
+    assert not moves_by_contents(ends, weights, usage)
+
+
 def three(*sizes: int) -> tuple[Owned, Weights, SlotUsage]:
     """Three primaries with a third of the slots each, and these sizes spread over the slots of each."""
     owned = dict(zip("abc", split_by_weight(ALL_SLOTS, [1.0] * 3), strict=True))
