@@ -22,7 +22,7 @@ from clusterboot.wire.pauses import call_after_pauses
 class Session:
     """The connections to a cluster, the warnings so far, and the latest views of its nodes.
 
-    The timeout message says what the run was `activity` or, more specifically, what it was `waiting` for. It
+    The timeout message names the run's `activity` or, more specifically, what it was `waiting` for. It
     also names the nodes that do not answer, both in this cluster and in the live `sources`.
     """
 
@@ -47,24 +47,24 @@ class Session:
         """Report each warning once."""
         self.warnings.add(problems)
 
-    def explain(self, problem: Problem) -> Problem:
+    def reword(self, problem: Problem) -> Problem:
         """Return the problem, without any advice to start a stopped node if that could lose keys."""
         return problem if problem.source else with_status_first_hint(problem, self.views, writes_keys=True)
 
     async def away_problems(self) -> list[Problem]:
         """Return the problems of the nodes that do not answer."""
         problems = await find_away(self.fleet, self.topology.names)
-        return [*map(self.explain, problems)]
+        return [*map(self.reword, problems)]
 
     @asynccontextmanager
     async def running(self) -> AsyncIterator[None]:
-        """Raise OutOfTime at the deadline, and pass the problems of a NodeFailed through `explain`."""
+        """Raise OutOfTime at the deadline, and pass the problems of a NodeFailed through `reword`."""
         try:
             with call_after_pauses(self.deadline.exclude_pause):
                 async with self.deadline.enforced():
                     yield
         except NodeFailed as failed:
-            raise NodeFailed(*map(self.explain, failed.problems)) from failed
+            raise NodeFailed(*map(self.reword, failed.problems)) from failed
         except TimeoutError:
             limit = duration(self.deadline.seconds)
             reason = f"not finished within {limit}" if self.deadline.bounded else f"no progress for {limit}"

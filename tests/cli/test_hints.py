@@ -107,4 +107,4 @@ def test_no_hint_has_anything_shortened_in_it() -> None:
     shorteners, every_hint = all_shorteners(), list(hints())
     assert [where for where, function, hint in every_hint if tainted(function, hint, shorteners)] == []
     assert len(every_hint) > 100, "the reader of the source has found them"
-    assert shorteners > {"join_some", "join_names", "cannot_reach_phrase"}
+    assert shorteners > {"join_few", "join_names", "cannot_reach_phrase"}
