@@ -66,9 +66,13 @@ def _parameters(item: pytest.Item) -> dict[str, Any]:
     return item.callspec.params if hasattr(item, "callspec") else {}
 
 
-def _order(item: pytest.Item) -> tuple[bool, str]:
-    """Tests with servers come last, kind by kind, so that each worker starts as few pools as possible."""
-    return item.get_closest_marker("server") is not None, _parameters(item).get("server_kind", "")
+def _order(item: pytest.Item) -> tuple[bool, str, bool]:
+    """Tests with servers come last, kind by kind, so that each worker starts as few pools as possible.
+
+    Slow tests follow the fast ones, so that a run that stops at the first failure stops early.
+    """
+    server, slow = (item.get_closest_marker(name) is not None for name in ("server", "slow"))
+    return server, _parameters(item).get("server_kind", ""), slow
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:

@@ -395,7 +395,7 @@ def test_no_job_continues_with_slots_that_a_copy_left_open(monkeypatch: pytest.M
     async def nothing(*asked: object) -> list[Problem]:
         return []
 
-    async def follow(*ends: object, marks: bool) -> None:
+    async def follow(*ends: object, reopen: bool) -> None:
         followed.append(ends)
 
     def die(name: str, command: tuple[Any, ...]) -> Any:
