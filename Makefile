@@ -24,9 +24,9 @@ demo: $(VENV)/.installed
 test: check $(VENV)/.servers
 	$(PYTEST) -m "not slow and not soak" -n 4 --dist worksteal
 
-# Most of these tests wait for servers, so five at a time are not too many for two cores.
+# Three at a time keep two cores busy. More only starve the servers, whose timeouts are short in tests.
 test-slow: $(VENV)/.servers
-	$(PYTEST) -m "slow and not soak" -n 5 --dist worksteal
+	$(PYTEST) -m "slow and not soak" -n 3 --dist worksteal
 
 test-all: test test-slow
 

@@ -560,8 +560,9 @@ ENDING = [signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGKILL]
 def test_a_run_that_ends_before_its_servers_are_on_record_leaves_none(
     number: signal.Signals, make: Make, file: Path, tmp_path: Path, state_folder: Path, any_server: str
 ) -> None:
-    # A real server may exit on its own when it finds that its directory was removed.
-    slow = fake(tmp_path / "server", '[ "$1" = --version ] || sleep 100')
+    # A real server may exit on its own when it finds that its directory was removed. Without exec, the
+    # shell could fork just as it is stopped, and its child would miss the signal.
+    slow = fake(tmp_path / "server", '[ "$1" = --version ] || exec sleep 100')
     topology = make(2, slow)
     spawning(topology, file, EXISTS, number).wait(60)
     wait_until(lambda: left_running(state_folder) == [], "nothing runs")

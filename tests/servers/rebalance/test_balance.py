@@ -106,7 +106,8 @@ def _clients(cluster: FilledCluster, times: Mapping[str, int]) -> Iterator[None]
     """Read each key the given number of times per round until the block ends."""
     keys = [key for key, number in times.items() for _ in range(number)]
     random.Random(1).shuffle(keys)
-    commands = b"".join(packed("GET", key) for key in keys)
+    # Servers measure elapsed time, so one preemption on a busy machine would outweigh all GETs. LCS is slow.
+    commands = b"".join(packed("LCS", key, key, "LEN") for key in keys)
     with ExitStack() as stack:
         nodes = [stack.enter_context(Connection(address)) for address in cluster.addresses]
 
@@ -134,7 +135,7 @@ def test_load_is_counted_for_a_short_time_and_shared_out(nodes: Take) -> None:
     calls[hot := f"{{{tag(77).decode()}}}{_OTHERS}hot"] = 3 * sum(calls.values())
     owner_of = owners(cluster.addresses[0])
     for key in calls:
-        _send(owner_of[slot_of(key)], [("SET", key, 1)])
+        _send(owner_of[slot_of(key)], [("SET", key, "x" * 100)])
     file = cluster.file(cluster.primaries(0, 1, 2), balance="load")
 
     cluster.nodes.reset_slowlog()
