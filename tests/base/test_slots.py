@@ -22,6 +22,7 @@ def plain(ranges: list[tuple[int, int]]) -> set[int]:
 
 @examples(200)
 @given(RANGES, RANGES)
+@pytest.mark.slow
 def test_slots_behave_as_sets(left: list[tuple[int, int]], right: list[tuple[int, int]]) -> None:
     slots, other = Slots.of(left), Slots.of(right)
     assert list(slots) == sorted(plain(left))

@@ -277,6 +277,7 @@ def test_output_that_cannot_be_written_is_one_sentence(file: Path, words: str) -
 
 
 @pytest.mark.parametrize("words", PRINTING)
+@pytest.mark.slow
 def test_a_reader_that_has_gone_changes_no_exit_status(file: Path, words: str) -> None:
     reader, unread = os.pipe()
     os.close(reader)
@@ -294,6 +295,7 @@ def test_a_reader_that_has_gone_changes_no_exit_status(file: Path, words: str) -
         ("plan none.yaml", "2>/dev/full", 2),
     ],
 )
+@pytest.mark.slow
 def test_closed_streams_change_no_status(file: Path, words: str, redirection: str, status: int) -> None:
     assert redirected(words, file, redirection).returncode == status
 

@@ -189,6 +189,7 @@ async def test_events_that_count_as_progress(events: Sequence[Event | int], near
     assert progress == nearer
 
 
+@pytest.mark.slow
 def test_a_hundred_nodes_cost_no_more_commands_than_they_must() -> None:
     names = [f"n{number}" for number in range(100)]
     fleet, topology = Fleet(names), topology_of(names)

@@ -293,6 +293,7 @@ async def test_restoring_for_another_run_is_a_warning_also_for_members_outside_t
 
 
 @pytest.mark.parametrize("helped", [True, False])
+@pytest.mark.slow
 async def test_settings_that_cannot_be_restored_are_an_error_that_names_the_next_step(helped: bool) -> None:
     fleet = Fleet("abc")
     helper = Helper(fleet) if helped else None

@@ -160,6 +160,7 @@ def test_a_slow_answer_counts_and_restoring_ends_soon_when_no_node_answers() -> 
 @pytest.mark.parametrize(
     ("seen_by", "flag"), [("abcdef", "fail"), ("b", "fail"), ("f", "fail"), ("f", "fail?")]
 )
+@pytest.mark.slow
 def test_only_replicas_of_a_failing_primary_wait_until_no_node_finds_it_failing(
     seen_by: str, flag: str
 ) -> None:

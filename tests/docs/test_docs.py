@@ -144,6 +144,7 @@ def test_the_figures_for_millions_of_keys_are_those_of_the_benchmark() -> None:
             assert " | ".join(map(str, figures)) in PAGES["compare"]
 
 
+@pytest.mark.slow
 def test_every_message_has_one_entry_with_its_text_and_a_next_step() -> None:
     # Problems in a topology file need no entry: docs/topology.md explains the format.
     codes = {message.code for message in messages() if not message.code.startswith("topology-")}

@@ -50,6 +50,7 @@ def prose(name: str, text: str) -> str:
 
 
 @pytest.mark.parametrize("phrase", PHRASES)
+@pytest.mark.slow
 def test_no_text_has_the_phrase(phrase: str) -> None:
     pattern = re.compile(rf"\b{phrase}", re.IGNORECASE)
     hits = {name: hit[0] for name, text in TEXTS.items() if (hit := pattern.search(prose(name, text)))}

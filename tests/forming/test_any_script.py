@@ -101,6 +101,7 @@ def test_up_ends_in_time_and_changes_nothing_after_a_refusal(script: Mapping[str
 
 @given(SCRIPTS)
 @settings(examples(40), suppress_health_check=[HealthCheck.too_slow])
+@pytest.mark.slow
 def test_the_next_up_is_ready_once_the_nodes_answer_again(script: Mapping[str, list[Act]]) -> None:
     fleet = Fleet(NAMES, script)
     up(fleet)

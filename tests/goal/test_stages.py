@@ -324,6 +324,7 @@ def test_a_rebalance_ends_though_each_run_is_killed_after_one_step() -> None:
 
 @examples(120)
 @given(changes(), st.booleans())
+@pytest.mark.slow
 def test_a_rebalance_reaches_what_the_file_says(case: tuple[World, Topology], cut_off: bool) -> None:
     world, top = case
     adopted, _ = assess(world, top)

@@ -137,6 +137,7 @@ def test_a_new_plan_moves_no_slot_again(case: tuple[Owned, SlotsOrWeights], data
 
 @pytest.mark.parametrize("count", [1, 3, 7, 100, 333, 1000, 1999])
 @pytest.mark.parametrize("weights", [[1.0], [1.0, 2.0], [0.5, 1.25, 3.0]])
+@pytest.mark.slow
 def test_slots_of_fresh_nodes_do_not_move(count: int, weights: list[float]) -> None:
     """They are cut where the running sum is rounded, so they may differ by one from the share."""
     file = topology(*(node(f"n{number}", weight=weights[number % len(weights)]) for number in range(count)))

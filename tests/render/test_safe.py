@@ -118,6 +118,7 @@ def assert_harmless(shown: str) -> None:
 
 
 @pytest.mark.parametrize("evil", HOSTILE, ids=range(len(HOSTILE)))
+@pytest.mark.slow
 def test_hostile_text_is_harmless_on_every_screen(evil: str) -> None:
     # A dumb terminal, so that nothing moves the cursor and every character can be checked.
     for show in hostile_screens(evil).values():

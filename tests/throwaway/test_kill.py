@@ -36,7 +36,6 @@ COMMANDS = (
 @pytest.mark.parametrize(
     "batch", [0, *(pytest.param(batch, marks=pytest.mark.soak) for batch in range(1, 60))]
 )
-@pytest.mark.smoke
 def test_nothing_outlives_a_killed_clusterboot(batch: int, start: Callable[..., Running]) -> None:
     """Kill at seeded times during startup, run and teardown: five times, or 300 in the soak."""
     moments = random.Random(batch)

@@ -38,6 +38,7 @@ def attempt(text: str) -> None:
 
 
 @pytest.mark.parametrize("seed", range(4))
+@pytest.mark.slow
 def test_a_damaged_file_loads_or_has_readable_problems(seed: int) -> None:
     random = Random(seed)
     with suppress(TopologyError):

@@ -118,6 +118,7 @@ _ODD = st.sampled_from(
 
 @examples(300)
 @given(_TEXT | _ODD, _TEXT | _ODD)
+@pytest.mark.slow
 def test_any_name_and_any_path_is_read_as_it_was_given(name: str, path: str) -> None:
     auth, tls = Auth(name, password_file=Path(path)), Tls(ca=Path(path))
     topology = load(starter_yaml(["a:1"], auth, tls), "t.yaml")

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.harness.cli import run
 
 
@@ -11,7 +9,6 @@ def changed(*words, **options):
     return run(*words, "-o", "json", **options).json()["changed"]
 
 
-@pytest.mark.smoke
 def test_commands_say_whether_they_change_something(any_nodes, tmp_path):
     nodes = any_nodes(2)
     file = nodes.file()
