@@ -19,6 +19,7 @@ from typing import Any
 
 import pytest
 from _pytest.mark import ParameterSet
+from hypothesis import HealthCheck, settings
 
 from tests.harness import servers as harness
 from tests.harness.servers import DIFFER, KINDS, Missing, Servers
@@ -35,6 +36,10 @@ if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
 # The user's options. The other CLUSTERBOOT_ variables configure the tests.
 for _name in ("OUTPUT", "TIMEOUT", "QUIET", "VERBOSE", "DEBUG", "WAIT", "LOG"):
     os.environ.pop(f"CLUSTERBOOT_{_name}", None)
+
+# By default, Hypothesis fails a test whose examples are slow, as they are on a busy machine.
+settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+settings.load_profile("untimed")
 
 _STARTS_SERVERS = {"server_kind", "any_server", "servers", "require"}
 
