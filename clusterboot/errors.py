@@ -123,6 +123,8 @@ class Kind(Enum):
     UNLISTED_MEMBER = auto()
     # The problem's commands release full syncs that the user has put on hold.
     RELEASES_HOLD = auto()
+    # `up --spawn` could start the server that is not running.
+    SPAWNABLE = auto()
     SETSLOT_REFUSED = auto()
     SETSLOT_AT_REPLICA = auto()
     NOT_REVERTED = auto()
@@ -279,13 +281,6 @@ class Problem(NamedTuple):
         """Return the problem with all of its advice replaced."""
         problem = self._replace(hint=hint, remarks=(), extra_lines=extra_lines)
         return problem._replace(server_steps=server_steps, commands=commands, retire=retire)
-
-    def with_hint_as_fallback(self, server_steps: str, condition: str) -> Problem:
-        """Return the problem with `server_steps` first, and then its hint as a conditional last step.
-
-        `condition` is the condition for that last step, such as "if a node has no data".
-        """
-        return self._replace(server_steps=join_steps(server_steps, f"{condition}, {self.hint}"), hint=None)
 
     def as_server_step(self) -> Problem:
         """Return the problem with its hint moved to `server_steps`, where scripts expect such steps."""

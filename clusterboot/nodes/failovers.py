@@ -38,6 +38,9 @@ def last_copy_reason(former: Collection[str], views: Views) -> str | None:
     new = [views[views.name_by_id[node_id]] for node_id in latest]
     # Clients may have emptied the shard, but a copy of the directory is cheap.
     empty = not all(view.key_count for view in new) and any(view.key_count for view in views.values())
+    # With few keys, other shards are empty as well.
+    sparse = any(view.me.slots and not view.key_count for view in views.primaries if view.id not in latest)
+    empty = empty and not (sparse and all(map(was_elected, new)))
     have_data = all(took_over_with_data(view, views) for view in new)
     if reassigned or empty or len(new) < len(former) or not have_data:
         return "no running node is known to have taken over its data"

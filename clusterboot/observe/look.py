@@ -199,15 +199,19 @@ async def _disconnect_silent_peers(fleet: Asker, views: Views) -> Views:
     as connected for up to cluster-node-timeout.
     """
 
-    async def ask(name: str) -> set[str]:
+    async def ask(name: str) -> str:
         with suppress(NodeFailed, TimeoutError):
             async with asyncio.timeout(_PINGS_SECONDS):
-                return parsing.silent_ids(as_text((await fleet.ask(name, CLUSTER_NODES))[0]))
-        return set()
+                return as_text((await fleet.ask(name, CLUSTER_NODES))[0])
+        return ""
 
-    lost = set().union(*await asyncio.gather(*map(ask, views))) - views.name_by_id.keys()
-    peers = {name: parsing.with_disconnected(view.peers, lost) for name, view in views.items()}
-    return Views({name: replace(view, peers=peers[name]) for name, view in views.items()})
+    def updated(view: View, reply: str) -> View:
+        view = replace(view, peers=parsing.with_disconnected(view.peers, lost))
+        return replace(view, last_heard={**parsing.last_pong_times(reply, view), **view.last_heard})
+
+    replies = await asyncio.gather(*map(ask, views))
+    lost = set().union(*map(parsing.silent_ids, replies)) - views.name_by_id.keys()
+    return Views(zip(views, map(updated, views.values(), replies), strict=True))
 
 
 async def _with_default_users(fleet: Asker, views: Views, until: float | None) -> Views:

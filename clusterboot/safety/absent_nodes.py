@@ -1,28 +1,39 @@
 """Advice on bringing back nodes that do not answer, without losing a key. Pure.
 
 There is no way to tell whether a stopped server's disk has older or newer data than the running nodes. So the
-advice starts a server only while all full syncs are on hold (see `held_syncs`). There are two exceptions, in
-which the disk is known to be outdated: a replica whose primary has kept running since the replica stopped,
-and a former primary after an ordinary failover (`nodes/failovers`).
+advice starts a server only while all full syncs are on hold (see `held_syncs`). The exceptions are in
+`ordinary_outages`, such as a replica whose primary has kept running, or a former primary after an ordinary
+failover (`nodes/failovers`).
 
 After any other failover, the former primary starts last, and only once its data directory has been copied.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
 
 from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS, STATUS
-from clusterboot.base.wording import duration, inflect, it_or_them, join_words, with_verb
+from clusterboot.base.wording import count_of, duration, inflect, join_words
 from clusterboot.errors import Cause, Problem, Remedy, Urgency, join_steps
-from clusterboot.nodes.borrowed import SYNC_DELAY
+from clusterboot.nodes.away import AwayNode
 from clusterboot.nodes.failovers import last_copy_reason
-from clusterboot.nodes.lost_primaries import find_lost_primaries, has_majority, is_electable, is_lost_to_all
-from clusterboot.nodes.ports import may_dial
+from clusterboot.nodes.lost_primaries import (
+    LostPrimary,
+    find_lost_primaries,
+    has_majority,
+    is_electable,
+    is_lost_to_all,
+    link_down_seconds,
+)
 from clusterboot.nodes.versions import missing_modules
-from clusterboot.nodes.views import Peer, View, Views, to_int
+from clusterboot.nodes.views import View, Views
 from clusterboot.safety import held_syncs
+from clusterboot.safety.ordinary_outages import (
+    new_server_remedy,
+    ordinary_remedies,
+    resume_step,
+    retire_remedy,
+)
 
 # After a downgrade, Valkey's log also suggests --fix for the newer version's AOF. That would truncate it.
 READ_LOG_STEP = (
@@ -34,80 +45,9 @@ READ_LOG_STEP = (
 )
 STOP_IF_RUNNING_STEP = f"if any of these servers is now running, stop here and {RERUN_STATUS}"
 HOLD_BEFORE_START_HINT = (
-    "do not start any server yet, because a server with older data would overwrite newer keys. If a server "
-    "exited right after it started, check its log. If the cause is a corrupted nodes.conf, delete that file "
-    "when a later step tells you to start the server. First, put all full syncs on hold"
+    "do not start any server yet, because a server with older data would overwrite newer keys. "
+    "First, put all full syncs on hold"
 )
-# Once its primary's sync delay has passed, a replica needs at most this many seconds to get its sync.
-_MAX_SYNC_SECONDS = 5
-
-
-class _Away(NamedTuple):
-    """A node that does not answer: the reason, its ID, and the other nodes' CLUSTER NODES lines about it."""
-
-    name: str
-    problem: Problem
-    id: str
-    lines: Collection[Peer]
-
-    @property
-    def down(self) -> bool:
-        """Whether nothing is listening at its address."""
-        return self.problem.cause in Cause.NOT_LISTENING
-
-    @property
-    def standalone(self) -> bool:
-        """Whether it is a member that is running without cluster support."""
-        return self.problem.cause is Cause.CLUSTER_DISABLED and bool(self.lines)
-
-    @property
-    def maybe_stopped(self) -> bool:
-        """Whether it may be stopped, rather than just unreachable from this machine."""
-        unseen = bool(self.lines) and not any(line.healthy for line in self.lines)
-        return self.down or (self.problem.cause in Cause.MAYBE_DEAD and unseen)
-
-    def was_replaced(self, views: Views) -> bool:
-        """Whether it was a primary whose slots now belong to other nodes."""
-        owns = any(line.is_replica or line.slots - views.served_slots for line in self.lines)
-        return is_lost_to_all(self.lines) and not owns and bool(views.served_slots)
-
-    def replicas_at_risk(self, views: Views) -> list[View]:
-        """Return the replicas with keys that would sync from any server started at this node's address."""
-        return [
-            view
-            for view in views.values()
-            if view.key_count and not view.in_sync
-            if view.me.primary_id == self.id or any(may_dial(view, line) for line in self.lines)
-        ]
-
-    def stranded_replicas(self, views: Views) -> list[str]:
-        """Return this node's replicas that have keys, but would get no slots if they were promoted.
-
-        They list no slots under this node. Such a replica is a former primary. It was cut off
-        from the cluster, and learned that this node had replaced it only after this node had died.
-        """
-        owns = any(line.slots - views.served_slots for line in self.lines) and is_lost_to_all(self.lines)
-        lines = ((view.name, view.line_for(self.id)) for view in self.replicas_at_risk(views))
-        return [name for name, line in lines if owns and line and not line.slots]
-
-    def is_outdated(self, views: Views) -> bool:
-        """Whether it is a replica that was in sync when it stopped, and its primary has kept running."""
-        primaries = {views.name_by_id.get(line.primary_id or "") for line in self.lines}
-        if len(primaries) != 1 or (name := primaries.pop()) is None or not views[name].me.slots:
-            return False
-        delay = to_int(views[name].config.get(SYNC_DELAY, ""))
-        return views[name].last_heard.get(self.id, 0) > delay + _MAX_SYNC_SECONDS
-
-
-def retire_remedy(members: Sequence[str], *, append: bool = False, command: str = REBALANCE) -> Remedy:
-    """Return the remedy that removes `members` from the cluster, which ends with `command`.
-
-    `append` means that the topology already has a `retire` list, so a second one would be an error.
-    """
-    entries = '", "'.join(members)
-    line = f"""add '"{entries}"' to 'retire' in""" if append else f"""add 'retire: ["{entries}"]' to"""
-    hint = f"{line} the topology, then run '{command}'"
-    return {"hint": hint, "retire": tuple(members), "commands": (command,)}
 
 
 def with_start_advice(
@@ -117,66 +57,36 @@ def with_start_advice(
 
     `has_retire` means that the topology already lists members under `retire`.
     """
-    nodes = [_Away(name, away[name], ids[name], views.lines_about(ids[name]).values()) for name in away]
+    nodes = [AwayNode(name, away[name], ids[name], views.lines_about(ids[name]).values()) for name in away]
     stopped = [node for node in nodes if node.maybe_stopped or node.standalone]
     if not stopped:
         return dict(away)
-    if not (views.served_slots or any(peer.slots for peer in views.lines)):
-        return {**away, **_no_slots_problems(stopped, views)}
-    former = [node for node in stopped if node.was_replaced(views) and not node.standalone]
-    copy_reason = last_copy_reason([node.id for node in former], views) if former else None
-    relevant = nodes if held_syncs.release_lines(views) else stopped
-    if former and not copy_reason and _all_outdated(relevant, former, views):
-        remedy, hidden = _rejoin_remedy(stopped, former, views, has_retire=has_retire), {"copies-held"}
-        advised = {node.name: _with_remedy(node, remedy, views) for node in stopped}
-        problems = {name: problem._replace(hides=problem.hides | hidden) for name, problem in advised.items()}
-    else:
-        first = [node for node in stopped if node not in former] or former
-        first = [node for node in first if node.standalone] or first
-        next_remedy = _next_remedy(first, stopped, views)
-        remedy = next_remedy or _former_primary_remedy(first, copy_reason, views, has_retire=has_retire)
-        problems = {node.name: _with_remedy(node, remedy, views) for node in first}
-        for node in (node for node in stopped if node not in first):
-            copy = f"{_copy_disk_step([node], copy_reason)}. Then " if copy_reason and node in former else ""
-            later = f"{copy}leave it alone for now, and follow the steps above first"
-            problems[node.name] = _with_remedy(node, {"hint": later}, views)
+    if not any(line.slots for line in views.lines) and not any(view.key_count for view in views.values()):
+        down = [node for node in stopped if node.down]
+        start = new_server_remedy(down)
+        return {**away, **{node.name: node.advised(start) for node in down}}
+    ordinary = ordinary_remedies(nodes, views, has_retire=has_retire)
+    remedies = ordinary or _recovery_remedies(stopped, views, has_retire=has_retire)
+    by_name = {node.name: node for node in stopped}
+    problems = {name: _with_remedy(by_name[name], remedy, views) for name, remedy in remedies.items()}
+    if ordinary:  # the advice releases any hold
+        problems = {name: old._replace(hides=old.hides | {"copies-held"}) for name, old in problems.items()}
     return problems | {name: problem for name, problem in away.items() if name not in problems}
 
 
-def _all_outdated(nodes: Sequence[_Away], former: Sequence[_Away], views: Views) -> bool:
-    """Whether `nodes` can simply start, given that the failovers of the `former` primaries were ordinary."""
-    ids = {node.id for node in former}
-
-    def is_outdated(node: _Away) -> bool:
-        in_shard = node.id in ids or (bool(node.lines) and all(line.primary_id in ids for line in node.lines))
-        outdated = in_shard or node.is_outdated(views)
-        return node.maybe_stopped and outdated and not node.replicas_at_risk(views)
-
-    must_hold = held_syncs.release_lines(views) and any(held_syncs.reasons_to_hold(views))
-    return all(map(is_outdated, nodes)) and not must_hold
-
-
-def _rejoin_remedy(
-    nodes: Sequence[_Away], former: Sequence[_Away], views: Views, *, has_retire: bool
-) -> Remedy:
-    """Return the advice after an ordinary failover: start the servers or, if they are gone, replace them."""
-    names, primaries = [node.name for node in nodes], [node.name for node in former]
-    release = "".join(f"\n  {line}" for line in held_syncs.release_lines(views))
-    running = [node.name for node in nodes if not node.down]
-    whose = inflect("its", names) if primaries == names else f"{join_words(primaries)}'s"
-    resume = f"resume {it_or_them(running)} or repair the network, and stop here"
-    server_steps = join_steps(
-        # With the hold, the next look would compare the keys, and take the deleted ones for lost writes.
-        release and f"release the hold on full syncs, which is no longer needed:{release}",
-        f"if {with_verb(running, 'is')} only paused or cut off, {resume}" if running else "",
-        f"start {join_words(names)} with {inflect('its', names)} data, and stop here: "
-        f"{inflect('it becomes', names)} {'a replica' if len(names) == 1 else 'replicas'}. Copy {whose} data "
-        "directory first if the last unreplicated writes matter",
-    )
-    remedy = retire_remedy([node.id for node in nodes], append=has_retire)
-    empty = "an empty server" if len(names) == 1 else "empty servers"
-    hint = f"if {inflect('it is', names)} gone, list {empty} under 'nodes' instead, {remedy['hint']}"
-    return {**remedy, "server_steps": server_steps, "hint": hint}
+def _recovery_remedies(stopped: Sequence[AwayNode], views: Views, *, has_retire: bool) -> dict[str, Remedy]:
+    """Return the remedy for each node, beginning with the nodes that must come back first."""
+    former = [node for node in stopped if node.was_replaced(views) and not node.standalone]
+    copy_reason = last_copy_reason([node.id for node in former], views) if former else None
+    first = [node for node in stopped if node not in former] or former
+    first = [node for node in first if node.standalone] or first
+    next_remedy = _next_remedy(first, stopped, views)
+    remedy = next_remedy or _former_primary_remedy(first, copy_reason, views, has_retire=has_retire)
+    remedies = {node.name: remedy for node in first}
+    for node in (node for node in stopped if node not in first):
+        copy = f"{_copy_disk_step([node], copy_reason)}. Then " if copy_reason and node in former else ""
+        remedies[node.name] = {"hint": f"{copy}leave it alone for now, and follow the steps above first"}
+    return remedies
 
 
 def with_status_first_hint(problem: Problem, views: Views, *, writes_keys: bool = False) -> Problem:
@@ -194,32 +104,37 @@ def with_status_first_hint(problem: Problem, views: Views, *, writes_keys: bool 
     return problem.with_hint(hint, commands=(STATUS,))
 
 
-def _with_remedy(node: _Away, remedy: Remedy, views: Views) -> Problem:
-    problem = node.problem
-    for primary in find_lost_primaries(views) if node.maybe_stopped else ():
-        if primary.id == node.id and not node.replicas_at_risk(views):
-            lost = f"no surviving node has the keys in its slots {primary.slots.summary}"
-            problem = problem._replace(message=f"{problem.message.removesuffix('.')}, and {lost}.")
-    return problem.with_hint(**remedy).with_remarks(*problem.remarks)._replace(urgency=Urgency.SERVER_STEP)
+def _with_remedy(node: AwayNode, remedy: Remedy, views: Views) -> Problem:
+    problem = node.advised(remedy)
+    if consequence := _consequence(node, views):
+        problem = problem._replace(message=f"{problem.message.removesuffix('.')}{consequence}.")
+    if not node.lines:  # an unlisted member may be this node, at another address
+        problem = problem._replace(hides=problem.hides | {"stranger"})
+    return problem._replace(urgency=Urgency.SERVER_STEP)
 
 
-def _no_slots_problems(nodes: Sequence[_Away], views: Views) -> dict[str, Problem]:
-    """Return the problems if no node knows of any slots, which means a new cluster or a power outage."""
-    names = [node.name for node in nodes]
-    if len(nodes) + len(views) < 2:
-        return {node.name: node.problem.as_server_step() for node in nodes}
-    # If a stopped node is a replica, it would sync from an empty server at its primary's address.
-    unheld = held_syncs.unheld_nodes(views.values())
-    holds = "".join(f"\n  {line}" for line in held_syncs.hold_lines(unheld))
-    protect = "it could lose that data by syncing from an empty node. First put full syncs on hold"
-    has_data = f"if {'this node has' if len(names) == 1 else 'these nodes have'} data from a cluster"
-    hold = f"if {with_verb(names, 'has')} data from a cluster, {protect}:{holds}" if holds else ""
-    start = f"{'then' if holds else f'{has_data},'} {held_syncs.start_held_step(names, views.values())}"
-    steps = join_steps(hold, start, READ_LOG_STEP, STOP_IF_RUNNING_STEP)
-    return {node.name: node.problem.with_hint_as_fallback(steps, "if a node has no data") for node in nodes}
+def _consequence(node: AwayNode, views: Views) -> str:
+    """Return the end of the message about a lost primary, which says where its keys are."""
+    primary = next((primary for primary in find_lost_primaries(views) if primary.id == node.id), None)
+    if primary is None or not node.maybe_stopped:
+        return ""
+    if replica := _likely_successor(primary, views):
+        return f". Its replica {replica.name} has {count_of(replica.key_count, 'key')}"
+    if node.replicas_at_risk(views):
+        return ""
+    if node.is_only_copy(views):
+        return f", and it has no replica to serve its slots {primary.slots.summary}"
+    others = "surviving" if node.down else "reachable"
+    return f", and no {others} node has the keys in its slots {primary.slots.summary}"
 
 
-def _next_remedy(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views) -> Remedy | None:
+def _likely_successor(primary: LostPrimary, views: Views) -> View | None:
+    """Return the replica with a lost primary's keys or, if none has received a write, any connected one."""
+    empty = (view for view in views.values() if view.me.primary_id == primary.id and not view.key_count)
+    return primary.successor or next((view for view in empty if link_down_seconds(view) is not None), None)
+
+
+def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: Views) -> Remedy | None:
     """Return what to do about `nodes`, which must come back before the rest of the `stopped` nodes.
 
     Returns None for former primaries that need nothing else done first.
@@ -243,33 +158,41 @@ def _next_remedy(nodes: Sequence[_Away], stopped: Sequence[_Away], views: Views)
     return None if former else _start_remedy(nodes, views)
 
 
-def _await_failover_remedy(nodes: Sequence[_Away], views: Views) -> Remedy | None:
+def _await_failover_remedy(nodes: Sequence[AwayNode], views: Views) -> Remedy | None:
     """Return advice to wait if replicas are about to be elected, or None.
 
     Their data is newer than the RDB file that their primary would load if it were started.
     """
     lost = [primary for primary in find_lost_primaries(views) if primary.id in {node.id for node in nodes}]
-    successors = [view for primary in lost if (view := primary.successor) and is_electable(view, views)]
-    undecided = [primary for primary in lost if not is_lost_to_all(views.outside_lines[primary.id].values())]
-    if not undecided or len(successors) < len(lost) or not has_majority(views, len(lost)):
+    likely = [(primary, view) for primary in lost if (view := _likely_successor(primary, views))]
+    successors = [view for _, view in likely if is_electable(view, views)]
+    if not lost or len(successors) < len(lost) or not has_majority(views, len(lost)):
         return None
-    if any(successor.info.get("aof_enabled") != "0" for successor in successors):
+    seconds = 2 * successors[0].node_timeout + 2
+    # Once a primary is flagged, `rescue` reports on the election, unless the shard has never had a write.
+    if all(
+        is_lost_to_all(views.outside_lines[primary.id].values())
+        and (primary.successor or (link_down_seconds(view) or 0) > seconds)
+        for primary, view in likely
+    ):
         return None
     names = join_words([view.name for view in successors])
-    wait = f"Wait up to {duration(2 * successors[0].node_timeout + 2)} for {names} to take over"
-    return {"hint": f"do not start any server yet. {wait}, then {RERUN_STATUS}"}
+    wait = f"up to {duration(seconds)} for {names} to take over, then {RERUN_STATUS}"
+    if all(node.paused for node in nodes):
+        return {"server_steps": resume_step([node.name for node in nodes]), "hint": f"wait {wait}"}
+    return {"hint": f"do not start any server yet. Wait {wait}"}
 
 
-def _steps_if_running(nodes: Sequence[_Away], views: Views) -> str:
+def _steps_if_running(nodes: Sequence[AwayNode], views: Views) -> str:
     """Return the steps for servers that may still be running, but are stuck or unreachable."""
-    silent = join_words([node.name for node in nodes if node.problem.cause is Cause.SILENT])
-    resume = f"if {silent} may just be paused or overloaded, resume the process or wait for it, and stop here"
-    kill = f"only if the process stays stuck, kill {silent} with 'kill -9'. Data not yet on disk is lost"
+    paused = [node.name for node in nodes if node.paused]
+    kill = f"only if the process stays stuck, kill {join_words(paused)} with 'kill -9'"
     network = held_syncs.repair_network_steps([node.name for node in nodes if not node.down], views)
-    return join_steps(resume, kill, network) if silent else network
+    stuck = (resume_step(paused), f"{kill}. Data not yet on disk is lost") if paused else ()
+    return join_steps(*stuck, network)
 
 
-def _start_remedy(nodes: Sequence[_Away], views: Views, *, held: bool = True) -> Remedy:
+def _start_remedy(nodes: Sequence[AwayNode], views: Views, *, held: bool = True) -> Remedy:
     """Return the steps to start members with their nodes.conf, or to replace members whose data is lost."""
     names = [node.name for node in nodes]
     start = f"start {join_words(names)} with {inflect('its', names)} data"
@@ -291,14 +214,14 @@ def _start_remedy(nodes: Sequence[_Away], views: Views, *, held: bool = True) ->
     return {"server_steps": server_steps, "hint": f"{RERUN_STATUS}{gone if replaceable else ''}"}
 
 
-def _copy_disk_step(nodes: Sequence[_Away], reason: str | None) -> str:
+def _copy_disk_step(nodes: Sequence[AwayNode], reason: str | None) -> str:
     """Return the step that saves the disks of former primaries before anything can overwrite them."""
     copy = f"copy the data directory of {join_words([node.name for node in nodes])} to a safe place"
     return f"{copy}. It may have the last copy of its keys, because {reason}" if reason else copy
 
 
 def _former_primary_remedy(
-    nodes: Sequence[_Away], copy_reason: str | None, views: Views, *, has_retire: bool
+    nodes: Sequence[AwayNode], copy_reason: str | None, views: Views, *, has_retire: bool
 ) -> Remedy:
     """Return the steps for former primaries whose keys may be needed; `copy_reason` is the reason, if known.
 

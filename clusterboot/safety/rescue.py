@@ -30,6 +30,7 @@ from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.safety import held_syncs
 from clusterboot.safety.absent_nodes import HOLD_BEFORE_START_HINT, READ_LOG_STEP, STOP_IF_RUNNING_STEP
 from clusterboot.safety.newer_replicas import key_loss_problem, newer_replica_problems, urgent_problem
+from clusterboot.safety.ordinary_outages import resume_step
 from clusterboot.topology import Auth
 
 # The cluster-migration-barrier that keeps replicas in their shards: a replica migrates only if its primary
@@ -46,13 +47,14 @@ def urgent_problems(
     alive = {ids[name] for name, failure in (away or {}).items() if failure.cause not in Cause.MAYBE_DEAD}
     stopped = (ids[name] for name, failure in (away or {}).items() if failure.cause is Cause.NOT_LISTENING)
     unnoticed = any(_is_unnoticed(node_id, views) for node_id in stopped)
+    paused = {name for name, failure in (away or {}).items() if failure.cause is Cause.SILENT}
     kinds = (
         newer_replica_problems(views),
         _rdb_ignored(views),
         _primaries_still_replicating(views),
         # Suggest no --take-over until the other nodes have noticed every stopped primary. Before that, the
         # suggested command would omit a primary that has just stopped.
-        () if unnoticed else _election_problems(views, names, alive),
+        () if unnoticed else _election_problems(views, names, alive, paused),
     )
     return next(filter(None, map(tuple, kinds)), ())
 
@@ -209,7 +211,9 @@ def _is_unnoticed(node_id: str, views: Views) -> bool:
     return any(line.slots for line in lines) and not is_lost_to_all(lines)
 
 
-def _election_problems(views: Views, names: Mapping[str, str], alive: Collection[str]) -> Iterator[Problem]:
+def _election_problems(
+    views: Views, names: Mapping[str, str], alive: Collection[str], paused: Collection[str]
+) -> Iterator[Problem]:
     """Yield one problem that covers every lost primary whose keys survive on a replica."""
     lost = sorted(find_lost_primaries(views), key=lambda primary: primary.slots.ranges)
     gone = [primary for primary in lost if is_lost_to_all(views.outside_lines[primary.id].values())]
@@ -242,6 +246,8 @@ def _election_problems(views: Views, names: Mapping[str, str], alive: Collection
     dead = [_name_of(primary, names) for primary in stuck]
     message = f"{with_verb(dead, 'is')} gone. {reason}."
     remedy = _promote_or_start_remedy(stuck, views, names)
+    if all(name in paused for name in dead):  # a paused process still has all its keys
+        remedy["server_steps"] = join_steps(resume_step(dead), remedy.get("server_steps") or "")
     yield urgent_problem("no-election", message, dead[0], first.name, **remedy)
 
 

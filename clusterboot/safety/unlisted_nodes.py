@@ -17,14 +17,15 @@ from functools import cached_property, partial
 from typing import NamedTuple
 
 from clusterboot.base.addresses import Endpoint, is_loopback_address
-from clusterboot.base.command_lines import STATUS
+from clusterboot.base.command_lines import REBALANCE, STATUS
 from clusterboot.base.slots import Slots, union
 from clusterboot.base.wording import count_of, inflect, it_or_them, join_few, join_words, with_verb
 from clusterboot.errors import Kind, Problem, Remedy, refusal
 from clusterboot.nodes.lost_primaries import is_lost_to_all
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.steps import connected_groups
-from clusterboot.safety.absent_nodes import retire_remedy
+from clusterboot.safety.held_syncs import release_lines
+from clusterboot.safety.ordinary_outages import retire_remedy
 from clusterboot.safety.rescue import give_up_keys_remedy
 
 FROM_BACKUP_STEP = (
@@ -184,7 +185,8 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
     nodes.sort(key=lambda node: (node.id not in last_copies, node.peer.ip, node.peer.port, node.id))
     # A topology has only one `retire` list, so all lost members share one hint. Running members are left out.
     to_retire = [node.id for node in nodes if node.id in gone - last_copies - replicas]
-    retire_gone = retire_remedy(to_retire, append=has_retire)
+    command = STATUS if release_lines(views) else REBALANCE  # `up` would wait for a held sync
+    retire_gone = retire_remedy(to_retire, append=has_retire, command=command)
     # A node that is away, and that no node lists at its address, may be one of these nodes: it may have
     # moved, or its name may not resolve.
     moved = sum(isinstance(node_id, UnknownId) for node_id in away)
@@ -267,6 +269,8 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
         view for view in views.values() if view.me.is_replica and view.me.primary_id not in views.name_by_id
     )
     hides = frozenset(("replica-out-of-sync", view.name) for view in orphans) | {"stranger"}
+    if suspect:  # the same run joins that node
+        hides |= {"not-met", "slots-missing"}
     peer = successor or suspect or address
     return refusal("ghost", message, names[0], peer, hides=hides, **remedy)._replace(server_steps=step)
 

@@ -62,8 +62,8 @@ def run(fleet: Late, wait: float, *, timeout: float | None = None, command: str 
     return play(lambda report: status(TOPOLOGY, fleet, seconds, wait=wait, report=report))
 
 
-def errors(ended: Run) -> list[tuple[str, str | None, str | None]]:
-    return [(problem.code, problem.node, last_step(problem)) for problem in ended.ended.problems]
+def errors(ended: Run) -> list[tuple[str, str | None, tuple[str, ...]]]:
+    return [(problem.code, problem.node, problem.remarks) for problem in ended.ended.problems]
 
 
 def test_a_run_waits_for_nodes_that_start_one_by_one() -> None:
@@ -83,13 +83,13 @@ def test_a_run_waits_for_nodes_that_start_one_by_one() -> None:
 
 def test_without_wait_a_node_that_is_away_ends_the_run_at_once() -> None:
     ended = run(Late({"b": [(1, REFUSED)]}), 0)
-    assert errors(ended) == [(REFUSED, "b", "do it")]
+    assert errors(ended) == [(REFUSED, "b", ())]
     assert (round(ended.seconds), ended.notes) == (0, [])
 
 
 def test_after_waiting_in_vain_every_missing_node_is_named_with_its_last_problem() -> None:
     ended = run(Late({"b": [(9, REFUSED), (FOREVER, SILENT)], "d": [(FOREVER, REFUSED)]}), 20)
-    waited = "do it; clusterboot waited 20 s for it"
+    waited = ("clusterboot waited 20 s for it",)
     assert errors(ended) == [(SILENT, "b", waited), (REFUSED, "d", waited)]
     assert ended.ended.exit is Exit.NODE
     assert 20 <= ended.seconds < 21
@@ -101,8 +101,8 @@ def test_a_problem_that_does_not_pass_ends_the_waiting_at_once_and_comes_first(c
     fleet = Late({"a": [(FOREVER, REFUSED)], "b": [(FOREVER, SILENT)], "c": [(9, REFUSED), (99, PASSWORD)]})
     ended = run(fleet, 60, command=command)
     problems = ended.ended.problems if command == "up" else ended.ended.verdict.reasons
-    told = [(problem.code, last_step(problem)) for problem in problems if problem.node in ("a", "b", "c")]
-    assert sorted(told[:3]) == [(REFUSED, "do it"), (SILENT, "do it"), (PASSWORD, "do it")]
+    told = [(problem.code, problem.remarks) for problem in problems if problem.node in ("a", "b", "c")]
+    assert sorted(told[:3]) == [(REFUSED, ()), (SILENT, ()), (PASSWORD, ())]
     assert command == "status" or told[0][0] == PASSWORD
     assert 9 < ended.seconds < 11
 
@@ -126,7 +126,7 @@ def test_a_run_that_waited_for_nodes_is_ready_after_they_came(
 
 def test_a_time_limit_bounds_the_wait_and_leaves_time_to_name_the_nodes() -> None:
     ended = run(Late({"b": [(FOREVER, REFUSED)]}), 60, timeout=10)
-    assert errors(ended) == [(REFUSED, "b", "do it; clusterboot waited 8.3 s for it")]
+    assert errors(ended) == [(REFUSED, "b", ("clusterboot waited 8.3 s for it",))]
     assert ended.seconds < 10
 
 
@@ -305,8 +305,3 @@ def test_a_run_continues_while_something_has_changed_a_moment_ago(
     fleet.instead = instead
     ended = run(fleet, 50, command="status") if command == "status" else up(fleet, timeout=60.0)
     assert isinstance(ended.ended, UpResult) or ended.ended.verdict.ready, ended.ended
-
-
-def last_step(problem) -> str:
-    """The advice for a new server. The steps before it apply to a server that has data."""
-    return problem.advice.rpartition("if a node has no data, ")[2]

@@ -62,7 +62,7 @@ def test_a_machine_with_a_primary_and_another_shards_replica_gets_one_advice() -
 
 def test_a_former_primary_that_does_not_answer_may_only_be_cut_off() -> None:
     problem = advice(failed_over(), why=node_problem("connect-timeout", "a did not answer."))["a"]
-    assert problem.advice.startswith("1. if a is only paused or cut off, resume it or repair the network")
+    assert problem.advice.startswith("1. start a with its data, or repair the network to it, and stop")
     assert "nodes.conf" not in problem.advice
 
 
@@ -106,6 +106,16 @@ def test_a_disk_that_may_be_the_last_copy_is_copied_first(info, keys, restarted,
     assert merge.endswith("Deleted keys and older values may come back")
     assert (problem.retire, problem.commands) == ((world["a"].id,), (REBALANCE,))
     assert advice(world, restarted=restarted, hold=True)["a"].commands == (STATUS,)
+
+
+@pytest.mark.parametrize(("elected", "first"), [(True, "start"), (False, "copy")])
+def test_an_empty_successor_is_no_alarm_if_it_was_elected_and_other_shards_are_empty(elected, first) -> None:
+    world = failed_over()
+    world["A"].keys = world["b"].keys = 0
+    views = living(world)
+    votes = {"cluster_stats_messages_auth-ack_received": "2"} if elected else {}
+    views["A"] = replace(views["A"], cluster=votes, config={"cluster-replica-validity-factor": "10"})
+    assert with_start_advice({"a": DOWN}, ids(world, "a"), views)["a"].advice.startswith(f"1. {first}")
 
 
 def test_slots_that_were_given_away_are_noticed_after_a_later_failover() -> None:

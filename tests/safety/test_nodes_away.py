@@ -112,7 +112,7 @@ def test_a_replica_just_starts_if_its_primary_has_not_restarted_since(heard, saf
     world = shards("A")
     views = living(world)
     views["a"] = replace(views["a"], last_heard={world["A"].id: heard})
-    assert str(way_out(world, "A", views)["A"].server_steps).startswith("start A with its data\n") == safe
+    assert str(way_out(world, "A", views)["A"].server_steps).startswith("start A with its data, and") == safe
 
 
 def test_no_empty_server_starts_at_an_address_that_a_replica_with_keys_follows() -> None:
@@ -131,7 +131,7 @@ def test_a_replica_that_does_not_list_the_slots_of_its_dead_primary_restarts_wit
 def test_a_server_that_is_stuck_is_killed_only_as_a_last_resort() -> None:
     world, silent = shards("aA"), Problem("not-answering", "it does not answer.")
     wait, kill, *_ = str(way_out(world, "aA", held(living(world)), silent)["a"].server_steps).splitlines()
-    assert wait.endswith("resume the process or wait for it, and stop here")
+    assert wait.endswith("if they are paused, or wait if they are busy, and stop here")
     assert kill.startswith("only if the process stays stuck, kill a and A with 'kill -9'")
 
 
@@ -140,24 +140,6 @@ def test_a_member_without_cluster_support_is_restarted_and_not_given_up() -> Non
     problem = way_out(world, "aA", held(living(world)), standalone)["a"]
     assert str(problem.server_steps).startswith("set 'cluster-enabled yes' in the config file of a and A")
     assert "empty" not in problem.advice
-
-
-def test_after_a_power_failure_all_start_with_their_copies_held() -> None:
-    advice = way_out(shards("aAbBcC"), "aAbBcC")["a"].advice
-    assert (
-        f"(on Redis 6.2, omit the last one), which keep replicas from syncing with them:\n   {OPTIONS}"
-        in advice
-    )
-    assert advice.endswith("4. if a node has no data, start it")
-
-
-def test_empty_nodes_are_held_before_a_server_with_data_starts_beside_them() -> None:
-    views = fresh(FOUR).views("abc")
-    first, hold, start, *_ = str(
-        with_start_advice({"d": _DOWN}, {"d": "?d"}, views)["d"].server_steps
-    ).splitlines()
-    assert first.startswith("if d has data from a cluster")
-    assert (hold.strip(), start[:12]) == (on("abc", HOLD), "then start d")
 
 
 def test_a_server_is_told_of_the_modules_of_the_others() -> None:

@@ -49,7 +49,7 @@ _COMMAND = re.compile(r"(clusterboot|redis-cli|REDISCLI_AUTH=)")
 # Steps that need no action here: there is no backup, every node is in its cluster's topology, and servers
 # always start with cluster-enabled yes.
 _NOTHING_TO_DO = re.compile(
-    r"if .*stop here|make sure that|copy the data|set 'cluster-enabled yes'|correct the problems"
+    r"(if|resume) .*stop here|make sure that|copy the data|set 'cluster-enabled yes'|correct the problems"
 )
 _ANNOUNCED = "may come back"
 _URGENT = re.compile(r"in seconds|within \d+ s\.|now\.|once the hold is released")
@@ -238,11 +238,11 @@ class Person:
         for step in filter(self.applies, advice.steps):
             self.note(f"    · {' '.join(step.split())[:130]}")
             self.warned |= _ANNOUNCED in step
-            if self.on_servers(step):
+            if self.follow_explanation(step) or self.on_servers(step):
                 return True
         self.warned |= _ANNOUNCED in advice.message + advice.hint
         if re.match("if (it is|they are) gone, list (an )?empty server", advice.hint):
-            self.start_empty(former)
+            self.start_empty(self.named(advice.steps[-1]))
         retire = self.world.retire[self.cluster]
         retire += [member for member in advice.retire if member not in retire]
         self.world.write_file(self.cluster)
@@ -284,10 +284,9 @@ class Person:
         if "repair the network" in sentence:
             cut = any(index in world.cut and world.runs(index) for index in named) or "between" in sentence
             world.heal() if cut else None
-            return cut and stop
-        if re.match(
-            r"(if .* (data from a cluster|no keys), |then )?start .* with (its|their) data", sentence
-        ):
+            if cut or not sentence.startswith("start "):
+                return cut and stop
+        if re.match(r"(if .* no keys, )?start .* with (its|their) data", sentence):
             older = "Redis 6.2, omit the last" in sentence and self.servers.kind == "redis62"
             self.options = below.split()[: -2 if older else None]
             self.start(index for index in named if index not in world.lost_disks)
@@ -297,8 +296,8 @@ class Person:
             for index in broken:
                 world.repairs.pop(index)()
             self.start(broken)
-        elif "start an empty server" in sentence or "no data, start the server" in sentence:
-            self.start_empty(named or self.cluster.members)
+        elif "start an empty server" in sentence:
+            self.start_empty(named)
         elif sentence.startswith("if any of these servers is now running"):
             return self.started
         elif sentence.startswith("delete nodes.conf"):
@@ -307,6 +306,23 @@ class Person:
         else:
             return self._other_step(sentence, below.strip(), named) and stop
         return False
+
+    def follow_explanation(self, step: str) -> bool:
+        """Follow `explain` if a step refers to it for servers that once held data; return whether it does."""
+        if not (explain := re.search(r"ever held cluster data, read '(.*?)' first", step)):
+            return False
+        indexes = self.named(step) or self.cluster.members
+        text = " ".join(self.shell(explain[1]).stdout.split())
+        hold, start = re.findall(r" 1\. (.*) 2\. (.*) 3\. ", text)[0]
+        usable = 2 if self.servers.kind == "redis62" else 3
+        [call] = re.findall(r"'(clusterboot call .*? SET) ", hold)
+        for setting in re.findall(r"(repl-\S+ \w+)'", hold)[:usable]:
+            self.type(f"{call.replace('FILE', str(self.cluster.file))} {setting}")
+        self.options = re.findall(r"'(--.*?)'", start)[0].split()[: 2 * usable]
+        self.start(index for index in indexes if index not in self.world.lost_disks)
+        if not self.started:
+            self.start_empty(indexes)
+        return True
 
     def _other_step(self, sentence: str, command: str, named: Sequence[int]) -> bool:
         """Perform one of the rarer steps; return whether it applied."""
