@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from clusterboot import render
 from clusterboot.base.passwords import SECRET_SETTINGS, mask_password
-from clusterboot.commands.connect import ConnectOptions, load_access
+from clusterboot.commands.connect import ConnectOptions, load_access, note_default_file
 from clusterboot.commands.node_arguments import chosen_nodes
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
@@ -23,6 +23,14 @@ from clusterboot.wire.replies import hide_secrets
 
 if TYPE_CHECKING:
     from clusterboot.wire.client import Fleet
+
+# Hints change these settings temporarily. In a config file, a hold would delay every later full sync by an
+# hour, and the value that releases a hold would replace the user's own.
+_TEMPORARY_SETTINGS = {
+    *("repl-diskless-sync", "repl-diskless-sync-delay", "repl-diskless-sync-max-replicas"),
+    *("cluster-migration-barrier", "min-replicas-to-write", "cluster-slot-stats-enabled"),
+    *("proto-max-bulk-len", "client-query-buffer-limit", "slot-migration-max-failover-repl-bytes"),
+}
 
 
 def call(
@@ -41,6 +49,7 @@ def call(
         raise usage_error("--primaries, --replicas and --node cannot be combined.", "use only one of them")
     role = "primary" if primaries else "replica" if replicas else None
     access = load_access(file, options, check=partial(chosen_nodes, nodes))
+    note_default_file(shell.note, file, access.topology)
 
     async def work(fleet: Fleet) -> CallResult:
         topology = access.topology
@@ -72,7 +81,9 @@ def call(
         if not shell.json:
             shell.fail("call", result.errors)
     elif [word.upper() for word in command[:2]] == ["CONFIG", "SET"]:
-        shell.note("this change lasts until a server restarts; CONFIG REWRITE makes it permanent")
+        temporary = any(setting.lower() in _TEMPORARY_SETTINGS for setting in command[2::2])
+        rewrite = "" if temporary else "; CONFIG REWRITE makes it permanent"
+        shell.note(f"this change lasts until a server restarts{rewrite}")
     return worst_exit(error.exit for error in result.errors)
 
 

@@ -76,6 +76,15 @@ def default_file(hint: str = "name a topology file; 'clusterboot init' writes on
     return DEFAULT_FILE
 
 
+def note_default_file(note: Callable[[str], None], file: Path, topology: Topology) -> None:
+    """Name the cluster if `file` came from `default_file`, because the working directory chose it."""
+    if file is DEFAULT_FILE:  # a path that the user typed may be equal, but is another object
+        first, *others = topology.nodes
+        nodes = first.address + (f" and {len(others)} more" if others else "")
+        cluster = f"cluster {topology.name}" if topology.name else "the cluster"
+        note(words.sanitize(f"using {file}: {cluster} at {nodes}", words.MAX_MESSAGE))
+
+
 class ConnectOptions(NamedTuple):
     """The options shared by all commands that connect to nodes; `timeout` and `wait` are in seconds."""
 

@@ -65,6 +65,12 @@ def test_a_dead_node_is_an_error_and_the_others_answer(start: Start) -> None:
     file = two.file(auth={"password": "a secret"})
     changed = run("call", file, "--", "CONFIG", "SET", "masterauth", "another")
     assert "CONFIG REWRITE makes it permanent" in changed.err
+    two.file("topology.yaml", auth={"password": "a secret"})
+    hold = ("--", "CONFIG", "SET", "repl-diskless-sync-delay", "3600")
+    named, default = run("call", "topology.yaml", *hold, cwd=two.folder), run("call", *hold, cwd=two.folder)
+    assert named.err == "this change lasts until a server restarts\n"
+    assert default.err == f"using topology.yaml: the cluster at {two.addresses[0]} and 1 more\n{named.err}"
+    assert default.out == named.out
     for setting in ("requirepass", "masterauth"):
         outcome = run("call", file, "--", "CONFIG", "GET", setting)
         assert outcome.out == f"2 nodes\n{setting}\n*****\n"
