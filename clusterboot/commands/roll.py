@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 import shlex
 import signal
 import subprocess
@@ -16,7 +17,7 @@ from pathlib import Path
 from clusterboot import render
 from clusterboot.base.passwords import mask_password
 from clusterboot.base.wording import count_of
-from clusterboot.commands.connect import ConnectOptions, load_access, open_fleet
+from clusterboot.commands.connect import ConnectOptions, load_access, note_default_file, open_fleet
 from clusterboot.commands.node_arguments import chosen_nodes
 from clusterboot.commands.process import run_async, set_output_timeout, without_option
 from clusterboot.commands.shell import Shell
@@ -30,6 +31,8 @@ from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import poll_while
 
 _PLACEHOLDERS = ("host", "port", "name", "zone")
+# A word in braces, other than a shell's ${word}, curl's %{word} or a template's {{word}}.
+_BRACED_WORD = re.compile(r"(?<![$%{])\{( ?[A-Za-z_]{1,12} ?)\}")
 # Runs a command and exits with its status. If a signal killed it, the status is 128 + n, as in a shell.
 _WRAPPER_SCRIPT = """
 import subprocess, sys
@@ -59,6 +62,7 @@ def roll(
     access = load_access(file, options, check=lambda topology: _restart_commands(command, nodes, topology))
     commands = _restart_commands(command, nodes, access.topology)
     topology, deadline = access.topology, access.deadline
+    note_default_file(shell.note, file, topology)
     # The limit applies to each wait without progress. The user's command has no limit.
     set_output_timeout(lambda: deadline.seconds, results=False)
     restarter = _Restarter(shell, command, time.time() if since_seconds is None else since_seconds)
@@ -100,11 +104,26 @@ def _restart_commands(command: Sequence[str], nodes: Sequence[str], topology: To
     names = chosen_nodes(nodes, topology._replace(retire=()))
     argv = {node.name: _fill_placeholders(command, node) for node in topology.nodes}
     lines = {name: shlex.join(argv[name]) for name in names}
-    if len({*lines.values()}) < len(lines):
-        hint = "identify the node in the command with {name}, or with {host} and {port}"
+    ambiguous = len({*lines.values()}) < len(lines)
+    _check_placeholders(command, ambiguous=ambiguous)
+    if ambiguous:
+        hint = "identify the node in the command with {name}, or with both {host} and {port}"
         raise usage_error("the command is the same for several nodes.", hint)
     guardian_client.find_command(argv[names[0]][0])
     return lines
+
+
+def _check_placeholders(command: Sequence[str], *, ambiguous: bool) -> None:
+    """Raise UsageError for a misspelled placeholder.
+
+    Any other word in braces may belong to the command, as in awk '{print}'. It counts as a mistake only if
+    the command is `ambiguous`: the same for several nodes.
+    """
+    for word in _BRACED_WORD.findall(" ".join(command)):
+        meant = [field for field in _PLACEHOLDERS if sorted(field) == sorted(word.strip().lower())]
+        if word not in _PLACEHOLDERS and (meant or ambiguous):
+            hint = f"did you mean {{{meant[0]}}}?" if meant else "use {host}, {port}, {name} or {zone}"
+            raise usage_error(f"{{{word}}} in the command is not a placeholder.", hint)
 
 
 def _fail(shell: Shell, error: ClusterbootError, restarter: _Restarter) -> Exit:

@@ -23,6 +23,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from clusterboot.base.background import python_command
+from clusterboot.base.passwords import mask_password
 from clusterboot.errors import ClusterbootError, Exit
 from clusterboot.local import cleanup
 
@@ -220,9 +221,12 @@ def find_command(name: str) -> str:
     if name and reason:
         raise _not_executable_error(name, reason)
     hint = "check its name; the command after -- is run without a shell"
+    if " " in name:
+        hint = "the command after -- is run without a shell, so put 'sh -c' before a quoted command line"
     if os.path.isfile(name):  # noqa: PTH113
         hint = f"use ./{name} to run the file in the current directory"
-    raise CommandNotFound.of("command-not-found", f"{name}: command not found.", hint=hint)
+    shown = mask_password(name) if " " in name else name
+    raise CommandNotFound.of("command-not-found", f"{shown}: command not found.", hint=hint)
 
 
 def _not_executable_error(name: str, reason: str) -> CommandNotStarted:

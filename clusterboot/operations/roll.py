@@ -36,16 +36,16 @@ from clusterboot.plan.restart_order import Restart, upgrade_note
 from clusterboot.plan.steps import Failover
 from clusterboot.rebalance.role_changes import fail_over, wait_for_resync
 from clusterboot.results import RecordAddedKeys, RollResult, SaveValue, UpResult
-from clusterboot.safety.absent_nodes import READ_LOG_STEP
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import INFO_PERSISTENCE, Asker, now
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import loading_problem
 
 _POLL_SECONDS = 0.1
+# Starting the server is safe, because it owns no slots and so no replica syncs from it.
+_START_STEP = "start it with its data (if it exits, see its log and 'clusterboot explain restart-failed')"
 _SERVER_STEPS = {
-    # Starting the server is safe, because it owns no slots and so no replica syncs from it.
-    Cause.NOT_LISTENING: f"check its log, and start it again with its data; {READ_LOG_STEP}",
+    Cause.NOT_LISTENING: f"{_START_STEP}, and make sure that your command starts the server again",
     # The other nodes still log in to this node with the old password, and `roll` needs every node to work.
     Cause.WRONG_LOGIN: "start it again with the other nodes' password, which a restart must not change",
 }
@@ -271,15 +271,30 @@ async def _restart(request: RollRequest, name: str, views: Views, finished: Iter
     # The command keeps running if this run is killed. It keeps the lock's connections open, so that no other
     # run can give the node slots while it restarts.
     if status := await request.restart(node, request.lock.descriptors() if request.lock is not None else ()):
-        # A service manager's command also fails if the server exits at startup, so check the server too.
-        away = await _why_not_back(request.fleet, before)
-        message = f"the command for {name} failed with exit status {status}."
-        problem = node_problem("restart-failed", message, name, hint="check the command's output")
-        raise NodeFailed(problem.with_remarks(_startup_hint(before, away[0]) if away else ""))
+        raise NodeFailed(await _failed_command_problem(request.fleet, before, status))
     await _wait_until_back(request, before)
     after = (await look_at(request.fleet, [name])).all_views[name]
     if concern := next(_restart_problems(before, after, [views[other] for other in finished]), None):
         raise NodeFailed(concern)
+
+
+async def _failed_command_problem(fleet: Asker, before: View, status: int) -> Problem:
+    """Return the problem for a command that failed, with the state in which it left the server."""
+    away = await _why_not_back(fleet, before)
+    if away and away[0].cause is Cause.HUNG_UP:  # that may have been the connection to the old process
+        away = await _why_not_back(fleet, before)
+    step, hint = None, "fix the command (see its output), and finish its work on this node by hand"
+    if away is None or away[0].cause is Cause.LOADING:
+        state = "but the node has restarted"
+    elif away[0].kind is Kind.NOT_RESTARTED:
+        state, hint = "and the node has not restarted", "fix the command (see its output)"
+    elif away[0].cause in Cause.MAYBE_DEAD:
+        state = "and the node " + ("is down" if away[0].cause is Cause.NOT_LISTENING else "does not answer")
+        step = _START_STEP
+    else:
+        state, step = f"and {away[0].message.removesuffix('.')}", away[0].advice
+    message = f"the command for {before.name} failed with exit status {status}, {state}."
+    return node_problem("restart-failed", message, before.name, hint=hint, server_steps=step)
 
 
 def _restart_problems(before: View, after: View, finished: Iterable[View]) -> Iterator[Problem]:
@@ -329,18 +344,11 @@ async def _why_not_back(fleet: Asker, before: View) -> tuple[Problem, int] | Non
         [problem] = failed.problems
         if problem.cause in _SERVER_STEPS:
             problem = problem.with_hint(server_steps=_SERVER_STEPS[problem.cause])
-        return problem.with_remarks(_startup_hint(before, problem)), 0
+        return problem, 0
     if fields.get("run_id", before.run_id) == before.run_id:
         message = f"{name} has not restarted: it is still the same process."
-        hint = "check the command's output"
+        hint = "check the command's output, and make sure that it restarts this server"
         return node_problem("not-restarted", message, name, hint=hint, kind=Kind.NOT_RESTARTED), 0
     if fields.get("loading") == "1":
         return loading_problem(name), to_int(fields.get("loading_loaded_bytes", ""))
     return None
-
-
-def _startup_hint(before: View, away: Problem) -> str:
-    """Return the setting that a newer version needs, if the server seems to have failed to start."""
-    # A server that failed to start does not always refuse connections. Behind a proxy, or with a hostname
-    # that disappears with the server, any cause in UNREACHED is possible.
-    return upgrade_note(before) if away.cause in Cause.UNREACHABLE else ""

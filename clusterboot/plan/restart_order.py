@@ -10,16 +10,16 @@ If no time is given, a node is done if it runs the newest version while some oth
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from clusterboot.base.addresses import BUS_PROTECTED_MODE
-from clusterboot.base.command_lines import UP
+from clusterboot.base.command_lines import UP, call_lines
 from clusterboot.base.slots import NO_SLOTS
-from clusterboot.base.wording import join_few, join_words
+from clusterboot.base.wording import join_few
 from clusterboot.errors import Problem, refusal
 from clusterboot.nodes.masterauth import masterauth_refusals
-from clusterboot.nodes.views import View, Views
+from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.plan.steps import Failover
 from clusterboot.topology import Node, Role, Topology
 
@@ -72,7 +72,7 @@ def upgrade_note(view: View) -> str:
     """
     if view.kind == "valkey" or needs_unprotected_bus(view) or view.config.get("tls-cluster") == "yes":
         return ""
-    return f"Redis 8.12 and later start only with '{BUS_PROTECTED_MODE} no' in the config file"
+    return f"if you are upgrading to Redis 8.12 or later, the config file needs '{BUS_PROTECTED_MODE} no'"
 
 
 def plan_restarts(topology: Topology, views: Views, done: Collection[str]) -> tuple[Step, ...]:
@@ -156,10 +156,7 @@ def restart_refusals(
     shards = {primary_ids[step.node] for step in steps}
     affected = {name: least for name, least in needed.items() if primary_ids[name] in shards}
     if blocked := [name for name, least in affected.items() if 0 < replicas[primary_ids[name]] <= least]:
-        names = join_few(blocked)
-        message = f"{names} would reject writes while a replica restarts, because of min-replicas-to-write."
-        hint = f"run 'CONFIG SET min-replicas-to-write 0' on {join_words(blocked)} for these restarts only"
-        yield refusal("writes-would-stop", message, blocked[0], hint=hint)
+        yield _writes_refusal(blocked, views)
     after_failover = {step.peer: step.node for step in steps if isinstance(step, Failover)}
     yield from masterauth_refusals(after_failover, views, nodes)
     for step in steps:
@@ -171,3 +168,20 @@ def restart_refusals(
                 step.node,
                 hint=f"add a replica to the topology and run '{UP}', then run this command again",
             )
+
+
+def _writes_refusal(blocked: Sequence[str], views: Views) -> Problem:
+    """Return the refusal for min-replicas-to-write, with the lines that turn it off and restore it."""
+    names, setting = join_few(blocked), "min-replicas-to-write"
+    message = f"{names} would reject writes while a replica restarts, because of min-replicas-to-write."
+    problem = refusal("writes-would-stop", message, blocked[0])
+    # A restarted replica has the value from its config file again, and is then promoted.
+    hint = f"for these restarts only, set {setting} to 0, both in any config file that sets it and at runtime"
+    if not all(setting in views[name].config for name in blocked):  # CONFIG is denied, so `call` would fail
+        return problem.with_hint(f"{hint}. Note its value first, and restore it afterward")
+    everywhere = len(blocked) == len(views)
+    lower = call_lines({name: [f"CONFIG SET {setting} 0"] for name in blocked}, all_nodes=everywhere)
+    originals = {name: [f"CONFIG SET {setting} {to_int(views[name].config[setting])}"] for name in blocked}
+    restore = call_lines(originals, all_nodes=everywhere)
+    lines = (*lower, "rerun 'roll'. Afterward, restore the config files and run:", *restore)
+    return problem.with_hint(f"{hint}:", commands=lower, extra_lines=lines)

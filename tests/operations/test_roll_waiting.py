@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from clusterboot.commands import roll as command
-from clusterboot.errors import Exit, NodeFailed, Problem
+from clusterboot.errors import Exit, NodeFailed, Problem, UsageError
 from clusterboot.events import Event, Note
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
@@ -66,3 +66,42 @@ def test_the_command_that_continues_never_comes_between_a_hint_and_its_lines(rem
     failed.partial_result = RollResult(topology("a"), (), (), ())
     shell = SimpleNamespace(fail=lambda name, problems, document: format_advice(problems[0]))
     assert command._fail(shell, failed, SimpleNamespace(begun=True, resume_command="resume")) == shown
+
+
+@pytest.mark.parametrize(
+    ("replies", "state"),
+    [
+        (["connection-lost", "connection-refused"], "and the node is down"),
+        (["connect-timeout"], "and the node does not answer"),
+        (["connection-lost", "run_id:new"], "but the node has restarted"),
+        (["run_id:"], "and the node has not restarted"),
+    ],
+)
+def test_a_failed_command_says_what_became_of_the_node(replies: list[str], state: str) -> None:
+    remaining = iter(replies)
+
+    async def ask(name: str, *commands: Command) -> list[Reply]:
+        if (reply := next(remaining)).startswith("run_id"):
+            return [reply]
+        raise NodeFailed.of(reply, "It fails.")
+
+    problem = virtual_clock.run(roll._failed_command_problem(SimpleNamespace(ask=ask), BEFORE, 7))
+    assert problem.message == f"the command for a failed with exit status 7, {state}."
+    assert problem.advice.startswith("1. start it") == ("restarted" not in state)
+
+
+@pytest.mark.parametrize(
+    ("words", "hint"),
+    [("{prot}", "did you mean {port}?"), ("{name} {HOST}", "did you mean {host}?"), ("{ip}", "use {host}, ")],
+)
+def test_a_wrong_placeholder_is_named(words: str, hint: str) -> None:
+    with pytest.raises(UsageError, match="is not a placeholder") as raised:
+        command._restart_commands(["echo", words], (), topology("a", "b"))
+    assert raised.value.problems[0].advice.startswith(hint)
+
+
+def test_the_commands_own_braces_are_kept() -> None:
+    own = "${PORT} {print} {{.Name}} {{Name}} {}"
+    assert (
+        command._restart_commands(["echo", "{name}", own], (), topology("a", "b"))["a"] == f"echo a '{own}'"
+    )

@@ -127,3 +127,13 @@ def test_an_upgrade_to_redis_8_12_needs_a_new_setting(
 ) -> None:
     view = replace(shards()["a"], info=info, config=config)
     assert ("'cluster-bus-port-protected-mode no'" in upgrade_note(view)) == needs
+
+
+def test_the_hint_restores_each_nodes_own_min_replicas_to_write() -> None:
+    views, needed = shards(), {"a": 2, "b": 1}
+    for name, least in needed.items():
+        views[name] = replace(views[name], config={"min-replicas-to-write": str(least)})
+    [problem] = restart_refusals(plan_restarts(topology(*views), views, set()), views, needed)
+    line = "clusterboot call TOPOLOGY --node {} -- CONFIG SET min-replicas-to-write {}".format
+    assert problem.commands == (line("a --node b", 0),)
+    assert problem.extra_lines[-2:] == (line("a", 2), line("b", 1))

@@ -184,8 +184,7 @@ def test_a_node_that_does_not_return_stops_roll_and_the_next_run(start: Start) -
         assert failed.named() == [("connection-refused", lost, None)]
         hint = failed.json()["errors"][0]["hint"]
         assert "--since 20" in hint
-        # If the command installs that version, it must also write this line.
-        assert "Redis 8.12 and later start only with 'cluster-bus-port-protected-mode no' in" in hint
+        assert hint.startswith("start it with its data")
         again = run("roll", file, "--timeout", "2", "-o", "json", *unit.command, exit=5)
         assert again.named() == failed.named()
         assert unit.restarted == [lost]
@@ -306,11 +305,11 @@ def test_roll_refuses_wrong_commands_and_clusters_before_the_first_restart(start
     two.configure({"min-replicas-to-write": "0"})
     looked = run("roll", file, "--dry-run", *command)
     dry = looked.out
-    assert "Redis 8.12 and later start only with" in looked.err
+    assert "if you are upgrading to Redis 8.12" in looked.err
     assert f"1. restart {b}\n      sh -c 'exit 7' {two.ports[1]}\n   2. {b} takes over from {a}\n" in dry
     assert run("roll", file, "-o", "json", *command, exit=5).codes() == ["restart-failed"]
     killing = ("--", "sh", "-c", 'kill -9 "$0" && exit 1 # $1', two.servers.processes[1].pid, "{port}")
-    assert "Redis 8.12 and later" in run("roll", file, *map(str, killing), exit=5).err
+    assert "start it with its data" in run("roll", file, *map(str, killing), exit=5).err
     for words, message in (
         (("--",), "no command was given."),
         (("--", "true"), "the command is the same for several nodes."),
