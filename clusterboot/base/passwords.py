@@ -14,6 +14,7 @@ PASSWORD_AFTER_KEYWORD = re.compile(
     re.IGNORECASE | re.DOTALL,
 )
 _PLAIN_ADDRESS = re.compile(r"[\w.:\[\]-]+:[0-9]+(@[0-9]+)?")
+_PLAIN_NODE = re.compile(r"([\w.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5}([-@][0-9]{1,5})?)?")
 
 
 def may_be_secret(setting: str) -> bool:
@@ -29,3 +30,8 @@ def mask_password(argument: str) -> str:
     if PASSWORD_AFTER_KEYWORD.search(login):  # the @ may be part of the password
         return "*****"
     return ("*****@" if at else "") + PASSWORD_AFTER_KEYWORD.sub(r"\1*****", rest)
+
+
+def mask_node(argument: str) -> str:
+    """Return an argument that is just a name, ID or address. Any other may hold a password, so is hidden."""
+    return argument if _PLAIN_NODE.fullmatch(argument) else "*****"

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from functools import partial
 
 from clusterboot.base.addresses import Endpoint
-from clusterboot.base.passwords import mask_password
+from clusterboot.base.passwords import mask_node
 from clusterboot.base.slots import NO_SLOTS
 from clusterboot.base.wording import inflect, it_or_them, join_few, join_words
 from clusterboot.control.act import command_for
@@ -71,7 +71,7 @@ class TakeoverStage:
         for given in named:
             ids = self._find_node(given)
             if not ids and (gone := [*map(_address_or_id, find_lost_primaries(self._last_look.views))]):
-                message = f"--take-over {mask_password(given)}: no member knows this node."
+                message = f"--take-over {mask_node(given)}: no member knows this node."
                 raise usage_error(message, f"name the primaries whose slots are unserved: {join_words(gone)}")
             self._gone |= ids
         if self._gone and not run.dry_run:
@@ -84,7 +84,7 @@ class TakeoverStage:
                 run.warn(problem._replace(exit=Exit.DONE) for problem in emptied)
             return self._publish_goal(steps)
         if not self._lost_primaries():
-            shown = [*map(mask_password, named)]
+            shown = [given if given in self._names else mask_node(given) for given in named]
             message = f"no takeover is needed for {join_few(shown)}: all slots are served."
             run.warn([warning("all-served", message, shown[0], hint="omit --take-over")])
         self._exclude_lost_nodes()

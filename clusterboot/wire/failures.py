@@ -223,7 +223,7 @@ def all_addresses_problem(node: Node, problems: Mapping[str, Problem]) -> Proble
 
 
 def login_problem(reply: Rejected, node: Node, password: str) -> Problem:
-    """Explain a rejected login. If the credentials look malformed, say how, and where the password came from.
+    """Explain a rejected login: where the password came from and, if the credentials look malformed, how.
 
     Passwords are inspected only after the server rejects them, since odd characters may be legitimate.
     """
@@ -237,10 +237,13 @@ def login_problem(reply: Rejected, node: Node, password: str) -> Problem:
         source += f" in the file {auth.password_file}"
     login = {"the username": auth.username or "", source: password}
     notes = [f"{part} has {join_words(flaws)}" for part, text in login.items() if (flaws := _flaws_in(text))]
+    check = AUTH_HINT
+    if auth.password_env or auth.password_file:
+        check = f"check {source}" + (f", and the username {auth.username}" if auth.username else "")
     if not notes:
-        return problem
+        return problem.with_hint(check)
     message = f"{problem.message.removesuffix('.')}. Note that {join_words(notes)}."
-    hint = f"remove any stray characters, or {AUTH_HINT}"
+    hint = f"remove any stray characters, or {check}"
     if auth.password and (variable := re.fullmatch(r"\$\{(\w+)\}", password)):
         hint = f"replace 'password' with 'password_env: {variable[1]}' in the topology"
     return problem._replace(message=message).with_hint(hint)

@@ -277,8 +277,9 @@ def test_flaws_of_a_refused_password_are_told(username: str | None, password: st
         login = node("a")._replace(auth=auth)
         problem = login_problem(_WRONG, login, password)
         assert "hunter2" not in repr(problem)
+        assert f"check the password{where}" in problem.advice
         if flaws is None:
-            assert problem == plain
+            assert problem.message == plain.message
         else:
             told = flaws.replace("the password", f"the password{where}")
             assert problem.message == f"{plain.message[:-1]}. Note that {told}."
