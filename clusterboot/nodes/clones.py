@@ -15,9 +15,9 @@ from clusterboot.base.wording import count_of, join_words
 from clusterboot.errors import Problem, Urgency, refusal
 from clusterboot.nodes.addressing import meet_address
 from clusterboot.nodes.parsing import outbound_links
-from clusterboot.nodes.ports import peer_port, redis_cli_line
+from clusterboot.nodes.ports import redis_cli_line
 from clusterboot.nodes.views import View, to_int
-from clusterboot.topology import Auth, Node
+from clusterboot.topology import Auth, Node, Tls
 
 # A link that is this many milliseconds old is stable, so no two servers share its ID.
 _STABLE_LINK_MS = 500
@@ -45,7 +45,11 @@ def listed_addresses(node: Node, view: View) -> Iterator[Endpoint]:
 
 
 def same_id_refusal(
-    node: View, clones: Mapping[Endpoint, View], hidden: Collection[Endpoint] = (), auth: Auth | None = None
+    node: View,
+    clones: Mapping[Endpoint, View],
+    hidden: Collection[Endpoint] = (),
+    auth: Auth | None = None,
+    tls: Tls | None = None,
 ) -> Problem:
     """Return the problem of a node that shares its ID with `clones`, which are keyed by address.
 
@@ -62,15 +66,14 @@ def same_id_refusal(
     )
     stop, where = call_line([node.name], "SHUTDOWN SAVE"), f"List {copies[0]} in its place. "
     if other is not None:
-        plain_port = peer_port(clones[other], tls=False) if other in clones else other.port
-        stop, where = f"{redis_cli_line(other.host, plain_port, auth)} SHUTDOWN SAVE", ""
+        stop, where = f"{redis_cli_line(other.host, other.port, auth, tls)} SHUTDOWN SAVE", ""
     return refusal(
         "same-id",
         f"{join_words(servers)} have the same node ID {node.id}, so other nodes and clients switch back and "
         "forth between them. This can happen when nodes.conf or a whole data directory is copied.",
         node.name,
         copies[0],
-        f"save and stop the copy, because clients have written to both servers. {where}To inspect the keys "
+        f"save and stop the copy, because clients may have written to both. {where}To inspect the keys "
         "that only the copy has, start it on another port with '--cluster-enabled no'",
         server_steps="make sure that the command below stops the copy (usually the server that started "
         "later), and that no service unit restarts it",

@@ -18,6 +18,7 @@ from typing import NamedTuple
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.nodes.ports import peer_port, redis_cli_line
 from clusterboot.nodes.views import View, to_int
+from clusterboot.topology import Tls
 
 SAVE, REWRITE_AOF = "SAVE", "BGREWRITEAOF"
 
@@ -83,7 +84,7 @@ def has_aof_move_bug(view: View) -> bool:
     return faulty and view.info.get("aof_enabled") == "1"
 
 
-def outdated_disk_warning(disk: Persistence, reason: str) -> Problem:
+def outdated_disk_warning(disk: Persistence, reason: str, tls: Tls | None = None) -> Problem:
     """Return the warning that a node's files are out of date, with a remedy that stays safe."""
     view = disk.view
     message = f"{view.name} would load outdated data at its next start, because {reason}."
@@ -91,6 +92,6 @@ def outdated_disk_warning(disk: Persistence, reason: str) -> Problem:
     if not disk.has_aof and disk.config.get("save") == "":
         step = f"before {view.name} restarts, delete its dump.rdb if it has one"
         return problem.with_hint(server_steps=step)
-    client = redis_cli_line(view.ip, peer_port(view, tls=False), None)
-    hint = "before it restarts, run this with an administrator's login and TLS options, if any:"
+    client = redis_cli_line(view.ip, peer_port(view, tls=tls is not None), None, tls)
+    hint = "before it restarts, run this, with an administrator's login (--user NAME --askpass) if needed:"
     return problem.with_hint(hint, commands=(f"{client} {REWRITE_AOF if disk.has_aof else 'BGSAVE'}",))

@@ -11,7 +11,7 @@ from typing import Literal
 
 from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.nodes.views import Peer, View, to_int
-from clusterboot.topology import Auth
+from clusterboot.topology import Auth, Tls
 
 
 def peer_port(node: View, *, tls: bool) -> int:
@@ -52,13 +52,22 @@ def default_bus_port(node: View, *, tls: bool) -> int:
     return listening and listening + BUS_OFFSET
 
 
-def redis_cli_line(host: str, port: int, auth: Auth | None) -> str:
+def redis_cli_line(host: str, port: int, auth: Auth | None, tls: Tls | None = None) -> str:
     """Return the start of a redis-cli command line for a node outside the topology."""
-    client = f"redis-cli -h {host} -p {port}"
+    client = f"redis-cli {cli_options({'-h': host, '-p': port}, tls)}"
     if auth is None:
         return client
     password = password_in_shell(auth) or '"${PASSWORD:?set it to the password in the topology}"'
     return f"REDISCLI_AUTH={password} {client}{f' --user {quote(auth.username)}' if auth.username else ''}"
+
+
+def cli_options(options: dict[str, object], tls: Tls | None) -> str:
+    """Return shell-quoted redis-cli options, including TLS. None omits an option; "" gives a bare flag."""
+    if tls is not None:
+        options |= {"--tls": "", "--cacert": tls.ca, "--cert": tls.cert, "--key": tls.key}
+        options |= {"--insecure": None if tls.verify else "", "--sni": tls.server_name}
+    given = {flag: value for flag, value in options.items() if value is not None}
+    return " ".join(flag if value == "" else f"{flag} {quote(str(value))}" for flag, value in given.items())
 
 
 def password_in_shell(auth: Auth) -> str | None:

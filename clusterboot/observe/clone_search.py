@@ -65,6 +65,7 @@ class _Search:
         self._views = views
         self._by_id = {view.id: view for view in views.values()}
         nodes = {node.name: node for node in topology.nodes}
+        self._tls = topology.tls
         self._logins = {name: node.auth for name, node in nodes.items()}
         self._addresses = {view.id: {*listed_addresses(nodes[name], view)} for name, view in views.items()}
         # The cluster node at each queried address, or None if there is none.
@@ -169,7 +170,8 @@ class _Search:
         for view in current.values():
             confirmed = {at: clone for at, clone in clones[view.id].items() if clone.run_id != view.run_id}
             if confirmed or silent[view.id]:
-                problems.append(same_id_refusal(view, confirmed, silent[view.id], self._logins[view.name]))
+                auth = self._logins[view.name]
+                problems.append(same_id_refusal(view, confirmed, silent[view.id], auth, self._tls))
         return tuple(problems)
 
     def stop(self) -> None:

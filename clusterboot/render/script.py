@@ -13,6 +13,7 @@ from textwrap import wrap
 
 from clusterboot.base.addresses import is_ip_address
 from clusterboot.base.wording import count_of
+from clusterboot.nodes.ports import cli_options
 from clusterboot.plan.steps import AddSlots, Meet, Plan, Replicate, SetEpoch, Step
 from clusterboot.render import words
 from clusterboot.render.words import sanitize
@@ -162,7 +163,7 @@ def _node_function(node: Node, function: str, tls: Tls | None, passwords: Passwo
     auth = node.auth or Auth()
     variable, _ = passwords.get(auth._replace(username=None), ("", ""))
     environment = f'REDISCLI_AUTH="{variable}" ' if variable else ""
-    options = _cli_options({"-h": node.host, "-p": node.port, "--user": auth.username}, tls)
+    options = cli_options({"-h": node.host, "-p": node.port, "--user": auth.username}, tls)
     line = f'{function}() {{ {environment}"${{REDIS_CLI:-redis-cli}}" {options} "$@" </dev/null; }}'
     named = _comment_text(node.name)
     return line if named == node.address else f"{line} # {named}"
@@ -174,16 +175,7 @@ def connect_command(program: str, node: Node, tls: Tls | None, *, password: bool
     host = None if node.host == "127.0.0.1" else node.host  # redis-cli's default host needs no -h
     options: dict[str, object] = {"-h": host, "-p": node.port, "--user": user}
     options["--askpass"] = "" if password else None
-    return f"{program} -c {_cli_options(options, tls)}"
-
-
-def _cli_options(options: dict[str, object], tls: Tls | None) -> str:
-    """Return shell-quoted redis-cli options, including TLS. None omits an option; "" gives a bare flag."""
-    if tls is not None:
-        options |= {"--tls": "", "--cacert": tls.ca, "--cert": tls.cert, "--key": tls.key}
-        options |= {"--insecure": None if tls.verify else "", "--sni": tls.server_name}
-    given = {flag: value for flag, value in options.items() if value is not None}
-    return " ".join(flag if value == "" else f"{flag} {quote(str(value))}" for flag, value in given.items())
+    return f"{program} -c {cli_options(options, tls)}"
 
 
 def _password_variables(topology: Topology) -> Passwords:

@@ -2,12 +2,22 @@
 
 from __future__ import annotations
 
+from pathlib import Path
+
 import pytest
 
 from clusterboot.nodes.addressing import ANNOUNCE_PORT, announced_values
 from clusterboot.nodes.parsing import parse_nodes
-from clusterboot.nodes.ports import dialed_port, dials_old_address, is_dialing, may_dial, peer_port
+from clusterboot.nodes.ports import (
+    dialed_port,
+    dials_old_address,
+    is_dialing,
+    may_dial,
+    peer_port,
+    redis_cli_line,
+)
 from clusterboot.nodes.views import View
+from clusterboot.topology import Tls
 
 ID, OTHER = "a" * 40, "b" * 40
 
@@ -113,3 +123,8 @@ def test_the_port_that_a_node_announces_is_the_one_that_it_lists(
         announced_values(View("b", "", parse_nodes(line), PLAIN_PORT, config=config))[ANNOUNCE_PORT]
         == announced
     )
+
+
+def test_a_redis_cli_line_has_the_tls_options_of_the_topology() -> None:
+    line = redis_cli_line("h", 1, None, Tls(Path("my ca"), Path("c"), Path("k")))
+    assert line == "redis-cli -h h -p 1 --tls --cacert 'my ca' --cert c --key k"
