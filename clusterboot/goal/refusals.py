@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator
 
-from clusterboot.base.command_lines import REBALANCE, TAKEOVER, call_line
+from clusterboot.base.command_lines import REBALANCE, TAKEOVER, call_line, config_set_lines
 from clusterboot.base.slots import NO_SLOTS, union
 from clusterboot.base.wording import count_of, join_few, join_words, with_verb
 from clusterboot.errors import Problem, refusal
@@ -215,9 +215,16 @@ def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
         stricter = [name for name in views if needed[name] > least]
         message = f"{join_few(blocked)} would drop below min-replicas-to-write and reject all writes."
         step = "if every write has to reach a replica, add nodes to the topology instead, and stop here"
-        hint = f"lower min-replicas-to-write to {least}, and make the same change in the config files"
+        hint, when = f"lower min-replicas-to-write to {least} for this run:", "afterward"
+        if any(at_end[name] < needed[name] for name in blocked):
+            hint = f"lower min-replicas-to-write to {least}, and make the same change in the config files"
+            when = "only after you have added enough replicas"
         lines = (call_line(stricter, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE)
-        yield refusal("writes-would-stop", message, blocked[0], hint=hint, server_steps=step, commands=lines)
+        members = (name for name in stricter if name not in situation.topology.leaving)
+        restore = config_set_lines({name: {"min-replicas-to-write": needed[name]} for name in members})
+        shown = (*lines, f"{when}, restore the setting:", *restore)
+        problem = refusal("writes-would-stop", message, blocked[0])
+        yield problem.with_hint(hint, server_steps=step, commands=lines, extra_lines=shown)
 
 
 Rule = Callable[[Situation], Iterator[Problem]]

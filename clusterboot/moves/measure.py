@@ -24,7 +24,7 @@ from clusterboot.nodes.views import View, Views
 from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.results import PlannedMove
-from clusterboot.safety.preflight import databases_needed
+from clusterboot.safety.preflight import databases_needed, describe_databases, missing_databases
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.node_commands import acl_probes
 from clusterboot.wire.permissions import missing_permissions
@@ -210,7 +210,8 @@ async def _databases(fleet: Asker, source: View, target: View, needed: int) -> l
         return []
     if reply.denied_or_unknown:
         raise NodeFailed(explain_reply(reply, target.name))
-    message = f"{source.name} has keys in database {database}, which {target.name} does not have: {reply}"
+    missing = describe_databases(missing_databases([source], target))
+    message = f"{source.name} has keys in {missing}, which {target.name} does not have: {reply}"
     hint = f"set cluster-databases to {needed} in the config file of {target.name}, "
     hint += "run 'SHUTDOWN SAVE' on it to keep its keys, and start it again"
     return [refusal("too-few-databases", message, source.name, target.name, hint).as_server_step()]

@@ -9,7 +9,6 @@ from itertools import chain
 from clusterboot.base.command_lines import config_set_lines
 from clusterboot.base.deadline import note_progress
 from clusterboot.base.slots import Slots
-from clusterboot.base.wording import join_words
 from clusterboot.errors import Kind, NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.events import Note
 from clusterboot.forming.run import Run, poll_goal
@@ -109,14 +108,16 @@ async def _count_load(run: Run, owners: Sequence[View], retry_note: str) -> dict
 def _load_unknown_warning(nodes: Sequence[View]) -> Problem:
     message = "cannot tell which slots would move: the nodes do not count load, and a dry run changes no "
     message += "settings."
-    original = join_words(sorted({f"'{view.config.get(SLOT_STATS, 'no')}'" for view in nodes}))
     hint = "without --dry-run, load is measured for a minute before any slot moves. To preview the moves, "
-    hint += f"turn on counting (it stays on until you set it back to {original}), then repeat the dry run:"
+    hint += "turn on counting, then repeat the dry run:"
     values = {
         view.name: with_cpu_stats(view.config.get(SLOT_STATS, ""), stats_on_value(view)) for view in nodes
     }
     lines = config_set_lines({name: {SLOT_STATS: value} for name, value in values.items()})
-    return warning("load-unknown", message, nodes[0].name, hint=hint, commands=lines, kind=Kind.LOAD_UNKNOWN)
+    restore = config_set_lines({view.name: {SLOT_STATS: view.config.get(SLOT_STATS, "no")} for view in nodes})
+    shown = (*lines, "afterward, restore the setting:", *restore)
+    problem = warning("load-unknown", message, nodes[0].name, kind=Kind.LOAD_UNKNOWN)
+    return problem.with_hint(hint, commands=lines, extra_lines=shown)
 
 
 async def _oversized_warnings(run: Run, goal: Goal, contents: SlotUsage) -> list[Problem]:

@@ -8,11 +8,11 @@ for members that do not answer is in `absent_nodes`.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 
 from clusterboot.base.addresses import BUS_OFFSET, is_loopback_address
-from clusterboot.base.command_lines import REBALANCE
+from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import join_few, join_words, with_verb
 from clusterboot.errors import Exit, Kind, Problem, Urgency, refusal, warning
@@ -57,6 +57,19 @@ def databases_needed(views: Iterable[View]) -> int:
     return max(counts, default=1)
 
 
+def missing_databases(sources: Iterable[View], target: View) -> list[int]:
+    """Return the databases in which `sources` have keys and that `target` lacks, given that it lacks one."""
+    used = sorted({number for view in sources for number, keys in view.databases.items() if keys})
+    count = to_int(target.config.get("cluster-databases", "1"))
+    # If CONFIG is refused, only the highest database is certain to be missing.
+    return [number for number in used if target.config and number >= count] or used[-1:]
+
+
+def describe_databases(numbers: Sequence[int]) -> str:
+    """Return "database 2" or "databases 2 and 5"."""
+    return f"{'database' if len(numbers) == 1 else 'databases'} {join_words([*map(str, numbers)])}"
+
+
 def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
     """Refuse replicas that lack a database in which other nodes have keys.
 
@@ -70,16 +83,34 @@ def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[P
     slotless = [name for name in lacking if not (views[name].me.is_replica or views[name].me.slots)]
     if not any(name in primary_of for name in slotless):
         slotless = []
-    emptying = "run 'SHUTDOWN NOSAVE', delete dump.rdb and appendonlydir, "
-    for names, extra_step in ((slotless, ""), (replicas, emptying)):
-        if names:
+    spare = [name for name in replicas if _primary_has_its_keys(views[name], views)]
+    setting = f"set 'cluster-databases {databases_needed(views.values())}' in the config file"
+    emptying = "run 'SHUTDOWN SAVE', move dump.rdb and appendonlydir to another directory"
+    keeping = (
+        "change nothing yet: the data may be the last copy, because the primary does not answer or has fewer "
+        f"keys. Recover the primary first, then {RERUN_STATUS}"
+    )
+    for group, step in (
+        (slotless, f"{setting}, and start the server again"),
+        (spare, f"{setting}, {emptying}, and start the server again"),
+        ([name for name in replicas if name not in spare], keeping),
+    ):
+        missing = ((tuple(missing_databases(views.values(), views[name])), name) for name in group)
+        for numbers, names in group_pairs(missing).items():
             message = (
-                f"{with_verb(names, 'lacks')} database {last}, in which {owner} has keys. A replica without "
-                "that database mixes those keys into another one."
+                f"{with_verb(names, 'lacks')} {describe_databases(numbers)}, in which the cluster has keys. "
+                "A replica mixes such keys into another database."
             )
-            setting = f"'cluster-databases {databases_needed(views.values())}' in the config file"
-            steps = f"on {join_words(names)}, set {setting}, {extra_step}and start the server again"
+            steps = f"on {join_words(names)}, {step}"
             yield refusal("too-few-databases", message, names[0], owner, server_steps=steps)
+
+
+def _primary_has_its_keys(replica: View, views: Views) -> bool:
+    """Whether a replica can start over empty, because it has no keys or can get them from its primary."""
+    primary = next((view for view in views.primaries if view.id == replica.me.primary_id), None)
+    if primary is None or not primary.key_count:
+        return not replica.key_count
+    return replica.in_sync or primary.key_count >= replica.key_count
 
 
 def node_warnings(

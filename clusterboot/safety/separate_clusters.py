@@ -171,6 +171,20 @@ def _leftover_refusals(
         yield refusal("slots-overlap", message, owner, peer, hint)
 
 
+def _reused_server_step(servers: Sequence[View]) -> str | None:
+    """Return the step for servers that may just have started with old files, or None if they are a cluster.
+
+    Such a server knows no other node, and claims the slots of its keys. The step keeps the keys in a file.
+    """
+    if any(len(view.peers) > 1 or len(view.me.slots) == SLOT_COUNT for view in servers):
+        return None
+    names, keys = [view.name for view in servers], count_of(sum(view.key_count for view in servers), "key")
+    return (
+        f"if the data on {join_words(names)} ({keys}) is an unwanted leftover, run 'SHUTDOWN SAVE' there, "
+        f"move dump.rdb, appendonlydir and nodes.conf away, start {it_or_them(names)}, and stop here"
+    )
+
+
 def _empty_groups_refusal(main: _Group, empty: Sequence[_Group], views: Views) -> Problem:
     names = [name for group in empty for name in group.names]
     owner = next((name for name in main.names if views[name].key_count), main.owners[0])
@@ -179,6 +193,8 @@ def _empty_groups_refusal(main: _Group, empty: Sequence[_Group], views: Views) -
     if all(peer.id in views.name_by_id for name in names for peer in views[name].peers):
         reset = f"run CLUSTER RESET HARD on {join_words(names)}, which {inflect('has', names)} no keys"
         hint = f"{reset}, then rerun the same command; or {hint}"
+    # Taking a whole cluster apart is rarely the answer to one server with old keys.
+    formed = main.keys and any(len(group.slots) == SLOT_COUNT for group in empty)
     return refusal(
         "two-clusters-with-keys" if main.keys else "two-clusters",
         f"{with_verb(names, 'owns')} {union(group.slots for group in empty).phrase} but "
@@ -186,6 +202,7 @@ def _empty_groups_refusal(main: _Group, empty: Sequence[_Group], views: Views) -
         f"which {'has keys' if main.keys else 'serves all slots'}.",
         owner,
         hint=hint,
+        server_steps=_reused_server_step([views[name] for name in main.names]) if formed else None,
     )
 
 
@@ -227,11 +244,11 @@ def _rival_keys_refusal(pairs: list[tuple[_Group, _Group]], views: Views, merge:
     names, keys = [*lone], count_of(sum(view.key_count for view in lone.values()), "key")
     nodes = join_words(names)
     remedy: Remedy = {
-        "server_steps": f"if the data on {nodes} ({keys}) belongs to another cluster, remove {nodes} "
+        "server_steps": _reused_server_step([*lone.values()])
+        or f"if the data on {nodes} ({keys}) belongs to another cluster, remove {nodes} "
         "from 'nodes' and stop here",
-        "hint": f"make {nodes} give up {inflect('its', names)} slots and join the cluster. Every key is "
-        "kept. If two values differ, the cluster keeps its own, and the other is saved to a file. "
-        f"{OLD_KEYS_CAUTION}:",
+        "hint": "if the data belongs in this cluster, merge it. The cluster's values win, and the others "
+        f"are saved to a file. {OLD_KEYS_CAUTION}:",
         "commands": (*(call_line([name], _delslots_command(view)) for name, view in lone.items()), REBALANCE),
     }
     return _overlap_refusal(owner, peer, shared, remedy)

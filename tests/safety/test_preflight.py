@@ -441,7 +441,7 @@ def test_no_replica_lacks_a_database_in_which_there_are_keys() -> None:
         problems = [*database_refusals(target.primary_of, views)]
         assert {problem.peer for problem in problems} <= {"a"}
         change = "set 'cluster-databases 2' in the config file, "
-        empty = "run 'SHUTDOWN NOSAVE', delete dump.rdb and appendonlydir, "
+        empty = "run 'SHUTDOWN SAVE', move dump.rdb and appendonlydir to another directory, "
         hints = {
             "d": f"on d and e, {change}and start the server again",
             "c": f"on c, {change}{empty}and start the server again",
@@ -472,3 +472,18 @@ def test_the_hint_names_the_most_databases_that_any_node_has(config: dict[str, s
 
 def test_without_nodes_one_database_is_enough() -> None:
     assert databases_needed([]) == 1
+
+
+@pytest.mark.parametrize(("primary_keys", "emptied"), [(None, False), (0, False), (4, False), (5, True)])
+def test_a_replica_is_emptied_only_if_its_primary_has_the_keys(
+    primary_keys: int | None, emptied: bool
+) -> None:
+    views = World(Server("a", slots=slots("0-9")), Server("b", primary="a"), Server("c")).views()
+    views["a"] = replace(views["a"], databases={0: primary_keys or 0})
+    views["b"] = replace(views["b"], config={"cluster-databases": "2"}, databases={0: 5}, info={})
+    views["c"] = replace(views["c"], databases={1: 1, 2: 1, 5: 1})
+    if primary_keys is None:
+        del views["a"]
+    [problem] = database_refusals({}, views)
+    assert problem.message.startswith("b lacks databases 2 and 5, ")
+    assert ("dump.rdb" in problem.advice, "last copy" in problem.advice) == (emptied, not emptied)

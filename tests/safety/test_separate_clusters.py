@@ -62,7 +62,8 @@ def test_keys_that_are_not_a_copy_may_belong_to_another_cluster() -> None:
     for version, command in (("7.0.15", "DELSLOTSRANGE 0 5 9 9"), ("6.2.14", "DELSLOTS 0 1 2 3 4 5 9")):
         world["c"].info["redis_version"] = version
         [overlap] = adopt_cluster(FOUR, world.views(), rebalance=True).refusals
-        assert str(overlap.server_steps).startswith("if the data on c (8 keys) belongs to another cluster")
+        assert str(overlap.server_steps).startswith("if the data on c (8 keys) is an unwanted leftover")
+        assert len(overlap.advice.split()) <= 60
         assert overlap.commands[0] == f"clusterboot call TOPOLOGY --node c -- CLUSTER {command}"
 
 
@@ -112,3 +113,8 @@ def test_keys_are_copied_into_the_cluster_that_can_read_them() -> None:
 def test_restore_is_not_named_for_a_cluster_that_lacks_slots() -> None:
     overlap = refusal_of(build(FOUR, "a:0-8191 b:8192-16383 c:0-9 d:10-19 a*9 c*8", "ab cd"))
     assert overlap.advice == "remove c and d from 'nodes', because each cluster needs its own topology"
+
+
+def test_one_server_with_old_keys_is_emptied_before_a_formed_cluster_is_reset() -> None:
+    [problem] = adopt_cluster(FOUR, build(FOUR, "a:0-8191 b:8192-16383 c:0-5,9 c*8", "ab").views()).refusals
+    assert problem.advice.startswith("1. if the data on c (8 keys) is an unwanted leftover")
