@@ -7,7 +7,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint
-from clusterboot.base.passwords import mask_password
+from clusterboot.base.passwords import mask_node
 from clusterboot.base.wording import join_words
 from clusterboot.errors import ClusterbootError, Problem, TopologyError, UsageError, error_from, usage_error
 from clusterboot.topology import MAX_NODES, Node, Topology, load
@@ -88,7 +88,8 @@ def chosen_nodes(arguments: Sequence[str], topology: Topology) -> list[str]:
     names = {key: node.name for node in topology.nodes for key in (node.name, node.address)}
     for entry in topology.retire if nodes else ():
         names |= dict.fromkeys((entry.name, entry.node.address if entry.node else entry.name), entry.name)
-    if unknown := [mask_password(node) for node in nodes if node not in names]:
+    if unknown := [mask_node(node) for node in nodes if node not in names]:
         message = f"the topology has no node {join_words(unknown)}."
-        raise usage_error(message, "use the names or addresses as written in the topology")
+        hint = f"give --node one name or address from the topology, such as {topology.nodes[0].name}"
+        raise usage_error(message, hint)
     return list(dict.fromkeys(names[node] for node in nodes or names))

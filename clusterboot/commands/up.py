@@ -13,7 +13,14 @@ from typing import TYPE_CHECKING
 
 from clusterboot import render
 from clusterboot.base.command_lines import DOWN
-from clusterboot.commands.connect import Access, ConnectOptions, limit_only_stalls, load_access, open_fleet
+from clusterboot.commands.connect import (
+    Access,
+    ConnectOptions,
+    limit_only_stalls,
+    load_access,
+    note_default_file,
+    open_fleet,
+)
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, error_from, usage_error
@@ -50,6 +57,8 @@ def up(
         raise usage_error("--exit-code needs --dry-run.", "add --dry-run, or omit --exit-code")
     _check_options(take_over, spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only)
     access = load_access(file, options, strategy, _check_slots if rebalance else lambda topology: None)
+    if rebalance:
+        note_default_file(shell.note, file, access.topology)
     warnings, spawned, save_value, record_added = access.warnings, None, None, None
     if rebalance and options.timeout is None:
         limit_only_stalls(access.deadline)

@@ -80,10 +80,10 @@ async def persist(fleet: Asker, disk: Persistence, commands: Sequence[str]) -> I
     if commands:
         await poll_while(must_retry)
     if (required := REWRITE_AOF if disk.has_aof else SAVE) in rejected:
-        return [outdated_disk_warning(disk, f"it rejected {required}")]
+        return [outdated_disk_warning(disk, f"it rejected {required}", fleet.tls)]
     persistence = await wait_for_saves(fleet, view) if REWRITE_AOF in commands else {}
     if persistence.get("aof_last_bgrewrite_status") == "err":
-        problem = outdated_disk_warning(disk, "the rewrite of its AOF failed")
+        problem = outdated_disk_warning(disk, "the rewrite of its AOF failed", fleet.tls)
         steps = f"check the log and disk of {view.name}"
         raise NodeFailed(problem._replace(exit=Exit.NODE, server_steps=steps))
     return ()

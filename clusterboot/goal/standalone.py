@@ -17,6 +17,7 @@ from clusterboot.base.wording import count_of, join_few, join_words
 from clusterboot.errors import Problem, node_problem, warning
 from clusterboot.nodes.memory import memory_and_limit
 from clusterboot.nodes.parsing import parse_fields, parse_info
+from clusterboot.nodes.ports import redis_cli_line
 from clusterboot.nodes.views import View, to_int
 from clusterboot.plan.restart_order import needs_unprotected_bus
 from clusterboot.results import NodeRow, StandaloneResult
@@ -121,7 +122,7 @@ def _start_problems(node: Node, view: View) -> Iterator[Problem]:
     others = view.key_count - view.databases.get(0, 0)
     if others and not _has_databases(view):
         databases = [number for number, keys in sorted(view.databases.items()) if number and keys]
-        client = f"redis-cli -h {node.host} -p {node.port} -n"
+        client = f"{redis_cli_line(node.host, node.port, node.auth)} -n"
         moves = (
             f"{client} {number} --scan | sed 's/.*/MOVE \"&\" 0/' | {client} {number} | sort | uniq -c"
             for number in databases

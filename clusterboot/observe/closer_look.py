@@ -96,7 +96,7 @@ async def _check_cluster_merge(
             await home_shards(fleet, unlisted) if at_risk and not unheld_nodes(unlisted.values()) else {}
         )
         merged = rescue.merged_cluster_problems(
-            views, unlisted, at_risk, away=away, auth=auth, old_primaries=old_primaries
+            views, unlisted, at_risk, away=away, auth=auth, tls=topology.tls, old_primaries=old_primaries
         )
         if problems := tuple(merged):
             return problems

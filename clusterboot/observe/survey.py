@@ -5,12 +5,15 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 
-from clusterboot.base.wording import count_of
+from clusterboot.base.addresses import BUS_PROTECTED_MODE
+from clusterboot.base.wording import count_of, join_words
 from clusterboot.errors import Cause, NodeFailed, Problem
 from clusterboot.nodes import parsing
 from clusterboot.nodes.borrowed import SETTINGS
 from clusterboot.nodes.replication_history import AOF_PREAMBLE, started_without_aof, was_promoted
 from clusterboot.nodes.views import View, to_int
+from clusterboot.plan.restart_order import needs_unprotected_bus
+from clusterboot.safety.preflight import describe_databases
 from clusterboot.wire import ask, replies
 from clusterboot.wire.ask import Asker, as_text
 from clusterboot.wire.replies import ENABLE_CLUSTER, Command, Rejected, Reply, explain_reply, parse_config
@@ -86,21 +89,26 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
     fields, databases = parsing.parse_info(info)
     if problem.cause is not Cause.CLUSTER_DISABLED:
         return problem
-    if not databases:
+    view, message = View(name, "", (), fields), problem.message
+    if view.hides_info:
         return problem.as_server_step()
-    message, hint = f"{problem.message} It has {count_of(sum(databases.values()), 'key')}", ENABLE_CLUSTER
-    if max(databases):
-        message += f", {sum(databases.values()) - databases.get(0, 0)} of them outside database 0"
-        # A node with such keys starts only if it supports several databases, which Valkey 9 introduced.
-        if "valkey_version" in fields and View(name, "", (), fields).version.major >= 9:
-            # Clients may select any of the server's current databases, even one that is empty right now.
-            config = parse_config(*await fleet.ask(name, ("CONFIG", "GET", "databases")))
-            needed = max(to_int(config.get("databases", "")), max(databases) + 1)
-            hint = f"also set 'cluster-databases {needed}' when you {ENABLE_CLUSTER}"
-        else:
-            move = f"move those keys there ('SELECT {max(databases)}', 'MOVE key 0') or delete them"
-            hint = f"a cluster node has only database 0, so first {move}; then {ENABLE_CLUSTER}"
-    return problem._replace(message=f"{message}.").with_hint(server_steps=hint)
+    settings, first = ["'cluster-enabled yes'"], ""
+    if needs_unprotected_bus(view):
+        settings.append(f"'{BUS_PROTECTED_MODE} no'")
+    others = {number: keys for number, keys in sorted(databases.items()) if number}
+    if databases:
+        outside = f", {sum(others.values())} of them outside database 0" if others else ""
+        message += f" It has {count_of(sum(databases.values()), 'key')}{outside}."
+    # A node with such keys starts only if it supports several databases, which Valkey 9 introduced.
+    if others and view.kind == "valkey" and view.version.major >= 9:
+        # Clients may select any of the server's current databases, even one that is empty right now.
+        config = parse_config(*await fleet.ask(name, ("CONFIG", "GET", "databases")))
+        settings.append(f"'cluster-databases {max(to_int(config.get('databases', '')), max(others) + 1)}'")
+    elif others:
+        first = f"move the keys in {describe_databases([*others])} to database 0 "
+        first += f"('SELECT {min(others)}', 'MOVE key 0'), or delete them. Then "
+    step = first + ENABLE_CLUSTER.format(join_words(settings))
+    return problem._replace(message=message).with_hint(server_steps=step)
 
 
 def _info_from_role(

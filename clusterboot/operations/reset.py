@@ -173,7 +173,7 @@ async def _ensure_flushed(fleet: Asker, disk: Persistence) -> Iterable[Problem]:
     """Make sure that a node will start empty, or else return a warning. `disk` is from before the reset."""
     if not disk.view.key_count and disk.was_flushed:
         reason = "it was empty already, so its dump.rdb was kept as a possible last copy"
-        return [outdated_disk_warning(disk, reason)]
+        return [outdated_disk_warning(disk, reason, fleet.tls)]
     # With save points, FLUSHALL saves.
     saved = disk.has_aof or (disk.view.key_count and disk.config.get("save"))
     return await persist(fleet, disk, () if saved else disk.commands_after_reset)

@@ -30,7 +30,7 @@ from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.safety import held_syncs
 from clusterboot.safety.absent_nodes import HOLD_BEFORE_START_HINT, READ_LOG_STEP, STOP_IF_RUNNING_STEP
 from clusterboot.safety.newer_replicas import key_loss_problem, newer_replica_problems, urgent_problem
-from clusterboot.topology import Auth
+from clusterboot.topology import Auth, Tls
 
 # The cluster-migration-barrier that keeps replicas in their shards: a replica migrates only if its primary
 # keeps this many other replicas. A run cannot save and revert a higher barrier (see `nodes/borrowed`).
@@ -64,6 +64,7 @@ def merged_cluster_problems(
     *,
     away: Mapping[str, str] = MappingProxyType({}),
     auth: Auth | None = None,
+    tls: Tls | None = None,
     old_primaries: Mapping[str, str] | None = None,
 ) -> Iterator[Problem]:
     """Yield a problem if the nodes in `at_risk` will lose their keys because a MEET joined two clusters.
@@ -79,7 +80,10 @@ def merged_cluster_problems(
     """
     if not at_risk:
         return
-    cli = {name: redis_cli_line(view.ip, peer_port(view, tls=False), auth) for name, view in others.items()}
+    cli = {
+        name: redis_cli_line(view.ip, peer_port(view, tls=tls is not None), auth, tls)
+        for name, view in others.items()
+    }
     unheld = held_syncs.unheld_nodes(ours.values())
     unheld_others = held_syncs.unheld_nodes(others.values())
     remedy: Remedy
@@ -89,7 +93,7 @@ def merged_cluster_problems(
         if migratable:
             barriers = join_words(sorted({view.config[BARRIER] for view in migratable}))
             settings_note += f". The commands also raise {BARRIER} to keep replicas in their shards; "
-            settings_note += f"set it back to  {barriers} later"
+            settings_note += f"set it back to {barriers} later"
         holds = {view.name: held_syncs.hold_commands(view) for view in unheld}
         lines = [*call_lines(holds, all_nodes=not away and len(unheld) == len(ours))]
         for view in unheld_others:

@@ -9,7 +9,7 @@ from math import inf
 from typing import Any, Protocol, TypeVar
 
 from clusterboot.errors import NodeFailed, Problem
-from clusterboot.topology import Node
+from clusterboot.topology import Node, Tls
 from clusterboot.wire.raw import RawConnection
 from clusterboot.wire.replies import Command, Rejected, Reply, raise_errors, with_command
 
@@ -41,6 +41,7 @@ class Asker(Protocol):
     """
 
     peer_cache: dict[tuple[str, ...], Any]
+    tls: Tls | None
 
     async def ask(
         self, name: str, *commands: Command, timeout: float = ..., batch_size: int | None = ...

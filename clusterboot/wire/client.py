@@ -105,7 +105,7 @@ class Fleet:
         low.
         """
         raise_nofile_limit(len(topology.all_nodes))
-        self._tls = topology.tls
+        self.tls = topology.tls
         # All connections share one context, because reading the certificates takes longer than a handshake.
         self.tls_context = None if topology.tls is None else tls_context(topology.tls)
         self._credential = credential
@@ -291,7 +291,7 @@ class Fleet:
         link.password = password or ""
         if recorder is not None:
             login = ("AUTH", *([username] if username else []), "(hidden)") if password else ()
-            recorder.on_connect(node.address, *(["TLS"] if self._tls else []), *login)
+            recorder.on_connect(node.address, *(["TLS"] if self.tls else []), *login)
         try:
             seconds = self._cap_timeout(CONNECT_SECONDS, link)
             async with timeout_without_pauses(seconds, self._deadline_of(link)):
@@ -352,20 +352,20 @@ class Fleet:
         return tuple(words)
 
     def _tls_arguments(self, node: Node) -> dict[str, Any]:
-        if self.tls_context is None or self._tls is None:
+        if self.tls_context is None or self.tls is None:
             return {}
         # The connection goes to a numeric address, but the certificate is checked against the name.
-        return {"ssl": self.tls_context, "server_hostname": self._tls.server_name or node.host}
+        return {"ssl": self.tls_context, "server_hostname": self.tls.server_name or node.host}
 
     async def _explain(self, error: Exception, link: _Link) -> Problem:
-        problem = failures.explain_failure(error, link.node, link.ip, self._tls)
+        problem = failures.explain_failure(error, link.node, link.ip, self.tls)
         if problem.cause is not Cause.HUNG_UP or is_unix_socket(link.ip):
             return problem
         if await probe_port(link.ip, link.node.port, _PROBE_SECONDS) == "refused":
             return failures.server_died_problem(link.node, link.ip)
-        if self._tls and not link.answered and link.connection and link.connection.accepted:
+        if self.tls and not link.answered and link.connection and link.connection.accepted:
             # A TLS 1.3 server checks the client's certificate after the client has completed the handshake.
-            return failures.client_cert_problem(link.node, self._tls.cert, "it closed the connection")
+            return failures.client_cert_problem(link.node, self.tls.cert, "it closed the connection")
         return failures.hung_up_problem(link.node, link.ip, answered=link.answered)
 
     def _cap_timeout(self, seconds: float, link: _Link) -> float:

@@ -20,12 +20,11 @@ MAX_SHOWN_LENGTH = 300
 _MIN_HIDDEN_LENGTH = 4
 
 # Hints that are also used inside longer hints.
-AUTH_HINT = "check this node's 'auth' in the topology (each node can have its own)"
+AUTH_HINT = "check the password, and 'auth' in the topology (each node can have its own)"
 PROCESS_HINT = "check whether the process is stopped, stuck or overloaded"
 ENABLE_CLUSTER = (
-    "set 'cluster-enabled yes' in its config file (Redis 8.12 and later also need "
-    "cluster-bus-port-protected-mode no) and change nothing else in that file. Stop it with 'SHUTDOWN SAVE', "
-    "which keeps its keys, and start it again. 'clusterboot status HOST:PORT' shows what else it needs"
+    "set {} in its config file, and change nothing else in that file. Stop it with 'SHUTDOWN SAVE', which "
+    "keeps its keys, and start it again. 'clusterboot status HOST:PORT' shows what else it needs"
 )
 # For each problem code: the pattern at the start of the reply, the message and the hint. The first match
 # wins. If the reply suggests SCRIPT KILL or FUNCTION KILL, `or_kill` adds that command to the hint.
@@ -55,7 +54,9 @@ _KNOWN_ERRORS = {
     "protected-mode": (
         r"DENIED\b",
         "{node} is in protected mode and answers only clients on its own host.",
-        "set a password on the server or, on a private network, set 'bind' and 'protected-mode no'",
+        "on the node's own host, run 'CONFIG SET requirepass PASSWORD', and add 'auth' to the topology; or, "
+        "only on a private network, run 'CONFIG SET protected-mode no' there. Make the same change in its "
+        "config file",
     ),
     "max-clients": (
         r"ERR max number of clients",
@@ -66,7 +67,9 @@ _KNOWN_ERRORS = {
     "cluster-disabled": (
         r"ERR .*cluster support disabled",
         "{node} is not a cluster node, because cluster support is disabled.",
-        ENABLE_CLUSTER,
+        ENABLE_CLUSTER.format(
+            "'cluster-enabled yes' (since Redis 8.12, also 'cluster-bus-port-protected-mode no')"
+        ),
     ),
     "command-unavailable": (
         r"(?i)ERR unknown (sub)?command",

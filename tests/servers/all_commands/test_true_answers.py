@@ -88,7 +88,7 @@ def test_a_standalone_server_keeps_all_its_databases_as_a_cluster_node(cluster: 
     server = cluster(1, *STANDALONE, kind="valkey91")
     write(server, 0, 1, "a")
     [problem] = problems(server.up(server.file(), "-o", "json", exit=5))
-    assert problem["unless"].startswith("also set 'cluster-databases 16'")
+    assert problem["unless"].startswith("set 'cluster-enabled yes' and 'cluster-databases 16'")
 
 
 def test_restore_names_the_databases_of_all_sources_at_once(cluster: Clusters) -> None:
