@@ -23,8 +23,8 @@ _COMPARED_AT_ONCE = 64
 # A primary that got a replica's slots without their data has at most this fraction of the replica's keys.
 # A larger overlap shows that the primary has kept the shard's data.
 _MIN_KEPT_SHARE = 0.1
-# To compare two nodes, count the keys in up to _MAX_SLOTS slots. Then pick the _SAMPLE_SLOTS non-empty slots
-# with the fewest keys, and list up to _MAX_KEYS keys from each.
+# To compare two nodes, count the keys in about _MAX_SLOTS slots at a time. Then pick the _SAMPLE_SLOTS
+# non-empty slots with the fewest keys, and list up to _MAX_KEYS keys from each.
 _MAX_SLOTS, _SAMPLE_SLOTS, _MAX_KEYS = 2000, 8, 5000
 # Two nodes are copies if one has at least this fraction of the other's keys. Clients may have added more.
 _MIN_COPY_SHARE = 0.6
@@ -141,9 +141,13 @@ async def _key_overlap(fleet: Asker, view: View, other: View, slots: list[int]) 
 
     Raises NodeFailed if either node does not answer or rejects a command.
     """
-    counted = slots[:: max(1, len(slots) // _MAX_SLOTS)]
-    counts = zip(counted, await ask_or_raise(fleet, view.name, *count_commands(counted)), strict=True)
-    sample = sorted((keys, slot) for slot, keys in counts if isinstance(keys, int) and keys)[:_SAMPLE_SLOTS]
+    stride = max(1, len(slots) // _MAX_SLOTS)
+    for start in range(stride):  # with few keys or with hash tags, most slots are empty
+        counted = slots[start::stride]
+        counts = zip(counted, await ask_or_raise(fleet, view.name, *count_commands(counted)), strict=True)
+        if sample := sorted((keys, slot) for slot, keys in counts if isinstance(keys, int) and keys):
+            break
+    sample = sample[:_SAMPLE_SLOTS]
     listed = [await _sample_keys(fleet, node, [slot for _, slot in sample]) for node in (view, other)]
     total, same = 0, 0.0
     for (_, keys), (size, other_keys) in zip(*listed, strict=True):

@@ -145,6 +145,14 @@ async def test_a_replica_that_copies_a_node_without_its_keys_loses_them(
     assert await nodes_losing_keys(asked, Views({"b": views["b"]}), Views({"a": views["a"]})) == lost
 
 
+@pytest.mark.parametrize("slot", [0, 1, 16383])
+async def test_keys_are_compared_even_if_all_are_in_one_slot(slot) -> None:
+    world, asked = shard(), Keys({"a": {slot: "uvw"}, "b": {slot: "xyz"}})
+    world["a"].slots = slots("0-16383")
+    views = views_of(world, asked)
+    assert await nodes_losing_keys(asked, views.only("b"), views.only("a")) == ("b",)
+
+
 @pytest.mark.parametrize(("slot", "migrated"), [(1, False), (20, True)])
 async def test_a_replica_that_has_migrated_belongs_to_the_shard_of_its_keys(
     slot: int, migrated: bool
