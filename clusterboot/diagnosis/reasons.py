@@ -130,7 +130,8 @@ def memory_problems(judge: Judge, views: Views) -> Iterator[Problem]:
             f"{with_verb(full, 'rejects')} writes (OOM) because maxmemory has been reached and "
             "maxmemory-policy leaves nothing to evict.",
             full[0],
-            hint="raise maxmemory, delete keys, or move slots. To move slots, add a node (or set "
+            hint="raise maxmemory with CONFIG SET and in the config file, also on the replicas. Otherwise "
+            "delete keys, or move slots: add a node (or set "
             f"'balance: memory' if other nodes have room), then run '{REBALANCE}'",
             kind=Kind.MEMORY_FULL,
             lasting=Lasting.UNTIL_FIXED,
@@ -193,10 +194,12 @@ def _writes_refused(facts: Facts) -> Iterator[Problem]:
 
 
 def _cannot_save_problem(names: Sequence[str], message: str) -> Problem:
-    step = f"free disk space on {join_words(names)}, or fix any other cause shown in the server log"
-    hint = "save the data, or the error persists until the next save, up to an hour after space is freed"
+    step = (
+        f"free disk space on {join_words(names)}, or fix any other cause shown in the server log. The error "
+        "persists until the next save, so then run:"
+    )
     problem = not_ready("writes-refused", message, names[0], lasting=Lasting.UNTIL_FIXED)
-    return problem.with_hint(hint, server_steps=step, commands=(call_line(names, "BGSAVE SCHEDULE"),))
+    return problem.with_hint(server_steps=step, commands=(call_line(names, "BGSAVE SCHEDULE"),))
 
 
 def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:

@@ -209,7 +209,10 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
     leavers = [node.id if node.id in gone else node.peer.address for node in nodes]
     retire_all = None if several else retire_remedy(leavers, append=has_retire)
     for names, members in alive.items():
-        yield _live_nodes_refusal(names, members, newcomer, retire_all)
+        if len(views) - len(alone) == len(names) < len(alone) and len(names) <= len(members):
+            yield _other_cluster_refusal(names, members)
+        else:
+            yield _live_nodes_refusal(names, members, newcomer, retire_all)
 
 
 # Planned roles and slots are meaningless while members are missing from the topology.
@@ -253,13 +256,13 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
     # the open slot (clusterDelNode).
     half_moved = any(end == dead.id for view in views.values() for _, end in view.me.migrating)
     lost = dead.peer.slots - views.served_slots
-    detail = ""
+    lead = detail = ""
     if successor:
         detail = f". {successor} now has that address, with a different ID"
     elif suspect:
-        detail = f". This may be the former ID of {suspect}, which is empty and knows no other node"
+        lead, detail = f"{suspect} is empty and knows no other node, and ", ". That may be its former ID"
     message = (
-        f"{join_few(names)} still {inflect('lists', names)} a node that is gone: "
+        f"{lead}{join_few(names)} still {inflect('lists', names)} a node that is gone: "
         f"{address or 'address unknown'} (ID {dead.id}){detail}."
     )
     step = FROM_BACKUP_STEP if half_moved or lost else None
@@ -299,6 +302,24 @@ def _lost_node_refusal(lost: _Unlisted, suspect: str | None, retire: Remedy) -> 
     if suspect:
         return refusal("data-lost", message, names[0], suspect, **retire)
     return _unlisted_refusal("stranger", message, names[0], lost.peer.address, **retire)
+
+
+def _other_cluster_refusal(names: Sequence[str], members: Sequence[Peer]) -> Problem:
+    """Return the problem that a topology of mostly fresh nodes lists a small part of a running cluster.
+
+    The advice retires no member, because that cluster is probably somebody else's.
+    """
+    listed = join_few([peer.address for peer in members])
+    message = (
+        f"{with_verb(names, 'is')} already in a cluster with {listed}, which {inflect('is', members)} not in "
+        "the topology."
+    )
+    step = (
+        f"for a new cluster, remove {join_words(names)} from 'nodes'. To grow the existing cluster instead, "
+        "add all its members to 'nodes'"
+    )
+    peer = members[0].address if len(members) == 1 else None
+    return _unlisted_refusal("stranger", message, names[0], peer, step)
 
 
 def _live_nodes_refusal(

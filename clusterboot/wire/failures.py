@@ -13,9 +13,9 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from clusterboot.base.addresses import is_loopback
-from clusterboot.base.command_lines import UP
+from clusterboot.base.command_lines import STATUS
 from clusterboot.base.wording import join_words
-from clusterboot.errors import Cause, Problem, node_problem
+from clusterboot.errors import Cause, Kind, Problem, node_problem
 from clusterboot.topology import Auth, Node, Tls
 from clusterboot.wire.replies import AUTH_HINT, PROCESS_HINT, Rejected, explain_reply
 from clusterboot.wire.tls import ssl_reason
@@ -78,14 +78,11 @@ def _network_problem(exception: BaseException, node: Node, ip: str, tls: Tls | N
 
 
 def _not_listening_problem(node: Node, ip: str, tls: Tls | None) -> Problem:
-    # --spawn starts servers on this machine, without TLS.
-    spawn = ""
-    if tls is None and is_loopback(node.host):
-        spawn = f". For a local test cluster, '{UP} --spawn' starts the server"
-        spawn += " (empty, unless you stopped it with 'down --keep-data')"
-    hint = f"start the server, or fix its host and port in the topology{spawn}"
+    hint = f"start the server, or fix its host and port. If it ever held cluster data, run '{STATUS}' first"
     text = f"cannot be reached: nothing is listening at {_format_address(node, ip)}."
-    return _problem("connection-refused", text, node, hint)
+    # --spawn starts servers on this machine, without TLS.
+    kind = Kind.SPAWNABLE if tls is None and is_loopback(node.host) else Kind.OTHER
+    return _problem("connection-refused", text, node, hint)._replace(kind=kind)
 
 
 def _handshake_problem(error: ssl.SSLError, node: Node, tls: Tls | None) -> Problem:
@@ -165,8 +162,8 @@ def hung_up_problem(node: Node, ip: str, *, answered: bool) -> Problem:
     # the same on a TLS port if the client does not use TLS, so the two cases cannot be told apart.
     hint = "check its log"
     if not answered:
-        hint += " and the port number. A bus port closes client connections, and so does a TLS port if the "
-        hint += "topology has no 'tls'"
+        hint = "if the server requires TLS and the topology lacks it, add 'tls: {ca: ca.pem}' with your CA's "
+        hint += "file. Otherwise check its log and the port number. A bus port closes client connections"
     return _problem("connection-lost", "closed the connection.", node, hint, ip)
 
 

@@ -52,6 +52,7 @@ LISTED: dict[str, tuple[Topology, list[tuple[str, dict[str, Any]]], str]] = {
     "fresh nodes": (THREE, [], ""),
     "a handshake is no stranger": (THREE, [("ab", {"flags": ("handshake",)})], ""),
     "a stranger": (THREE, [("ac", {})], ""),
+    "a node of another cluster among fresh ones": (THREE, [("c", {})], ""),
     "many strangers known to many and one known to one": (
         EIGHT,
         [*(("abcdefgh", {"port": port}) for port in range(6379, 6386)), ("b", {"ip": "2001:db8::1"})],

@@ -91,7 +91,9 @@ def from_screen(output: str) -> Advice | None:
     message, _, rest = output.partition("\n")[2].partition("    → ")
     text = re.split(r"\n(?! {6})", rest)[0]
     *steps, last = filter(None, re.split(r"(?:^|\n +)\d\. ", text)) if text else [""]
-    if not steps and not re.search(r"clusterboot|^(wait|look|check|gossip|a node)", last):
+    if not steps and (
+        "ever held" in last or not re.search(r"clusterboot|^(wait|look|check|gossip|a node)", last)
+    ):
         steps, last = [last], ""
     hint, *below = (line.strip() for line in last.split("\n"))
     ids = re.search(r"retire: \[(.*?)\]|add '(.*?)' to 'retire'", hint)
