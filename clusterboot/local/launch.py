@@ -54,7 +54,7 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
     how = f"exit status {status}" if status >= 0 else f"killed by signal {-status}"
     lines = last_lines(log)
     output = f": {lines}" if lines else " with no output"
-    hint = "fix servers.config or --set, or choose another server"
+    hint = "fix servers.config (or 'run --set'), or choose another server"
     # On a full disk, servers log only "can't update cluster config file", or nothing at all.
     if shutil.disk_usage(server.directory.parents[1]).free < _MIN_FREE_BYTES:
         hint = f"free up space, because the disk that holds {server.directory.parents[1]} is full"
@@ -79,7 +79,7 @@ def no_answer_problem(server: Server, timeout: float) -> Problem:
     lines = last_lines(read_log(server, 0))
     log = f"; its log ends with: {lines}" if lines else ""
     message = f"the server started but did not answer on port {server.port} in {round(timeout, 1):g} s{log}."
-    hint = "check servers.config or --set (bind, unixsocket), or give it more time with --timeout"
+    hint = "check bind and unixsocket in servers.config (or 'run --set'), or increase --timeout"
     return server.problem("server-mute", message, hint=hint, exit=Exit.NOT_READY)
 
 

@@ -137,7 +137,7 @@ def check_supported(binary: Binary, servers: Sequence[Server]) -> None:
         for name, value in server.settings:
             if not (name + value).isprintable():
                 message = f"the setting {mask_password(name)!r} contains a line break or a control character."
-                hint = "fix servers.config or --set"
+                hint = "fix servers.config (or 'run --set')"
                 problems.append(server.problem("setting-unusable", message, hint=hint, exit=Exit.USAGE))
     for server in servers if binary.is_redis_before(7) else ():
         if (bus_port := server.ports[1]) != server.port + BUS_OFFSET:
