@@ -155,7 +155,7 @@ COMPLETE_VARIABLE = "_CLUSTERBOOT_COMPLETE"
 # The hint for each command that has required arguments.
 _ARGUMENT_HINTS = {
     "backup": "give both paths, as in: clusterboot backup topology.yaml backups/monday",
-    "restore": "give both paths, as in: clusterboot restore backups/monday topology.yaml",
+    "restore": "name the source first and the target last, as in 'clusterboot restore DIR TARGET.yaml'",
     "completion": "name the shell: bash, zsh or fish",
 }
 _EPILOG = (
@@ -183,6 +183,11 @@ class Command(ConvertingCommand):
     def invoke(self, ctx: Any) -> NoReturn:
         """Check the number of arguments, run the command, and exit with its status."""
         if missing := [param for param in self.params if param.required and not ctx.params[param.name]]:
+            from clusterboot.commands.argument_order import is_topology, missing_topology_error
+
+            # The parser takes a single path for the topology, whatever it is.
+            if (path := ctx.params.get("topology")) and not is_topology(path):
+                raise missing_topology_error(ctx.info_name, path)
             raise usage_error(f"Missing argument '{missing[0].metavar}'.", _ARGUMENT_HINTS[ctx.info_name])
         if ctx.args:
             # Show only the first word. The rest may contain a password, as in CONFIG SET requirepass x.

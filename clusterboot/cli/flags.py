@@ -147,16 +147,15 @@ def status(
     timeout: float | None = timeout_option(
         "Timeout for the run or, with --watch, for each check.", more=", plus --wait"
     ),
-    username: str | None = option("--username", "With HOST:PORT: the ACL user to log in as.", "NAME"),
-    password_env: str | None = option(
-        "--password-env", "With HOST:PORT: the environment variable that holds the password.", "NAME"
-    ),
+    username: str | None = parameters.USERNAME,
+    password_env: str | None = parameters.PASSWORD_ENV,
     ask_pass: bool = parameters.ASK_PASS,
 ) -> int:
     """Report whether the cluster is Ready and, if not, why. Lists every reason and changes nothing."""
     from clusterboot.commands import status
+    from clusterboot.commands.node_arguments import Login
 
-    login, connect = status.Login(username, password_env), ConnectOptions(timeout, ask_pass, wait)
+    login, connect = Login(username, password_env), ConnectOptions(timeout, ask_pass, wait)
     file = topology or default_file()
     return status.status(shell, file, connect, login=login, watch=watch, interval=interval)
 
@@ -238,7 +237,7 @@ def restore(
             "SOURCE",
         ),
     ],
-    topology: parameters.NamedFile,
+    topology: Annotated[Path, argument("The topology file of the cluster to write to, or '-' for stdin.")],
     existing: Literal["keep", "replace"] | None = option(
         "--existing",
         "Allow a target cluster that has keys. If a key exists in both, keep or replace the target's key.",
@@ -246,12 +245,16 @@ def restore(
     server: str | None = option("--server", "The server binary that loads the RDB files.", "PATH"),
     dry_run: bool = flag("--dry-run", "Print what would be restored and whether it fits; change nothing."),
     timeout: float | None = parameters.PROGRESS_TIMEOUT,
-    ask_pass: bool = parameters.ASK_PASS,
+    username: str | None = parameters.USERNAME,
+    password_env: str | None = parameters.PASSWORD_ENV,
+    ask_pass: bool = flag("--ask-pass", "Prompt for the target's password, if its topology has none."),
 ) -> int:
     """Copy keys from a backup or a live server into a cluster."""
     from clusterboot.commands import restore
+    from clusterboot.commands.node_arguments import Login
 
-    arguments = restore.RestoreArguments(sources, topology, existing, server, dry_run)
+    login = Login(username, password_env)
+    arguments = restore.RestoreArguments(sources, topology, existing, server, dry_run, login)
     return restore.restore(shell, arguments, ConnectOptions(timeout, ask_pass))
 
 

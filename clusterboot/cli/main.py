@@ -6,6 +6,7 @@ import os
 import sys
 from collections.abc import Sequence
 from itertools import pairwise, takewhile
+from pathlib import Path
 from typing import Any, NoReturn
 
 import typer
@@ -14,33 +15,12 @@ from typer.main import get_command
 
 from clusterboot.cli import app as cli
 from clusterboot.cli.app import COMMANDS, COMPLETE_VARIABLE, TAKES_USER_COMMAND, ConvertingCommand, shell
+from clusterboot.cli.equivalents import equivalent
 from clusterboot.cli.flags import app
+from clusterboot.commands.connect import is_address
 from clusterboot.commands.process import open_streams, output_error
 from clusterboot.commands.shell import flush_and_exit
 from clusterboot.errors import Exit, UsageError, usage_error
-
-# Commands and options from redis-cli --cluster, docker compose, kubectl, terraform and systemctl, each with a
-# hint that names the clusterboot equivalent.
-_EQUIVALENTS = {
-    "create apply": "run 'clusterboot init HOST:PORT...' to write a topology file, then 'clusterboot up'",
-    "start": "'clusterboot up --spawn' starts local servers and forms the cluster",
-    "stop": "'clusterboot down --keep-data' stops local servers; 'clusterboot up --spawn' restarts them",
-    "delete destroy rm": "'clusterboot down' stops servers started by 'up --spawn', and deletes their keys",
-    "restart upgrade": "'clusterboot roll TOPOLOGY -- COMMAND' restarts the nodes one at a time",
-    "check info describe nodes": "run 'clusterboot status HOST:PORT' or 'clusterboot status'",
-    "list ps": "'clusterboot ls' lists local clusters; 'clusterboot status HOST:PORT' lists cluster nodes",
-    "exec cli": "'clusterboot call TOPOLOGY -- COMMAND' sends one command to every node",
-    "fix reshard rebalance": "run 'clusterboot up --rebalance'; 'init --from HOST:PORT' writes the topology",
-    "add-node": "list the node under 'nodes' in the topology file, and run 'clusterboot up --rebalance'",
-    "del-node": "list the node under 'retire' in the topology file, and run 'clusterboot up --rebalance'",
-    "-p --host --port": "give the node as HOST:PORT, as in 'clusterboot status 127.0.0.1:7001'",
-    "-a --pass --password --password-env": "put the password in an environment variable. Name the variable "
-    "in 'password_env' under 'auth' in the topology or, for HOST:PORT, with --password-env",
-    "--tls --cacert --cert": "set 'tls' in the topology; 'clusterboot init --from HOST:PORT --tls' writes it",
-    "--replicas --cluster-replicas": "set 'replicas' in the topology, or run 'clusterboot init --replicas N'",
-    "--json": "add '-o json'",
-    "-f --file": "give the file without an option, as in 'clusterboot {} FILE'",
-}
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
@@ -94,6 +74,8 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
     message += "" if message.endswith((".", "?")) else "."
     # typer does not export NoSuchOption, which is the only error with `possibilities`.
     option = error.option_name if hasattr(error, "possibilities") else None
+    if command and (misplaced := _misplaced_word_error(error, option, command)):
+        return misplaced
     extra = error.ctx.args if error.ctx else []
     without_dashes = command in TAKES_USER_COMMAND and "--" not in given and (option or extra)
     if without_dashes and command == "run":
@@ -107,7 +89,21 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
         message, hint = "--ask-pass takes no value.", "omit the password, and type it at the prompt"
     if unknown := option or (error.ctx and error.ctx.invoked_subcommand):
         word = word_after.get("--cluster", unknown)  # in redis-cli syntax, that is the command
-        if equivalent := next((hint for words, hint in _EQUIVALENTS.items() if word in words.split()), None):
+        if own_way := equivalent(word, command):
             message = f"No such option: {option}." if option else f"No such command {unknown!r}."
-            hint = equivalent.format(command or "up")
+            hint = own_way
     return usage_error(message, hint)
+
+
+def _misplaced_word_error(error: Any, option: str | None, command: str) -> UsageError | None:
+    """Return the error for one of the command's own options or arguments that comes before its name."""
+    from clusterboot.commands.argument_order import is_topology
+
+    if any(option in param.opts for param in COMMANDS[command].params):
+        return usage_error(f"{option} comes before the command.", f"put it after '{command}'")
+    word = error.ctx and error.ctx.invoked_subcommand
+    if word and (is_topology(Path(word)) or is_address(word)):
+        # This shows no full line: for `restore`, the word could be the source or the target.
+        usage = "SOURCE TARGET.yaml" if command == "restore" else "…"
+        return usage_error("the command must come first.", f"start with 'clusterboot {command} {usage}'")
+    return None

@@ -62,4 +62,8 @@ WAIT = env_option(
     metavar="SECONDS",
     minimum=0.0,
 )
+USERNAME = option("--username", "With HOST:PORT: the ACL user to log in as.", "NAME")
+PASSWORD_ENV = option(
+    "--password-env", "With HOST:PORT: the environment variable that holds the password.", "NAME"
+)
 ASK_PASS = flag("--ask-pass", "Prompt for a password, for nodes that have none in the topology.")

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from clusterboot import render
+from clusterboot.commands.argument_order import check_backup_order
 from clusterboot.commands.connect import ConnectOptions, limit_only_stalls, load_access, open_fleet
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
@@ -17,6 +18,7 @@ from clusterboot.transfer.session import Session
 
 def backup(shell: Shell, file: Path, directory: Path, options: ConnectOptions) -> Exit:
     """Back up a topology's cluster, and print what was written."""
+    check_backup_order(file, directory, " --ask-pass" if options.ask_pass else "")
     if str(directory) == "-":
         message = "a backup has several files, so it cannot be written to stdout."
         raise usage_error(message, "name a directory")

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from clusterboot import render
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.wording import join_words
+from clusterboot.commands.argument_order import is_topology
 from clusterboot.commands.connect import DEFAULT_FILE, ConnectOptions, is_address, read_node_access
 from clusterboot.commands.node_arguments import load_generated, parse_nodes, reword_for_options
 from clusterboot.commands.process import run_async, write_stdout
@@ -85,7 +86,7 @@ def init(
     """
     file, addresses = _file_and_nodes(words)
     if source is not None and addresses:
-        raise _one_address_error()
+        raise _one_address_error(source)
     given = {
         "--from": source,
         "--nodes" if nodes else "node arguments": nodes or addresses or None,
@@ -169,7 +170,9 @@ def _unset_password_warnings(topology: Topology) -> tuple[Problem, ...]:
     return ()
 
 
-def _one_address_error() -> UsageError:
+def _one_address_error(source: str) -> UsageError:
+    if is_topology(Path(source)):
+        return usage_error("the arguments are swapped.", "use 'clusterboot init FILE --from HOST:PORT'")
     return usage_error("--from accepts only one address.", "give one node; 'init' will find the rest")
 
 
@@ -200,7 +203,7 @@ def _describe_cluster(
 
     auth, tls = security
     if len(parse_nodes([source], "--from: ")) > 1:
-        raise _one_address_error()
+        raise _one_address_error(source)
     # Validate the other options by loading them as a topology file.
     seed_topology = load_generated(starter_yaml([source], None if options.ask_pass else auth, tls), label)
     [seed] = seed_topology.nodes

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import re
+import shlex
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from typing import NamedTuple
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint
 from clusterboot.base.passwords import mask_password
-from clusterboot.base.wording import join_words
+from clusterboot.base.wording import inflect, join_words
 from clusterboot.errors import ClusterbootError, Problem, TopologyError, UsageError, error_from, usage_error
 from clusterboot.topology import MAX_NODES, Node, Topology, load
 from clusterboot.topology.address import MAX_PORT, AddressError, client_address, parse
@@ -28,6 +30,32 @@ _HINTS = {
     "user-too-new": "omit --username",
     "connection-refused": "check the host and port, or start the server",
 }
+
+
+class Login(NamedTuple):
+    """The login options for a HOST:PORT argument, which has no topology file. Each is None if not given."""
+
+    username: str | None = None
+    password_env: str | None = None
+
+    def flags(self) -> str:
+        """Return the options as they appear on a command line, each preceded by a space."""
+        given = {"--username": self.username, "--password-env": self.password_env}
+        return "".join(f" {name} {shlex.quote(value)}" for name, value in given.items() if value is not None)
+
+    def check(self, *, by_address: bool) -> None:
+        """Raise UsageError if there is no address to log in to, or if the variable's name is invalid."""
+        given = [f"--{name.replace('_', '-')}" for name, value in self._asdict().items() if value is not None]
+        if given and not by_address:
+            flags = f"{join_words(given)} {inflect('is', given)}"
+            message = f"{flags} only for HOST:PORT. A topology file has its own login settings."
+            example = "set the login in the topology file, as in 'auth: {username: NAME, password_env: NAME}'"
+            raise usage_error(message, example)
+        if self.password_env is not None and not re.fullmatch(r"[A-Za-z_]\w*", self.password_env, re.ASCII):
+            # Do not echo the value, which may be the password itself.
+            hint = "give the name without '$'" if self.password_env.startswith("$") else None
+            message = "--password-env must be the name of an environment variable."
+            raise UsageError.of("topology-invalid-value", message, hint=hint)
 
 
 def parse_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:

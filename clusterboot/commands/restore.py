@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import resource
 import shlex
 import sys
@@ -12,10 +13,15 @@ from typing import NamedTuple
 
 from clusterboot import render
 from clusterboot.base.command_lines import DOWN
+from clusterboot.base.manifest import TOPOLOGY_FILE
+from clusterboot.base.wording import join_few
+from clusterboot.commands.argument_order import check_restore_order
 from clusterboot.commands.connect import ConnectOptions, limit_only_stalls, load_access, open_fleet
+from clusterboot.commands.node_arguments import Login
 from clusterboot.commands.process import guard_stderr, run_async, without_option
 from clusterboot.commands.shell import Shell
 from clusterboot.commands.sources import check_arguments, is_live, live_sources
+from clusterboot.disk.topology_file import display_name
 from clusterboot.errors import RESUME_HINT, Cause, ClusterbootError, Exit, OutOfTime, Problem, warning
 from clusterboot.local.binary import find_server, installed_servers
 from clusterboot.local.spawned import cluster_key, read_cluster
@@ -24,7 +30,7 @@ from clusterboot.render import words
 from clusterboot.results import OnExisting, RestoreResult
 from clusterboot.topology import Topology
 from clusterboot.transfer.live_session import LiveSession
-from clusterboot.transfer.rdb_files import rdb_files
+from clusterboot.transfer.rdb_files import backup_senders, rdb_files
 from clusterboot.transfer.session import Session
 
 _HINTS = {Cause.OUT_OF_MEMORY: "raise the node's maxmemory", Cause.REFUSED: "correct this on the node"}
@@ -38,12 +44,23 @@ class RestoreArguments(NamedTuple):
     existing: OnExisting | None
     server: str | None
     dry_run: bool
+    login: Login
+
+    def flags(self, options: ConnectOptions) -> str:
+        """Return the options that a corrected command must repeat, each preceded by a space."""
+        # A name that is not in the environment may be the password itself.
+        flags = self.login.flags() if (self.login.password_env or "") in os.environ else ""
+        given = {"--existing": self.existing, "--server": self.server}
+        flags += "".join(f" {name} {shlex.quote(value)}" for name, value in given.items() if value)
+        return flags + " --ask-pass" * options.ask_pass + " --dry-run" * self.dry_run
 
 
 def restore(shell: Shell, arguments: RestoreArguments, options: ConnectOptions) -> Exit:
     """Restore all sources into a topology's cluster, and print what was restored."""
-    sources, file, existing, _, dry_run = arguments
-    check_arguments(sources, file)
+    sources, file, existing, _, dry_run, login = arguments
+    check_restore_order(sources, file, arguments.flags(options))
+    check_arguments(sources, file, login)
+    direction = f"{join_few([*map(display_name, sources)])} into {display_name(file)}"
     names, resume = [str(source) for source in sources], _resume_command(sys.argv[1:], existing)
     try:
         result = _run(shell, arguments, options, resume)
@@ -53,17 +70,23 @@ def restore(shell: Shell, arguments: RestoreArguments, options: ConnectOptions) 
         # Drop --timeout: the next run starts at the first key again, so it would time out too.
         if isinstance(error, OutOfTime):
             resume = _resume_command(without_option(sys.argv[1:], "--timeout"), existing)
-        problems = _with_resume_command(error.problems, resume) if shell.changed else error.problems
+        if shell.changed:
+            problems = _with_resume_command(error.problems, resume)
+        else:
+            problems = _with_direction(error.problems, direction)
         if outcome.keys and shell.changed and not shell.json:
             shell.note(f"at least {words.large_count(outcome.keys, 'key')} restored so far")
-        return shell.fail("restore", problems, render.json.restore(outcome, names, problems))
-    shell.show(lambda: render.json.restore(result, names), lambda to: render.text.restore(to, result))
+        return shell.fail("restore", problems, render.json.restore(outcome, names, str(file), problems))
+    shell.show(
+        lambda: render.json.restore(result, names, str(file)),
+        lambda to: render.text.restore(to, result, direction),
+    )
     return Exit.DONE
 
 
 def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, resume: str) -> RestoreResult:
-    sources, file, existing, server, dry_run = arguments
-    live = [*live_sources(sources, options)]
+    sources, file, existing, server, dry_run, login = arguments
+    live = [*live_sources(sources, options, login)]
     access = load_access(file, options)  # read last, so that hints name this file and its deadline applies
     if options.timeout is None:
         limit_only_stalls(access.deadline)
@@ -92,13 +115,21 @@ def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, res
             ):
                 session = Session(topology, fleet, report, access.deadline)
                 session.warn((*access.warnings, *_spawned_warnings(file, topology)))
+                session.warn(_origin_warnings(file, topology))
                 sessions = []
-                for name, login, has_file in live:
+                for name, source_access, has_file in live:
                     source_fleet = await stack.enter_async_context(
-                        open_fleet(login, None, on_exchange=shell.on_exchange)
+                        open_fleet(source_access, None, on_exchange=shell.on_exchange)
                     )
-                    source = LiveSession(session, name, login.topology, source_fleet, has_file=has_file)
-                    source.warn(login.warnings)
+                    source = LiveSession(
+                        session,
+                        name,
+                        source_access.topology,
+                        source_fleet,
+                        has_file=has_file,
+                        login=login.flags(),
+                    )
+                    source.warn(source_access.warnings)
                     sessions.append(source)
                 request = operation.RestoreRequest(
                     sessions, files, binaries, existing, dry_run, on_first_write, shell.on_exchange
@@ -106,6 +137,16 @@ def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, res
                 return await operation.restore(session, request)
 
     return run_async(work())
+
+
+def _with_direction(problems: Sequence[Problem], direction: str) -> tuple[Problem, ...]:
+    """Return the problems, with the source and the target named in the first refusal."""
+    first = next((problem for problem in problems if problem.exit is Exit.REFUSED), None)
+    prefix = f"cannot restore {direction}: "
+    return tuple(
+        problem._replace(message=prefix + problem.message) if problem is first else problem
+        for problem in problems
+    )
 
 
 def _with_resume_command(problems: Sequence[Problem], resume: str) -> tuple[Problem, ...]:
@@ -130,6 +171,17 @@ def _resume_command(arguments: Sequence[str], existing: OnExisting | None) -> st
     index = arguments.index("--") if "--" in arguments else len(arguments)
     option = [] if existing else ["--existing", "keep"]
     return shlex.join(["clusterboot", *arguments[:index], *option, *arguments[index:]])
+
+
+def _origin_warnings(file: Path, topology: Topology) -> Iterator[Problem]:
+    """Yield a warning if the target's file is part of a backup, unless it was edited to list other nodes."""
+    senders = backup_senders(file.parent) if file.name == TOPOLOGY_FILE else set()
+    if node := next((node for node in topology.nodes if senders & {node.name, node.address}), None):
+        message = f"the target {file} is the cluster that the backup came from"
+        # The manifest has only the names of named nodes, and those may have been given new addresses.
+        message += "." if node.address in senders else ", unless you changed its addresses."
+        hint = "to restore into another cluster, name that cluster's topology file last"
+        yield warning("target-is-origin", message, node.name, hint=hint)
 
 
 def _spawned_warnings(file: Path, topology: Topology) -> Iterator[Problem]:

@@ -11,13 +11,14 @@ from typing import NamedTuple
 from clusterboot.base import manifest
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.deadline import Deadline
+from clusterboot.commands.argument_order import is_topology
 from clusterboot.commands.connect import Access, ConnectOptions, is_node_address, load_access
-from clusterboot.disk.topology_file import STDIN
-from clusterboot.errors import usage_error
-from clusterboot.topology import MAX_NODES, Node, Topology
+from clusterboot.commands.node_arguments import Login, reword_for_options
+from clusterboot.disk.topology_file import STDIN, read_passwords
+from clusterboot.errors import UsageError, usage_error
+from clusterboot.topology import MAX_NODES, Auth, Node, Topology
 from clusterboot.topology.address import AddressError, parse
 
-_TOPOLOGY_SUFFIXES = (".yaml", ".yml", ".json")
 _LOGIN = re.compile(r"[^/:]*:[^/]*@")
 
 
@@ -31,40 +32,47 @@ class SourceAccess(NamedTuple):
 
 def is_live(source: Path) -> bool:
     """Return whether a source is a live server or cluster, given by its address or its topology file."""
-    topology = source.suffix.lower() in _TOPOLOGY_SUFFIXES and source.name != manifest.MANIFEST_FILE
-    return is_node_address(source) or str(source) == STDIN or topology
+    return is_node_address(source) or is_topology(source)
 
 
-def check_arguments(sources: Sequence[Path], file: Path) -> None:
+def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
     """Raise UsageError for invalid arguments. Call this before printing any, as they may hold a password."""
-    if file.suffix == ".rdb":
-        raise usage_error("the topology file is missing.", "name it last, after the RDB files")
-    if is_node_address(file):
-        hint = "name the target's topology file last; 'clusterboot init --from HOST:PORT' writes one"
-        raise usage_error("the target must be a topology file, not an address.", hint)
+    login.check(by_address=any(map(is_node_address, sources)))
+    if login.username is not None and login.password_env is None:
+        raise usage_error("--username needs a password.", "add --password-env")
     if [*map(str, (*sources, file))].count(STDIN) > 1:
         raise usage_error("only one topology can come from stdin.", "name a file for the other one")
     for source in sources:
         if is_node_address(source) or (_LOGIN.match(str(source)) and not os.path.lexists(source)):
             _parse_addresses(source)
+        if source.name == manifest.MANIFEST_FILE:
+            hint = (
+                f"name the directory {source.parent}, and then the topology file of the cluster to write to"
+            )
+            raise UsageError.of("backup-unreadable", f"cannot read {source}: it holds no keys.", hint=hint)
         if source.name == manifest.TOPOLOGY_FILE and os.path.lexists(source.parent / manifest.MANIFEST_FILE):
             message = f"{source} is part of a backup, but using it as a source would read the live cluster."
             hint = f"to restore the backup, name {source.parent}; to read the live cluster, use another file"
             raise usage_error(message, hint)
 
 
-def live_sources(sources: Sequence[Path], options: ConnectOptions) -> Iterator[SourceAccess]:
+def live_sources(sources: Sequence[Path], options: ConnectOptions, login: Login) -> Iterator[SourceAccess]:
     """Yield the connection details of each live source. Raises UsageError."""
     for source in filter(is_live, sources):
         if is_node_address(source):
             for address in _parse_addresses(source):
-                name = str(address)
-                topology = Topology((Node(name, *address),))
-                yield SourceAccess(name, Access(topology, {name: (None, None)}, Deadline()), has_file=False)
+                yield SourceAccess(str(address), _address_access(address, login), has_file=False)
         else:
             # A password entered at the prompt is for the target, and must not be sent anywhere else.
             access = load_access(source, options._replace(ask_pass=False))
             yield SourceAccess(str(source), access, has_file=True)
+
+
+def _address_access(address: Endpoint, login: Login) -> Access:
+    auth = Auth(login.username, password_env=login.password_env) if login.password_env else None
+    topology = Topology((Node(str(address), *address)._replace(auth=auth),))
+    with reword_for_options({"no-password": "export the variable, and give its name without '$'"}):
+        return Access(topology, read_passwords(topology), Deadline())
 
 
 def _parse_addresses(source: Path) -> list[Endpoint]:
@@ -75,5 +83,5 @@ def _parse_addresses(source: Path) -> list[Endpoint]:
         return [Endpoint(host, port) for host, port, _ in pattern.addresses()]
     except AddressError as error:
         # Do not echo the address, which may contain a password.
-        hint = "use the form 10.0.0.9:6379; for a password or TLS, name a topology file instead"
+        hint = "use the form 10.0.0.9:6379; for a password, add --password-env; for TLS, name a topology file"
         raise usage_error(f"a source is not a valid HOST:PORT: {error}.", hint) from None

@@ -6,23 +6,20 @@ For a standalone server, it explains how to turn the server into a cluster.
 from __future__ import annotations
 
 import asyncio
-import re
-import shlex
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, nullcontext
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any
 
 from clusterboot import render
 from clusterboot.base.command_lines import STATUS
-from clusterboot.base.wording import inflect, join_words
 from clusterboot.commands import connect, process
 from clusterboot.commands.connect import Access, ConnectOptions, load_access
-from clusterboot.commands.node_arguments import load_generated, parse_nodes, reword_for_options
+from clusterboot.commands.node_arguments import Login, load_generated, parse_nodes, reword_for_options
 from clusterboot.commands.shell import Shell
 from clusterboot.disk import records
-from clusterboot.errors import Cause, Exit, Interrupted, NodeFailed, UsageError, usage_error
+from clusterboot.errors import Cause, Exit, Interrupted, NodeFailed, usage_error
 from clusterboot.observe.discovery import discover
 from clusterboot.operations.status import status as read_status
 from clusterboot.render import words
@@ -43,18 +40,6 @@ _HINTS = {
         f"topology file for '{STATUS}'",
     ),
 }
-
-
-class Login(NamedTuple):
-    """The login options of `status HOST:PORT`, which has no topology file. Each is None if not given."""
-
-    username: str | None = None
-    password_env: str | None = None
-
-    def flags(self) -> str:
-        """Return the options as they appear on a command line, each preceded by a space."""
-        given = {"--username": self.username, "--password-env": self.password_env}
-        return "".join(f" {name} {shlex.quote(value)}" for name, value in given.items() if value is not None)
 
 
 def status(
@@ -170,21 +155,11 @@ async def _reader_leaves_within(seconds: float) -> bool:
 
 def _check_login(login: Login, options: ConnectOptions, *, by_address: bool) -> None:
     """Raise UsageError for options that conflict with each other or with a topology file."""
-    given = [f"--{name.replace('_', '-')}" for name, value in login._asdict().items() if value is not None]
-    if given and not by_address:
-        flags = f"{join_words(given)} {inflect('is', given)}"
-        message = f"{flags} only for HOST:PORT. A topology file has its own login settings."
-        example = "set the login in the topology file, as in 'auth: {username: NAME, password_env: NAME}'"
-        raise usage_error(message, example)
+    login.check(by_address=by_address)
     if login.password_env is not None and options.ask_pass:
         raise usage_error("--ask-pass and --password-env cannot be combined.", "use only one of them")
     if login.username is not None and login.password_env is None and not options.ask_pass:
         raise usage_error("--username needs a password.", "add --password-env or --ask-pass")
-    if login.password_env is not None and not re.fullmatch(r"[A-Za-z_]\w*", login.password_env, re.ASCII):
-        # Do not echo the value, which may be the password itself.
-        hint = "give the name without '$'" if login.password_env.startswith("$") else None
-        message = "--password-env must be the name of an environment variable."
-        raise UsageError.of("topology-invalid-value", message, hint=hint)
 
 
 def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) -> Access | StandaloneResult:

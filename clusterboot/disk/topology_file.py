@@ -27,7 +27,7 @@ T = TypeVar("T")
 _NOT_FOUND = (errno.ENOENT, errno.ENOTDIR)
 _REASON_BY_ERRNO = {
     **dict.fromkeys(_NOT_FOUND, "there is no such file"),
-    errno.EISDIR: "it is a directory; pass a file inside it",
+    errno.EISDIR: "it is a directory",
     **dict.fromkeys((errno.EACCES, errno.EPERM), "you do not have permission to read it"),
     errno.ELOOP: "its symbolic links form a loop",
     errno.ENAMETOOLONG: "its name is too long",
@@ -110,6 +110,9 @@ def _read_file(file: str) -> bytes:
     except OSError as error:
         reason = _REASON_BY_ERRNO.get(error.errno or 0) or str(error.strerror)
         hint = _not_found_hint(file) if error.errno in _NOT_FOUND else None
+        if error.errno == errno.EISDIR:
+            # Never point to a file inside it: in a backup, that file describes the cluster that was saved.
+            hint = "name the topology file of the cluster that you want to work on"
         raise _read_error(file, reason, hint) from None
     except ValueError:
         raise _read_error(file, "its name contains characters that are not allowed in file names") from None

@@ -26,6 +26,7 @@ from clusterboot.local.binary import Binary
 from clusterboot.nodes.views import Views
 from clusterboot.results import OnExisting, RestoreResult
 from clusterboot.transfer import shards, target_checks
+from clusterboot.transfer.batches import Origin
 from clusterboot.transfer.inventory import Inventory
 from clusterboot.transfer.key_writer import KeyWriter
 from clusterboot.transfer.libraries import plan_libraries
@@ -94,11 +95,15 @@ class _Restore:
         session, request = self._session, self._request
         async with session.running():
             session.begin_phase("look", count_of(len(session.topology.nodes), "node"), "checking the nodes")
-            views = await self._check_target()
+            views = await look_at_shards(session)
+            # Look at live sources first, so that no hint offers --existing if the arguments are wrong.
+            live, origins = await self._live_sources(views)
+            await self._check_target(views, origins)
             async with AsyncExitStack() as stack:
-                sources = [*await self._live_sources(views), *await self._file_sources(views, stack)]
+                sources = [*live, *await self._file_sources(views, stack)]
                 inventory = await self._check_sources(sources, views)
-                views = await self._check_target()  # reading the sources may have taken minutes
+                views = await look_at_shards(session)  # reading the sources may have taken minutes
+                await self._check_target(views)
                 raise_problems(inventory.memory_refusals(views))
                 functions = await plan_libraries(session, views, inventory.libraries, request.existing)
                 self._set_plan(inventory, views, functions)
@@ -116,23 +121,23 @@ class _Restore:
                 writer.report()
             await self._confirm(views, writer)
 
-    async def _check_target(self) -> Views:
-        """Look at the target, and raise any problem that forbids a restore regardless of the sources."""
+    async def _check_target(self, views: Views, live: Sequence[Origin] = ()) -> None:
+        """Raise any problem of the target that forbids a restore. `live` are the live sources' servers."""
         session, request = self._session, self._request
-        views = await look_at_shards(session)
+        only_source = live if len(request.live_sources) == 1 and not request.files else ()
         await refuse_moving_slots(session.fleet, views)
         restores = [(view.name, ("RESTORE",)) for view in slot_owners(views)]
         problems = (
             *target_checks.file_format_refusals(request.files, views),
-            *(() if request.existing else target_checks.existing_keys_refusals(views)),
+            *(() if request.existing else target_checks.existing_keys_refusals(views, only_source)),
             *target_checks.unwritable_problems(views),
             *await missing_permissions(session.fleet, restores),
         )
         raise_problems(problems)
-        return views
 
-    async def _live_sources(self, views: Views) -> list[Source]:
+    async def _live_sources(self, views: Views) -> tuple[list[Source], list[Origin]]:
         sources: list[Source] = []
+        all_origins: list[Origin] = []
         servers = {"the target": [*views.values()]}
         for session in self._request.live_sources:
             self._session.begin_phase("check", session.name, f"checking {session.name}")
@@ -142,7 +147,8 @@ class _Restore:
                 raise_problems([target_checks.same_server_refusal(origin, servers)])
                 raise_problems([target_checks.dump_format_refusal(origin, views)])
             servers[session.name] = [origin.view for origin in origins]
-        return sources
+            all_origins += origins
+        return sources, all_origins
 
     async def _file_sources(self, views: Views, stack: AsyncExitStack) -> list[Source]:
         """Verify the files and return them as sources. Closing `stack` stops the server that loads them."""

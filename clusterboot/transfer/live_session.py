@@ -6,7 +6,9 @@ import time
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from shlex import quote
 
+from clusterboot.base.command_lines import STATUS
 from clusterboot.base.slots import Slots
 from clusterboot.errors import (
     Cause,
@@ -31,7 +33,7 @@ from clusterboot.wire.replies import loading_problem
 
 # These replace the usual hints, which assume a cluster that clusterboot manages.
 _HINTS = {
-    Cause.NOT_LISTENING: "check its host and port, and that it is running",
+    Cause.NOT_LISTENING: "check its host and port; for a cluster, name any member that is running",
     Cause.WRONG_LOGIN: "check 'auth' in its topology file; --ask-pass applies only to the target",
     Cause.CLUSTER_DISABLED: "pass each standalone server as a separate source",
     Cause.UNKNOWN_COMMAND: "save the source as an RDB file, and restore from that file",
@@ -41,10 +43,12 @@ _HINTS = {
 class LiveSession(Session):
     """The session for one live source. `run` is the session of the whole restore.
 
-    `name` is the source's topology file or address.
+    `name` is the source's topology file or address. `login` has the options that log in to an address.
     """
 
-    def __init__(self, run: Session, name: str, topology: Topology, fleet: Asker, *, has_file: bool) -> None:
+    def __init__(
+        self, run: Session, name: str, topology: Topology, fleet: Asker, *, has_file: bool, login: str = ""
+    ) -> None:
         super().__init__(topology, fleet, run.report, run.deadline)
         self.warnings = run.warnings
         self.run = run
@@ -52,6 +56,7 @@ class LiveSession(Session):
         run.sources.append(self)
         self.lists_all_members = True
         self._has_file = has_file
+        self._login = login
         self._run_ids: dict[str, str] = {}
 
     def reword(self, problem: Problem) -> Problem:
@@ -67,24 +72,36 @@ class LiveSession(Session):
             # `status` would treat the other members as unlisted nodes, and might suggest retiring them.
             step = f"add the other members to 'nodes' in {self.name}, at the addresses that clients use"
             problem = problem._replace(server_steps=join_steps(step, problem.server_steps or ""))
+        if needs_status and not self._has_file:
+            problem = self._with_status_by_address(problem)
         prefix = "the source " if problem.message.startswith(self.name) else f"in the source {self.name}, "
         return problem._replace(message=prefix + problem.message, source=self.name)
 
+    def _with_status_by_address(self, problem: Problem) -> Problem:
+        """Return the problem with a `status` command that logs in, and asks a node other than the faulty one.
+
+        If `status` were given a stopped node, it would not find the cluster, and would advise starting it.
+        """
+        member = next((name for name in (self.name, *self.views) if name != problem.node), self.name)
+        return problem.with_command_replaced(STATUS, f"clusterboot status {quote(member)}{self._login}")
+
     def _with_source_hint(self, problem: Problem) -> Problem:
         if not self._has_file and problem.cause is Cause.WRONG_LOGIN:
-            problem = problem._replace(message=f"{problem.node} requires a password.")
-            return self._with_file_hint(problem, "put", "auth: {password_env: OLD_PASSWORD}")
+            if not self._login:
+                problem = problem._replace(message=f"{problem.node} requires a password.")
+                return problem.with_hint("add --password-env NAME (the variable that holds its password)")
+            return problem.with_hint(
+                f"check '{self._login.strip()}'; a source without a password needs no login"
+            )
         # If the very first connection is closed or gets an invalid reply, the port may require TLS.
         if not (self._has_file or self._run_ids) and problem.cause in Cause.NOT_REDIS | Cause.HUNG_UP:
             tls = "tls: {ca: ca.pem}  # add 'cert' and 'key' if it requires a client certificate"
-            return self._with_file_hint(problem, "check the port; if it uses TLS, put", tls)
+            hint = "check the port; if it uses TLS, put these lines in old.yaml, "
+            hint += "and pass that file as the source:"
+            return problem.with_hint(hint, extra_lines=("version: 1", f'nodes: ["{self.name}"]', tls))
         if problem.kind is Kind.NEVER_FORMED:
             return problem.with_hint("check that this is the right source")
         return problem.with_hint(_HINTS[problem.cause]) if problem.cause in _HINTS else problem
-
-    def _with_file_hint(self, problem: Problem, prefix: str, login: str) -> Problem:
-        hint = f"{prefix} these lines in old.yaml, and pass that file as the source:"
-        return problem.with_hint(hint, extra_lines=("version: 1", f'nodes: ["{self.name}"]', login))
 
     @contextmanager
     def rewording_errors(self) -> Iterator[None]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import hashlib
+import json
 import os
 import shlex
 import stat
@@ -15,7 +16,7 @@ from typing import BinaryIO, NamedTuple
 from clusterboot.base import manifest
 from clusterboot.base.manifest import MANIFEST_FILE, Shard
 from clusterboot.base.slots import ALL_SLOTS, Slots, union
-from clusterboot.base.wording import os_error_text
+from clusterboot.base.wording import count_of, os_error_text
 from clusterboot.errors import Problem, Refused, UsageError, refusal
 
 _MAX_MANIFEST_BYTES = 16 * 2**20
@@ -68,7 +69,16 @@ def rdb_files(sources: Sequence[Path]) -> list[RdbFile]:
 def _backup_files(directory: Path) -> list[RdbFile]:
     if not os.path.lexists(directory / MANIFEST_FILE):
         with _explain_read_errors(directory):
-            next(directory.iterdir(), None)  # distinguishes a missing manifest from missing permissions
+            inside = [path for path in directory.iterdir() if os.path.lexists(path / MANIFEST_FILE)]
+        if inside:
+            message = f"{directory} is not a backup itself, but contains {count_of(len(inside), 'backup')}."
+            newest = shlex.quote(str(max(sorted(inside), key=_creation_time)))
+            hint = (
+                f"name one as the source; the newest is {newest}"
+                if inside[1:]
+                else f"name {newest} as the source"
+            )
+            raise Refused(refusal("backup-incomplete", message, hint=hint))
         message = f"{directory} is not a complete backup: it has no {MANIFEST_FILE}, which is written last."
         hint = "use another backup; to restore RDB files from elsewhere, pass the files, not the directory"
         raise Refused(refusal("backup-incomplete", message, hint=hint))
@@ -86,6 +96,21 @@ def _backup_files(directory: Path) -> list[RdbFile]:
     if problems:
         raise Refused(*(with_partial_hint(problem, files) for problem in problems))
     return files
+
+
+def _creation_time(backup: Path) -> str:
+    """Return when a backup began, or "" if that is unknown. File times change when a backup is copied."""
+    unreadable = suppress(UsageError, LookupError, TypeError, RecursionError)
+    with unreadable, _open_regular_file(backup / MANIFEST_FILE) as stream:
+        return str(json.loads(stream.read(_MAX_MANIFEST_BYTES))["created"])
+    return ""
+
+
+def backup_senders(directory: Path) -> set[str]:
+    """Return the nodes that sent a backup's files, or none if the directory has no readable manifest."""
+    with suppress(UsageError, Refused):
+        return {shard.node for shard in _read_manifest(directory / MANIFEST_FILE)}
+    return set()
 
 
 def with_partial_hint(problem: Problem, files: Sequence[RdbFile]) -> Problem:

@@ -62,7 +62,8 @@ async def look_at_shards(session: Session, look: _LookFunction | None = None) ->
     # complete.
     urgent = (problem for problem in urgent_problems(views, {}) if not problem.transient)
     refusals = (problem._replace(exit=Exit.REFUSED) for problem in urgent)
-    raise_problems(with_status_hint(problem, as_command=True) for problem in refusals)
+    hint = f"keys are at risk: run '{STATUS}' now for the next step"
+    raise_problems(with_status_hint(problem, hint, as_command=True) for problem in refusals)
     hiding = [name for name, view in views.items() if view.hides_info]
     raise_problems(await missing_permissions(fleet, [(name, ("INFO",)) for name in hiding]))
     # Without key counts, a primary that has lost its keys looks like one that never had any.
@@ -71,7 +72,10 @@ async def look_at_shards(session: Session, look: _LookFunction | None = None) ->
         if view.compare_error and view.me.primary_id in empty:
             message = f"{view.name} has keys, but its primary has none and may have started without its data."
             emptied = refusal("primary-emptied", message, view.name)
-            raise_problems([with_status_hint(emptied, as_command=True)])
+            # With this login, `status` cannot compare the keys either, so it would not show how to save them.
+            hint = f"a sync may delete these keys. Run '{STATUS}' now, but with an administrator's login, "
+            hint += "because this user cannot compare keys"
+            raise_problems([with_status_hint(emptied, hint)])
     session.warn(with_status_hint(problem._replace(exit=Exit.DONE)) for problem in away.values())
     session.views = session.views.with_views(views)
     return views

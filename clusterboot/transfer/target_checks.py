@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import product
+from shlex import quote
 
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.wording import count_of, join_words
 from clusterboot.errors import Problem, UsageError, node_problem, refusal
-from clusterboot.keys.node_keys import select_rejection
+from clusterboot.keys.node_keys import select_rejection, used_databases
 from clusterboot.local.binary import Binary
 from clusterboot.nodes.versions import missing_modules, rdb_format_of, rdb_readable, server_title
 from clusterboot.nodes.views import View, Views, to_int
@@ -34,14 +35,19 @@ def receivers(views: Views) -> list[View]:
     return [view for primary in slot_owners(views) for view in (primary, *replicas_of(primary, views))]
 
 
-def existing_keys_refusals(views: Views) -> Iterator[Problem]:
-    """Yield a refusal if the cluster has keys."""
+def existing_keys_refusals(views: Views, source: Sequence[Origin]) -> Iterator[Problem]:
+    """Yield a refusal if the cluster has keys. `source` has the servers of the only source, if it is live."""
     if nonempty := [view for view in slot_owners(views) if view.key_count]:
         keys, first = sum(view.key_count for view in nonempty), nonempty[0].name
-        message = f"the cluster already has {keys:,} {'key, on' if keys == 1 else 'keys, some on'} {first}."
-        hint = "check that this is the right cluster. Then add '--existing keep' to restore only the keys "
-        hint += "that it lacks, or '--existing replace' to overwrite keys with the same name"
-        yield refusal("target-has-keys", message, first, hint=hint)
+        message = f"the target already has {keys:,} {'key, on' if keys == 1 else 'keys, some on'} {first}."
+        hint = "check that the target is the right cluster. Then add '--existing keep' to restore only the "
+        hint += "keys that it lacks, or '--existing replace' to overwrite keys with the same name"
+        problem = refusal("target-has-keys", message, first, hint=hint)
+        if source and not any(origin.view.key_count for origin in source):
+            hint = "the source has no keys, so the arguments may be swapped. Try the other direction:"
+            swapped = f"clusterboot restore TOPOLOGY {quote(source[0].source)} --dry-run"
+            problem = problem.with_hint(hint, extra_lines=(swapped,))
+        yield problem
 
 
 def unwritable_problems(views: Views) -> Iterator[Problem]:
@@ -123,8 +129,17 @@ async def database_refusals(
         return lacking
     for view in receivers(views):
         if await select_rejection(fleet, view.name, last) is not None:
-            keys = count_of(sum(origin.view.databases.get(last, 0) for origin in origins), "key")
-            message = f"{origins[0].source} has {keys} in database {last}, which {view.name} does not have."
+            used = sorted(
+                {number for origin in origins for number in used_databases(origin.view)} - {0, last}
+            )
+            missing = [
+                number for number in used if await select_rejection(fleet, view.name, number) is not None
+            ]
+            missing.append(last)
+            keys = sum(origin.view.databases.get(number, 0) for origin in origins for number in missing)
+            where = f"{'databases' if missing[1:] else 'database'} {join_words([*map(str, missing)])}"
+            message = f"{origins[0].source} has {count_of(keys, 'key')} in {where}, "
+            message += f"which {view.name} does not have."
             others = [origin for source in later for origin in await source.origins()]
             needed = databases_needed([*views.values(), *(origin.view for origin in (*origins, *others))])
             hint = f"restore into Valkey 9 or later, with 'cluster-databases {needed}' on all nodes. "

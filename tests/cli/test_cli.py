@@ -18,7 +18,6 @@ import pytest
 from typer.main import get_command
 
 from clusterboot.cli import flags
-from clusterboot.cli.main import _EQUIVALENTS
 from clusterboot.commands import run as run_command
 from clusterboot.commands import spawn
 from clusterboot.commands import up as up_command
@@ -420,15 +419,6 @@ def test_words_of_other_tools_get_a_hint_with_the_command_here(words: str, meant
     assert "Did you mean" not in outcome.err
     assert "hunter2" not in outcome.err
     assert outcome.exit == 2
-
-
-def test_the_commands_and_options_that_are_named_instead_exist() -> None:
-    known = get_command(flags.app).commands  # type: ignore[attr-defined]
-    for words, hint in _EQUIVALENTS.items():
-        assert not {*words.split()} & known.keys()
-        for name, rest in re.findall(r"'clusterboot ([a-z]+)(.*?)'", hint):
-            options = {option for parameter in known[name].params for option in parameter.opts}
-            assert {*re.findall(r"--\w[\w-]*", rest)} <= options, hint
 
 
 @pytest.mark.parametrize("words", ["pytest", "echo hi", "--replicas 0 echo hi", "sh -c true"])

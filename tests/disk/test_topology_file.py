@@ -60,7 +60,7 @@ def test_the_hint_for_a_missing_file_names_the_one_with_the_other_ending(tmp_pat
         ("a" * 300, "its name is too long"),
         ("file/t.yaml", "there is no such file"),
         ("loop", "its symbolic links form a loop"),
-        ("", "it is a directory; pass a file inside it"),
+        ("", "it is a directory"),
         ("nul\0", "its name contains characters that are not allowed in file names"),
         ("half\ud800", "its name contains characters that are not allowed in file names"),
         ("fifo", NOT_REGULAR),

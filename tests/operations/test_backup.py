@@ -22,6 +22,7 @@ from tests.transfer.model import (
     KeyWorld,
     after,
     code_of,
+    error_of,
     keys_in,
     warning_codes,
 )
@@ -169,7 +170,8 @@ async def test_a_backlog_that_would_cause_the_first_evictions_is_refused(world: 
 async def test_an_emptied_primary_is_refused_even_if_keys_cannot_be_counted(world: KeyWorld) -> None:
     restart_primary_empty(world)
     world["c"].errors["CLUSTER COUNTKEYSINSLOT"] = DENIED
-    assert await code_of(world.back_up(BACKUP)) == "primary-emptied"
+    [problem] = (await error_of(world.back_up(BACKUP))).problems
+    assert (problem.code, "an administrator's login" in problem.advice) == ("primary-emptied", True)
 
 
 async def test_a_shard_that_moves_whole_before_its_fork_fails_the_backup(world: KeyWorld) -> None:

@@ -77,7 +77,22 @@ async def test_a_refusal_comes_before_the_first_write(world: KeyWorld, change: C
 async def test_no_server_is_used_twice(world: KeyWorld, sources: list[str]) -> None:
     world["a"].store(LOW_KEYS)
     assert await code_of(world.restore(*sources, existing="replace")) == "named-twice"
+    assert await code_of(world.restore(*sources)) == "named-twice"
     assert not world.written_to()
+
+
+async def test_an_empty_source_and_a_full_target_suggest_swapped_arguments(world: KeyWorld) -> None:
+    world["a"].store(LOW_KEYS)
+    [problem] = (await error_of(world.restore("older"))).problems
+    assert problem.advice.endswith("\nclusterboot restore TOPOLOGY older --dry-run")
+    assert "--existing" not in problem.advice
+
+
+async def test_all_missing_databases_are_named(world: KeyWorld) -> None:
+    for database in (2, 5):
+        world["old"].databases[database][LOW_KEY] = Value("other")
+    [problem] = (await error_of(world.restore("old"))).problems
+    assert problem.message.startswith("old has 2 keys in databases 2 and 5, which")
 
 
 async def test_several_sources_are_merged_unless_they_share_a_key(world: KeyWorld) -> None:

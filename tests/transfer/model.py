@@ -160,12 +160,12 @@ class KeyWorld(World):
             return await backup(self.session(names), new_backup)
 
     async def restore(
-        self, *sources: str | Path, existing: OnExisting | None = None, dry_run: bool = False
+        self, *sources: str | Path, existing: OnExisting | None = None, dry_run: bool = False, login: str = ""
     ) -> RestoreResult:
         """Restore into a, b and c. A source is a path, or the names of live servers, such as "x y"."""
         session = self.session()
         live = [
-            LiveSession(session, names, self.topology_of(names), self.fleet, has_file=True)
+            LiveSession(session, names, self.topology_of(names), self.fleet, has_file=not login, login=login)
             for names in sources
             if isinstance(names, str)
         ]

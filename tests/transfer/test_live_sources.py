@@ -104,6 +104,17 @@ async def test_a_source_that_fails_halfway_fails_the_restore_and_is_named(
     assert (problem.code, problem.source) == (code, source)
 
 
+async def test_status_is_sent_to_a_running_member_with_the_same_login(world: KeyWorld) -> None:
+    replica = world["older"]
+    replica.primary, replica.databases = "x", world["x"].databases
+    world.join("x", "y", "older")
+    world["x"].before("SCAN", world["x"].stop, skip=3)
+    problems = (await error_of(world.restore("x", login=" --password-env OLD"))).problems
+    [command] = problems[0].commands
+    assert command.split()[2] not in ("x", "TOPOLOGY")
+    assert command.endswith(" --password-env OLD")
+
+
 async def test_all_members_are_listed_before_status_looks_at_a_stopped_source(world: KeyWorld) -> None:
     """Otherwise `status` may suggest retiring the members that the source's file does not list."""
     replica = world["older"]

@@ -92,7 +92,10 @@ def test_a_cluster_is_only_read_and_is_copied_into_other_shapes(server_kind, clu
     planned = target.restore(source.path, "--dry-run").json()
     assert (planned["keys"], planned["libraries"], target.keys()) == (6000, libraries, 0)
     text = run("restore", source.addresses[1], target.path).out
-    assert re.search(r"Restored in .*: 6,000 keys from 3 shards into 2.*\n  writes made to the source", text)
+    assert re.search(
+        r"Restored \S+ into .*yaml in .*: 6,000 keys from 3 shards into 2.*\n  writes made to the source",
+        text,
+    )
     assert data.compare(target.address, replicas=True) == []
     assert commands_run(source) <= READS
     if libraries:
@@ -129,13 +132,13 @@ def test_each_side_has_its_own_login_and_the_users_of_the_docs_are_enough(server
     assert (problem["code"], "applies only to the target" in problem["hint"]) == ("wrong-password", True)
 
 
-def test_a_password_needs_a_topology_file_which_the_hint_has(cluster, tmp_path):
+def test_an_address_gets_its_password_from_the_option_in_the_hint(cluster):
     source, target = cluster(1, *STANDALONE, password="a-secret"), cluster(1).form()
     source.ok(0, "SET", "key", "value")
     [problem] = problems(target.restore(source.address, exit=5))
     assert problem["message"].startswith(f"the source {source.address} requires a password")
-    (tmp_path / "old.yaml").write_text(problem["hint"].partition("\n")[2])
-    target.restore(tmp_path / "old.yaml", env={"OLD_PASSWORD": "a-secret"})
+    assert problem["hint"].startswith("add --password-env NAME")
+    target.restore(source.address, "--password-env", "OLD", env={"OLD": "a-secret"})
     assert target.ok(0, "GET", "key") == "value"
 
 

@@ -1,0 +1,74 @@
+"""Hints for the commands and options of redis-cli, docker compose, kubectl, terraform and systemctl."""
+
+from __future__ import annotations
+
+COMMAND_HINTS = {
+    "create apply": "run 'clusterboot init HOST:PORT...' to write a topology file, then 'clusterboot up'",
+    "start": "'clusterboot up --spawn' starts local servers and forms the cluster",
+    "stop": "'clusterboot down --keep-data' stops local servers; 'clusterboot up --spawn' restarts them",
+    "delete destroy rm": "'clusterboot down' stops servers started by 'up --spawn', and deletes their keys",
+    "restart upgrade": "'clusterboot roll TOPOLOGY -- COMMAND' restarts the nodes one at a time",
+    "check info describe nodes": "run 'clusterboot status HOST:PORT' or 'clusterboot status'",
+    "list ps": "'clusterboot ls' lists local clusters; 'clusterboot status HOST:PORT' lists cluster nodes",
+    "exec cli": "'clusterboot call TOPOLOGY -- COMMAND' sends one command to every node",
+    "fix reshard rebalance": "run 'clusterboot up --rebalance'; 'init --from HOST:PORT' writes the topology",
+    "add-node": "list the node under 'nodes' in the topology file, and run 'clusterboot up --rebalance'",
+    "del-node": "list the node under 'retire' in the topology file, and run 'clusterboot up --rebalance'",
+}
+_CONNECT_BY_FILE = "up down roll call backup"
+_SET_AUTH = (
+    "put the password in an environment variable, and name it in 'password_env' under 'auth' in the topology"
+)
+_SET_USER = "set 'username' under 'auth' in the topology"
+# For each group of options, the hints by command. A command that is not listed has no equivalent.
+OPTION_HINTS = {
+    "-p --host --port": {
+        "status": "give the node as HOST:PORT, as in 'clusterboot status 127.0.0.1:7001'",
+        "init": "give the nodes as HOST:PORT, as in 'clusterboot init 127.0.0.1:7001-7006'",
+        "restore": "give a live source as HOST:PORT; the target's nodes come from its topology file",
+        "roll call": "choose a node of the topology with --node HOST:PORT",
+        "up down backup plan validate": "list the addresses under 'nodes' in the topology file",
+        "run": "omit it: 'run' picks free ports, and passes them to your command in CLUSTERBOOT_NODES",
+    },
+    "-a --pass --password --password-env --password-file --askpass": {
+        "init": "put the password in an environment variable, and name it with --password-env",
+        "status restore": f"{_SET_AUTH} or, for HOST:PORT, with --password-env",
+        _CONNECT_BY_FILE: f"{_SET_AUTH}; or use --ask-pass",
+        "run": "omit it: a throwaway cluster needs no password",
+    },
+    "--user --username": {
+        "init": "use --username",
+        "status restore": f"{_SET_USER} or, for HOST:PORT, use --username",
+        _CONNECT_BY_FILE: _SET_USER,
+    },
+    "--tls --cacert --cert --key --tls-ca --tls-cert --tls-key": {
+        "init": "use --tls-ca, --tls-cert and --tls-key",
+        f"status {_CONNECT_BY_FILE}": "set 'tls' in the topology; 'clusterboot init --from HOST:PORT --tls' "
+        "writes it",
+        "restore": "set 'tls' in the topology; a source that uses TLS needs its own topology file",
+        "run": "omit it: a throwaway cluster does not use TLS",
+    },
+    "--replicas --cluster-replicas": {
+        "init run": "use --replicas N",
+        "up plan": "set 'replicas' in the topology, or run 'clusterboot init --replicas N'",
+    },
+    "--json": {
+        f"status init validate plan restore ls explain {_CONNECT_BY_FILE}": "use '-o json'",
+        "run": "use --info FILE, which writes the node list as JSON",
+    },
+    "-f --file": {
+        "up down status init validate plan": "give the file without an option, as in 'clusterboot {} FILE'",
+        "roll call run": "give the file without an option, as in 'clusterboot {} FILE -- COMMAND'",
+        "backup": "give the file without an option, as in 'clusterboot backup FILE DIR'",
+        "restore": "give the files without an option, as in 'clusterboot restore SOURCE TARGET.yaml'",
+    },
+}
+
+
+def equivalent(word: str, command: str | None) -> str | None:
+    """Return the hint for an unknown command, or for an option that `command` does not have."""
+    for options, hints in OPTION_HINTS.items():
+        if word in options.split():
+            name = command or next(iter(hints)).split()[0]
+            return next((hint.format(name) for names, hint in hints.items() if name in names.split()), None)
+    return next((hint for words, hint in COMMAND_HINTS.items() if word in words.split()), None)
