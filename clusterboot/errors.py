@@ -287,6 +287,11 @@ class Problem(NamedTuple):
         """
         return self._replace(server_steps=join_steps(server_steps, f"{condition}, {self.hint}"), hint=None)
 
+    def with_command_replaced(self, old: str, new: str) -> Problem:
+        """Return the problem with the command line `new` in place of `old`, in its hint and its commands."""
+        commands = tuple(new if command == old else command for command in self.commands)
+        return self._replace(hint=self.hint and self.hint.replace(old, new), commands=commands)
+
     def as_server_step(self) -> Problem:
         """Return the problem with its hint moved to `server_steps`, where scripts expect such steps."""
         return self._replace(server_steps=self.hint, hint=None)

@@ -58,6 +58,7 @@ _EMPTY_RESULT: Mapping[str, Document] = {
     "backup": {"folder": None, "shards": [], "keys": 0, "bytes": 0, "seconds": 0.0},
     "restore": {
         "source": [],
+        "target": None,
         **dict.fromkeys(("keys", "expired", "outdated", "kept", "replaced", "bytes", "libraries"), 0),
         "memory": None,
         "seconds": 0.0,
@@ -173,12 +174,19 @@ def backup(result: results.BackupResult) -> Document:
     return _document("backup", (), result.warnings, **fields, seconds=round(result.seconds, 3))
 
 
-def restore(result: results.RestoreResult, source: Sequence[str], errors: Sequence[Problem] = ()) -> Document:
+def restore(
+    result: results.RestoreResult, source: Sequence[str], target: str, errors: Sequence[Problem] = ()
+) -> Document:
     """Return the document of `restore`, with the `errors` that stopped it."""
     counts = _fields(result, "keys", "expired", "outdated", "kept", "replaced", "libraries")
     fields = _EMPTY_RESULT["restore"] | counts
     fields |= {"memory": result.memory} if result.dry_run and not errors else {}
-    fields |= {"source": [*source], "bytes": result.size, "seconds": round(result.seconds, 3)}
+    fields |= {
+        "source": [*source],
+        "target": target,
+        "bytes": result.size,
+        "seconds": round(result.seconds, 3),
+    }
     fields |= {"dry_run": result.dry_run, "changed": bool(result.keys or result.libraries)}
     return _document("restore", errors, result.warnings, **fields)
 

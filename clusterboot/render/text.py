@@ -227,16 +227,20 @@ def backup(page: Page, result: results.BackupResult) -> None:
     page.line(("  → ", DIM), f"to restore it into a cluster: {restore_it}", hang=4)
 
 
-def restore(page: Page, result: results.RestoreResult) -> None:
-    """Add how many keys were restored and why others were not. A dry run also says whether they fit."""
+def restore(page: Page, result: results.RestoreResult, direction: str) -> None:
+    """Add how many keys were restored and why others were not. A dry run also says whether they fit.
+
+    `direction` names the source and the target.
+    """
+    direction = sanitize(direction, MAX_MESSAGE)
     what = f"{large_count(result.keys, 'key')} from {count_of(result.shards, 'shard')}"
     what += f" into {result.primaries}"
     if result.libraries:
         what += f", and {count_of(result.libraries, 'function library', 'function libraries')}"
     if result.dry_run:
-        page.line(("Would restore", HEADING), f" {what}; nothing was changed")
+        page.line(("Would restore", HEADING), f" {direction}: {what}; nothing was changed")
     else:
-        page.line(("● Restored", _SUCCESS), f" in {format_seconds(result.seconds)}: {what}")
+        page.line(("● Restored", _SUCCESS), f" {direction} in {format_seconds(result.seconds)}: {what}")
 
     def verb_for(number: int) -> str:
         return "would be" if result.dry_run else "was" if number == 1 else "were"

@@ -55,7 +55,7 @@ DOCUMENTS: dict[str, Any] = {
     "backup": json.backup(
         BackupResult("b", (Shard("1.rdb", ALL_SLOTS, "a", "Redis 7.0.15", 10, 99, "ab"),), 5.2)
     ),
-    "restore": json.restore(RestoreResult(3, 5, keys=7), ["b"]),
+    "restore": json.restore(RestoreResult(3, 5, keys=7), ["b"], "t.yaml"),
     "down": json.down(DownResult(("a",), ("b",))),
     "ls": json.ls(CLUSTERS),
     "explain": json.explain([Entry("x", "Not Ready", ("… is x.",), "Do: Wait.")]),
