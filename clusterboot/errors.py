@@ -282,6 +282,11 @@ class Problem(NamedTuple):
         problem = self._replace(hint=hint, remarks=(), extra_lines=extra_lines)
         return problem._replace(server_steps=server_steps, commands=commands, retire=retire)
 
+    def with_command_replaced(self, old: str, new: str) -> Problem:
+        """Return the problem with the command line `new` in place of `old`, in its hint and its commands."""
+        commands = tuple(new if command == old else command for command in self.commands)
+        return self._replace(hint=self.hint and self.hint.replace(old, new), commands=commands)
+
     def as_server_step(self) -> Problem:
         """Return the problem with its hint moved to `server_steps`, where scripts expect such steps."""
         return self._replace(server_steps=self.hint, hint=None)
