@@ -12,7 +12,8 @@ from clusterboot.errors import Problem
 from clusterboot.nodes.views import group_pairs
 from clusterboot.plan.steps import Meet
 from clusterboot.render import words
-from clusterboot.render.words import MAX_MESSAGE, format_seconds, sanitize
+from clusterboot.render.grouping import group_problems
+from clusterboot.render.words import MAX_MESSAGE, MAX_NAME, format_seconds, sanitize
 from clusterboot.results import PlannedMove, UpResult, ValidateResult
 
 # Mermaid's default limits. A diagram cannot raise them; only the page that embeds it can (see `secure` in
@@ -118,8 +119,9 @@ def _markdown(result: UpResult, errors: Sequence[Problem], max_rows: int, diagra
     if result.dry_run and result.plan.steps:
         lines.append(f"- missing: {words.count_steps(result.plan.steps)}")
     lines += [f"- {_escape_cell(line)}" for line in words.rebalance_lines(result)]
-    lines += [f"- {_escape_cell(error.message)}" for error in errors[:max_rows]]
-    lines += _omitted_note(errors, max_rows, "error")
+    groups = group_problems(errors)
+    lines += [f"- {_escape_cell(group.text, MAX_MESSAGE)}" for group in groups[:max_rows]]
+    lines += _omitted_note(groups, max_rows, "error")
     lines += _moves_table(result.planned_moves, max_rows)
     named = any(row.name != row.address for row in result.nodes)
     header = ["node", *(["address"] if named else []), "role", "slots", "state", "version"]
@@ -166,7 +168,7 @@ def _moves_table(moves: Sequence[PlannedMove], max_rows: int) -> list[str]:
     return lines + _omitted_note(moves, max_rows, "move")
 
 
-def _escape_cell(text: str) -> str:
+def _escape_cell(text: str, limit: int = MAX_NAME) -> str:
     """Escape text for a table cell, so that none of it is read as Markdown or HTML."""
-    shown = re.sub(r"([\\`*_{}\[\]()#+!|~$@])", r"\\\1", sanitize(text))
+    shown = re.sub(r"([\\`*_{}\[\]()#+!|~$@])", r"\\\1", sanitize(text, limit))
     return shown.replace("&", "&amp;").replace("<", "&lt;")

@@ -7,18 +7,18 @@ change what the next frame shows.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, Self
 
 from rich.console import Console
 
 from clusterboot.base.wording import duration
-from clusterboot.errors import ClusterbootError
-from clusterboot.events import Event, MoveProgress, Warned
-from clusterboot.render import text, words
+from clusterboot.errors import ClusterbootError, Problem
+from clusterboot.events import MoveProgress
+from clusterboot.render import problems, text, words
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, OPTIONAL, WARN, Column, Page, Part
-from clusterboot.render.reporter import CLOSED_STREAM_ERRORS, Clock, LogReporter, RunReporter, warn
+from clusterboot.render.reporter import CLOSED_STREAM_ERRORS, Clock, LogReporter, RunReporter
 from clusterboot.render.words import join_names, sanitize
 from clusterboot.results import StatusResult
 
@@ -49,7 +49,7 @@ def can_redraw(console: Console) -> bool:
 
 
 class LiveReporter(RunReporter):
-    """A few lines that are redrawn in place. When the run ends, only one line with the timings remains."""
+    """A few lines that are redrawn in place, and erased when the run ends. Warnings remain."""
 
     def __init__(self, console: Console, clock: Clock) -> None:
         super().__init__(clock)
@@ -69,19 +69,14 @@ class LiveReporter(RunReporter):
             if self.live is not None:
                 self.live.stop()
             page = Page(self._console)
-            if timings := self.phase_timings():
-                page.line((timings, DIM), hang=0)
             # A failed run reports how much it moved in its result, but an interrupted run has no result.
             moved = self.speed.last
             if any(exc) and not isinstance(exc[1], ClusterbootError) and isinstance(moved, MoveProgress):
                 page.line(f"{moved.slots:,} of {moved.total_slots:,} slots moved")
             page.print()
 
-    def __call__(self, event: Event, /) -> None:
-        """Handle one event."""
-        super().__call__(event)
-        if isinstance(event, Warned):
-            warn(self._console, event.problem)
+    def _show_warnings(self, warnings: Sequence[Problem]) -> None:
+        problems.print_warnings(self._console, warnings)
 
     def _frame_renderer(self) -> Callable[[], Page]:
         """Return a function that draws the current frame. rich calls it from its own thread."""

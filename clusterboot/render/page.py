@@ -27,6 +27,13 @@ OPTIONAL = 10  # in a table that is too wide, columns from this `drop_rank` up g
 _UNLIMITED_WIDTH = 10**9
 # Quoted text is meant to be typed, so it must not wrap. Its spaces are replaced during wrapping.
 _QUOTED_TEXT, _NO_BREAK_SPACE = re.compile(r"(?<!\w)'[^']+'(?!\w)"), "\ue000"
+# A command stays on one line even if the terminal is narrower. Either it is in quotes, and may have quoted
+# arguments, or it ends the paragraph.
+_COMMAND = re.compile(
+    r"(?<!\w)'(?:clusterboot|\w+-cli|chmod|[A-Z]{3,})(?= )(?: '[^']*'|[^'])*+'"
+    r"|(?:(?<=: )|(?<=, run ))clusterboot (?:up|down|status|call|run|roll|init|backup|restore) .*"
+    r"|(?<=, run: ).*"
+)
 _TO_ASCII = str.maketrans(dict(zip("→▶─├└●○✗✓·–×’…", ">>-+`*oxv.-x'~", strict=True)))
 
 
@@ -58,7 +65,8 @@ def confirm(console: Console, question: str) -> bool:
             return super().process_response({"yes": "y", "no": "n"}.get(value.strip().lower(), value))
 
     try:
-        return YesOrNo.ask(question, console=console, default=False)
+        # rich would read a plain string as markup, and drop the host of [fd00::1]:6379.
+        return YesOrNo.ask(Text(Page(console).text(question).plain), console=console, default=False)
     except (EOFError, Interrupted) as error:
         console.print()
         if isinstance(error, Interrupted):
@@ -191,8 +199,9 @@ class _Paragraph(NamedTuple):
         def protect_spaces(typed: re.Match[str]) -> str:
             return typed[0].replace(" ", _NO_BREAK_SPACE) if len(typed[0]) < width else typed[0]
 
-        # Never break a quoted command. If it were pasted from two lines, the shell would run the first half.
+        # Never break a command. If it were pasted from two lines, the shell would run the first half.
         text = self.text.copy()
+        text.plain = _COMMAND.sub(lambda command: command[0].replace(" ", _NO_BREAK_SPACE), text.plain)
         text.plain = _QUOTED_TEXT.sub(protect_spaces, text.plain)
         first = text.wrap(console, options.max_width)[0]
         skip = len(text) - len(text.plain[len(first) :].lstrip(" "))

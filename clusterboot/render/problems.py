@@ -15,6 +15,7 @@ from itertools import groupby
 from rich.console import Console
 
 from clusterboot.errors import Exit, Problem
+from clusterboot.render.grouping import Group, group_problems
 from clusterboot.render.page import BAD, DIM, HEADING, WARN, Page, Part
 from clusterboot.render.troubleshooting import Entry
 from clusterboot.render.words import (
@@ -32,7 +33,7 @@ _MAX_LINES = 30  # per message
 _EXPLAIN_WIDTH = 80
 _EXPLAINED_EXITS = (Exit.REFUSED, Exit.NOT_READY, Exit.NODE)
 # For these codes, `explain` adds nothing to the message.
-_SELF_EXPLANATORY = ("out-of-time", "call-refused", "other-databases")
+_SELF_EXPLANATORY = ("out-of-time", "call-refused", "other-databases", "not-confirmed")
 _NUMBERED_STEP = re.compile(r"\d\. ")
 
 ERROR: Part = ("error:", BAD)
@@ -63,22 +64,27 @@ def print_warnings(console: Console, problems: Sequence[Problem]) -> None:
 def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
     """Add problems to a page, each after `label` and with its hint below it.
 
-    Only the first `MAX_PER_CODE` problems with the same code are shown, followed by a count of the rest.
-    Problems in a file are always shown. If consecutive problems have the same hint and code, the hint and
-    code are printed only once, so six unreachable nodes need only six lines. A list of reasons ends with the
-    `explain` command.
+    Problems that differ only in their node are shown once. Only the first `MAX_PER_CODE` such groups with the
+    same code are shown, followed by a count of the rest. Problems in a file are always shown. If consecutive
+    problems have the same hint and code, the hint and code are printed only once. A list of reasons ends with
+    the `explain` command.
     """
     margin = " " * (4 if label == REASON else 2)
-    shown = list(_first_of_each_code(problems))
-    for index, (problem, omitted) in enumerate(shown):
+    # A terminal gets about four lines of names. A log gets all, so that a search finds any node's problem.
+    max_names = page.console.width // 5 if page.console.is_terminal else len(problems)
+    shown = list(_first_of_each_code(group_problems(problems)))
+    for index, (group, omitted) in enumerate(shown):
+        problem = group.problem
         first, *other_lines = _safe_lines(problem.message)
-        following = shown[index + 1][0] if index + 1 < len(shown) and not omitted else Problem("", "")
+        following = shown[index + 1][0].problem if index + 1 < len(shown) and not omitted else Problem("", "")
         hint = format_advice(problem)
         like_next = (problem.code, hint) == (following.code, format_advice(following))
         code = "" if like_next else f" [{sanitize(problem.code)}]"
         page.line(*_message_prefix(problem, label), first, (code, DIM), hang=len(margin))
         for line in other_lines:
             page.line((f"    {line}", DIM), hang=4)
+        if other_nodes := group.other_nodes_line(max_names):
+            page.line(margin, other_nodes, hang=len(margin))
         if omitted:
             more = f" and {omitted} more like these; -o json lists them all"
             page.line(label, (more, DIM), hang=len(margin))
@@ -159,14 +165,15 @@ def _safe_lines(message: str) -> list[str]:
     return [sanitize(line, MAX_MESSAGE) for line in lines]
 
 
-def _first_of_each_code(problems: Sequence[Problem]) -> Iterator[tuple[Problem, int]]:
-    """Yield the problems to show, each with the number of similar problems omitted after it."""
-    totals = Counter(problem.code for problem in problems if problem.location is None)
+def _first_of_each_code(groups: Sequence[Group]) -> Iterator[tuple[Group, int]]:
+    """Yield the groups to show, each with the number of similar groups omitted after it."""
+    totals = Counter(problem.code for problem, _ in groups if problem.location is None)
     seen: Counter[str] = Counter()
-    for problem in problems:
-        code, omitted = problem.code, totals[problem.code] - MAX_PER_CODE
-        if problem.location is not None or omitted <= 1:
-            yield problem, 0
+    for group in groups:
+        code = group.problem.code
+        omitted = totals[code] - MAX_PER_CODE
+        if group.problem.location is not None or omitted <= 1:
+            yield group, 0
         elif seen[code] < MAX_PER_CODE:
             seen[code] += 1
-            yield problem, omitted if seen[code] == MAX_PER_CODE else 0
+            yield group, omitted if seen[code] == MAX_PER_CODE else 0

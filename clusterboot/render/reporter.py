@@ -6,8 +6,9 @@ live screen.
 
 from __future__ import annotations
 
+import asyncio
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, NamedTuple, Self
 
@@ -22,6 +23,7 @@ from clusterboot.errors import Problem
 from clusterboot.events import CopyProgress, Event, MoveProgress, Phase, PhaseName
 from clusterboot.plan.placement import Placement
 from clusterboot.render import problems, words
+from clusterboot.render.grouping import group_problems
 from clusterboot.render.page import DIM, WARN, Page
 from clusterboot.render.words import format_seconds, format_size, join_names, sanitize
 
@@ -114,7 +116,6 @@ def _format_estimate(seconds: float) -> str:
 Clock = Callable[[], float]
 
 PROGRESS_SECONDS = 5.0  # seconds between progress lines during a long phase
-_MIN_SHOWN_SECONDS = 0.05  # seconds; anything less would be shown as 0.0 s
 _PHASE_LABELS: dict[PhaseName, str] = {
     "look": "poll",
     "lower": "lower timers",
@@ -147,8 +148,8 @@ class RunReporter:
         self.away: tuple[str, ...] = ()
         self.note = ""
         self.clock = clock
-        self.started = self._phase_start = clock()
-        self._phase_seconds: dict[PhaseName, float] = {}
+        self.started = clock()
+        self._unshown: list[Problem] = []
         self._looked = False
         self.speed = Speed()
         self._done: list[events.StepDone] = []
@@ -157,14 +158,13 @@ class RunReporter:
         return self
 
     def __exit__(self, *exc: object) -> None:
-        self._end_phase()
+        self._flush_warnings()
 
     def __call__(self, event: Event, /) -> None:
         """Handle one event, quickly and without raising. Repeating the current phase updates its detail."""
         match event:
             case Phase():
                 if self.is_new_phase(event):
-                    self._end_phase()
                     self._done, self._looked = [], False
                     self.note, self.speed = "", Speed()
                 self.phase = event
@@ -182,6 +182,8 @@ class RunReporter:
                 self.note = sanitize(event.text, 400)
             case events.Warned():
                 self.warnings.append(event.problem)
+                if not words.is_routine(event.problem):
+                    self._queue_warning(event.problem)
 
     def is_new_phase(self, event: Event) -> bool:
         """Return whether an event begins a new phase. Each stage of `--rebalance` counts as a phase."""
@@ -189,12 +191,22 @@ class RunReporter:
             return isinstance(event, Phase)
         return event.name != self.phase.name or (event.name in _STAGED_PHASES and event != self.phase)
 
-    def _end_phase(self) -> None:
-        now = self.clock()
-        if self.phase is not None:
-            name = self.phase.name
-            self._phase_seconds[name] = self._phase_seconds.get(name, 0.0) + now - self._phase_start
-        self._phase_start = now
+    def _queue_warning(self, problem: Problem) -> None:
+        """Show a warning as soon as the run next waits, so that warnings found together can be grouped."""
+        self._unshown.append(problem)
+        try:
+            asyncio.get_running_loop().call_soon(self._flush_warnings)
+        except RuntimeError:  # no event loop is running
+            self._flush_warnings()
+
+    def _flush_warnings(self) -> None:
+        warnings, self._unshown = self._unshown, []
+        if warnings:
+            with suppress(*CLOSED_STREAM_ERRORS):
+                self._show_warnings(warnings)
+
+    def _show_warnings(self, warnings: Sequence[Problem]) -> None:
+        """Show warnings that need action. The base class shows nothing."""
 
     def title(self) -> str:
         """Return the phase and its detail: "meet: 5 MEETs, star around a"."""
@@ -220,15 +232,6 @@ class RunReporter:
             return len(self.target.places)
         return len(self.verdict.nodes) + len(self.away) if self.verdict is not None else 0
 
-    def phase_timings(self) -> str:
-        """Return the duration of each phase that took measurable time: "poll 0.1s · mesh 0.4s"."""
-        timings = []
-        for name, took in self._phase_seconds.items():
-            if took >= _MIN_SHOWN_SECONDS:
-                label = _PHASE_LABELS.get(name, name).removeprefix("wait for ")
-                timings.append(f"{label} {format_seconds(took).replace(' ', '')}")
-        return " · ".join(timings)
-
 
 class LogReporter(RunReporter):
     """Prints plain log lines: each phase, its outcome, and its progress every `PROGRESS_SECONDS`.
@@ -250,6 +253,10 @@ class LogReporter(RunReporter):
 
     def __call__(self, event: Event, /) -> None:
         """Handle one event."""
+        if isinstance(event, events.Warned):
+            super().__call__(event)
+            return
+        self._flush_warnings()  # keep the log in order
         new_phase = self.is_new_phase(event)
         if new_phase:
             self._write_phase_end()
@@ -257,11 +264,6 @@ class LogReporter(RunReporter):
         if new_phase:
             self._write_command("group", self.title())
             self._write_line(self.title())
-        elif isinstance(event, events.Warned) and self._groups:
-            if not words.is_routine(event.problem):
-                self._write_command("warning", event.problem.message, title=event.problem.code)
-        elif isinstance(event, events.Warned):
-            warn(self._console, event.problem)
         elif isinstance(event, events.Planned):
             self._write_line(f"plan: {words.count_steps(event.plan.steps) or 'nothing is missing'}")
         elif isinstance(event, events.Note):
@@ -271,6 +273,13 @@ class LogReporter(RunReporter):
                 self._write_line(f"  {self.note}")
         elif not isinstance(event, Phase) and self.clock() - self._written_at >= PROGRESS_SECONDS:
             self._write_progress()
+
+    def _show_warnings(self, warnings: Sequence[Problem]) -> None:
+        if self._groups:
+            for group in group_problems(warnings):
+                self._write_command("warning", group.text, title=group.problem.code)
+        else:
+            problems.print_warnings(self._console, warnings)
 
     def _write_phase_end(self) -> None:
         self._write_progress()
@@ -300,13 +309,6 @@ class LogReporter(RunReporter):
         page.line(f"{format_seconds(self._written_at - self.started):>8}  {text}", hang=12)
         with suppress(*CLOSED_STREAM_ERRORS):
             page.print()
-
-
-def warn(console: Console, problem: Problem) -> None:
-    """Print a warning that needs action. A closed stream does not stop the run."""
-    if not words.is_routine(problem):
-        with suppress(*CLOSED_STREAM_ERRORS):
-            problems.print_warnings(console, [problem])
 
 
 # The most characters of a reply that --verbose shows when the output is not a terminal. --log records more.

@@ -122,10 +122,9 @@ def test_quiet_says_nothing() -> None:
 def test_every_stage_of_a_rebalance_has_its_line() -> None:
     to = console(terminal=False)
     stages = [Phase("move", "b takes over from a"), Phase("move", "10 slots to c"), Phase("mesh", "x")]
-    reporter = tell(to, [(1.0, stages[0]), (1.0, stages[1]), (2.0, stages[2]), (1.0, Phase("mesh", "y"))])
+    tell(to, [(1.0, stages[0]), (1.0, stages[1]), (2.0, stages[2]), (1.0, Phase("mesh", "y"))])
     lines = [line[10:] for line in written(to).splitlines()]
     assert lines == ["rebalance: b takes over from a", "rebalance: 10 slots to c", "wait for mesh: x"]
-    assert reporter.phase_timings() == "rebalance 3.0s · mesh 1.0s"
 
 
 def frame(
@@ -193,8 +192,7 @@ def test_an_interrupted_move_tells_how_far_it_got() -> None:
                 reporter(event)
             raise error
         lines = screen(written(to), 80)[0]
-        assert lines[0] == "poll 0.1s · rebalance 2.0s"
-        assert lines[1:] == ["2,048 of 4,096 slots moved"] * told
+        assert lines == ["2,048 of 4,096 slots moved"] * told
 
 
 def test_the_bar_of_nodes_does_not_go_back() -> None:
@@ -249,20 +247,13 @@ def test_a_narrower_window_erases_the_rows_that_it_wrapped(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize(("width", "color"), [(80, True), (40, False)])
-def test_a_finished_run_leaves_one_line_with_its_times(width: int, color: bool) -> None:
+def test_a_finished_run_leaves_only_its_warnings(width: int, color: bool) -> None:
     to = console(width, color=color)
     reporter = tell(to, story())
     lines, cursor = screen(written(to), width)
-    assert lines[:2] == ["warning: only two primaries. [few]", "  → use three"]
-    assert " ".join(lines[2:]) == "poll 0.1s · meet 0.2s · mesh 1.1s · replicate 0.1s · Ready 0.4s"
+    assert lines == ["warning: only two primaries. [few]", "  → use three"]
     assert cursor
     assert reporter.warnings[0] == WARNING
-
-
-def test_phases_that_took_no_time_are_left_out() -> None:
-    to = console(80)
-    tell(to, [(0.0, Phase("look")), (0.04, Phase("meet")), (0.3, Phase("ready")), (0.0, Phase("meet"))])
-    assert screen(written(to), 80)[0] == ["meet 0.3s"]
 
 
 @pytest.mark.parametrize("height", [5, 25])

@@ -161,7 +161,6 @@ def test_a_terminal_is_left_clean_and_coloured() -> None:
     assert lines == [
         "warning: only two primaries. [few]",
         "  → use three",
-        "poll 0.1s · meet 0.2s · mesh 1.1s · replicate 0.1s · Ready 0.4s",
         "error: größer → kaputt. [x]",
     ]
     assert cursor
@@ -170,7 +169,7 @@ def test_a_terminal_is_left_clean_and_coloured() -> None:
 
 def test_without_colour_the_screen_is_drawn_but_nothing_is_styled() -> None:
     shown = on_terminal({"TERM": "xterm-256color", "NO_COLOR": "1"})
-    assert len(screen(shown, 80)[0]) == 4
+    assert len(screen(shown, 80)[0]) == 3
     assert "\x1b[?25l" in shown
     assert not re.search(r"\x1b\[[\d;]*m", shown)
 

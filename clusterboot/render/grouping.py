@@ -1,0 +1,62 @@
+"""Groups problems that differ only in their node, so that text output shows each of them once.
+
+A group keeps its first problem's sentence and lists the other nodes after it. That works for any message,
+whereas a plural sentence would need a second wording for each. JSON keeps one problem per node.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import NamedTuple
+
+from clusterboot.base.wording import count_of
+from clusterboot.errors import Problem
+from clusterboot.render.words import format_advice, join_names
+
+_MAX_NAMES = 50  # in an annotation or a job summary
+# A message may add the node's address to its name, as in "a at redis-1:6379 (10.0.0.1)".
+_ADDRESS = r"(?: at \S+:\d+)?(?: \((?:\d+(?:\.\d+){3}|[\da-f]*:[\da-f:.]+)\))?"
+
+
+class Group(NamedTuple):
+    """A problem, and the other nodes that have it too, as their own messages name them."""
+
+    problem: Problem
+    other_nodes: tuple[str, ...]
+
+    def other_nodes_line(self, limit: int) -> str:
+        """Return the sentence that lists up to `limit` other nodes, or nothing if there are none."""
+        count = len(self.other_nodes)
+        if not count:
+            return ""
+        rest = "; -o json lists them all" if count > limit else ""
+        return f"Same on {count_of(count, 'more node')}: {join_names(self.other_nodes, limit)}{rest}"
+
+    @property
+    def text(self) -> str:
+        """The message, followed by the other nodes."""
+        return f"{self.problem.message} {self.other_nodes_line(_MAX_NAMES)}".rstrip()
+
+
+def group_problems(problems: Iterable[Problem]) -> list[Group]:
+    """Return the groups, in the order of their first problems.
+
+    Problems with different advice stay separate, because each node may need its own command.
+    """
+    groups: dict[object, dict[str, Problem]] = {}
+    for problem in problems:
+        before, node, after = _split_at_node(problem)
+        key = (problem.code, problem.location, before, bool(node), after, format_advice(problem))
+        groups.setdefault(key, {}).setdefault(node, problem)
+    return [Group(next(iter(by_node.values())), tuple(by_node)[1:]) for by_node in groups.values()]
+
+
+def _split_at_node(problem: Problem) -> tuple[str, str, str]:
+    """Return the text before the node's first mention, that mention, and the text after it."""
+    message, node = problem.message, problem.node or ""
+    mention = re.search(rf"(?<!\S){re.escape(node)}{_ADDRESS}(?=[.,:;]?(?!\S))", message) if node else None
+    # In a sentence about two nodes, readers take the other nodes as replacements for its subject.
+    if mention is None or (problem.peer and mention.start()):
+        return message, node, ""
+    return message[: mention.start()], mention[0], message[mention.end() :]
