@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from clusterboot.errors import TopologyError
+from clusterboot.errors import Location, TopologyError
 from clusterboot.topology.document import decode, read_yaml
+from clusterboot.topology.excerpts import Span
 from clusterboot.topology.file_problems import Problems
 from clusterboot.topology.keys import NodeDraft
 from clusterboot.topology.model import Auth, Node, RetireEntry, Topology
@@ -26,7 +27,7 @@ def load(data: bytes | str, file: str) -> Topology:
     try:
         return _load(text, Path(file).parent, problems)
     except TopologyError as error:
-        from clusterboot.topology import syntax
+        from clusterboot.topology import brackets, syntax
 
         lines = [at.line for problem in error.problems if (at := problem.location) and at.line]
         if foreign := syntax.find_foreign_format(text, lines, parsed=problems.is_yaml):
@@ -34,6 +35,14 @@ def load(data: bytes | str, file: str) -> Topology:
             Problems(file).fail("topology-syntax", *foreign)
         if not problems.is_yaml and (repaired := syntax.add_missing_colons(text)) != text:
             return load(repaired, file)
+        _, line, column = error.problems[-1].location or Location(file)
+        if (
+            not problems.is_yaml
+            and line
+            and column
+            and (typo := brackets.bracket_typo(text, Span(line, column)))
+        ):
+            Problems(file).fail("topology-syntax", *typo)
         raise
 
 

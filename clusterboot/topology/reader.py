@@ -53,6 +53,11 @@ def read_values(values: Any, span: Span, directory: Path = Path()) -> tuple[Any,
     return reader.read(TOPOLOGY, values, span, ()), reader.violations
 
 
+def is_valid(spec: Spec, value: str | int) -> bool:
+    """Return whether a scalar satisfies `spec`, so that a hint never suggests another invalid value."""
+    return _Reader(Path()).read(spec, value, Span(1, 1), ()) is not INVALID
+
+
 class _Reader:
     def __init__(self, directory: Path) -> None:
         self._directory = directory

@@ -41,6 +41,7 @@ _ADDRESS_REWRITES = (
     (r"^\w+://|/\d*$", ""),
     # Ansible uses redis[01:06]. Other tools use redis-[1-6] or redis-{1-6}.
     (rf"{_OPEN_BRACKET}(\d+){_RANGE_SEPARATOR}(\d+){_CLOSE_BRACKET}", r"{\1..\2}"),
+    (r"(?<![\d{])(\d+)\.\.(\d+)(?=[\w.-]*:)", r"{\1..\2}"),  # redis-1..6:6379
     (r"^((?:\d+\.){3})(\d+)-(?:[\d.]+\.)?(\d+)(?=:)", r"\1{\2..\3}"),
     (r":(\d*)\{(\d+)\.\.(\d+)\}$", r":\1\2-\1\3"),
     (r":(\d+)\.{2,3}(\d+)$", r":\1-\2"),
@@ -50,7 +51,9 @@ _ADDRESS_REWRITES = (
     (r"^([\da-fA-F]*:[\da-fA-F:]*:[\da-fA-F]*):(\d+)$", r"[\1]:\2"),
 )
 # redis-{1,2,3}:6379 and 10.0.0.1:{7001,7002}
-_NUMBER_LIST = rf"(?<![^\s,])([^\s,]*){_OPEN_BRACKET}(\d+(?:,\d+)+){_CLOSE_BRACKET}(\S*)"
+_BRACED_LIST = rf"(?<![^\s,])([^\s,]*){_OPEN_BRACKET}([\w.-]+(?:, ?[\w.-]+)+){_CLOSE_BRACKET}(\S*)"
+_ONLY_PORTS = rf"(?=\D?\d{{3}})(?:\d*{_OPEN_BRACKET})?\d+(?:(?:-|:|\.\.)\d+|(?:, ?\d+)+){_CLOSE_BRACKET}?"
+_ONLY_HOSTS = rf"[\w.-]+{_OPEN_BRACKET}[\d.:,-]+{_CLOSE_BRACKET}[\w.-]*"
 
 Entry = tuple[str, dict[str, Any]]
 """An address, which may be a range, and the other keys."""
@@ -72,19 +75,42 @@ def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
             value = value[step]
         if len(path) == 1 and isinstance(value, list):
             return None  # it is empty, or too long
-    try:
-        nodes = list(islice(_format_nodes(value), _MAX_LINES + 1))
-    except AddressError:
-        return None
-    one_line = ", ".join(nodes)
-    if not 0 < len(nodes) <= _MAX_LINES or not _is_node_list(one_line):
+    nodes, condition = rewrite_nodes(value)
+    if not nodes:
         return None
     if len(path) < 2:
         head = f"use this instead:\n{path[0]}:" if path else "use this instead:\nversion: 1\nnodes:"
-        return "\n  - ".join((head, *nodes))
+        return "\n  - ".join((condition + head, *nodes))
+    # In a mapping, the problem points at one value, but the text replaces all keys.
+    head = condition + ("replace the whole entry with:" if isinstance(value, dict) else "use this instead:")
     if span.at(*path[:-1]).source == "[" or not nodes[1:]:
-        return f"use this instead: {one_line}"
-    return "\n- ".join(("use this instead:", *nodes))
+        return f"{head} {', '.join(nodes)}"
+    return "\n- ".join((head, *nodes))
+
+
+def rewrite_nodes(value: Any) -> tuple[list[str], str]:
+    """Return valid entries for the nodes that `value` was meant to describe, or none if that is unclear.
+
+    A range may lack its host or port. The second value then starts the hint by saying what was assumed.
+    """
+    if isinstance(value, list) and len(value) == 1:
+        value = value[0]  # YAML reads [7001:7006] as a list
+    if isinstance(value, dict) and value and all(item is EMPTY for item in value.values()):
+        value = ",".join(value)  # YAML reads {7001..7006} and {7001,7002} as mappings
+    if isinstance(value, str) and len(value) <= MAX_LENGTH:
+        if re.fullmatch(_ONLY_PORTS, value):
+            return _valid_nodes(_short_form("127.0.0.1", [value])), "if these are ports on this machine, "
+        if re.fullmatch(_ONLY_HOSTS, value):
+            return _valid_nodes(f"{value}:6379"), "if the port is 6379, "
+    return _valid_nodes(value), ""
+
+
+def _valid_nodes(value: Any) -> list[str]:
+    try:
+        nodes = list(islice(_format_nodes(value), _MAX_LINES + 1))
+    except AddressError:
+        return []
+    return nodes if 0 < len(nodes) <= _MAX_LINES and _is_node_list(", ".join(nodes)) else []
 
 
 def _is_node_list(entries: str) -> bool:
@@ -181,7 +207,7 @@ def _nodes_in_item(key: str, value: Any, keys: dict[str, Any]) -> Iterator[Entry
 def _short_form(host: str, port: Any) -> str:
     """Return host and port in short form. YAML may have read an unquoted port as a list or a mapping."""
     if isinstance(port, list | dict):
-        port = ",".join(map(str, port))
+        port = ",".join(map(str, port)).replace(":", "-")  # Ansible writes [7001:7006]
     if re.fullmatch(r"[\da-fA-F.]*:[\da-fA-F.]*:[\da-fA-F:.]*", host):
         host = f"[{host}]"
     return f"{host}:{port}" if port and not host.endswith(f":{port}") else host
@@ -194,7 +220,7 @@ def _addresses_in(text: str) -> Iterator[str]:
     text = re.sub(r"(?<=\d) +(?:-|to) +(?=\d)", "-", text)  # 7001 - 7006
     text = re.sub(r"(?<!\S)([\w-]*[A-Za-z.][\w.-]*) +(?=\d+(?!\S))", r"\1:", text)  # as in redis.conf
     host = ""
-    for piece in re.findall(r"[^\s,;\\]+", re.sub(_NUMBER_LIST, _expand_list, text)):
+    for piece in re.findall(r"[^\s,;\\]+", re.sub(_BRACED_LIST, _expand_list, text)):
         for pattern, form in _ADDRESS_REWRITES:
             piece = re.sub(pattern, form, piece)
         if re.fullmatch(r"[\d-]+", piece):  # another port, as in a:7001,7002
@@ -204,6 +230,6 @@ def _addresses_in(text: str) -> Iterator[str]:
 
 
 def _expand_list(address: re.Match[str]) -> str:
-    """Expand a list of numbers in braces or brackets into one address per number."""
-    front, numbers, end = address.groups()
-    return " ".join(f"{front}{number}{end}" for number in numbers.split(","))
+    """Expand a list in braces or brackets into one address per item."""
+    front, items, end = address.groups()
+    return " ".join(f"{front}{item.strip()}{end}" for item in items.split(","))

@@ -387,12 +387,11 @@ def _check_tls(span: Span, problems: Problems) -> None:
 def _check_servers(span: Span, problems: Problems) -> None:
     config = span.items.get("config")
     for name, place in config.keys.items() if config else ():
-        setting = name.lower()
+        setting = name.lower().replace("_", "-")
         if setting in RESERVED_SETTINGS:
             message = f"{excerpt(name)} is set by clusterboot, because {RESERVED_SETTINGS[setting]}"
             problems.add("topology-setting", message, place, hint="remove this setting")
         elif not name or not _SETTING_CHARACTERS.issuperset(name):
             message = f"the name of a server setting must consist of a-z, 0-9 and '-'{found_clause(name)}"
-            meant = setting.replace("_", "-")
-            hint = f"use {meant}" if meant and _SETTING_CHARACTERS.issuperset(meant) else None
+            hint = f"use {setting}" if setting and _SETTING_CHARACTERS.issuperset(setting) else None
             problems.add("topology-setting", message, place, hint=hint)

@@ -27,11 +27,9 @@ _MAX_TOKENS = 10_000
 
 _KEYS_IN_LINE = rf" *((?:- +)?)((?:(?:{ANY_KEY}): [^\s,{{}}]+, *)+(?:{ANY_KEY}): [^\s,{{}}]+)\s*"
 _QUOTED = r"'[^']*'|<[^>]*>"
-# The parts of these two patterns cannot overlap, which keeps the search linear.
-_IPV6_HOST = r"\[[0-9A-Fa-f.]*:[0-9A-Fa-f:.]*\]:"
-_HOST_RANGE = r"(?<![\w.-])[\w.-]*(?:\{[0-9]+\.\.[0-9]+\}[\w.-]*)+(?::[\d-]+|:\{[0-9]+\.\.[0-9]+\})?"
 _QUOTE_HINT = "put the value in quotes"
 _QUOTE_FLOW_HINT = "put the value in quotes if it contains , : { or ["
+_COLON_HINT = "add the space, or put the value in quotes if the ':' is part of it"
 _BACKSLASH_HINT = "double the backslash, or use single quotes"
 _LIST_HINT = "start a list entry with '- ', and put other text in quotes"
 _INDENT_HINT = "check the indentation of this line and the one above"
@@ -48,6 +46,7 @@ _MESSAGES = (
     ("did not find expected key", "this line is not a 'key: value' pair of the mapping above", _INDENT_HINT),
     ("did not find expected node content", "a value is missing here, or needs quotes", _QUOTE_HINT),
     ("expected ',' or", "a ',' or the closing bracket is missing here", _QUOTE_FLOW_HINT),
+    ("found unexpected ':'", "inside [ ] or { }, this ':' needs a space after it", _COLON_HINT),
     ("could not find expected ':'", "a key here is not followed by ': '", _INDENT_HINT),
 )
 # Constructs that can be left open at the end of the file. Each row has a part of the parser's context, and
@@ -140,11 +139,8 @@ def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem:
         yield "this line is indented less than the first line", place, "indent both lines equally"
     if line[mark.column :].strip() == ",":
         yield "there is a stray ',' at the end of this line", place, "delete it"
-    # An address that starts with a bracket, or has braces.
-    address = re.search(rf"{_IPV6_HOST}[\d@-]*|{_HOST_RANGE}", line)
-    hint = f'put the address in quotes: "{address[0]}"' if address else None
-    yield from ((message, place, hint or usual) for part, message, usual in _MESSAGES if part in problem)
-    yield f"this is not valid YAML: {re.sub(_QUOTED, '…', problem)}", place, hint
+    yield from ((message, place, hint) for part, message, hint in _MESSAGES if part in problem)
+    yield f"this is not valid YAML: {re.sub(_QUOTED, '…', problem)}", place, None
 
 
 def _overindent_typo(text: str, line: int, column: int) -> Typo | None:

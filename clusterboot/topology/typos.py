@@ -108,10 +108,10 @@ def _space_typo(key: re.Match[str] | None, start: Span) -> Typo | None:
     if key is None:
         return None
     meant = f"{key[1]}:" if key[1] else "-"
-    message, end = f"a space is missing after '{meant}'", key.end()
+    message, end, hint = f"a space is missing after '{meant}'", key.end(), f"change '{meant}' to '{meant} '"
     if key[0].endswith("="):
-        message, end = f"'{key[1]}' is followed by '=' instead of ':'", end - 1
-    return Typo(message, span_of_index(key.string, end, start), f"put '{meant} ' before the value")
+        message, end, hint = f"'{key[1]}' is followed by '=' instead of ':'", end - 1, "change '=' to ': '"
+    return Typo(message, span_of_index(key.string, end, start), hint)
 
 
 def _colon_typo(row: str, start: Span) -> Typo | None:

@@ -23,7 +23,7 @@ from clusterboot.topology.excerpts import (
 from clusterboot.topology.file_problems import MAX_PROBLEMS, Problems
 from clusterboot.topology.keys import SECTIONS
 from clusterboot.topology.model import MAX_NODES
-from clusterboot.topology.reader import MISSING, UNKNOWN, KeyPath, Violation
+from clusterboot.topology.reader import MISSING, UNKNOWN, KeyPath, Violation, is_valid
 from clusterboot.topology.rewrite import rewrite_hint, translate_node_key
 from clusterboot.topology.typos import closest_match, to_ascii
 from clusterboot.topology.writer import format_value
@@ -44,14 +44,14 @@ _WORD = r"[a-z/][\w./-]*"
 _HINTS = (
     ((keys.VERSION,), ".*", "set version: 1"),
     ((keys.NODES, keys.MEMBERS), "-.*", "add a space after each '-'"),
-    ((keys.NODES, keys.MEMBERS), ".*", "put '- ' before each node"),
+    ((keys.NODES, keys.MEMBERS), ".*", "put each node on a line of its own, as in '- 10.0.0.1:6379'"),
     ((keys.HOST, keys.ANNOUNCED_HOST), _HOST_AND_PORT, r"set host: \1 and port: \2"),
     ((keys.ANNOUNCE,), _HOST_AND_PORT, r"set announce: {host: \1, port: \2}"),
     ((keys.ANNOUNCE,), r"[\w.-]+", r"set announce: {host: \g<0>}"),
     ((keys.AUTH,), ".*", _AUTH_HINT),
     ((keys.VARIABLE,), r"\$.*", "use the variable's name without '$'"),
     ((keys.ANNOUNCE, keys.PLAN, keys.SERVERS, keys.SETTINGS), r"[\w-]+[\s:=]+\S.*", _NAME_VALUE_HINT),
-    ((keys.PLAN,), _WORD, r"set plan: {strategy: \g<0>}"),
+    ((keys.PLAN,), "star|chain", r"set plan: {strategy: \g<0>}"),
     ((keys.SERVERS,), _WORD, r"set servers: {command: \g<0>}"),
     ((keys.BOOLEAN, keys.TLS), "(?i:true|yes)", "use true, without quotes"),
     ((keys.BOOLEAN, keys.TLS), "(?i:false|no)", "use false, without quotes"),
@@ -150,7 +150,7 @@ def _report_unknown_key(violation: Violation, problems: Problems, rewritten: str
     if section == "nodes" and value.text is not None:
         key, modern = translate_node_key(word, plain_value(value.text))
         if key != word and is_showable(value.text):
-            intended, hint = key, hint or f"set {key}: {format_value(modern)}"
+            intended, hint = key, hint or f"replace it with {key}: {format_value(modern)}"
     if not section and "nodes" in value.keys:
         hint = "delete this line, and unindent the lines below it"
     if not section and word in ("masters", "shards") and value.text:
@@ -257,7 +257,7 @@ def _value_hint(violation: Violation) -> str | None:
     path, span, value, spec, _ = violation
     text, kind = span.text, spec.schema.get("type")
     if text is None:
-        is_ipv6 = path[-1] == "host" and isinstance(value, list)
+        is_ipv6 = path[-1] == "host" and isinstance(value, list) and ":" in str(value)
         return 'put an IPv6 address in quotes: "::1"' if is_ipv6 else None
     for specs, pattern, hint in _HINTS:
         if spec in specs and (match := re.fullmatch(pattern, text, re.DOTALL)):
@@ -268,7 +268,7 @@ def _value_hint(violation: Violation) -> str | None:
         ends = [int(number) for number in re.findall(r"\d{1,5}", text[:100])]
         is_range = len(ends) == 2 and ends[0] < ends[1] < SLOT_COUNT
         return f"set slots: {ends[0]}-{ends[1]}" if is_range else None
-    return _hint_for_number(text, path[-1], unquoted=span.unquoted) if kind in ("integer", "number") else None
+    return _hint_for_number(violation, text) if kind in ("integer", "number") else None
 
 
 def _hint_to_quote(violation: Violation, text: str) -> str | None:
@@ -276,17 +276,18 @@ def _hint_to_quote(violation: Violation, text: str) -> str | None:
     spec = violation.spec
     is_id = spec is keys.MEMBER and len(text) == 40  # an ID with no letter other than e looks like a number
     is_text = is_id or spec is keys.SETTING or spec.schema.get("type") == "string"
-    if not is_text or text not in spec.schema.get("enum", [text]):
+    if not is_text or not is_valid(spec, text):
         return None
     show = len(text) <= 40 and not _is_under_auth(violation.path)
     return f'put it in quotes: "{text}"' if show else "put it in quotes"
 
 
-def _hint_for_number(text: str, key: str | int, *, unquoted: bool) -> str | None:
+def _hint_for_number(violation: Violation, text: str) -> str | None:
     """Return a hint for a number that was read as text."""
     digits = text.replace("_", "").lstrip("0")
     if digits.isdecimal() and digits.isascii() and len(digits) < 10:
-        return f"use {digits}, without {'leading zeros or underscores' if unquoted else 'quotes'}"
-    if key == "port" and set(text) <= set("0123456789-:"):
+        extras = "leading zeros or underscores" if violation.span.unquoted else "quotes"
+        return f"use {digits}, without {extras}" if is_valid(violation.spec, int(digits)) else None
+    if violation.path[-1] == "port" and set(text) <= set("0123456789-:"):
         return "use the short form for a range of ports, as in 10.0.0.1:7001-7006"
     return "use a decimal number, as in 6379" if text[:2].lower() in ("0x", "0o", "0b") else None

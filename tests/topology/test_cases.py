@@ -125,7 +125,10 @@ def test_the_message_about_a_form_of_another_tool_has_the_text_to_write(
     nodes: str, expected: list[str] | None
 ) -> None:
     problems = problems_in("version: 1\nnodes:" + ("\n" if nodes[0] == "-" else " ") + nodes + "\n")
-    hints = [problem.hint or "" for problem in problems]
+    hints = [
+        re.sub("^replace the whole entry with", "use this instead", problem.hint or "")
+        for problem in problems
+    ]
     if expected is None:
         # A hint may set a single key or describe the short form, but must not offer replacement text.
         replacement = r"(use|set|change)\s(?!\w+: |host:port |the short form )"
