@@ -15,6 +15,7 @@ from clusterboot.commands.connect import ConnectOptions
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, Refused, usage_error
+from clusterboot.render.words import large_count
 
 # Seconds to wait for another clusterboot process that is using the same spawned cluster.
 _LOCK_SECONDS = 10.0
@@ -93,7 +94,7 @@ def _reset(shell: Shell, file: Path, access: connect.Access, *, yes: bool, flush
 
     topology, deadline = access.topology, access.deadline
 
-    async def work(*, confirmed: bool) -> tuple[str, ...]:
+    async def work(*, confirmed: bool) -> int:
         with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet) as report:
             async with connect.open_fleet(
                 access, deadline.remaining(), on_exchange=shell.on_exchange
@@ -111,15 +112,17 @@ def _reset(shell: Shell, file: Path, access: connect.Access, *, yes: bool, flush
 
     if not yes:
         # Report any refusal before asking for confirmation.
-        run_async(work(confirmed=False))
+        keys = run_async(work(confirmed=False))
         names = [node.name for node in topology.nodes]
         their = inflect("its", names)
         change = f"This removes {join_words(names)} ({display_name(file)}) from {their} cluster"
-        change += f" and deletes all {their} keys and functions" if flush else ""
+        if flush:
+            change += f" and deletes all {their} data: {large_count(keys, 'key')} and any functions"
         if not render.page.confirm(shell.console(stderr=True), f"{change}. Continue?"):
             raise Refused.of("not-confirmed", "nothing was changed.")
         deadline.restart()
-    return run_async(work(confirmed=True))
+    run_async(work(confirmed=True))
+    return topology.names
 
 
 def complete_files(incomplete: str) -> list[str]:

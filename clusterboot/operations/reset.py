@@ -21,7 +21,7 @@ from clusterboot.errors import Exit, Kind, NodeFailed, OutOfTime, Problem, not_r
 from clusterboot.events import Phase, Reporter, Warnings
 from clusterboot.nodes.borrowed import handshake_seconds
 from clusterboot.nodes.data_files import SAVE, Persistence, outdated_disk_warning
-from clusterboot.nodes.views import View, Views
+from clusterboot.nodes.views import View, Views, group_pairs
 from clusterboot.observe.clone_search import find_clones
 from clusterboot.observe.investigate import AWAY_CHECK_SECONDS, find_away
 from clusterboot.observe.look import look_at
@@ -49,8 +49,8 @@ async def reset(
     flush: bool,
     timeout: float,
     confirmed: bool = True,
-) -> tuple[str, ...]:
-    """Reset every node in the topology and return their names. If `confirmed` is false, only run the checks.
+) -> int:
+    """Reset every node and return how many keys they had. If `confirmed` is false, only check and count.
 
     Raises NodeFailed if a node is away. Raises Refused if a node has a peer that is not in the topology, or
     if a node has keys and `flush` is false. In these cases nothing is changed. Raises OutOfTime after
@@ -78,7 +78,7 @@ async def reset(
             views = look.all_views
             await _check_reset(topology, fleet, views, other_run, flush=flush)
             if not confirmed:
-                return ()
+                return _count_keys(views)
             report(Phase("down", count_of(len(names), "node")))
             disks = await asyncio.gather(*(read_persistence(fleet, view) for view in views.values() if flush))
             flushes = {disk.view.name: _flush_commands(disk) for disk in disks}
@@ -88,7 +88,13 @@ async def reset(
                 await boost.revert()
     finally:
         warnings.add(boost.warnings)
-    return names
+    return _count_keys(views)
+
+
+def _count_keys(views: Views) -> int:
+    """Count each shard's keys once, on its fullest node, because a primary may have restarted empty."""
+    shards = group_pairs((view.me.primary_id or view.id, view.key_count) for view in views.values())
+    return sum(map(max, shards.values()))
 
 
 async def _check_reset(

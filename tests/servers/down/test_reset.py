@@ -92,3 +92,14 @@ def test_a_reset_asks_at_a_terminal(any_nodes: Take) -> None:
         assert question in " ".join(output.split())
         assert (ended, message in output) == (status, True), output
     assert two.changes() != {}
+
+
+def test_the_question_counts_a_replicated_key_once(any_nodes: Take) -> None:
+    two = any_nodes(2)
+    file = two.file(replicas=1)
+    two.ready_up(file)
+    two.ok(0, "MSET", "{a}1", "x", "{a}2", "x")
+    two.ok(0, "WAIT", "1", "5000")
+    ended, output = answered("down", file, "--reset", "--flush", prompt="[y/n]", text="n\n")
+    assert "deletes all their data: 2 keys and any functions." in " ".join(output.split())
+    assert (ended, two.ok(0, "DBSIZE")) == (3, 2)
