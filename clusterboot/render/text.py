@@ -14,6 +14,7 @@ from clusterboot.errors import Kind
 from clusterboot.plan.restart_order import Restart, describe_step
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.render import plan_text, problems, tables, words
+from clusterboot.render.grouping import group_problems
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, WARN, Page, Part
 from clusterboot.render.words import (
     MAX_MESSAGE,
@@ -147,7 +148,8 @@ def status(page: Page, result: results.StatusResult, *, watched: bool = False) -
     else:
         links = "" if verdict.mesh else f"; {verdict.links} of {verdict.total_links} links"
         clients = "" if mesh_only else served_suffix(verdict.served)
-        page.line(head, f"{clients}: {total}{version}, {count_of(len(verdict.reasons), 'reason')}{links}")
+        reasons = count_of(len(group_problems(verdict.reasons)), "reason")
+        page.line(head, f"{clients}: {total}{version}, {reasons}{links}")
         problems.add(page, verdict.reasons, problems.REASON)
     if watched:
         _add_activity(page, result)

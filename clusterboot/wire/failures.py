@@ -59,8 +59,8 @@ def _network_problem(exception: BaseException, node: Node, ip: str, tls: Tls | N
     """Explain an exception from the network or the reply reader. Return None for any other exception."""
     if isinstance(exception, socket.gaierror):
         hint = "check the name and this machine's name server"
-        text = f"cannot be found because the name {node.host} does not resolve."
-        return _problem("name-not-resolved", text, node, hint)
+        text = "cannot be found because its hostname does not resolve."
+        return _problem("name-not-resolved", text, node, hint, "")
     if isinstance(exception, ConnectionRefusedError):
         return _not_listening_problem(node, ip, tls)
     if isinstance(exception, (ConnectionResetError, ConnectionAbortedError, BrokenPipeError)):
@@ -72,8 +72,8 @@ def _network_problem(exception: BaseException, node: Node, ip: str, tls: Tls | N
         return _problem("not-redis", "answers, but not like a Redis or Valkey server.", node, hint, ip)
     if isinstance(exception, OSError) and exception.errno is not None:
         hint = "check the address and the network path to it: routes, firewalls, security groups"
-        text = f"cannot be reached at {_format_address(node, ip)}: {exception.strerror or exception}."
-        return _problem("unreachable", text, node, hint)
+        text = f"cannot be reached: {exception.strerror or exception}."
+        return _problem("unreachable", text, node, hint, ip)
     return None
 
 
@@ -84,8 +84,8 @@ def _not_listening_problem(node: Node, ip: str, tls: Tls | None) -> Problem:
         spawn = f". For a local test cluster, '{UP} --spawn' starts the server"
         spawn += " (empty, unless you stopped it with 'down --keep-data')"
     hint = f"start the server, or fix its host and port in the topology{spawn}"
-    text = f"cannot be reached: nothing is listening at {_format_address(node, ip)}."
-    return _problem("connection-refused", text, node, hint)
+    text = "cannot be reached: nothing is listening at that address."
+    return _problem("connection-refused", text, node, hint, ip)
 
 
 def _handshake_problem(error: ssl.SSLError, node: Node, tls: Tls | None) -> Problem:
@@ -96,7 +96,7 @@ def _handshake_problem(error: ssl.SSLError, node: Node, tls: Tls | None) -> Prob
     cert = tls.cert if tls else None
     if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"):
         hint = "remove 'tls' from the topology, or use the server's tls-port"
-        return _problem("tls-not-spoken", f"does not use TLS at {node.address}.", node, hint)
+        return _problem("tls-not-spoken", "does not use TLS.", node, hint, "")
     if "PROTOCOL" in reason and ("VERSION" in reason or "UNSUPPORTED" in reason or "AVAILABLE" in reason):
         least = f" (tls.min_version is {tls.min_version})" if tls and tls.min_version else ""
         hint = "lower tls.min_version, or allow more versions in the server's tls-protocols"
@@ -117,7 +117,7 @@ def client_cert_problem(node: Node, cert: Path | None, reason: str = "") -> Prob
 
     `cert` is None if no certificate was sent. Otherwise `reason` is the reason for the rejection.
     """
-    hint = f"set tls.cert to a certificate signed by a CA in the tls-ca-cert-file of {node.name}"
+    hint = "set tls.cert to a certificate signed by a CA in the server's tls-ca-cert-file"
     text = f"rejects the client certificate {cert}: {reason}."
     if cert is None:
         hint = "set tls.cert and tls.key, or set 'tls-auth-clients no' on the server"
@@ -135,7 +135,7 @@ def _server_cert_problem(error: ssl.SSLCertVerificationError, node: Node, tls: T
         return _problem("tls-wrong-name", f"presents a certificate that is not valid for {name}.", node, hint)
     if code in (_EXPIRED, _NOT_YET_VALID):
         state = "has expired" if code == _EXPIRED else "is not valid yet"
-        hint = f"renew the certificate on {node.name}. If its dates are correct, check this machine's clock"
+        hint = "renew the server's certificate. If its dates are correct, check this machine's clock"
         text = f"presents a certificate that {state}, or one of its CA certificates {state}."
         return _problem("tls-expired", text, node, hint)
     if code in _UNKNOWN_CA:
@@ -188,8 +188,8 @@ def connect_timeout_problem(node: Node, ip: str, seconds: float | None) -> Probl
     """Return the problem for a connection that timed out. `seconds` is None if the kernel timed it out."""
     spent = "in time" if seconds is None else f"within {_format_seconds(seconds)}"
     hint = _with_timeout_hint("check the address, and check for firewalls that drop packets", seconds)
-    text = f"cannot be reached: {_format_address(node, ip)} did not answer {spent}."
-    return _problem("connect-timeout", text, node, hint)
+    text = f"cannot be reached: it did not answer {spent}."
+    return _problem("connect-timeout", text, node, hint, ip)
 
 
 def no_reply_problem(node: Node, seconds: float) -> Problem:

@@ -317,7 +317,9 @@ def test_each_screen_is_the_golden_one(name: str) -> None:
     for width in (160, 60, 40):
         for line in shown(name, console(width)).splitlines():
             # A name that is wider than the terminal is not cut, nor is a command to paste.
-            assert cell_len(line) <= width or re.search(r"svc\.cluster\.local|redis-cli -h|/log$", line), line
+            assert cell_len(line) <= width or re.search(
+                r"svc\.cluster\.local|redis-cli -h|/log$|^ *'clusterboot ", line
+            ), line
 
 
 @pytest.mark.parametrize(

@@ -188,7 +188,7 @@ def test_each_mebibyte_of_user_data_restarts_the_timeout(command: tuple[str, ...
 
 def test_members_that_leave_have_connections_too() -> None:
     async def work(fleet: Fleet) -> None:
-        with pytest.raises(NodeFailed, match="b cannot be reached: nothing is listening"):
+        with pytest.raises(NodeFailed, match=r"b at \S+ cannot be reached: nothing is listening"):
             await fleet.ask("b", PING)
         with pytest.raises(KeyError):
             fleet.ip("c")

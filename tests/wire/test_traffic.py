@@ -106,7 +106,7 @@ def test_a_failed_connection_is_shown_with_the_reason() -> None:
         ask(1, ("PING",), on_exchange=told.append)
     [only] = told
     assert (only.command, only.failed) == ("CONNECT 127.0.0.1:1", True)
-    assert only.reply == "a cannot be reached: nothing is listening at 127.0.0.1:1."
+    assert only.reply == "a at 127.0.0.1:1 cannot be reached: nothing is listening at that address."
 
 
 def test_commands_without_a_reply_are_shown_with_the_reason() -> None:

@@ -72,7 +72,7 @@ def test_a_node_that_restarts_during_a_run_joins_with_lowered_settings(start: St
 @pytest.mark.parametrize(
     ("way", "code", "message"),
     [
-        ("kill", "connection-refused", "{0} cannot be reached: nothing is listening at {0}."),
+        ("kill", "connection-refused", "{0} cannot be reached: nothing is listening at that address."),
         ("stop", "not-answering", "{0} answered earlier in this run but had stopped answering by the end."),
     ],
 )
