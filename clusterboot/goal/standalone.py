@@ -26,6 +26,9 @@ _CALLS = re.compile(r"^cmdstat_([^:\n]+):calls=(\d+)", re.MULTILINE)
 # A cluster node rejects the first group of commands. The second covers only the node that runs them.
 _DATABASE_COMMANDS = ("select", "swapdb", "move")
 _NODE_COMMANDS = ("keys", "scan", "dbsize", "randomkey", "flushall", "flushdb")
+# A server does not record who sent a command. But `restore` always sends DUMP along with its SCAN and SELECT,
+# and the hint for keys outside database 0 sends MOVE.
+_COPY_COMMANDS, _SENT_WHILE_COPYING = ("dump", "move"), ("scan", "select", "move")
 
 
 class Standalone(NamedTuple):
@@ -44,7 +47,7 @@ class Standalone(NamedTuple):
 
 def command_calls(info: str) -> Mapping[str, int]:
     """Return how often clients have sent each command, according to INFO commandstats."""
-    return {name: to_int(calls) for name, calls in _CALLS.findall(info)}
+    return {name: to_int(calls) for name, calls in _CALLS.findall(info) if to_int(calls)}
 
 
 def conversion_report(
@@ -117,7 +120,7 @@ def _has_databases(view: View) -> bool:
 
 
 def _start_problems(node: Node, view: View) -> Iterator[Problem]:
-    """Yield the reasons reason the server would not start as a cluster node."""
+    """Yield the reasons why the server would not start as a cluster node."""
     others = view.key_count - view.databases.get(0, 0)
     if others and not _has_databases(view):
         databases = [number for number, keys in sorted(view.databases.items()) if number and keys]
@@ -128,6 +131,7 @@ def _start_problems(node: Node, view: View) -> Iterator[Problem]:
         )
         hint = "first delete them, or move them (MOVE replies 0 if the name is taken):"
         keys = f"{others:,} {'key' if others == 1 else 'keys'} outside database 0"
+        keys += f" (in {join_words([f'db{number}' for number in databases])})"
         message = f"{view.name} would not start as a cluster node, because it has {keys}."
         yield node_problem("other-databases", message, view.name, hint=hint, extra_lines=tuple(moves))
 
@@ -159,6 +163,9 @@ def _setup_warnings(server: Standalone, view: View, needed: Sequence[str]) -> It
 def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
     """Yield warnings about commands that clients use and that a cluster supports only in part."""
     calls = command_calls(server.info)
+    copied = any(name in calls for name in _COPY_COMMANDS)
+    unclear = [name for name in _SENT_WHILE_COPYING if copied and name in calls]
+    calls = {name: count for name, count in calls.items() if name not in unclear}
     multi_key = {str(row[0]) for row in server.commands if isinstance(row, list) and _is_multi_key(row)}
     databases = "there is only database 0"
     if _has_databases(view):
@@ -177,6 +184,12 @@ def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
             listed = join_few([f"{name.upper()} ({count})" for name, count in counts.items()])
             message = f"clients use {listed}. In a cluster, {limit}."
             yield warning("commands-limited", message, view.name, hint=hint)
+    if unclear:
+        listed = join_words([name.upper() for name in unclear])
+        message = f"the {listed} calls on {view.name} may all come from 'restore' or from moving keys."
+        hint = "check whether your application sends them too. "
+        hint += f"In a cluster, SCAN covers one node, and {databases}"
+        yield warning("commands-limited", message, view.name, hint=hint)
 
 
 def _is_multi_key(row: list[object]) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 
-from clusterboot.base.wording import count_of
+from clusterboot.base.wording import count_of, join_words
 from clusterboot.errors import Cause, NodeFailed, Problem
 from clusterboot.nodes import parsing
 from clusterboot.nodes.borrowed import SETTINGS
@@ -91,6 +91,7 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
     message, hint = f"{problem.message} It has {count_of(sum(databases.values()), 'key')}", ENABLE_CLUSTER
     if max(databases):
         message += f", {sum(databases.values()) - databases.get(0, 0)} of them outside database 0"
+        message += f" (in {join_words([f'db{number}' for number in sorted(databases) if number])})"
         # A node with such keys starts only if it supports several databases, which Valkey 9 introduced.
         if "valkey_version" in fields and View(name, "", (), fields).version.major >= 9:
             # Clients may select any of the server's current databases, even one that is empty right now.
@@ -98,8 +99,10 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
             needed = max(to_int(config.get("databases", "")), max(databases) + 1)
             hint = f"also set 'cluster-databases {needed}' when you {ENABLE_CLUSTER}"
         else:
-            move = f"move those keys there ('SELECT {max(databases)}', 'MOVE key 0') or delete them"
-            hint = f"a cluster node has only database 0, so first {move}; then {ENABLE_CLUSTER}"
+            hint = (
+                "a cluster node has only database 0, so first move or delete those keys. "
+                "'clusterboot status HOST:PORT' shows the commands, and the steps that follow"
+            )
     return problem._replace(message=f"{message}.").with_hint(server_steps=hint)
 
 

@@ -102,3 +102,15 @@ def test_the_suggested_commands_log_in_as_status_did() -> None:
     assert "'clusterboot up topology.yaml --ask-pass'" in (
         conversion_report(TOPOLOGY, Standalone(INFO), ask_pass=True).reasons[0].advice
     )
+
+
+@pytest.mark.parametrize(("other", "blamed"), [("get", True), ("dump", False), ("move", False)])
+def test_calls_that_copied_keys_are_not_blamed_on_clients(other: str, blamed: bool) -> None:
+    stats = "".join(f"cmdstat_{name}:calls=4\n" for name in ("scan", "select", other))
+    warnings = conversion_report(TOPOLOGY, Standalone(INFO + stats)).warnings
+    assert {problem.message.startswith("clients use") for problem in warnings} == {blamed}
+
+
+def test_every_other_database_is_named() -> None:
+    server = Standalone(f"{INFO}db2:keys=1,expires=0\ndb5:keys=1,expires=0\n")
+    assert "(in db2 and db5)" in conversion_report(TOPOLOGY, server).reasons[1].message
