@@ -18,6 +18,7 @@ from functools import cached_property, partial
 from typing import Literal, NamedTuple
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint
+from clusterboot.base.x509 import Certificate
 from clusterboot.diagnosis.replica_buffer import BufferStats
 from clusterboot.errors import Lasting, not_ready
 from clusterboot.nodes.addressing import meet_address
@@ -60,7 +61,9 @@ class Evidence:
     `links`: for each node and address, whether the link is established (CLUSTER LINKS, since Redis 7).
     `healed`: (node, peer) pairs whose gap was temporary, because the node has seen the peer since.
     `tls`: whether each node uses TLS on the bus.
+    `certificates`, `tls_settings`: each node's certificate; its certificate files and tls-auth-clients.
     `replication`: INFO replication of out-of-sync replicas and their primaries.
+    `frozen`: the replicas that had stopped answering by the end, although they had just answered.
     `masteruser`: the user that each of those replicas logs in as.
     `ran_meet`, `ran_forget`: nodes that have run CLUSTER MEET or CLUSTER FORGET (known since Redis 7).
     `dropped`: (node, peer) pairs where the node listed the peer by ID and no longer does.
@@ -70,6 +73,7 @@ class Evidence:
     `denied`: the error with which each primary is currently rejecting replicas.
     `sync_delay`: its repl-diskless-sync-delay, in seconds.
     `syncs`: how many full syncs were requested from it while the evidence was collected.
+    `first_syncs`: its sync_full when the run began (only for `up`).
     `failed_saves`: the primaries that could not save their data, and whether each is retrying now.
     `buffers`: an earlier and a later reading of each primary's buffer limit and counters.
     `rejecting`: the primaries that are currently rejecting connections.
@@ -80,11 +84,15 @@ class Evidence:
     links: dict[str, dict[Endpoint, bool]] = field(default_factory=dict)
     healed: set[tuple[str, str]] = field(default_factory=set)
     tls: dict[str, bool] = field(default_factory=dict)
+    certificates: dict[str, Certificate] = field(default_factory=dict)
+    tls_settings: dict[str, Mapping[str, str]] = field(default_factory=dict)
     replication: dict[str, Mapping[str, str]] = field(default_factory=dict)
+    frozen: set[str] = field(default_factory=set)
     masteruser: dict[str, str] = field(default_factory=dict)
     denied: dict[str, str] = field(default_factory=dict)
     sync_delay: dict[str, int] = field(default_factory=dict)
     syncs: dict[str, int] = field(default_factory=dict)
+    first_syncs: dict[str, int] = field(default_factory=dict)
     failed_saves: dict[str, bool] = field(default_factory=dict)
     buffers: dict[str, tuple[BufferStats, BufferStats]] = field(default_factory=dict)
     rejecting: set[str] = field(default_factory=set)

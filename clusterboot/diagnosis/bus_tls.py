@@ -69,9 +69,7 @@ def old_port_problem(bus: BusView, ports: Mapping[str, int], evidence: Evidence)
     )
     hint = (
         f"announce the old port with the commands below; {evidence.rerun}. Keep {ANNOUNCE_BUS_PORT} out of "
-        "the config files, because a restart moves the bus to the new port. If you prefer to restart, first "
-        "add the TLS settings to the config files and stop each server with 'SHUTDOWN SAVE', or it will lose "
-        "unsaved keys and any settings made with CONFIG SET"
+        "the config files, because a restart moves the bus to the new port"
     )
     commands = config_set_lines({name: {ANNOUNCE_BUS_PORT: port} for name, port in ports.items()})
     return bus_problem(
@@ -89,16 +87,16 @@ def mixed_tls_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> 
         "their handshake never completes (CONFIG GET tls-cluster on both)."
     )
     problem = bus_problem("bus-tls-differs", message, with_tls[0], plaintext[0], lasting=Lasting.UNTIL_FIXED)
-    return problem.with_hint(**_enable_tls_remedy(bus, evidence))
-
-
-def _enable_tls_remedy(bus: BusView, evidence: Evidence) -> Remedy:
-    """Return the remedy that enables TLS on the bus on all nodes, without a restart."""
     views = {name: bus.views[name] for name in bus.names}
+    return problem.with_hint(**enable_tls_remedy(views, old_ports(bus, evidence), evidence))
+
+
+def enable_tls_remedy(views: Mapping[str, View], old: Mapping[str, int], evidence: Evidence) -> Remedy:
+    """Return the remedy that enables TLS on every node's bus without a restart. `old` is from `old_ports`."""
     with_tls = [name for name, view in views.items() if evidence.tls.get(name, bus_has_tls(view))]
     plaintext = {name: view for name, view in views.items() if name not in with_tls}
     ports = {name: view.me.bus_port for name, view in plaintext.items() if _derives_port(view)}
-    ports |= old_ports(bus, evidence)
+    ports |= old
     # Only Redis before 7.2 gets tls-replication at runtime. Newer servers would keep dialing their primary's
     # plaintext port, so they get the setting from their config file when they restart.
     old_redis = (name for name, view in views.items() if syncs_by_tls_cluster(view))
@@ -115,9 +113,7 @@ def _enable_tls_remedy(bus: BusView, evidence: Evidence) -> Remedy:
             f"both with CONFIG SET and in {inflect('its', unprepared)} config file"
         )
     hint = (
-        "first switch all running nodes with the commands below, because the bus cannot move to TLS one "
-        "restart at a time. Next, add 'tls-cluster yes' and 'tls-replication yes' to all config files (but "
-        f"not {ANNOUNCE_BUS_PORT}, since a restart moves the bus to tls-port + 10000); {evidence.rerun}. If "
-        f"you do not want TLS on the bus, set 'tls-cluster no' on {join_words(with_tls)} instead"
+        "first switch all running nodes with the commands below. Next, add 'tls-cluster yes' and "
+        f"'tls-replication yes' (but not {ANNOUNCE_BUS_PORT}) to all config files; {evidence.rerun}"
     )
     return {"server_steps": server_steps, "hint": hint, "commands": commands}

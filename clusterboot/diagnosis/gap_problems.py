@@ -9,11 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from clusterboot.base.addresses import BUS_OFFSET, Endpoint
-from clusterboot.base.command_lines import UP
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_loopback_address
+from clusterboot.base.command_lines import UP, config_set_lines
 from clusterboot.base.wording import count_of, inflect, it_or_them, join_few, join_words, with_verb
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, GapKind, bus_problem
 from clusterboot.errors import Lasting, Problem
+from clusterboot.nodes.addressing import ANNOUNCE_IP
 
 _CLEAREST_FIRST: tuple[GapKind, ...] = ("handshake", "noaddr", "fail", "fail?", "down", "one-sided", "met")
 
@@ -114,7 +115,17 @@ def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evide
     )
     announce = f"set cluster-announce-ip (and -port, -bus-port) on {name} to an address its peers can reach"
     hint = f"{announce}, and set 'announce' in the topology to match; {evidence.rerun}"
-    return bus_problem("announced-unreachable", message, name, hint=hint)
+    commands: tuple[str, ...] = ()
+    announced = view.config.get(ANNOUNCE_IP) == address.host and node.announce is None
+    # A loopback address is right only if all nodes are on this machine.
+    local = all(is_loopback_address(other.ip) for other in bus.views.values())
+    if announced and view.me.port == node.port and (local or not is_loopback_address(view.ip)):
+        hint = (
+            f"make {name} announce {view.ip}, both at runtime and in its config file; {evidence.rerun}. If "
+            f"{address.host} is correct, open TCP port {address.port} there instead"
+        )
+        commands = config_set_lines({name: {ANNOUNCE_IP: view.ip}})
+    return bus_problem("announced-unreachable", message, name, hint=hint, commands=commands)
 
 
 def is_former_address(bus: BusView, gap: Gap) -> bool:
@@ -188,6 +199,11 @@ def _bus_port_note(bus: BusView, gaps: Sequence[Gap]) -> str:
     return f" (it reports {port}, not port + 10000)"
 
 
+def uses_tls(gaps: Sequence[Gap], evidence: Evidence) -> bool:
+    """Return whether both ends of all gaps use TLS on the bus."""
+    return all(evidence.tls.get(name) for gap in gaps for name in (gap.node, gap.peer))
+
+
 def is_handshake_stuck(gaps: Sequence[Gap], evidence: Evidence) -> bool:
     """Return whether the connections are established but the handshakes never finish."""
     links = [evidence.links.get(gap.node, {}).get(gap.address) for gap in gaps if gap.kind == "handshake"]
@@ -230,6 +246,8 @@ def probe_note(gaps: Sequence[Gap], evidence: Evidence, *, guess: bool = True) -
         case "open":
             result = f"{port} {inflect('accepts', addresses)} connections"
             likely = "there is a firewall or a missing route between the nodes"
+            if uses_tls(gaps, evidence):
+                likely = f"a node rejects a certificate, or {likely}"
         case "refused":
             result = f"{port} also {inflect('refuses', addresses)} connections"
             likely = "nothing is listening or a firewall is rejecting them"

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
 
-from clusterboot.diagnosis import bus_tls, gap_problems, wrong_address
+from clusterboot.diagnosis import bus_tls, certificates, gap_problems, wrong_address
 from clusterboot.diagnosis.bus import BusView, Evidence, Gap, gaps_by_peer
 from clusterboot.errors import Problem
+from clusterboot.nodes.ports import bus_has_tls
 from clusterboot.nodes.views import group_pairs
 
 _MAX_GAPS = 2000  # maximum number of gaps that are explained individually
@@ -56,6 +57,17 @@ def _old_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iter
     ports = bus_tls.old_ports(bus, evidence)
     if explained := [gap for gap in gaps if gap.peer in ports]:
         yield bus_tls.old_port_problem(bus, ports, evidence), explained
+
+
+def _server_only_certificate(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    names = {name for name in certificates.server_only_nodes(evidence) if bus_has_tls(bus.views[name])}
+    if rejected := [gap for gap in gaps if gap.node in names]:
+        yield certificates.server_only_problem(evidence), rejected
+
+
+def _untrusted_certificate(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    if failing := [gap for gap in gaps if certificates.may_be_distrust(bus, gap, evidence)]:
+        yield certificates.distrust_problem(bus, failing, evidence), failing
 
 
 def _wrong_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -161,12 +173,14 @@ _RULES: tuple[Rule, ...] = (
     # Must precede `_just_reconnected`. After a MEET, a node on its old port has a link until the next ping,
     # so it could be mistaken for a node that has just come back.
     _old_bus_port,
+    _server_only_certificate,
     _just_reconnected,
     _wrong_bus_port,
     _mapped_ports,
     _other_source_address,
     _former_address,
     _announced_address,
+    _untrusted_certificate,
     _network_split,
     _cut_off_nodes,
 )

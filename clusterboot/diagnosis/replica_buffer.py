@@ -20,6 +20,7 @@ _REPLICA_LIMITS = re.compile(r"(?:slave|replica) (\d{1,19}) (\d{1,19}) ", re.ASC
 # The advice is to multiply the limit by _GROWTH_FACTOR, and to set at least _MIN_MEGABYTES. Never advise
 # removing the limit. The primary could then run out of memory while it holds the only copy of a key.
 _GROWTH_FACTOR, _MIN_MEGABYTES = 4, 1024
+_IDLE_KILOBYTES_PER_SECOND = 50  # more than polling causes
 
 
 class BufferStats(NamedTuple):
@@ -28,20 +29,40 @@ class BufferStats(NamedTuple):
     `limit` is the larger of the hard and soft limits in bytes: 0 for no limit, None if CONFIG is refused.
     `syncs` counts the full syncs since the server started. `disconnections` counts the clients of any kind
     that it has disconnected at their limit, and is None on servers without that counter.
+    `idle` means that clients are sending it next to nothing. `abandoned` counts the requests for a full sync
+    that replicas gave up before it began, which Redis 8 leaves out of `syncs`.
     """
 
     primary: str
     limit: int | None
     syncs: int
     disconnections: int | None
+    idle: bool = False
+    abandoned: int = 0
 
     @classmethod
     def parse(cls, primary: str, stats: Mapping[str, str], setting: str) -> Self:
-        """Build a reading from the fields of INFO stats and the value of client-output-buffer-limit."""
+        """Build a reading from INFO stats and commandstats, and the value of client-output-buffer-limit."""
         limits = _REPLICA_LIMITS.search(setting)
         limit = max(map(int, limits.groups())) if limits else None
         disconnections = to_int(stats[_COUNTER]) if _COUNTER in stats else None
-        return cls(primary, limit, to_int(stats.get("sync_full", "")), disconnections)
+        rate = stats.get("instantaneous_input_kbps", "").partition(".")[0]
+        idle = bool(rate) and to_int(rate) < _IDLE_KILOBYTES_PER_SECOND
+        full, partial = (to_int(stats.get(field, "")) for field in ("sync_full", "sync_partial_ok"))
+        psync = dict(re.findall(r"(\w+)=(\d+)", stats.get("cmdstat_psync", "")))
+        requests = to_int(psync.get("calls", "")) - to_int(psync.get("failed_calls", ""))
+        # With a separate channel for the RDB file, a full sync takes a second PSYNC.
+        return cls(primary, limit, full, disconnections, idle, max(0, requests - partial - 2 * full))
+
+    @property
+    def attempts(self) -> int:
+        """How many full syncs replicas have asked for."""
+        return self.syncs + self.abandoned
+
+    @property
+    def may_overflow(self) -> bool:
+        """Whether the limit could be the reason why syncs start over."""
+        return self.limit != 0 and self.disconnections != 0 and not self.idle
 
 
 def has_overflowed(before: BufferStats, after: BufferStats) -> bool:
@@ -86,13 +107,9 @@ def overflow_remark(buffer: BufferStats, replicas: int) -> str:
     This covers syncs that start over too rarely to be caught between two readings.
     """
     # Each replica needs one full sync, and one extra sync is not unusual.
-    if buffer.syncs <= max(1, replicas) + 1 or buffer.disconnections == 0 or buffer.limit == 0:
+    if buffer.syncs <= max(1, replicas) + 1 or not buffer.may_overflow:
         return ""
-    counted = "" if buffer.disconnections is None else f", {_COUNTER}:{buffer.disconnections}"
-    remark = (
-        f"if the sync keeps starting over, the {LIMIT_SETTING} on {buffer.primary} may be too small (INFO "
-        f"stats: sync_full:{buffer.syncs}{counted})"
-    )
+    remark = f"if the sync keeps starting over, the {LIMIT_SETTING} on {buffer.primary} may be too small"
     return (
         remark if buffer.limit is None else f"{remark}. If it has enough memory, run {_config_line(buffer)}"
     )

@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import replace
 from itertools import chain
 from typing import Any
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.command_lines import UP
 from clusterboot.base.wording import duration
+from clusterboot.diagnosis import failed_syncs, replica_tls
 from clusterboot.diagnosis.bus import Evidence
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.diagnosis.replica_buffer import overflow_problem, overflow_remark, raise_limit_remedy
-from clusterboot.errors import Cause, Kind, Lasting, Problem, Urgency, join_steps, not_ready
+from clusterboot.errors import Cause, Kind, Lasting, Problem, Urgency, not_ready
 from clusterboot.nodes.masterauth import masterauth_remedy
-from clusterboot.nodes.ports import dialed_port, dials_old_address, peer_port
+from clusterboot.nodes.ports import dialed_port, dials_old_address
 from clusterboot.nodes.replication_history import bytes_ahead
 from clusterboot.nodes.versions import missing_modules, version_problem
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.nodes.waiting_replicas import HOLD_MIN_SECONDS
-from clusterboot.safety.held_syncs import hold_warnings, save_and_stop_step
+from clusterboot.safety.held_syncs import hold_warnings
 from clusterboot.topology import Node
 
 _LOAD_STEP = (
@@ -88,6 +90,8 @@ class _Replica:
         replicas = to_int(primary_info.get("connected_slaves", ""))
         self.sync_repeats = evidence.syncs.get(self.primary, 0) > max(1, replicas)
         self.buffers = evidence.buffers.get(self.primary)
+        asked = self.buffers is not None and self.buffers[1].attempts > self.buffers[0].attempts
+        self.accepted = bool(self.state) or asked  # whether it gets past the login
         self.overflow_remark = overflow_remark(self.buffers[1], replicas) if self.buffers else ""
 
     def problem(self, code: str, message: str, hint: str | None, **fields: Any) -> Problem:
@@ -137,30 +141,15 @@ def _old_primary_address(replica: _Replica) -> Iterator[Problem]:
             yield replica.lag_problem(detail, hint, commands=(UP,))
 
 
-def _dials_port_for_other_protocol(replica: _Replica) -> Iterator[Problem]:
-    """Detect a Valkey replica that still dials the old port after tls-replication was changed at runtime.
+def _tls_settings(replica: _Replica) -> Iterator[Problem]:
+    if source := replica.primary_view:
+        view = replace(replica.view, info=replica.info)
+        yield from replica_tls.setting_problems(view, source, replica.views, replica.evidence)
 
-    Only a restart helps, because Valkey 8.1 ignores a repeated CLUSTER REPLICATE.
-    """
-    name, source = replica.name, replica.primary_view
-    setting = replica.view.config.get("tls-replication")
-    if source is None or setting is None or replica.view.kind != "valkey":
-        return
-    tls, dialed = setting == "yes", to_int(replica.info.get("master_port", ""))
-    if peer_port(source, tls=tls) != dialed == peer_port(source, tls=not tls):
-        server_steps = join_steps(
-            f"add the TLS settings of {name} to its config file, including 'tls-replication {setting}'",
-            save_and_stop_step([name], replica.views.values()),
-            f"start {name} with its data",
-        )
-        yield replica.sync_problem(
-            "replica-out-of-sync",
-            f". Its tls-replication was changed to {setting} without a restart, so it still connects to "
-            f"{replica.dialed}, the port {'without' if tls else 'with'} TLS",
-            replica.evidence.rerun.removeprefix("then "),
-            server_steps=server_steps,
-            lasting=Lasting.UNTIL_FIXED,
-        )
+
+def _certificate_rejected(replica: _Replica) -> Iterator[Problem]:
+    if replica.primary_view and not replica.accepted:
+        yield from replica_tls.certificate_problems(replica.view, replica.primary_view, replica.evidence)
 
 
 def _lacks_module(replica: _Replica) -> Iterator[Problem]:
@@ -179,7 +168,7 @@ def _primary_cannot_save(replica: _Replica) -> Iterator[Problem]:
     if primary in unsaved and replica.link == "down":
         symptom = "rdb_last_bgsave_status:err in INFO persistence"
         detail = f". Syncs fail because {primary} cannot save its data ({symptom})"
-        hint = f"check the log of {primary}. Most likely its disk is full or it lacks file permissions"
+        hint = f"{failed_syncs.disk_advice(primary)}; {replica.evidence.rerun}"
         yield replica.lag_problem(detail, hint, transient=unsaved[primary] and not replica.sync_repeats)
 
 
@@ -192,18 +181,36 @@ def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
     if not replica.sync_repeats:
         return
     name, primary = replica.name, replica.primary
-    symptom = f"sync_full is rising in INFO stats on {primary}"
-    log = f"check the log of {name} (most likely its disk is full, or it cannot read what {primary} sends)"
-    problem = replica.lag_problem(f". Full syncs keep starting over and never finish ({symptom})", log)
     buffer = replica.buffers[1] if replica.buffers else None
     # On a server that does not count disconnections, only its log shows whether the limit is the cause.
-    if buffer and buffer.disconnections is None and buffer.limit != 0:
+    if buffer and buffer.disconnections is None and buffer.may_overflow:
+        detail = ". Full syncs keep starting over and never finish (sync_full in INFO stats)"
         server_steps = (
             f"the client-output-buffer-limit on {primary} may be too small. If its log does not mention "
-            f"'output buffer limits', {log}, and stop here"
+            f"'output buffer limits', check the disk and log of {name} instead"
         )
-        problem = problem.with_hint(**raise_limit_remedy(buffer))._replace(server_steps=server_steps)
-    yield problem
+        problem = replica.lag_problem(detail, None).with_hint(**raise_limit_remedy(buffer))
+        yield problem._replace(server_steps=server_steps)
+    else:
+        yield failed_syncs.failed_syncs_problem(name, primary, replica.evidence.rerun)
+
+
+def _syncs_have_failed(replica: _Replica) -> Iterator[Problem]:
+    """Detect syncs that start over too rarely for `_syncs_fail`."""
+    evidence, primary, info = replica.evidence, replica.primary, replica.info
+    delay = evidence.sync_delay.get(primary, 0)
+    if not (replica.buffers and replica.accepted) or replica.auth_error or delay > HOLD_MIN_SECONDS:
+        return
+    stats, waits = replica.buffers[1], info.get("master_sync_in_progress") != "1"
+    # One extra sync is not unusual, so it counts only if the replica shows a trace of the failure.
+    repeats = failed_syncs.extra_syncs(stats, replica.views, evidence.first_syncs.get(primary)) > 1
+    retries = waits and failed_syncs.extra_syncs(stats, replica.views) > 0
+    frozen = retries and (replica.name in evidence.frozen or failed_syncs.has_frozen(info, delay))
+    dropped = retries and failed_syncs.has_dropped_data(info)
+    if frozen or ((repeats or dropped) and not stats.may_overflow):
+        yield failed_syncs.failed_syncs_problem(
+            replica.name, primary, evidence.rerun, lasts=repeats and waits
+        )
 
 
 def _lacks_permission(replica: _Replica) -> Iterator[Problem]:
@@ -256,7 +263,7 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
             sooner = f", or start it immediately with CONFIG SET repl-diskless-sync-delay 0 on {primary}"
     symptom = f"state=wait_bgsave in INFO replication on {primary}"
     detail = f" yet. It is waiting ({symptom}) because {primary} {cause}"
-    log = f"If it is still waiting after that, check the log of {name}"
+    log = f"If it is still waiting after that, check the disk and log of {name}"
     hint = f"wait for the sync, for example with --wait 60{sooner}. {log}"
     problem = replica.sync_problem("replica-waits", detail, hint)
     if source is not None and not source.config:
@@ -279,6 +286,8 @@ def _connections_rejected(replica: _Replica) -> Iterator[Problem]:
     if (primary := replica.primary) in replica.evidence.rejecting:
         detail = f"{replica.rejected_prefix} connections (rejected_connections is rising in INFO stats)"
         hint = f"raise maxclients on {primary} or, if it is below that limit, check its protected-mode"
+        if replica.view.config.get("tls-replication") == "yes":
+            hint = f"check the log of {replica.name} for a TLS error. If there is none, {hint}"
         yield replica.lag_problem(detail, hint)
 
 
@@ -287,8 +296,7 @@ def _link_down(replica: _Replica) -> Iterator[Problem]:
     link = f"Its link to {replica.dialed} is {replica.link}{never}"
     yield replica.lag_problem(
         f". {link}, and no sync is in progress (INFO replication)",
-        f"check the log of {replica.name}, its masterauth and tls-replication settings, maxclients on "
-        f"{replica.primary}, and the network path to {replica.dialed}",
+        f"check that {replica.name} can connect to {replica.dialed}; if it can, its log shows the cause",
     ).with_remarks(replica.overflow_remark)
 
 
@@ -297,20 +305,23 @@ _RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
     _versions_differ,
     _primary_lost,
     _just_synced,
+    _tls_settings,
     _old_primary_address,
-    _dials_port_for_other_protocol,
     _lacks_module,
     # Must precede `_syncs_fail`. A primary without save points lets syncs start even though it cannot save.
     # Those syncs keep failing, and `_syncs_fail` would report them without naming the cause.
     _primary_cannot_save,
     _buffer_overflows,
     _syncs_fail,
+    _syncs_have_failed,
     _lacks_permission,
     _cannot_log_in,
     # Must follow the two rules above, because a rejected replica reports a sync in progress until it has read
     # the error.
     _sync_in_progress,
     _waits_for_sync,
+    # Must precede `_connections_rejected`, because a failed TLS handshake may count as a rejected connection.
+    _certificate_rejected,
     _connections_rejected,
     _link_down,
 )

@@ -6,6 +6,7 @@
   replicas are waiting for.
 - A primary's stats and client-output-buffer-limit show whether syncs keep restarting, and whether that limit
   is the cause.
+- The nodes' certificates show whether other nodes can accept them (`tls_evidence`).
 - commandstats shows whether a node has run CLUSTER FORGET or CLUSTER MEET.
 """
 
@@ -22,13 +23,15 @@ from clusterboot.base.command_lines import UP
 from clusterboot.diagnosis.bus import BusView, Evidence, Handshakes
 from clusterboot.diagnosis.bus_tls import possible_bus_addresses
 from clusterboot.diagnosis.diagnose import diagnose
+from clusterboot.diagnosis.failed_syncs import extra_syncs, failed_syncs_problem
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.diagnosis.replica_buffer import LIMIT_SETTING, BufferStats, has_overflowed
 from clusterboot.diagnosis.replicas import sync_state, with_sync_crash_advice
 from clusterboot.diagnosis.wrong_address import real_bus_addresses
-from clusterboot.errors import NodeFailed, Problem
+from clusterboot.errors import Cause, NodeFailed, Problem
 from clusterboot.nodes.parsing import link_states, parse_fields, parse_nodes, with_silent, with_unlinked
-from clusterboot.nodes.views import handshake_addresses, to_int
+from clusterboot.nodes.views import Views, handshake_addresses, to_int
+from clusterboot.observe.tls_evidence import add_certificates
 from clusterboot.topology import Topology
 from clusterboot.wire import ask, replies
 from clusterboot.wire.ask import Asker, as_text, now, poll_while
@@ -52,6 +55,8 @@ AWAY_CHECK_SECONDS = 0.5
 _RETRY_SECONDS = 1.3
 # Extra seconds allowed for checking a primary that rejects replicas.
 _REPLICA_SECONDS = 0.5
+# A replica that leaves a query unanswered for this long counts as frozen.
+_FROZEN_SECONDS = 0.3
 # To catch a peer being dropped, read each node's peer list _PEER_LIST_READS times. Between reads, wait
 # _PAUSE_FRACTION of the time limit. A forgotten node appears and disappears about once a second.
 _PEER_LIST_READS, _PAUSE_FRACTION = 4, 0.29
@@ -66,19 +71,24 @@ async def find_reasons(
     *,
     seconds: float = INVESTIGATION_SECONDS,
     in_run: bool = False,
+    first_syncs: Mapping[str, int] = MappingProxyType({}),
 ) -> tuple[Problem, ...]:
     """Return every reason why the cluster is not Ready, causes first.
 
-    Takes at most `seconds`, plus up to half a second if a primary has rejected replicas. `met` has the pairs
-    whose MEET was accepted in this run, and `handshakes` the handshakes that the run has seen. `in_run` means
-    that the caller is `up`, whose last look may be stale. Changes nothing and never raises.
+    Takes at most `seconds`, plus up to half a second each for replicas and for certificates. `met` has the
+    pairs whose MEET was accepted in this run, and `handshakes` the handshakes that the run has seen. `in_run`
+    means that the caller is `up`, whose last look may be stale; `first_syncs` has each node's sync_full from
+    its first look. Changes nothing and never raises.
     """
     end = now() + seconds
+    # `status` advises running `up` next, because nodes that have lost each other need a MEET to reconnect.
+    evidence = Evidence(first_syncs={**first_syncs}) if in_run else Evidence(rerun=f"then run '{UP}'")
     if in_run:
         views = findings.views
         silent = await find_away(fleet, findings.usable_views, seconds / 2)
         causes = (*(with_sync_crash_advice(problem, views) for problem in silent), *findings.causes)
-        findings = findings._replace(causes=causes)
+        checks = (_explain_silence(fleet, problem, views, evidence, seconds / 4) for problem in causes)
+        findings = findings._replace(causes=tuple(await asyncio.gather(*checks)))
     answering = findings.usable_views
     bus = BusView(topology, answering, met)
     unsynced = [name for name, _ in findings.unsynced_replicas()]
@@ -86,16 +96,34 @@ async def find_reasons(
     lacking = {name for name, health in nodes if health.unseen or health.stale or health.handshakes}
     # Check the healthy nodes too, but last, because servers tell each other which nodes were forgotten.
     suspects = sorted(answering, key=lambda name: name not in lacking) if lacking & answering.keys() else []
-    # `status` advises running `up` next, because nodes that have lost each other need a MEET to reconnect.
-    evidence = Evidence() if in_run else Evidence(rerun=f"then run '{UP}'")
     investigation = _Investigation(fleet, bus, evidence, max(0.1, end - now()))
     for name, view in answering.items():
         evidence.handshakes[name] = {*handshakes.get(name, ()), *handshake_addresses(view.peers)}
     limit = investigation.seconds + (_REPLICA_SECONDS if unsynced else 0.0)
+    failing = [name for pair in (*bus.gaps, *findings.unsynced_replicas()) for name in pair if name]
+    # The other nodes probably have the same kind of certificate, and the hint should cover them too.
+    sample = _sample(name for name in (*failing, *bus.names) if name in answering and name in bus.nodes)
+    # This comes first, because a node may count these connections as rejected, like those of a replica.
+    await add_certificates(fleet, bus, sample if failing else (), topology.tls, evidence)
     with suppress(TimeoutError):
         async with asyncio.timeout(limit):
             await asyncio.gather(*investigation.queries(unsynced, suspects))
     return diagnose(bus, findings, evidence)
+
+
+async def _explain_silence(
+    fleet: Asker, problem: Problem, views: Views, evidence: Evidence, seconds: float
+) -> Problem:
+    """Return `problem`, unless it is about a replica that is silent because its syncs keep failing."""
+    view = views.get(problem.node or "")
+    primary = views.name_by_id.get(view.me.primary_id or "") if view else None
+    if problem.cause is Cause.SILENT and view and primary and not view.in_sync:
+        with suppress(NodeFailed, TimeoutError):
+            stats = await asyncio.wait_for(replica_buffer(fleet, primary), seconds)
+            extra = extra_syncs(stats, views, evidence.first_syncs.get(primary))
+            if extra > 0 and not stats.may_overflow:
+                return failed_syncs_problem(view.name, primary, evidence.rerun, lasts=extra > 1)
+    return problem
 
 
 async def find_away(fleet: Asker, names: Iterable[str], seconds: float = AWAY_CHECK_SECONDS) -> list[Problem]:
@@ -119,8 +147,10 @@ async def find_away(fleet: Asker, names: Iterable[str], seconds: float = AWAY_CH
 
 async def replica_buffer(fleet: Asker, primary: str) -> BufferStats:
     """Return the current state of a primary's output buffers for replicas. Raises NodeFailed."""
-    limit, stats = await fleet.ask(primary, ("CONFIG", "GET", LIMIT_SETTING), ("INFO", "stats"))
-    return BufferStats.parse(primary, parse_fields(stats), parse_config(limit).get(LIMIT_SETTING, ""))
+    limit, *stats = await fleet.ask(
+        primary, ("CONFIG", "GET", LIMIT_SETTING), ("INFO", "stats"), ask.COMMAND_STATS
+    )
+    return BufferStats.parse(primary, parse_fields(*stats), parse_config(limit).get(LIMIT_SETTING, ""))
 
 
 class _Investigation:
@@ -191,8 +221,15 @@ class _Investigation:
         replication = self.evidence.replication
 
         async def is_idle() -> bool:
-            info, user = await self._fleet.ask(name, ask.INFO_REPLICATION, ("CONFIG", "GET", "masteruser"))
-            replication[name] = parse_fields(info)
+            queries = ("CONFIG", "GET", "masteruser"), ask.INFO_REPLICATION, ("INFO", "debug")
+            asked_at = now()
+            try:
+                user, *info = await self._fleet.ask(name, *queries)
+            except asyncio.CancelledError:  # the investigation is over
+                if now() - asked_at > _FROZEN_SECONDS:
+                    self.evidence.frozen.add(name)
+                raise
+            replication[name] = parse_fields(*info)
             if isinstance(user, list) and len(user) == 2:
                 self.evidence.masteruser[name] = str(user[1])
             if primary is not None:
@@ -243,7 +280,9 @@ class _Investigation:
             last, pause = await replica_buffer(self._fleet, name), 0.1
             self.evidence.buffers[name] = first, last
             self.evidence.syncs[name] = last.syncs - first.syncs
-            if not last.disconnections or has_overflowed(first, last) or now() >= end:
+            # A replica's next attempt shows whether it gets as far as asking for a sync.
+            suspect = last.disconnections or last.attempts == first.attempts > 1
+            if not suspect or has_overflowed(first, last) or now() >= end:
                 return
 
     async def _find_forgotten(self, names: Sequence[str]) -> None:

@@ -5,11 +5,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import ssl
 from collections.abc import Callable
 from pathlib import Path
 
+from clusterboot.base.x509 import Certificate, parse_certificate
 from clusterboot.errors import UsageError
 from clusterboot.topology import Tls
 
@@ -76,3 +78,14 @@ def ssl_reason(error: ssl.SSLError) -> str:
 def _file_error(setting: str, path: Path, reason: str) -> UsageError:
     hint = f"correct tls.{setting} in the topology; paths are relative to the topology file's directory"
     return UsageError.of("tls-file", f"tls.{setting} ({path}) cannot be used: {reason}.", hint=hint)
+
+
+async def read_certificate(context: ssl.SSLContext, ip: str, port: int) -> Certificate | None:
+    """Return the certificate that a TLS port presents, or None. Nothing is sent after the handshake."""
+    try:
+        _, writer = await asyncio.open_connection(ip, port, ssl=context)
+        session = writer.get_extra_info("ssl_object")
+        writer.transport.abort()
+        return parse_certificate(session.getpeercert(binary_form=True) or b"") if session else None
+    except (OSError, ValueError):
+        return None

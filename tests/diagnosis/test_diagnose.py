@@ -191,7 +191,7 @@ def test_a_node_is_not_reported_as_forgotten_if_that_is_unlikely(state: str, evi
         (
             {"syncs": {"a": 2}},
             "replica-out-of-sync",
-            "Full syncs keep starting over and never finish (sync_full",
+            "Full syncs keep starting over and never finish, most likely because b cannot write",
         ),
         ({"failed_saves": {"a": False}}, "replica-out-of-sync", "a cannot save its data"),
         # Node a refuses another replica.

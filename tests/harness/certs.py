@@ -37,13 +37,22 @@ class Pki:
         return self.folder / "other-ca.pem"
 
     def issue(
-        self, name: str, *, names: Sequence[str] = (), ips: Sequence[str] = (), ca: str = "ca", days: int = 30
+        self,
+        name: str,
+        *,
+        names: Sequence[str] = (),
+        ips: Sequence[str] = (),
+        ca: str = "ca",
+        days: int = 30,
+        usage: str = "",
     ) -> tuple[Path, Path]:
         """Issue a certificate and return it and its key; with 0 `days` it expires within a second."""
         self._key(name)
         self._openssl("req", "-new", "-key", f"{name}.key", "-subj", f"/CN={name}", "-out", f"{name}.csr")
         alternative = ",".join([*(f"DNS:{host}" for host in names), *(f"IP:{ip}" for ip in ips)])
-        (self.folder / f"{name}.ext").write_text(f"subjectAltName={alternative}\n" if alternative else "")
+        extensions = {"subjectAltName": alternative, "extendedKeyUsage": usage}
+        lines = (f"{extension}={value}\n" for extension, value in extensions.items() if value)
+        (self.folder / f"{name}.ext").write_text("".join(lines))
         self._openssl(
             *("x509", "-req", "-in", f"{name}.csr", "-CA", f"{ca}.pem", "-CAkey", f"{ca}.key"),
             *("-CAcreateserial", "-days", str(days), "-extfile", f"{name}.ext", "-out", f"{name}.pem"),

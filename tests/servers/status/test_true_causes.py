@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 
+from tests.harness.certs import Pki
 from tests.harness.cli import launch
 from tests.harness.resp import Connection
 from tests.harness.servers import AOF
@@ -97,7 +98,7 @@ def test_nodes_that_got_tls_while_running_announce_their_old_bus_port(start: Sta
 
 def test_a_restart_moves_the_bus_to_the_announced_port(start: Start) -> None:
     cluster = Cluster(start, "redis70-tls", 2)
-    assert "stop each server with 'SHUTDOWN SAVE'" in switch_tls_on(cluster)["hint"]
+    assert "a restart moves the bus" in switch_tls_on(cluster)["hint"]
     for index in range(2):
         cluster.restart(index, *TLS)
     cluster.assert_ready()
@@ -133,6 +134,28 @@ def test_a_replica_that_got_tls_while_running_still_dials_the_plain_port(start: 
     assert (stop[:13], begin[-13:]) == ("save and stop", "with its data")
     cluster.restart(1, "--tls-replication", "yes")
     cluster.assert_ready()
+
+
+@pytest.mark.parametrize(
+    ("ca", "usage", "words"), [("ca", "serverAuth", "only for servers"), ("other-ca", "", "different CAs")]
+)
+def test_a_rejected_certificate_is_named(
+    start: Start, tmp_path: Path, ca: str, usage: str, words: str
+) -> None:
+    pki = Pki(tmp_path / "pki")
+    pki.issue("node", usage=usage)
+    cert, key = pki.issue("second", ca=ca, usage=usage)
+    second = ["--tls-cert-file", str(cert), "--tls-key-file", str(key)]
+    nodes = start(2, kind="redis70-tls", extra=lambda index: [*TLS, *pki.server_options, *second * index])
+    file = tmp_path / "plain.yaml"  # the certificates are read even if clusterboot itself does not use TLS
+    file.write_text(f"version: 1\nnodes: [{', '.join(nodes.addresses)}]\n")
+    _, reason = problems(run("up", file, "--timeout", "4", "-o", "json", exit=4))
+    assert (reason["code"], words in reason["message"]) == ("node-certificate", True)
+    pki.issue("node")
+    pki.issue("second", ca=ca)
+    pki.ca.write_text(pki.ca.read_text() + pki.other_ca.read_text())
+    obey(reason)
+    run("up", file)
 
 
 @contextmanager
