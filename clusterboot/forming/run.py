@@ -139,6 +139,7 @@ class Run:
         self.actor = Actor(request.fleet, self.report)
         self.meets = SentMeets()
         self.dialed: defaultdict[str, set[Endpoint]] = defaultdict(set)  # client addresses, by node
+        self.first_syncs: dict[str, int] = {}  # each node's sync_full at the start
         self.views = Views()
         self.away: Mapping[str, Problem] = {}
         self.verdict: Verdict | None = None
@@ -194,6 +195,8 @@ class Run:
         """Make `goal` the current goal."""
         if self.goal is None and goal is not None:
             self.initial_plan = goal.full_plan
+            counts = {name: view.info.get("sync_full", "") for name, view in goal.views.items()}
+            self.first_syncs = {name: to_int(count) for name, count in counts.items()}
         self.goal = goal
 
 

@@ -33,7 +33,14 @@ async def not_ready_reasons(run: Run, seconds: float = INVESTIGATION_SECONDS) ->
     findings = Findings(run.verdict, run.goal.judge, run.views, tuple(run.away.values()))
     met = [(done.step.node, done.step.peer) for done in run.actor.done if isinstance(done.step, Meet)]
     return await find_reasons(
-        run.fleet, run.topology, findings, met, run.dialed, seconds=seconds, in_run=True
+        run.fleet,
+        run.topology,
+        findings,
+        met,
+        run.dialed,
+        seconds=seconds,
+        in_run=True,
+        first_syncs=run.first_syncs,
     )
 
 

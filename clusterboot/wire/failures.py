@@ -12,7 +12,7 @@ import ssl
 from collections.abc import Mapping
 from pathlib import Path
 
-from clusterboot.base.addresses import is_loopback
+from clusterboot.base.addresses import is_loopback, is_unix_socket
 from clusterboot.base.command_lines import UP
 from clusterboot.base.wording import join_words
 from clusterboot.errors import Cause, Problem, node_problem
@@ -84,6 +84,8 @@ def _not_listening_problem(node: Node, ip: str, tls: Tls | None) -> Problem:
         spawn = f". For a local test cluster, '{UP} --spawn' starts the server"
         spawn += " (empty, unless you stopped it with 'down --keep-data')"
     hint = f"start the server, or fix its host and port in the topology{spawn}"
+    if not (is_loopback(node.host) or is_unix_socket(node.host)):
+        hint += ". If it is running, add this address to 'bind' in its config file, and restart it"
     text = f"cannot be reached: nothing is listening at {_format_address(node, ip)}."
     return _problem("connection-refused", text, node, hint)
 
