@@ -8,7 +8,7 @@ from itertools import chain
 from typing import Any
 
 from clusterboot.base.addresses import Endpoint
-from clusterboot.base.command_lines import UP
+from clusterboot.base.command_lines import RERUN_STATUS, UP
 from clusterboot.base.wording import duration
 from clusterboot.diagnosis import failed_syncs, replica_tls
 from clusterboot.diagnosis.bus import Evidence
@@ -27,6 +27,10 @@ from clusterboot.topology import Node
 _LOAD_STEP = (
     "make {0} load the same modules as the other nodes (loadmodule in its config), and start it again"
 )
+_UNCOMPARED_HINT = (
+    "the sync may delete keys that only {0} has. Run SAVE on {0} and copy its data directory now. Then "
+    f"{RERUN_STATUS}, as a user that may compare keys (see keys-unchecked)"
+)
 # The maximum uptime, in seconds, of a server that crashes on every sync and is restarted by its supervisor.
 _CRASH_LOOP_SECONDS = 10
 
@@ -38,11 +42,13 @@ def sync_problems(findings: Findings, evidence: Evidence, nodes: Collection[Node
     for name, primary in findings.unsynced_replicas():
         replica = _Replica(views[name], primary, views, evidence, nodes)
         problem = next(chain.from_iterable(rule(replica) for rule in _RULES))
+        source = replica.primary_view
         # A sync cannot finish while another server has the primary's ID, and cannot start while the primary
         # is unable to save. Both are reported as problems of the primary.
-        blocked = primary in cloned or (
-            replica.primary_view is not None and not replica.primary_view.writable
-        )
+        blocked = primary in cloned or (source is not None and not source.writable)
+        if source and views[name].compare_error and views[name].key_count > source.key_count:
+            # All other advice leads to the sync.
+            problem = problem.with_hint(_UNCOMPARED_HINT.format(name))
         if problem.transient or not blocked:
             yield problem
 
@@ -255,6 +261,8 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
     name, primary, source = replica.name, replica.primary, replica.primary_view
     # If there is no delay, the primary is waiting for another save to finish.
     cause, sooner = "has not started the sync, which happens while another save is running", ""
+    if source is not None and not source.config:
+        cause = "has not started the sync"
     if delay := replica.evidence.sync_delay.get(primary, 0):
         cause = f"delays each sync by {delay} s (repl-diskless-sync-delay)"
         # Do not suggest an earlier sync if the replica is ahead of its primary, which may have come back with

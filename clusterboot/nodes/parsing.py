@@ -114,6 +114,11 @@ def silent_ids(reply: str) -> set[str]:
     return {id_ for id_, sent, _ in _PING_PONG.findall(reply) if 0 < int(sent) < latest - _MAX_PONG_MS}
 
 
+def never_answered_ids(reply: str) -> set[str]:
+    """Return the IDs of the nodes that were pinged but have never sent a pong, according to CLUSTER NODES."""
+    return {id_ for id_, sent, pong in _PING_PONG.findall(reply) if int(sent) and not int(pong)}
+
+
 def last_pong_times(reply: str, view: View) -> dict[str, float]:
     """Return when a node last heard from each peer that it has lost, in seconds after the node started.
 

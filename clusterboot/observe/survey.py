@@ -159,6 +159,9 @@ def with_peers(fleet: Asker, view: View, cluster: Reply, nodes: Reply) -> View:
         message = f"{view.name} sent a reply that is not valid for a Redis or Valkey node: {error}."
         hint = "check that the address points to the node itself, not to a proxy"
         raise NodeFailed.of("odd-reply", message, node=view.name, hint=hint) from error
+    if view.config.get("tls-cluster") == "yes":
+        # With TLS 1.3, a link is listed as connected until the peer has rejected this node's certificate.
+        peers = parsing.with_disconnected(peers, parsing.never_answered_ids(as_text(nodes)))
     return replace(view, peers=peers, cluster=parsing.parse_fields(cluster))
 
 

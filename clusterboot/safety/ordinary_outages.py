@@ -94,6 +94,8 @@ def new_server_remedy(nodes: Sequence[AwayNode]) -> Remedy:
     step = f"start {servers} in the topology. {_old_data_caution(nodes)}"
     if all(node.problem.kind is Kind.SPAWNABLE for node in nodes):
         step += f". For a local test cluster, run '{UP} --spawn'"
+    else:
+        step += f". If {inflect('it is', nodes)} running, check the 'bind' setting"
     return {"server_steps": step}
 
 

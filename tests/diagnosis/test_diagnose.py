@@ -290,6 +290,13 @@ def test_a_primary_that_refuses_config_may_hold_its_copies_unseen(config: dict[s
     assert ("back up the data directory of b, then stop a" in problem.advice) == (not config)
 
 
+def test_nothing_says_to_wait_for_a_sync_that_could_not_be_checked() -> None:
+    both = views(2)
+    both = both.with_views({"b": replace(both["b"], databases={0: 9}, compare_error="NOPERM")})
+    evidence = Evidence(replication={"a": {"slave0": "ip=10.0.0.2,port=6379,state=wait_bgsave"}})
+    assert behind(both, {}, evidence).advice.startswith("the sync may delete keys that only b has")
+
+
 @pytest.mark.parametrize(("syncs", "passes"), [(1, True), (2, False)])
 def test_a_failed_save_may_succeed_next_time_unless_syncs_keep_failing(syncs: int, passes: bool) -> None:
     problem = behind(views(2), {}, Evidence(failed_saves={"a": True}, syncs={"a": syncs}))

@@ -158,6 +158,22 @@ def test_a_rejected_certificate_is_named(
     run("up", file)
 
 
+def test_a_node_whose_links_are_rejected_after_the_handshake_is_not_ready(
+    start: Start, tmp_path: Path
+) -> None:
+    """Valkey lists such a link as connected for a moment, each time that it redials."""
+    pki = Pki(tmp_path / "pki")
+    cert, key = pki.issue("last", usage="serverAuth")
+    last = ["--tls-cert-file", str(cert), "--tls-key-file", str(key)]
+    nodes = start(
+        3, kind="valkey80-tls", extra=lambda index: [*TLS, *pki.server_options, *last * (index == 2)]
+    )
+    file = tmp_path / "plain.yaml"
+    file.write_text(f"version: 1\nnodes: [{', '.join(nodes.addresses)}]\n")
+    reason = problems(run("up", file, "-o", "json", exit=4))[1]
+    assert (reason["code"], reason["node"]) == ("node-certificate", nodes.addresses[2])
+
+
 @contextmanager
 def writing(nodes: Nodes) -> Iterator[None]:
     """Write up to 10 MB a second to the first node."""
