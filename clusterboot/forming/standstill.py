@@ -74,8 +74,8 @@ def headline_problem(run: Run, served_text: str = "", *, permanent: bool = False
     hint = "rerun the same command to resume; use --timeout to allow more time"
     if permanent and run.request.wait:  # as in `roll`, which always waits and has no --wait
         hint = "fix the cause, then rerun the same command"
-    elif permanent:
-        hint = "fix the cause first, or add --wait 300 to keep clusterboot running while you fix it"
+    elif permanent:  # the remedy of the cause comes first
+        return not_ready("out-of-time", message)
     return not_ready("out-of-time", message, hint=hint)
 
 

@@ -163,6 +163,7 @@ def test_a_node_whose_links_are_rejected_after_the_handshake_is_not_ready(
 ) -> None:
     """Valkey lists such a link as connected for a moment, each time that it redials."""
     pki = Pki(tmp_path / "pki")
+    pki.issue("node")
     cert, key = pki.issue("last", usage="serverAuth")
     last = ["--tls-cert-file", str(cert), "--tls-key-file", str(key)]
     nodes = start(
