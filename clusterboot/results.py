@@ -18,9 +18,9 @@ if TYPE_CHECKING:
     from clusterboot.events import StepDone
     from clusterboot.nodes.views import Views
     from clusterboot.plan.contents import BalanceTotals
-    from clusterboot.plan.placement import Placement
+    from clusterboot.plan.placement import Placement, Places
     from clusterboot.plan.restart_order import Restart
-    from clusterboot.plan.steps import Failover, MoveSlots, Plan
+    from clusterboot.plan.steps import Failover, MoveSlots, Plan, Step
     from clusterboot.topology import Node, Role, Topology
 
 
@@ -96,6 +96,29 @@ class PlannedMove(NamedTuple):
         return sum(self.keys_by_slot.get(slot, 0) for slot in self.step.slots)
 
 
+class Forecast(NamedTuple):
+    """The members of a cluster `before` and `after` a run. The members in `down` have failed.
+
+    `steps` are those that change the roles and slots of members. Without `slots_known`, the slots in `after`
+    are only an estimate. `more_steps` means that the run's first plan does not lead all the way to `after`.
+    """
+
+    before: Places
+    after: Places
+    down: frozenset[str] = frozenset()
+    steps: tuple[Step, ...] = ()
+    slots_known: bool = True
+    more_steps: bool = False
+
+    @property
+    def changes_roles(self) -> bool:
+        """Whether any node joins, leaves, or gets another role or primary."""
+        before, after = self.before, self.after
+        return before.keys() != after.keys() or any(
+            before[name].primary != after[name].primary for name in after
+        )
+
+
 class UpResult(NamedTuple):
     """What `up` did, and the state of the cluster.
 
@@ -103,7 +126,8 @@ class UpResult(NamedTuple):
     that were started. `moved` and `retired` (node names) are the work of `--rebalance`. For a dry run,
     `planned_moves` is what would move, and `open_slots` counts the open slots that would be finished first.
     `balanced` is set if the slots' contents were measured, and `repaired` if the run finished open slots or
-    reverted settings.
+    reverted settings. A dry run has a `forecast`, unless its goal is only a mesh. `given_up` repeats the
+    `warnings` about redundancy that the run gives up.
     """
 
     topology: Topology
@@ -124,6 +148,8 @@ class UpResult(NamedTuple):
     open_slots: int = 0
     balanced: BalanceTotals | None = None
     repaired: bool = False
+    forecast: Forecast | None = None
+    given_up: tuple[Problem, ...] = ()
 
     @property
     def changed(self) -> bool:
@@ -318,7 +344,7 @@ class DownResult(NamedTuple):
     """What `down` did, by node name.
 
     `stopped` lists the spawned servers that it stopped, and `gone` those that had already exited. `reset`
-    lists the live nodes that are standalone and empty again, and `left` the nodes that it did not touch.
+    lists the live nodes that are fresh again, and `left` the nodes that it did not touch.
     `kept` is true if the spawned servers' keys stay on disk.
     """
 

@@ -13,7 +13,7 @@ from clusterboot.control.act import Actor
 from clusterboot.control.boost import Boost
 from clusterboot.control.lock import cluster_lock, find_other_run
 from clusterboot.diagnosis.verdict import Verdict
-from clusterboot.errors import NodeFailed, Problem, raise_problems
+from clusterboot.errors import Kind, NodeFailed, Problem, raise_problems
 from clusterboot.events import Event
 from clusterboot.forming.extra_meets import one_sided_meets
 from clusterboot.forming.meets import SentMeets
@@ -28,7 +28,7 @@ from clusterboot.observe.look import look_at
 from clusterboot.observe.members import Members, find_members
 from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.steps import Plan
-from clusterboot.results import MoveReport, PlannedMove, UpResult, node_rows
+from clusterboot.results import Forecast, MoveReport, PlannedMove, UpResult, node_rows
 from clusterboot.safety import preflight
 from clusterboot.topology import Topology
 from clusterboot.wire.replies import Command
@@ -144,6 +144,7 @@ class Run:
         self.verdict: Verdict | None = None
         self.goal: Goal | None = None
         self.initial_plan = Plan((), 1)  # the steps that were missing at the start
+        self.given_up: tuple[Problem, ...] = ()  # warnings about redundancy that the run gives up
         self.rebalance = NoRebalance(self)
         self.lock = request.lock  # set once this run or its caller has locked the cluster
         self.exit_stack = AsyncExitStack()  # resources to release after the settings are reverted
@@ -245,7 +246,10 @@ def accept_goal(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
     ids = run.goal.judge.ids if run.goal is not None else {}
     ids = {name: node_id for name, node_id in ids.items() if name not in run.rebalance.new_ids}
     raise_problems(mid_run_problems(ids, views, goal.refusals, acted=bool(run.actor.done)))
-    run.warn(run.rebalance.unfixed(goal.warnings))
+    if first and run.rebalance.has_work(goal):
+        warn_about_redundancy(run, forecast_for(run, goal))
+    covered = {problem.kind for problem in run.given_up} & {Kind.FEW_PRIMARIES}
+    run.warn(problem for problem in run.rebalance.unfixed(goal.warnings) if problem.kind not in covered)
     if leaving.leavers:
         run.rebalance.suggest(leaving.pending_warnings())
     if stuck and goal.plan.groups == 1:
@@ -262,6 +266,23 @@ def accept_goal(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
     run.record_look(views, {}, goal.judge.verdict(views))
     run.set_goal(goal)
     return goal
+
+
+def forecast_for(run: Run, goal: Goal) -> Forecast:
+    """Return the cluster as it is, and as the run will leave it."""
+    from clusterboot.goal.forecast import forecast_run
+
+    leavers, contents = run.members.leaving.leavers, run.rebalance.contents
+    return forecast_run(run.topology, goal, leavers, contents, rebalance=run.rebalance.has_stages)
+
+
+def warn_about_redundancy(run: Run, forecast: Forecast) -> None:
+    """Say what the run gives up while the user can still stop it. A dry run says so only in its result."""
+    from clusterboot.goal.redundancy import redundancy_warnings
+
+    run.given_up = tuple(redundancy_warnings(run.topology, forecast))
+    if not run.dry_run:
+        run.warn(run.given_up)
 
 
 async def adopt_lowered(run: Run, seconds: float | None = _OTHER_RUNS_SECONDS) -> None:
@@ -296,7 +317,8 @@ def result_so_far(run: Run, plan: Plan | None = None) -> UpResult:
         seconds=run.deadline.elapsed,
         dry_run=run.dry_run,
         mesh_only=run.mesh_only,
-        warnings=tuple(run.warnings),
+        warnings=tuple(dict.fromkeys((*run.given_up, *run.warnings))),
+        given_up=run.given_up,
         moved=rebalance.moved,
         retired=rebalance.retired,
         repaired=rebalance.repaired or bool(boost.restored),

@@ -41,7 +41,7 @@ class Situation:
         """Compare the topology with a view of every node; `contents` describes all slots, if known."""
         self.topology, self.views, self.contents, self.rebalance = topology, views, contents, rebalance
         self.formats = mixed_formats(views)
-        self.current, self.orphans = _current_places(topology, views)
+        self.current, self.orphans = current_places(topology, views)
         self.final = final_target(topology, self.current, self.formats, rebalance=rebalance)
         self.fresh = place_nodes(topology.without_leaving, formats=self.formats)
         self.target = next_target(topology, self.current, self.final)
@@ -81,7 +81,7 @@ def _keep_primaries_with_keys(target: Placement, views: Views) -> Placement:
     return target._replace(places={**target.places, **primaries})
 
 
-def _current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], dict[str, str | None]]:
+def current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], dict[str, str | None]]:
     """Return the current places of the nodes that already have a role, and the orphaned replicas.
 
     Those nodes are primaries that own slots, replicas of the topology's nodes, and those replicas'

@@ -152,7 +152,7 @@ class Forget(NamedTuple):
 
 
 class Reset(NamedTuple):
-    """Make `node` standalone after all members have forgotten it. `id` is the ID that it had as a member."""
+    """Reset `node` after all members have forgotten it. `id` is the ID that it had as a member."""
 
     node: str
     id: str

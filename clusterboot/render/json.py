@@ -131,7 +131,17 @@ def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | 
         ]
         balanced = result.balanced and result.balanced._asdict()
         fields |= {"dry_run": True, "plan": _plan(result), "transfers": moves, "balanced": balanced}
+        fields["after"] = result.forecast and _after(result.forecast)
     return _document("up", errors, result.warnings, status, **fields)
+
+
+def _after(forecast: results.Forecast) -> list[Document]:
+    unknown = {} if forecast.slots_known else {"slots": None}
+    return [
+        {"name": name, **_fields(place, "role", "primary", "slots"), **unknown}
+        for name, place in forecast.after.items()
+        if name not in forecast.down
+    ]
 
 
 def status(result: results.StatusResult) -> Document:

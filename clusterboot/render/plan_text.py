@@ -88,11 +88,13 @@ def _add_rows(page: Page, steps: Sequence[Step], limit: int) -> None:
     """Add a line for each step: its node, and what the step does to that node."""
     rows = [(sanitize(step.node), _step_detail(step)) for step in steps[:limit]]
     columns = list(zip(*rows, strict=True))
-    if isinstance(steps[0], kinds.Replicate | kinds.Failover | kinds.Detach) and not _fits(page, columns):
+    if isinstance(steps[0], kinds.Replicate | kinds.Failover | kinds.Detach | kinds.TakeOver) and not _fits(
+        page, columns
+    ):
         # Put the second name below the first, so that neither is truncated.
         for replica, primary in rows:
             page.line(f"    {replica}", hang=None)
-            page.line(f"      {primary}", hang=None)
+            page.line(f"      {primary}", hang=8 if isinstance(steps[0], kinds.TakeOver) else None)
     else:
         page.table(*(Column("", column, min_width=12) for column in columns), indent=4)
     _add_omitted_count(page, len(steps), limit)
@@ -177,7 +179,7 @@ def _add_moves(page: Page, planned: Sequence[MoveSlots], moves: Sequence[Planned
     columns = list(zip(("from", "to", "slots", "keys", "by"), *rows, strict=False))
     if _fits(page, columns):
         table = [Column(title, cells, right=title in ("slots", "keys")) for title, *cells in columns]
-        ranges = Column("", [(step.slots.summary, DIM) for step in steps[:limit]], OPTIONAL)
+        ranges = Column("ranges", [(step.slots.summary, DIM) for step in steps[:limit]], OPTIONAL)
         page.table(*table, ranges, indent=4)
     else:
         for node, peer, slot_count, *measured in rows:

@@ -2,30 +2,31 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Container, Iterator, Mapping, Sequence, Set
 from datetime import UTC, datetime
 from heapq import nlargest
 from operator import attrgetter
 
+from clusterboot.base.slots import Slots
 from clusterboot.base.wording import count_of, milliseconds
 from clusterboot.nodes.memory import NEARLY_FULL_PERCENT, percent_full
 from clusterboot.nodes.views import group_pairs
 from clusterboot.plan.contents import BalanceTotals
 from clusterboot.plan.placement import Placement
-from clusterboot.plan.steps import MoveSlots
 from clusterboot.render import words
+from clusterboot.render.forecast import now_and_after, share_of
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, OPTIONAL, WARN, Column, Page, Part
 from clusterboot.render.words import format_size, join_names, sanitize
-from clusterboot.results import NodeRow
+from clusterboot.results import Forecast, NodeRow
 from clusterboot.topology import Topology
-from clusterboot.topology.model import Balance
 
 MAX_NODES = 32  # the most nodes that get a row each; more would not fit on a screen
 _MAX_UNSEEN_NODES = 20
 _TOP_NODES = 3  # busiest and slowest nodes
 _OPS, _RESPONSE_TIME = attrgetter("ops_per_second"), attrgetter("response_seconds")
 _NAME_WIDTH = 16  # the minimum width of a name column
+_ROLE_WIDTH = 24  # enough for a primary with its share
+_SLOTS_WIDTH, _WIDE_TERMINAL = 17, 120  # longer lists of ranges are shown only on a wide terminal
 
 
 def _tree_order(primary_of: Mapping[str, str | None]) -> Iterator[tuple[str, str]]:
@@ -52,7 +53,7 @@ def version_suffix(rows: Sequence[NodeRow]) -> str:
 def add_node_table(
     page: Page, topology: Topology, rows: Sequence[NodeRow], slow: Set[str] | None = None
 ) -> None:
-    """Add a table of the nodes' current state. It shows versions only if `version_suffix` does not.
+    """Add a table of the nodes' current state. It shows versions only if they differ.
 
     If `slow` (the names of the slow nodes) is given, the table also shows each node's activity.
     """
@@ -63,6 +64,7 @@ def add_node_table(
     shown = [by_name[name] for name, _ in order]
     roles = [_role_cell(by_name[name], branch, topology) for name, branch in order]
     isolated = words.isolated_nodes({row.name: row.unseen for row in rows if row.id is not None})
+    mixed = len({row.version for row in rows if row.version}) > 1
     # If no node has keys, omit the keys and memory columns.
     loaded = shown if any(row.keys for row in rows) else []
     # If the activity columns need the room, drop the role and slots columns first. Their values rarely
@@ -72,7 +74,7 @@ def add_node_table(
         Column("node", [f"{branch}{sanitize(name)}" for name, branch in order], min_width=_NAME_WIDTH),
         Column("address", [_address_cell(row) for row in shown], OPTIONAL + 3, min_width=_NAME_WIDTH),
         Column("role", [] if mesh_only else roles, role_rank),
-        Column("slots", [row.slots.summary for row in shown], slots_rank, min_width=12),
+        Column("slots", [_slots_cell(page, row.slots) for row in shown], slots_rank),
         Column("keys", ["" if row.keys is None else f"{row.keys:,}" for row in loaded], OPTIONAL, right=True),
         Column("memory", [_memory_cell(row) for row in loaded], 3, right=True),
         Column("ops/s", [_ops_cell(row) for row in timed], right=True),
@@ -80,7 +82,7 @@ def add_node_table(
         # This column is dropped first. It rarely varies, and `add_link_matrix` shows any missing links.
         Column("sees", [_sees_cell(row, len(rows) - 1, isolated) for row in shown], OPTIONAL + 5, right=True),
         Column("state", [_state_cell(row, mesh_only, isolated) for row in shown]),
-        Column("server", [] if version_suffix(rows) else [sanitize(row.version or "") for row in shown], 2),
+        Column("server", [sanitize(row.version or "") for row in shown] if mixed else [], 2),
         Column("zone", [(sanitize(zones.get(row.name, "")), DIM) for row in shown], OPTIONAL + 4),
     )
 
@@ -147,56 +149,81 @@ def _state_cell(row: NodeRow, mesh_only: bool, isolated: Set[str]) -> Part:
     return "" if mesh_only else (sanitize(row.state), GOOD if row.state == "ok" else BAD)
 
 
-def add_placement(
-    page: Page,
-    topology: Topology,
-    target: Placement,
-    moves: Sequence[MoveSlots] = (),
-    balanced: BalanceTotals | None = None,
-) -> None:
-    """Add a table of each node's planned role, slots and zone, and its share after any `moves`.
+def _slots_cell(page: Page, slots: Slots) -> str:
+    """Return the ranges or, if they would crowd out other columns, their size: "5,461 in 4 ranges"."""
+    narrow = page.console.is_terminal and page.console.width < _WIDE_TERMINAL
+    if narrow and len(slots.summary) > _SLOTS_WIDTH:
+        return f"{len(slots):,} in {len(slots.ranges):,} ranges"
+    return slots.summary
 
-    A share is a primary's part of all slots. With `balanced`, it is the part of the keys, memory or load
-    instead, and the table also shows the current shares.
+
+def add_placement(
+    page: Page, topology: Topology, target: Placement, balanced: BalanceTotals | None = None
+) -> None:
+    """Add a table of each node's role, slots, share and zone.
+
+    A share is a primary's part of all slots or, with `balanced`, of the keys, memory or load.
     """
     by_name = {node.name: node for node in topology.nodes}
     order = list(_tree_order({name: spot.primary for name, spot in target.places.items()}))
     nodes = [by_name[name] for name, _ in order]
-    slots_after = Counter({name: len(spot.slots) for name, spot in target.places.items()})
-    for step in moves:
-        slots_after[step.node] -= len(step.slots)
-        slots_after[step.peer] += len(step.slots)
-    sizes = [slots_after[name] for name, _ in order]
+    places = [target.places[name] for name, _ in order]
     addresses = [sanitize(node.address) if node.address != node.name else "" for node in nodes]
-    retiring = dict.fromkeys(topology.leaving, ", retiring")
-    roles = [f"{target.places[name].role}{retiring.get(name, '')}" for name, _ in order]
-    shares = [f"{size:,} ({words.slot_percent(size)}%)" if size > 0 else "" for size in sizes]
-    title, now = "share after" if moves else "share", []
+    sizes = [len(place.slots) for place in places]
+    shares = [f"{size:,} ({words.slot_percent(size)}%)" if size else "" for size in sizes]
     if balanced is not None:
-        now = [_share_cell(balanced.by, balanced.before, name) for name, _ in order]
-        shares = [_share_cell(balanced.by, balanced.after, name) for name, _ in order]
-        title = "after"
-        if balanced.before == balanced.after:
-            title, now = balanced.by, []
+        shares = [share_of(balanced.by, balanced.before, name) for name, _ in order]
     page.table(
         Column("node", [f"{branch}{sanitize(name)}" for name, branch in order], min_width=_NAME_WIDTH),
         Column("address", addresses, OPTIONAL, min_width=_NAME_WIDTH),
-        Column("role", [] if topology.slots == "none" else roles, 1),
-        Column("slots", [target.places[name].slots.summary for name, _ in order], min_width=12),
-        Column(balanced.by if balanced else "", now, right=True),
-        Column(title, shares, 0 if balanced else 2, right=True),
+        Column("role", [] if topology.slots == "none" else [place.role for place in places], 1),
+        Column("slots", [_slots_cell(page, place.slots) for place in places]),
+        Column(balanced.by if balanced else "share", shares, 0 if balanced else 2, right=True),
         Column("zone", [(sanitize(node.zone or ""), DIM) for node in nodes], 2),
     )
 
 
-def _share_cell(by: Balance, amounts: Mapping[str, int], name: str) -> str:
-    """Return a primary's amount and its share of the total: "1.2 GB (33%)". Load shows only the share."""
-    if name not in amounts:
-        return ""
-    share = f"{100 * amounts[name] / max(1, sum(amounts.values())):.0f}%"
-    if by == "load":
-        return share
-    return f"{format_size(amounts[name]) if by == 'memory' else format(amounts[name], ',')} ({share})"
+def add_forecast(
+    page: Page, topology: Topology, forecast: Forecast, balanced: BalanceTotals | None = None
+) -> None:
+    """Add a table of the nodes before and after a run, with each replica below its future primary.
+
+    For a large cluster, the table has only the shards in which a node joins or changes roles.
+    """
+    before, after = forecast.before, forecast.after
+    order = list(_tree_order({name: place.primary for name, place in after.items()}))
+    removed = [(name, "") for name in before if name not in after]
+    total = len(order) + len(removed)
+    if total > MAX_NODES:
+        changed = (
+            name for name in after if name not in before or before[name].primary != after[name].primary
+        )
+        shards = {after[name].primary or name for name in changed}
+        order = [(name, branch) for name, branch in order if (after[name].primary or name) in shards]
+    order = [*order, *removed] if total <= MAX_NODES else [*removed, *order][:MAX_NODES]
+    if not order:
+        return
+    names = [name for name, _ in order]
+    cells = [now_and_after(forecast, name, balanced) for name in names]
+    addresses = {node.name: sanitize(node.address) for node in topology.nodes if node.address != node.name}
+    zones = {node.name: sanitize(node.zone or "") for node in topology.nodes}
+    ranges = [_slots_cell(page, after[name].slots) if name in after else "" for name in names]
+    measure = f" ({balanced.by})" if balanced else ""
+    page.line()
+    page.table(
+        Column(
+            "node",
+            [branch + sanitize(words.node_label(name)) for name, branch in order],
+            min_width=_NAME_WIDTH,
+        ),
+        Column("address", [addresses.get(name, "") for name in names], OPTIONAL + 2),
+        Column(f"now{measure}", [now for now, _ in cells], 1, min_width=_ROLE_WIDTH),
+        Column("after", [(then, DIM if now == then else HEADING) for now, then in cells]),
+        Column("slots after", ranges if forecast.slots_known else [], OPTIONAL + 1),
+        Column("zone", [(zones.get(name, ""), DIM) for name in names], OPTIONAL),
+    )
+    if omitted := total - len(order):
+        page.line((f"  and {count_of(omitted, 'more node')}; -o json lists them all", DIM))
 
 
 def add_distribution(page: Page, topology: Topology, target: Placement) -> None:

@@ -12,8 +12,8 @@ from clusterboot.base.wording import count_of, inflect
 from clusterboot.diagnosis.verdict import served_suffix
 from clusterboot.errors import Kind
 from clusterboot.plan.restart_order import Restart, describe_step
-from clusterboot.plan.steps import MoveSlots
-from clusterboot.render import plan_text, problems, tables, words
+from clusterboot.plan.steps import AddSlots, MoveSlots
+from clusterboot.render import forecast, plan_text, problems, tables, words
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, WARN, Page, Part
 from clusterboot.render.words import (
     MAX_MESSAGE,
@@ -69,8 +69,11 @@ def _add_outcome(page: Page, result: results.UpResult, *, verbose: bool) -> None
         page.line(f"  sent: {', '.join(sent)}", hang=4)
     for line in words.rebalance_lines(result):
         page.line(f"  {line}", hang=4)
+    problems.add(page, result.given_up, problems.WARNING)
     if result.boost is not None:
-        slow = result.seconds - result.moved.seconds >= _SLOW_RUN_SECONDS
+        # Timers are never lowered in a live cluster, so they explain only why a new one formed slowly.
+        new = any(isinstance(done.step, AddSlots) for done in result.steps)
+        slow = new and result.seconds - result.moved.seconds >= _SLOW_RUN_SECONDS
         _add_boost(page, result.boost, verbose=verbose, slow=slow)
     if len(result.nodes) <= tables.MAX_NODES:
         page.start_details()
@@ -93,23 +96,12 @@ def _add_boost(page: Page, boost: results.BoostReport, *, verbose: bool, slow: b
 
 def _add_dry_run(page: Page, result: results.UpResult) -> None:
     shape = words.cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
-    groups = result.plan.groups
-    missing = result.plan.steps
     finished = f"{large_count(result.open_slots, 'open slot')} would be finished"
-    if missing:
-        steps = count_of(len(missing), "step")
-        page.line((f"{steps} to do", HEADING), f", nothing was changed. Target: {shape}")
-        if 1 < groups < len(result.topology.nodes):
-            page.line(f"  the nodes currently form {groups} groups that do not know each other", hang=4)
-        if result.open_slots:
-            page.line(f"  {finished} first")
-        big = len(result.topology.nodes) > tables.MAX_NODES
-        if not big:
-            page.line()
-            moves = [step for step in missing if isinstance(step, MoveSlots)]
-            tables.add_placement(page, result.topology, result.target, moves, result.balanced)
-        page.start_details()
-        plan_text.add_steps(page, result.plan, result.planned_moves, big=big)
+    # If the load is unknown, the plan ends before the first move, although nodes may leave after it.
+    if result.plan.steps or (
+        result.forecast and result.forecast.more_steps and result.forecast.changes_roles
+    ):
+        _add_changes(page, result, finished)
     elif result.verdict.ready:
         head = _headline(ready=True, mesh_only=not result.ready, already=True)
         shape += tables.version_suffix(result.nodes)
@@ -118,13 +110,31 @@ def _add_dry_run(page: Page, result: results.UpResult) -> None:
         page.line(head, f": {shape}; {finished if result.open_slots else nothing}")
         if result.balanced is not None and len(result.topology.nodes) <= tables.MAX_NODES:
             page.start_details()
-            tables.add_placement(page, result.topology, result.target, (), result.balanced)
+            tables.add_placement(page, result.topology, result.target, result.balanced)
     else:
         clients = "" if result.mesh_only else served_suffix(result.verdict.served)
         page.line(("No steps missing", HEADING), f": {shape}, but not Ready yet{clients}")
         if result.open_slots:
             page.line(f"  {finished}")
         problems.add(page, result.verdict.reasons, problems.REASON)
+
+
+def _add_changes(page: Page, result: results.UpResult, finished: str) -> None:
+    """Add what a dry run would change: the outcome, what it gives up, each node, and then the steps."""
+    topology, plan = result.topology, result.plan
+    page.line(("Dry run", HEADING), f": {forecast.headline(result)}")
+    problems.add(page, result.given_up, problems.WARNING)
+    fresh = len(result.forecast.after.keys() - result.forecast.before.keys()) if result.forecast else 0
+    if 1 + fresh < plan.groups < len(topology.nodes):
+        page.line(f"  the nodes currently form {plan.groups} groups that do not know each other", hang=4)
+    if result.open_slots:
+        page.line(f"  {finished} first")
+    if result.forecast:
+        tables.add_forecast(page, topology, result.forecast, result.balanced)
+    page.start_details()
+    plan_text.add_steps(page, plan, result.planned_moves, big=len(topology.nodes) > tables.MAX_NODES)
+    if result.forecast and result.forecast.more_steps:
+        page.line("  further steps are planned during the run")
 
 
 def status(page: Page, result: results.StatusResult, *, watched: bool = False) -> None:
@@ -198,16 +208,21 @@ def standalone(page: Page, result: results.StandaloneResult) -> None:
 
 def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) -> None:
     """Add which nodes were restarted or, for a dry run, the steps with each node's entry in `commands`."""
+    from clusterboot.goal.forecast import forecast_roll
+
     version = tables.version_suffix(result.nodes)
     if not result.steps:
         page.line(("● Nothing to restart", _SUCCESS), f": all nodes are done{version}")
     elif result.dry_run:
-        page.line((f"{count_of(len(result.steps), 'step')}", HEADING), ", nothing was changed")
+        restarts = count_of(sum(isinstance(step, Restart) for step in result.steps), "restart")
+        page.line(("Dry run", HEADING), f": {restarts}; {forecast.summary(forecast_roll(result))}")
     else:
         restarted = count_of(sum(isinstance(step, Restart) for step in result.steps), "node")
         page.line((f"● {restarted} restarted", _SUCCESS), f" in {format_seconds(result.seconds)}{version}")
     if result.left and result.steps:
         page.line(f"  skipped: {join_names(result.left, _MAX_NAMES)}", hang=4)
+    if result.dry_run and result.steps:
+        tables.add_forecast(page, result.topology, forecast_roll(result))
     page.start_details()
     if result.dry_run:
         for position, step in enumerate(result.steps, 1):
@@ -293,7 +308,7 @@ def down(page: Page, result: results.DownResult) -> None:
     for names, noun, what in (
         (result.stopped, "spawned server", f"stopped{stopped}"),
         (result.gone, "spawned server", f"had already exited{gone}"),
-        (result.reset, "node", "reset to standalone, without slots"),
+        (result.reset, "node", "reset, now empty and in no cluster"),
     ):
         if names:
             page.line(f"{count_of(len(names), noun)} {what}: ", (join_names(names, _MAX_NAMES), DIM))
@@ -306,7 +321,7 @@ def down(page: Page, result: results.DownResult) -> None:
         page.line(("  → ", DIM), words.with_file(later), hang=4)
     if result.left and not (result.stopped or result.gone or result.reset):
         started = "'clusterboot ls' lists the spawned clusters"
-        reset = "'down --reset' makes live nodes standalone, without slots"
+        reset = "'down --reset' takes a live cluster apart"
         page.line(("  → ", DIM), f"{started}; {reset}", hang=4)
 
 

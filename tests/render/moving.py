@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from clusterboot import events, results
 from clusterboot.base.slots import Slots
+from clusterboot.goal.forecast import apply_steps
 from clusterboot.plan.contents import BalanceTotals
 from clusterboot.plan.placement import Place, Placement
 from clusterboot.plan.steps import Failover, Forget, Meet, MoveSlots, Plan, Replicate, Reset, Step
@@ -84,6 +85,9 @@ def steps(topology: Topology) -> tuple[Step, ...]:
 
 def dry(count: int = 8) -> results.UpResult:
     topology = grown(count)
+    before = present(topology).places
+    moves = tuple(move.step for move in transfers(topology))
+    after = {name: place for name, place in apply_steps(before, moves).items() if name not in (D, E)}
     return formed(topology)._replace(
         topology=with_leavers(topology),
         target=present(topology),
@@ -93,6 +97,7 @@ def dry(count: int = 8) -> results.UpResult:
         boost=None,
         dry_run=True,
         planned_moves=transfers(topology),
+        forecast=results.Forecast({**before, LOST: Place("primary")}, after, frozenset({LOST}), moves),
     )
 
 
@@ -101,6 +106,7 @@ def balanced() -> results.UpResult:
     topology = local(6, replicas=1)
     [a, b, c, *_] = [node.name for node in topology.nodes]
     moves = [MoveSlots(a, b, Slots(((0, 699),))), MoveSlots(a, c, Slots(((900, 1499),)))]
+    before = valid(topology).placement.places
     megabytes = {a: 2600 << 20, b: 810 << 20, c: 830 << 20}, {a: 1410 << 20, b: 1420 << 20, c: 1410 << 20}
     return formed(topology)._replace(
         plan=Plan(tuple(moves), 1),
@@ -112,6 +118,7 @@ def balanced() -> results.UpResult:
             for move in moves
         ),
         balanced=BalanceTotals("memory", *megabytes),
+        forecast=results.Forecast(before, apply_steps(before, moves), steps=tuple(moves)),
     )
 
 

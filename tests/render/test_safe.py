@@ -86,6 +86,8 @@ def hostile_screens(evil: str) -> dict[str, Callable[[Page], None]]:
     not_ready = Verdict(False, False, verdict(topology).nodes, 0, 2, ALL_SLOTS, (problem,) * 3)
     boost = results.BoostReport(True, {evil: evil}, 2, 1, evil)
     up = formed(topology)._replace(verdict=not_ready, nodes=rows, boost=boost, warnings=(problem,))
+    places = up.target.places
+    forecast = results.Forecast({other: places[other]._replace(primary=evil + "3")}, places)
     cluster = results.ClusterRow(
         evil, evil, evil, (results.ServerRow(evil, 1, True), results.ServerRow(evil, 2, False))
     )
@@ -94,7 +96,7 @@ def hostile_screens(evil: str) -> dict[str, Callable[[Page], None]]:
         "validated": lambda to: plan_text.validated(to, valid(topology), evil),
         "plan": lambda to: plan_text.plan(to, valid(topology._replace(strategy="chain"))),
         "up": lambda to: text.up(to, up),
-        "dry-run": lambda to: text.up(to, up._replace(dry_run=True)),
+        "dry-run": lambda to: text.up(to, up._replace(dry_run=True, forecast=forecast, given_up=(problem,))),
         "status": lambda to: text.status(to, results.StatusResult(topology, not_ready, rows)),
         "down": lambda to: text.down(to, results.DownResult((evil,), (evil,), (evil,), (evil,))),
         "ls": lambda to: text.ls(to, results.LsResult((cluster,))),

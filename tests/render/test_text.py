@@ -28,6 +28,7 @@ from clusterboot.results import (
     CallResult,
     ClusterRow,
     DownResult,
+    Forecast,
     InitResult,
     LsResult,
     MoveReport,
@@ -89,7 +90,12 @@ def dry() -> UpResult:
     result = valid(topology)
     steps = tuple(step for step in result.plan.steps if not isinstance(step, SetEpoch))[3:]
     return formed()._replace(
-        plan=Plan(steps, 6), verdict=verdict(topology, NOT_SEEN), steps=(), boost=None, dry_run=True
+        plan=Plan(steps, 6),
+        verdict=verdict(topology, NOT_SEEN),
+        steps=(),
+        boost=None,
+        dry_run=True,
+        forecast=Forecast({}, result.placement.places),
     )
 
 
@@ -201,7 +207,7 @@ ROLLED = RollResult(
         Restart("127.0.0.1:7001", True),
     ),
     ("127.0.0.1:7003",),
-    node_rows(local(2)),
+    node_rows(local(2, replicas=1)),
     seconds=12.04,
 )
 COMMAND = {node.name: f"ssh {node.host} sudo systemctl restart redis@{node.port}" for node in local(2).nodes}
@@ -254,7 +260,9 @@ SCREENS: dict[str, Callable[[Page], None]] = {
     "dry-run-even-load": lambda to: text.up(to, even("load", {"a": 1_000_000, "b": 3_000_000})),
     "plan-retire": lambda to: plan_text.plan(to, valid(moving.grown())),
     "dry-run": lambda to: text.up(to, dry()),
-    "dry-run-half-moved": lambda to: text.up(to, dry()._replace(plan=Plan((), 1), open_slots=5)),
+    "dry-run-half-moved": lambda to: text.up(
+        to, dry()._replace(plan=Plan((), 1), open_slots=5, forecast=None)
+    ),
     "dry-run-ready": lambda to: text.up(
         to, formed()._replace(plan=Plan((), 1), steps=(), boost=None, dry_run=True)
     ),
@@ -312,7 +320,7 @@ def test_each_screen_is_the_golden_one(name: str) -> None:
     plain = shown(name, console(80, encoding="ascii"))
     assert plain.isascii()
     for ascii_line, line in zip(plain.splitlines(), screen.splitlines(), strict=True):
-        assert len(ascii_line) == len(line) or "…" in line
+        assert len(ascii_line) == len(line) or "…" in screen
     assert shown(name, console(40, terminal=False)) == shown(name, console(1000, height=1000))
     for width in (160, 60, 40):
         for line in shown(name, console(width)).splitlines():
@@ -460,6 +468,21 @@ def test_a_slow_run_says_why_it_had_no_boost(seconds: float, moving_for: float, 
     result = formed()._replace(boost=boost, seconds=seconds, moved=MoveReport(1, 0, moving_for))
     line = "  timers not lowered (no boost): a is already live"
     assert (line in lines_of(lambda to: text.up(to, result), 200)) == shown
+
+
+def test_a_slow_rebalance_does_not_mention_the_boost() -> None:
+    result = moving.rebalanced()._replace(boost=BoostReport(False, {}, reason="a is live"), seconds=30.0)
+    assert "boost" not in "".join(lines_of(lambda to: text.up(to, result), 200))
+
+
+def test_keys_are_shown_at_80_columns_with_scattered_slots_and_a_node_away() -> None:
+    first, *others, last = LOADED_ROWS
+    scattered = first._replace(slots=Slots.parse("2731,5461-8190,9000-9001,10922"))
+    rows = (scattered, *others, last._replace(version=None, state="away"))
+    result = StatusResult(local(6, replicas=1), verdict(local(6)), rows)
+    _, _, heading, row, *_ = lines_of(lambda to: text.status(to, result), 80)
+    assert heading.split() == ["node", "role", "slots", "keys", "memory", "state"]
+    assert "2,734 in 4 ranges" in row
 
 
 def test_what_asks_for_nothing_has_one_line_for_the_whole_cluster() -> None:

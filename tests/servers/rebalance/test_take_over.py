@@ -57,7 +57,8 @@ def test_replicas_take_over_after_the_loss_of_most_primaries(start: Start, serve
         seven.servers.kill(index)
     for index in range(2, 7):
         seven.ok(index, "SLOWLOG", "RESET")
-    plan = seven.up(file, "--rebalance", "--dry-run", "-o", "json", *take_over(seven, 0, 1)).json()["plan"]
+    dry = seven.up(file, "--rebalance", "--dry-run", "-o", "json", *take_over(seven, 0, 1)).json()
+    plan = dry["plan"]
     steps = [tuple(step[key] for key in ("kind", "node", "peer", "votes", "keys")) for step in plan["steps"]]
     a, b, _, heir_of_a, heir_of_b, *_ = seven.addresses
     assert steps == [("take-over", heir_of_a, a, False, 50), ("take-over", heir_of_b, b, True, 50)]
@@ -65,6 +66,8 @@ def test_replicas_take_over_after_the_loss_of_most_primaries(start: Start, serve
     ended = seven.up(file, "--rebalance", "-o", "json", *take_over(seven, 0, 1), exit=5)
     assert {step["node"] for step in ended.json()["steps"]} == {heir_of_a, heir_of_b}
     assert {error["node"] for error in problems(ended)} == {a, b}
+    slots = {node["name"]: node["slots"] for node in ended.json()["nodes"] if node["id"]}
+    assert {node["name"]: node["slots"] for node in dry["after"]} == slots
     assert lost(seven, 2, keys) == []
     # This topology omits the lost primaries and adds a new node.
     living = seven.file(nodes=seven.addresses[2:], replicas=1)
