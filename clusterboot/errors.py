@@ -117,6 +117,8 @@ class Kind(Enum):
     MEMORY_FULL = auto()
     # A primary has no slots. The warning is dropped if the run is about to give it some.
     NO_SLOTS = auto()
+    # There are too few primaries for a failover. A run that causes this has its own warning.
+    FEW_PRIMARIES = auto()
     # A replica's settings or version prevent it from starting to sync with its primary.
     CANNOT_SYNC = auto()
     # A member that is not in the topology, whether it is running or lost.

@@ -259,7 +259,7 @@ def restore(
 def down(
     topology: parameters.FileOrName = None,
     keep_data: bool = flag("--keep-data", "Save and keep the keys for the next 'up --spawn'."),
-    reset: bool = flag("--reset", "Reset live nodes to standalone nodes without slots, after confirmation."),
+    reset: bool = flag("--reset", "Reset live nodes: no slots, in no cluster. Asks for confirmation."),
     yes: bool = flag("--yes", "Confirm --reset without a prompt; required if there is no terminal."),
     flush: bool = flag("--flush", "With --reset: also delete all keys and functions."),
     timeout: float | None = parameters.TIMEOUT,
@@ -267,7 +267,7 @@ def down(
 ) -> int:
     """Stop servers started by 'up --spawn', and delete their data.
 
-    With --reset, reset live nodes to standalone nodes without slots.
+    With --reset, reset live nodes, so that they are in no cluster.
     """
     if reset and topology is None:
         # The working directory alone must not decide which live cluster is dismantled.

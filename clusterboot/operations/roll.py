@@ -136,6 +136,8 @@ def _with_up_result(result: RollResult, up_result: UpResult) -> RollResult:
     lasting = [problem for problem in result.warnings if problem.kind is Kind.KEYS_AT_RISK]
     # `roll` caused the failovers itself.
     warnings = [problem for problem in up_result.warnings if problem.kind is not Kind.FAILOVER]
+    # A primary that `roll` empties gets its slots back.
+    warnings = [problem for problem in warnings if problem not in up_result.given_up]
     warnings += [reason._replace(exit=Exit.DONE) for reason in up_result.verdict.reasons]
     return result._replace(nodes=up_result.nodes, warnings=tuple(dict.fromkeys((*lasting, *warnings))))
 

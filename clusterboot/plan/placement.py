@@ -268,7 +268,7 @@ def _warnings(
         few = count_of(len(primaries), "primary", "primaries")
         message = f"with only {few}, there is no majority to approve a failover when one fails."
         hint = "use at least three primaries if the cluster must survive the loss of one"
-        yield warning("few-primaries", message, hint=hint)
+        yield warning("few-primaries", message, hint=hint, kind=Kind.FEW_PRIMARIES)
     if slotless := [name for name in primaries if not slots.get(name) and nodes[name].slots is None]:
         senders = {formats.get(name) for name in primaries if slots.get(name)}
         old = [

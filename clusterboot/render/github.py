@@ -11,9 +11,9 @@ from clusterboot.base.wording import count_of
 from clusterboot.errors import Problem
 from clusterboot.nodes.views import group_pairs
 from clusterboot.plan.steps import Meet
-from clusterboot.render import words
+from clusterboot.render import forecast, words
 from clusterboot.render.words import MAX_MESSAGE, format_seconds, sanitize
-from clusterboot.results import PlannedMove, UpResult, ValidateResult
+from clusterboot.results import Forecast, PlannedMove, UpResult, ValidateResult
 
 # Mermaid's default limits. A diagram cannot raise them; only the page that embeds it can (see `secure` in
 # Mermaid's config schema).
@@ -110,33 +110,57 @@ def job_summary(result: UpResult, errors: Sequence[Problem] = (), max_bytes: int
 
 def _markdown(result: UpResult, errors: Sequence[Problem], max_rows: int, diagrams: Sequence[str]) -> str:
     name = f" {_escape_cell(result.topology.name)}" if result.topology.name else ""
-    shape = words.cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
+    shape = forecast.headline(result)
     how = "nothing was changed" if result.dry_run else f"after {format_seconds(result.seconds)}"
     state = "Ready" if result.ready else "a full mesh" if result.verdict.ready else "not Ready"
     icon = "✅" if result.verdict.ready else "❌"
     lines = [f"### {icon} Cluster{name}: {state}", "", f"{shape}; {how}.", ""]
+    lines += [
+        f"- ⚠️ {_escape_cell(loss.message)} → {_escape_cell(words.format_advice(loss))}"
+        for loss in result.given_up
+    ]
     if result.dry_run and result.plan.steps:
+        lines[0] = f"### Cluster{name}: dry run (now {state})"
         lines.append(f"- missing: {words.count_steps(result.plan.steps)}")
     lines += [f"- {_escape_cell(line)}" for line in words.rebalance_lines(result)]
     lines += [f"- {_escape_cell(error.message)}" for error in errors[:max_rows]]
     lines += _omitted_note(errors, max_rows, "error")
     lines += _moves_table(result.planned_moves, max_rows)
+    planned = result.forecast if result.had_work else None
+    lines += _forecast_table(planned, max_rows) if planned else _node_table(result, max_rows)
+    return "\n".join((*lines, *diagrams)) + "\n"
+
+
+def _forecast_table(planned: Forecast, max_rows: int) -> list[str]:
+    names = list({**planned.after, **planned.before})
+    lines = ["", "| node | now | after |", "|---|---|---|"]
+    for name in names[:max_rows]:
+        now, after = forecast.now_and_after(planned, name)
+        if name in planned.after and (primary := planned.after[name].primary):
+            after += f" of {primary}"
+        lines.append(f"| {' | '.join(map(_escape_cell, (words.node_label(name), now, after)))} |")
+    return lines + _omitted_note(names, max_rows, "node")
+
+
+def _node_table(result: UpResult, max_rows: int) -> list[str]:
     named = any(row.name != row.address for row in result.nodes)
     header = ["node", *(["address"] if named else []), "role", "slots", "state", "version"]
-    lines += ["", f"| {' | '.join(header)} |", "|---" * len(header) + "|"]
+    lines = ["", f"| {' | '.join(header)} |", "|---" * len(header) + "|"]
     for row in result.nodes[:max_rows]:
         role = f"replica of {_escape_cell(words.node_label(row.primary))}" if row.primary else row.role or ""
         address = [_escape_cell(row.address) if row.address != row.name else ""] if named else []
         cells = (_escape_cell(row.name), *address, role, row.slots.summary, _STATE_LABELS[row.state])
         lines.append(f"| {' | '.join((*cells, _escape_cell(row.version or '')))} |")
-    lines += _omitted_note(result.nodes, max_rows, "node")
-    return "\n".join((*lines, *diagrams)) + "\n"
+    return lines + _omitted_note(result.nodes, max_rows, "node")
 
 
 def _diagrams(result: UpResult) -> Sequence[str]:
     """Return two diagrams: the primaries with arrows to their replicas, and the MEETs between nodes."""
-    slots = {row.name: row.slots.summary for row in result.nodes}
-    arrows = [(row.primary, "-->", row.name) for row in result.nodes if row.primary in slots]
+    planned = result.forecast
+    places = planned.after if planned else {row.name: row for row in result.nodes}
+    known = planned is None or planned.slots_known
+    slots = {name: place.slots.summary if known else "" for name, place in places.items()}
+    arrows = [(place.primary, "-->", name) for name, place in places.items() if place.primary in slots]
     shards = _flowchart(slots, arrows)
     sent = [done.step for done in result.steps if isinstance(done.step, Meet)]
     steps = result.plan.meets if result.dry_run else tuple(dict.fromkeys(sent))

@@ -37,6 +37,7 @@ WRONG = Problem("topology-unknown-key", "unknown key.", location=Location("t.yam
 CLUSTERS = LsResult((ClusterRow("local", "local.yaml", "valkey 9.1.2", (ServerRow("a:1", 1, True),)),))
 
 DRY = formed()._replace(dry_run=True, steps=(), boost=None, verdict=verdict(local(6), NOT_SEEN))
+DRY = DRY._replace(forecast=moving.dry().forecast)
 
 # One document of each kind, under the heading of docs/json.md that has its example.
 DOCUMENTS: dict[str, Any] = {

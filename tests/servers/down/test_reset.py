@@ -1,4 +1,4 @@
-"""`down --reset --yes` resets running nodes to standalone nodes without slots, or changes nothing."""
+"""`down --reset --yes` resets running nodes to fresh ones, or changes nothing."""
 
 from __future__ import annotations
 
