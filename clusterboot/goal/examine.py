@@ -21,8 +21,8 @@ from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.placement import Placement, place_nodes
 from clusterboot.plan.steps import Plan, Step, plan_steps
 from clusterboot.safety import preflight, rescue
-from clusterboot.safety.absent_nodes import retire_remedy
 from clusterboot.safety.leaving import Leaving
+from clusterboot.safety.ordinary_outages import retire_remedy
 from clusterboot.safety.separate_clusters import plan_slot_drops, with_merge_caution
 from clusterboot.topology import Topology
 

@@ -260,7 +260,7 @@ def test_up_stops_some_seconds_after_the_last_change_if_the_reason_lasts(
     assert ended.codes == ["out-of-time", *codes]
     assert ended.ended.problems[0].message == head
     # `roll` always waits, and has no such option.
-    assert ("--wait" in ended.ended.problems[0].hint) == (codes == [_STAYS] and not wait)
+    assert (ended.ended.problems[0].hint is None) == (codes == [_STAYS] and not wait)
     assert not fleet.lowered
 
 
