@@ -74,7 +74,7 @@ def distrust_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> P
     )
     remedy = _trust_remedy(evidence)
     firewall = f"If the certificates are fine, open TCP port {ports} between the nodes"
-    remedy["hint"] = f"{remedy['hint']}. {firewall}"
+    remedy["server_steps"] = f"{remedy['server_steps']}. {firewall}"
     return bus_problem("bus-unreachable", message, gaps[0].peer, gaps[0].node, **remedy)
 
 
@@ -87,5 +87,4 @@ def _reload_remedy(step: str, setting: str, names: Iterable[str], evidence: Evid
     """Return the remedy for a `step` that changes a file. Setting a path again makes a server reread it."""
     paths = {name: evidence.tls_settings[name].get(setting) for name in names}
     commands = config_set_lines({name: {setting: path} for name, path in paths.items() if path})
-    hint = f"reload the file with CONFIG SET; {evidence.rerun}"
-    return {"server_steps": step, "hint": hint, "commands": commands}
+    return {"server_steps": f"{step}, and reload it with CONFIG SET; {evidence.rerun}", "commands": commands}

@@ -85,7 +85,7 @@ def masterauth_refusals(primary_of: _Pairs, views: Views, nodes: Iterable[Node])
     pairs = {name: primary for name, primary in primary_of.items() if _lacks_auth(name, primary, views)}
     remedy = _missing_auth_remedy(primary_of, views, nodes) if pairs else {}
     for name, primary in pairs.items():
-        message = f"{name} has no masterauth, so it cannot replicate {primary}, which requires a password."
+        message = f"{name} has no masterauth, but its primary requires a password."
         yield refusal("masterauth-missing", message, name, primary, kind=Kind.CANNOT_SYNC, **remedy)
 
 

@@ -257,7 +257,9 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
     half_moved = any(end == dead.id for view in views.values() for _, end in view.me.migrating)
     lost = dead.peer.slots - views.served_slots
     lead = detail = ""
-    if successor:
+    if successor and successor == suspect:
+        lead = f"{suspect} came back empty with a new ID, and "
+    elif successor:
         detail = f". {successor} now has that address, with a different ID"
     elif suspect:
         lead, detail = f"{suspect} is empty and knows no other node, and ", ". That may be its former ID"

@@ -462,7 +462,7 @@ def test_a_code_is_explained_with_the_entry_of_the_docs() -> None:
     explained = clusterboot("explain", "[CONNECTION-refused]", env={"CLUSTERBOOT_QUIET": "1"}).out
     assert max(map(len, explained.splitlines())) <= 80
     assert explained.startswith("connection-refused  Nodes that cannot be reached\n\n  … cannot be reached: ")
-    assert "\nDo: For a member of a cluster, follow the steps of the hint" in explained
+    assert "\nDo: Follow the hint from 'clusterboot status'" in explained
     for code, shown in (("topology-role", "topology-…"), ("topology-unreadable", "topology-unreadable")):
         assert clusterboot("explain", code).out.startswith(f"{shown}  ")
     beyond_the_hint = ("password_file", "--ask-pass", "username", "masteruser")

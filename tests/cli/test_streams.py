@@ -222,7 +222,7 @@ def test_quiet_status_prints_the_reasons_as_up_prints_its_errors(file: Path) -> 
     up, status = (clusterboot(command, file, "-q") for command in ("up", "status"))
     assert (status.exit, status.out, status.err) == (up.exit, up.out, up.err)
     assert status.err.startswith("error: 127.0.0.1:1 cannot be reached"), status
-    assert "clusterboot explain" not in status.err
+    assert "more: clusterboot explain" not in status.err
 
 
 def test_a_log_that_takes_no_more_is_told_once_and_changes_nothing(

@@ -16,7 +16,7 @@ import redis.exceptions
 from redis.exceptions import RedisError
 
 from clusterboot.base.addresses import BUS_OFFSET
-from clusterboot.errors import Exit, NodeFailed
+from clusterboot.errors import Exit, Kind, NodeFailed
 from clusterboot.topology import Announce, Auth, Credential, Node, RetireEntry, Secret, Tls, Topology
 from clusterboot.wire import resolve
 from clusterboot.wire.ask import poll_while
@@ -73,11 +73,9 @@ def test_causes_that_form_a_circle_are_explained(error: Exception, cause: Except
     assert explain_failure(error, node("a"), "10.0.0.1", Tls()).code == code
 
 
-def test_the_hint_for_a_refused_connection_on_this_machine_has_a_command_that_starts_a_server() -> None:
-    here = node("a", host="127.0.0.1")
-    assert "'clusterboot up TOPOLOGY --spawn' starts" in str(
-        explain_failure(ConnectionRefusedError(), here, "", None).hint
-    )
+@pytest.mark.parametrize(("host", "kind"), [("127.0.0.1", Kind.SPAWNABLE), ("10.0.0.1", Kind.OTHER)])
+def test_only_a_server_on_this_machine_can_be_spawned(host: str, kind: Kind) -> None:
+    assert explain_failure(ConnectionRefusedError(), node("a", host=host), "", None).kind is kind
 
 
 @pytest.mark.parametrize(
@@ -93,7 +91,7 @@ def test_the_hint_for_a_refused_connection_on_this_machine_has_a_command_that_st
             True,
             0,
             "closed the connection.",
-            "check its log and the port number. A bus port closes client connections",
+            "if the server requires TLS and the topology lacks it, add",
         ),
         # A node that has answered before has the right port.
         (True, 1, "closed the connection.", "check its log"),
