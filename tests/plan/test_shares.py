@@ -94,7 +94,7 @@ def test_after_the_moves_every_primary_has_its_slots(case: tuple[Owned, SlotsOrW
         if isinstance(want, Slots):
             assert end[name] == want
         elif not near(len(owned[name] - explicit(wants)), share[name]):
-            assert len(end[name]) == share[name]
+            assert abs(len(end[name]) - share[name]) <= 4, "a remainder from rounding is not moved"
         else:
             assert near(len(end[name]), share[name])
     assert plan_moves(end, wants) == (), "nothing is left to do"
@@ -171,6 +171,53 @@ def test_the_highest_slots_of_a_giver_move_in_order(
     assert ", ".join(f"{step.node} {step.peer} {step.slots}" for step in plan_moves(owned, wants)) == expected
 
 
+def resized(owned: Owned, count: int) -> tuple[Owned, tuple[MoveSlots, ...]]:
+    wants = {f"n{number}": 1.0 for number in range(count)}
+    owned = {**dict.fromkeys(wants, NO_SLOTS), **owned}
+    steps = plan_moves(owned, wants)
+    return {name: slots for name, slots in after(owned, steps).items() if slots}, steps
+
+
+def fresh(count: int) -> Owned:
+    return {f"n{number}": slots for number, slots in enumerate(split_by_weight(ALL_SLOTS, [1] * count))}
+
+
+@pytest.mark.parametrize("count", [3, 5, 6, 50])
+def test_doubling_splits_each_range_in_two(count: int) -> None:
+    end, steps = resized(fresh(count), 2 * count)
+    assert len(steps) == count
+    assert {len(slots.ranges) for slots in end.values()} == {1}
+
+
+@pytest.mark.parametrize("counts", [[6], [4], [5], [9], [4, 5, 6, 5, 4]])
+def test_undoing_a_resize_restores_the_ranges(counts: list[int]) -> None:
+    owned = fresh(3)
+    for count in (*counts, 3):
+        owned, _ = resized(owned, count)
+    assert owned == fresh(3)
+
+
+def test_the_neighbors_of_a_retiring_primary_extend_their_ranges() -> None:
+    end = after(three(), plan_moves(three(), {"a": 1, "c": 1}))
+    assert (str(end["a"]), str(end["c"])) == ("0-8191", "8192-16383")
+
+
+@pytest.mark.parametrize(("before", "count"), [(3, 4), (3, 6), (6, 3)])
+def test_an_interrupted_resize_ends_with_as_few_ranges(before: int, count: int) -> None:
+    start, _ = resized(fresh(3), before)
+    end, steps = resized(start, count)
+    done = [MoveSlots(step.node, step.peer, step.slots.take(1000)[1]) for step in steps[1:]]
+    resumed, _ = resized(after({**dict.fromkeys(end, NO_SLOTS), **start}, done), count)
+    assert [len(slots.ranges) for slots in resumed.values()] == [len(slots.ranges) for slots in end.values()]
+
+
+def test_single_slots_in_a_balanced_cluster_stay_until_it_is_resized() -> None:
+    ranges = ["0-2730", "5461-8190", "10923-13653", "2731-5460,10922", "8192-10921", "8191,13654-16383"]
+    owned = {f"n{number}": slots(text) for number, text in enumerate(ranges)}
+    assert resized(owned, 6) == (owned, ())
+    assert {len(slots.ranges) for slots in resized(owned, 3)[0].values()} == {1}
+
+
 def test_shares_are_as_on_fresh_nodes() -> None:
     assert slot_shares({"b": 1, "a": 1.0, "c": 1}) == {"b": 5461, "a": 5462, "c": 5461}
     wants = slots_or_weights(
@@ -185,11 +232,11 @@ def test_primaries_within_two_percent_of_their_share_are_left_alone() -> None:
     owned = dict(zip(sizes, split_by_weight(ALL_SLOTS, list(sizes.values())), strict=True))
     wants = dict.fromkeys("abcd", 1.0)
     assert plan_moves(owned, wants) == ()
-    sizes |= {"b": 4096 - 82, "d": 4096 - 29}
+    sizes |= {"b": 4096 - 91, "d": 4096 - 20}
     owned = dict(zip(sizes, split_by_weight(ALL_SLOTS, list(sizes.values())), strict=True))
     assert [(step.node, step.peer, len(step.slots)) for step in plan_moves(owned, wants)] == [
         ("a", "b", 81),
-        ("c", "b", 1),
+        ("c", "b", 10),
     ]
 
 
@@ -210,8 +257,7 @@ def test_the_warning_about_shares_names_the_differences_and_the_flag() -> None:
     assert (problem.code, problem.node) == ("shares-differ", "a")
     assert problem.message == (
         "slot distribution differs from the topology: a has 5461 slots instead of 4096, b has 5462 slots "
-        "instead of 4096, c has 5461 slots instead of 4096 and d has 0 slots instead of 4096. "
-        "No slots were moved."
+        "instead of 4096, c has 5461 slots instead of 4096 and d has 0 slots instead of 4096."
     )
     assert "--rebalance" in (problem.hint or "")
     swapped = {"a": slots("0-8191"), "b": slots("8192-16383")}
