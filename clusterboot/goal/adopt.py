@@ -9,9 +9,11 @@ from clusterboot.errors import Problem
 from clusterboot.goal.differences import difference_warnings
 from clusterboot.goal.refusals import topology_refusals
 from clusterboot.goal.situation import Situation
+from clusterboot.goal.stages import final_target
 from clusterboot.nodes.views import Views
 from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.placement import Placement
+from clusterboot.plan.shared_domains import rebalance_hint, shared_domain_warnings
 from clusterboot.plan.steps import Step
 from clusterboot.safety.leaving import Leaver
 from clusterboot.topology import Topology
@@ -46,5 +48,16 @@ def adopt_cluster(
     problems, unconfirmed = topology_refusals(situation)
     target = situation.target
     if topology.slots != "none":
-        target = target._replace(warnings=tuple(difference_warnings(situation)))
+        target = target._replace(warnings=_warnings(situation))
     return Adoption(target, problems, situation.stages, unconfirmed)
+
+
+def _warnings(situation: Situation) -> tuple[Problem, ...]:
+    """Return the warnings, advising --rebalance where it would separate replicas from their primaries."""
+    topology, formats, before = situation.topology, situation.formats, situation.final.placement.primary_of
+    curable = {}
+    for domain, problem in shared_domain_warnings(topology.without_leaving, before, formats).items():
+        after = final_target(topology, situation.current, formats, rebalance=True).placement.primary_of
+        if hint := rebalance_hint(domain, topology, before, after):
+            curable[problem] = problem.with_hint(hint)
+    return tuple(curable.get(problem, problem) for problem in difference_warnings(situation))

@@ -28,6 +28,7 @@ from clusterboot.plan.placement import (
     declared_role,
     fresh_primaries,
     place_nodes,
+    placement_of,
     primary_count,
 )
 from clusterboot.plan.shares import SlotsOrWeights, plan_moves, slots_or_weights
@@ -182,8 +183,8 @@ def _spread_replicas(topology: Topology, placed: Placement, formats: RdbFormats)
     fixed = Counter(primary for name, primary in placed.primary_of.items() if name not in free)
     pairs = [(nodes[name], nodes[primary]) for name, primary in free.items()]
     best = improved_pairs(pairs, primaries, fixed, formats)
-    moved = {name: Place("replica", primary) for name, primary in best.items()}
-    return placed._replace(places={**placed.places, **moved})
+    moved = {name: Place("replica", primary) for name, primary in best.items() if primary != free[name]}
+    return placement_of(topology, {**placed.places, **moved}, formats) if moved else placed
 
 
 def next_target(topology: Topology, current: Places, final: FinalTarget) -> Placement:

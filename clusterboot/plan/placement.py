@@ -14,13 +14,13 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from clusterboot.base.addresses import is_loopback
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import NO_SLOTS, Slots, allot_slots, split_by_weight, union
-from clusterboot.base.wording import count_of, inflect, join_few, join_words
+from clusterboot.base.wording import count_of, join_few, join_words
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.nodes.versions import RdbFormats, rdb_readable
 from clusterboot.plan import spread
+from clusterboot.plan.shared_domains import shared_domain_warnings
 from clusterboot.topology import Node, Role, Topology
 
 # With mixed versions, how many candidate sets of primaries are compared. Each set costs a full placement.
@@ -82,7 +82,13 @@ def place_nodes(
         else Place("replica", primary_of[node.name])
         for node in topology.nodes
     }
-    return Placement(places, tuple(_warnings(topology, slots, primary_of, formats)))
+    return placement_of(topology, places, formats)
+
+
+def placement_of(topology: Topology, places: Places, formats: RdbFormats) -> Placement:
+    """Return `places` together with the warnings about them."""
+    slots = {name: place.slots for name, place in places.items()}
+    return Placement(places, tuple(_warnings(topology, slots, Placement(places).primary_of, formats)))
 
 
 def primary_count(topology: Topology) -> int:
@@ -283,16 +289,4 @@ def _warnings(
             hint=f"{upgrade}run '{REBALANCE}' to move slots there",
             kind=Kind.NO_SLOTS,
         )
-    zones, hosts = [], []
-    for name, replica in nodes.items():
-        if primary := nodes.get(primary_of.get(name, "")):
-            if replica.zone is not None and replica.zone == primary.zone:
-                zones.append(f"{name} with {primary.name}")
-            elif replica.host == primary.host and not is_loopback(replica.host):
-                hosts.append(f"{name} with {primary.name}")
-    for domain, code, pairs in (("zone", "replica-same-zone", zones), ("host", "replica-same-host", hosts)):
-        if pairs:
-            share = count_of(len(pairs), "replica shares", "replicas share")
-            message = f"{share} a {domain} with {inflect('its', pairs)} primary: {join_few(pairs)}."
-            hint = f"losing one {domain} can take down both a primary and its replica"
-            yield warning(code, message, hint=hint)
+    yield from shared_domain_warnings(topology, primary_of, formats).values()

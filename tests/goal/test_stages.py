@@ -360,7 +360,17 @@ def test_a_warning_names_rebalance_exactly_if_a_rebalance_has_stages(case: tuple
     world, top = case
     (plain, missing), (rebalanced, _) = assess(world, top, rebalance=False), assess(world, top)
     assume(not (plain.refusals or rebalanced.refusals or missing or top.retire))
-    named = any("--rebalance" in (warning.hint or "") for warning in plain.target.warnings)
-    # The warning about replicas in the zone of their primary says what may be lost, not how to change it.
-    same_zone = "replica-same-zone" in codes_of(plain.target.warnings)
-    assert named == bool(rebalanced.stages) or (same_zone and rebalanced.stages)
+    # Some hints name --rebalance only as the step after replacing a node or a key in the file.
+    hints = [warning.hint or "" for warning in plain.target.warnings]
+    named = any("--rebalance" in hint and not hint.startswith("replace ") for hint in hints)
+    assert named == bool(rebalanced.stages)
+
+
+def test_every_warning_of_an_interrupted_shrink_says_to_resume_it() -> None:
+    world = running(6, 0)
+    top = file(world, world.servers)._replace(primaries=3)
+    world.do(MoveSlots("p4", "p3", world["p4"].slots.take(500)[0]))
+    warnings = assess(world, top, rebalance=False)[0].target.warnings
+    hints = {warning.code: warning.advice for warning in warnings}
+    assert [*hints] == ["primaries-differ", "replicas-fewer"]
+    assert all(hint.startswith("run 'clusterboot up TOPOLOGY --rebalance'") for hint in hints.values())
