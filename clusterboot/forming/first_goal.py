@@ -11,7 +11,7 @@ from clusterboot.diagnosis.priority import prioritize
 from clusterboot.errors import Cause, NodeFailed, error_from, raise_problems, warning
 from clusterboot.events import Phase
 from clusterboot.forming.extra_meets import new_address_meets
-from clusterboot.forming.refuse import check_before_changes
+from clusterboot.forming.refuse import check_before_changes, check_other_run, warn_of_other_run
 from clusterboot.forming.run import RETRY_SECONDS, Run, accept_goal, adopt_lowered, goal_for
 from clusterboot.goal.examine import Goal
 from clusterboot.keys.compare_replicas import with_replica_diffs
@@ -40,9 +40,11 @@ async def first_goal(run: Run) -> Goal:
             return goal
         try:
             goal = await _examine_all(run)
-        except NodeFailed:
+        except NodeFailed as failed:
             await run.rebalance.finish_half_moved()
+            await warn_of_other_run(run, failed.problems)
             raise
+        await check_other_run(run, goal)
         goal = accept_goal(run, goal)
     await check_before_changes(run, goal)
     if not run.rebalance.has_work(goal):  # a rebalance calls `adopt_lowered` itself once it has the lock

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
+from functools import partial
 
 from clusterboot.control.act import command_for
-from clusterboot.errors import Exit, NodeFailed, Problem, raise_problems
+from clusterboot.control.lock import find_other_run
+from clusterboot.control.other_run import other_run_warning
+from clusterboot.diagnosis.priority import is_hidden
+from clusterboot.errors import Exit, NodeFailed, Problem, Refused, raise_problems
 from clusterboot.forming.run import Run
 from clusterboot.goal.examine import Goal
 from clusterboot.keys.unserved_keys import keys_elsewhere_problems, unchecked_warnings, unserved_warnings
+from clusterboot.nodes.leftover_settings import borrowed_setting_warnings
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.wire.permissions import missing_permissions
 
@@ -38,4 +43,26 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
         problems += lacking
     raise_problems(problems)
     run.warn(unchecked)
-    run.warn(run.rebalance.unfixed(unserved_warnings(views, lost)))
+    unserved = [*run.rebalance.unfixed(unserved_warnings(views, lost))]
+    await warn_of_other_run(run, unserved)
+    run.warn(unserved)
+
+
+async def check_other_run(run: Run, goal: Goal) -> None:
+    """Report another active run before its unfinished work is reported as a set of problems.
+
+    A dry run of a rebalance is refused, as the real run would be when it tries to lock the cluster.
+    """
+    if not run.rebalance.has_work(goal):
+        pending = (*run.members.leaving.pending_warnings(), *borrowed_setting_warnings(goal.views))
+        await warn_of_other_run(run, (*goal.refusals, *goal.warnings, *pending))
+    elif run.dry_run and (other_run := await find_other_run(run.fleet, goal.views, run.lock)):
+        raise Refused(other_run)
+
+
+async def warn_of_other_run(run: Run, problems: Collection[Problem]) -> None:
+    """If another active run may have caused `problems`, say so, and omit the warnings about its work."""
+    until = run.deadline.end
+    if run.lock is None and (other_run := await other_run_warning(run.fleet, run.views, problems, until)):
+        run.warn((other_run,))
+        run.warnings.omit = partial(is_hidden, other_run.hides)

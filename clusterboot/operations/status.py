@@ -10,7 +10,8 @@ from functools import partial
 
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import count_of
-from clusterboot.diagnosis.priority import prioritize
+from clusterboot.control.other_run import other_run_warning
+from clusterboot.diagnosis.priority import is_hidden, prioritize
 from clusterboot.diagnosis.reasons import Findings, memory_problems, missing_slots_problem
 from clusterboot.diagnosis.slow_nodes import slow_node_warnings
 from clusterboot.diagnosis.verdict import UNRESPONSIVE, Judge, failed_slots, served_slots
@@ -80,6 +81,7 @@ async def status(
         permanent = any(reason.cause not in Cause.MAY_CLEAR for reason in unusable)
         permanent |= deadline.idle_seconds >= give_up_after
         if verdict.ready or permanent or now() + _POLL_SECONDS >= end:
+            result = await _with_other_run(result, fleet, views, until)
             return await _with_activity(result, fleet, look._replace(views=views), until) if timed else result
         report(Note(f"waiting: {verdict.reasons[0].message.removesuffix('.')}"))
         await asyncio.sleep(_POLL_SECONDS)
@@ -139,6 +141,15 @@ def _result(topology: Topology, findings: Findings, problems: Iterable[Problem])
     verdict = findings.verdict._replace(ready=findings.verdict.ready and not reasons, reasons=reasons)
     nodes = node_rows(topology, findings.views, verdict, findings.judge.ids)
     return StatusResult(topology, verdict, nodes, warnings)
+
+
+async def _with_other_run(result: StatusResult, fleet: Asker, views: Views, until: float) -> StatusResult:
+    """Return the result with a warning about another active run, in place of those about its work."""
+    other_run = await other_run_warning(fleet, views, (*result.verdict.reasons, *result.warnings), until)
+    if other_run is None:
+        return result
+    unrelated = (problem for problem in result.warnings if not is_hidden(other_run.hides, problem))
+    return result._replace(warnings=(other_run, *unrelated))
 
 
 async def _with_activity(result: StatusResult, fleet: Asker, look: Look, until: float) -> StatusResult:

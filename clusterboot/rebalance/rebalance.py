@@ -11,8 +11,7 @@ from contextlib import suppress
 from itertools import chain
 
 from clusterboot.base.slots import union
-from clusterboot.base.wording import count_of, join_few
-from clusterboot.control.lock import find_other_run
+from clusterboot.base.wording import count_of
 from clusterboot.errors import ClusterbootError, Kind, NodeFailed, Problem, Refused, error_from
 from clusterboot.events import Event, Note, Phase, StepDone, Warned
 from clusterboot.forming.first_goal import first_goal
@@ -49,8 +48,9 @@ from clusterboot.rebalance.balance import measure_slots
 from clusterboot.rebalance.detach import detach, was_interrupted
 from clusterboot.rebalance.epoch_bump import resolve_disputes
 from clusterboot.rebalance.permissions import needed_permissions
+from clusterboot.rebalance.remaining_work import describe_stage, slot_count, unfinished_problem
 from clusterboot.rebalance.retire import retire
-from clusterboot.rebalance.role_changes import fail_over, move_replicas, not_rebalanced_problem
+from clusterboot.rebalance.role_changes import fail_over, move_replicas
 from clusterboot.rebalance.take_over import TakeoverStage
 from clusterboot.safety import preflight
 from clusterboot.safety.preflight import away_node_ids, know_only_members
@@ -159,8 +159,7 @@ class Rebalance(NoRebalance):
         run, views = self._run, goal.views
         if not (run.dry_run and self.has_work(goal) and (jobs := await running_jobs(run.fleet, views))):
             return []
-        other_run = await find_other_run(run.fleet, views, run.lock)
-        return [other_run] if other_run else foreign_job_refusals(jobs, views)
+        return foreign_job_refusals(jobs, views)
 
     def permission_probes(self, goal: Goal) -> Iterable[tuple[str, Command]]:
         """Return a harmless form of each command that the members' ACL users must be allowed to run."""
@@ -278,15 +277,15 @@ class Rebalance(NoRebalance):
                 unserved_keys = await task
             if unserved_keys != {}:
                 return await self._settle(goal, unserved_keys)
-        run.report(Phase("retire" if isinstance(stage[0], Forget | Reset) else "move", _describe(stage)))
+        run.report(Phase("retire" if isinstance(stage[0], Forget | Reset) else "move", describe_stage(stage)))
         before, moved = _identities(goal.views), self._mover.moved.slots
         try:
             try:
                 await self._run_steps(stage, goal.views)
             finally:
                 moved = self._mover.moved.slots - moved
-                self.unfinished = _unfinished_problem(goal.stages, moved)
-                self.all_moved = len(goal.stages) == 1 and _slot_count(stage) == moved > 0
+                self.unfinished = unfinished_problem(goal.stages, moved)
+                self.all_moved = len(goal.stages) == 1 and slot_count(stage) == moved > 0
         except Refused as refused:
             # The cause may be that another tool has started moving slots.
             jobs = foreign_job_refusals(await running_jobs(run.fleet, goal.views), goal.views)
@@ -367,40 +366,9 @@ def _takeover_steps(goal: Goal) -> list[TakeOver]:
     return [step for step in goal.plan.steps if isinstance(step, TakeOver)]
 
 
-def _describe(stage: Sequence[Step], moved: int = 0) -> str:
-    """Describe what a stage has left to do. `moved` is the number of its slots that have already moved."""
-    first = stage[0]
-    nodes = (step.peer if isinstance(step, Forget | MoveSlots) else step.node for step in stage)
-    names = join_few(list(dict.fromkeys(nodes)))
-    if isinstance(first, MoveSlots):
-        slots = _slot_count(stage) - moved
-        amount = f"{slots:,} slot{'s' if slots > 1 else ''}"
-        return f"{amount} to {names}" if slots else f"confirm the move to {names}"
-    if isinstance(first, Failover):
-        return f"{first.node} takes over from {first.peer}"
-    if isinstance(first, Replicate):
-        return f"replica {first.node} to {first.primary}"
-    if isinstance(first, Detach):
-        return f"{names} from replica to primary"
-    return names
-
-
-def _unfinished_problem(stages: Sequence[Sequence[Step]], moved: int = 0) -> Problem:
-    """Return the problem that lists the remaining work. The first stage has already moved `moved` slots."""
-    stages_left = [
-        ("retire " if isinstance(stage[0], Forget | Reset) else "") + _describe(stage, 0 if at else moved)
-        for at, stage in enumerate(stages)
-    ]
-    return not_rebalanced_problem(", ".join(stages_left))
-
-
 def _move_steps(steps: Iterable[Step]) -> list[MoveSlots]:
     return [step for step in steps if isinstance(step, MoveSlots)]
 
 
 def _detach_steps(*stages: Iterable[Step]) -> list[Detach]:
     return [step for step in chain(*stages) if isinstance(step, Detach)]
-
-
-def _slot_count(stage: Iterable[Step]) -> int:
-    return sum(len(step.slots) for step in _move_steps(stage))

@@ -9,7 +9,7 @@ import pytest
 
 from clusterboot.control.lock import cluster_lock
 from tests.harness.asking import asking
-from tests.servers.pool import Nodes, problems
+from tests.servers.pool import Nodes, problems, run
 
 pytestmark = pytest.mark.about("clusterboot")
 
@@ -33,9 +33,28 @@ def test_a_second_run_is_refused_until_the_first_has_ended(trio: Nodes) -> None:
             trio.ok(index, "CLIENT", "KILL", "ID", id_)
         trio.until(lambda: len(lock_connections()) == 3, "the lost connections are named again")
 
-    async def run() -> None:
+    async def hold_lock() -> None:
         async with asking(trio.addresses) as (fleet, views), cluster_lock(fleet, views):
             await asyncio.to_thread(beside)
 
-    asyncio.run(run())
+    asyncio.run(hold_lock())
     trio.until(lambda: not lock_connections(), "others may go on")
+
+
+def test_unfinished_work_is_put_down_to_the_run_that_is_doing_it(trio: Nodes) -> None:
+    def warnings(command: str) -> list[str]:
+        return [problem["code"] for problem in problems(run(command, trio.file(), "-o", "json"), "warnings")]
+
+    def beside() -> None:
+        assert warnings("status") == warnings("up") == ["rebalance-running"]
+        for command, *rest in (("up", "--rebalance"), ("roll", "--", "echo", "{port}")):
+            refused = run(command, trio.file(), "--dry-run", "-o", "json", *rest, exit=3)
+            assert (refused.codes(), problems(refused, "warnings")) == (["rebalance-running"], [])
+
+    async def hold_lock() -> None:
+        async with asking(trio.addresses) as (fleet, views), cluster_lock(fleet, views):
+            await asyncio.to_thread(beside)
+
+    trio.ok(1, "CLUSTER", "SETSLOT", "0", "IMPORTING", str(trio.ok(0, "CLUSTER", "MYID")))
+    asyncio.run(hold_lock())
+    assert "slots-open" in warnings("status")

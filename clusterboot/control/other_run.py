@@ -1,0 +1,45 @@
+"""Explains a half-changed cluster by the `up --rebalance` or `roll` that is changing it right now."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+from contextlib import suppress
+
+from clusterboot.control.lock import find_other_run
+from clusterboot.diagnosis.priority import is_hidden
+from clusterboot.errors import Exit, NodeFailed, Problem, Urgency
+from clusterboot.nodes.views import Views
+from clusterboot.wire.ask import Asker, now
+
+# Max seconds for the query. The problems are worth showing even without their explanation.
+_QUERY_SECONDS = 1.0
+# Warnings that are normal during another run. Their hints would compete with that run.
+_HIDES = frozenset(
+    {"keys-unserved", "primary-without-slots", "shares-differ", "slots-moving", "slots-open"}
+    | {"failed-over", "primaries-differ", "replica-moved", "replicas-fewer", "retire-pending"}
+    | {"lowered-timers-found", "rebalance-running"}
+)
+
+
+async def other_run_warning(
+    fleet: Asker, views: Views, problems: Collection[Problem], until: float
+) -> Problem | None:
+    """Return a warning if another run is active and may have caused `problems`.
+
+    Nodes are queried only if there is something to explain, because CLIENT LIST is slow with many clients.
+    """
+    errors = [problem for problem in problems if problem.exit is not Exit.DONE]
+    # Advice that saves keys must not be delayed, or contradicted by advice to wait.
+    if views.fresh or any(error.urgency is Urgency.KEYS_IN_DANGER for error in errors):
+        return None
+    if not errors and not any(is_hidden(_HIDES, problem) for problem in problems):
+        return None
+    hint = "wait for it to finish"
+    if errors:
+        hint = "check that run's output before you act: it may be restarting a node or changing roles"
+    with suppress(NodeFailed, TimeoutError):
+        async with asyncio.timeout_at(min(until, now() + _QUERY_SECONDS)):
+            if refusal := await find_other_run(fleet, views):
+                return refusal.with_hint(hint)._replace(exit=Exit.DONE, hides=_HIDES)
+    return None
