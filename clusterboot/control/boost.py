@@ -14,12 +14,16 @@ from math import inf
 from statistics import median
 from typing import Protocol
 
-from clusterboot.base.command_lines import STATUS, UP
-from clusterboot.base.wording import count_of, join_few
+from clusterboot.control.boost_problems import (
+    no_helper_warning,
+    not_borrowed_warning,
+    not_reverted_problem,
+    reverted_for_others_warning,
+)
 from clusterboot.control.revert import Configurator, Reverter
-from clusterboot.errors import Kind, NodeFailed, Problem, node_problem, warning
+from clusterboot.errors import NodeFailed, Problem
 from clusterboot.nodes import borrowed, timeouts
-from clusterboot.nodes.borrowed import BARRIER, DISKLESS_LOAD, JOB_LOG, NODE_TIMEOUT, Settings, decode_mark
+from clusterboot.nodes.borrowed import BARRIER, DISKLESS_LOAD, NODE_TIMEOUT, Settings, decode_mark
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.results import BoostReport
 from clusterboot.wire.ask import CLUSTER_INFO, FAST_POLL_SECONDS, Asker, as_text, now, poll_while
@@ -295,9 +299,7 @@ class Boost:
         if not names:
             return
         if reason := await self._start_helper():
-            hint = f"if this run is killed, run '{UP}' to restore the settings"
-            message = f"this run temporarily changes node settings without a safeguard: {reason}."
-            self.warnings.append(warning("no-helper", message, hint=hint))
+            self.warnings.append(no_helper_warning(reason))
         options = {"elections": elections, "migration": migration, "job_log": job_log}
         await asyncio.gather(*(self._borrow(name, slot_stats, options) for name in names))
 
@@ -317,11 +319,7 @@ class Boost:
             if refused is not None and before is not None and name in self._borrowed:
                 self._borrowed[name] = before
         if refused is not None:
-            what = "elections" if options["elections"] else "replica migration"
-            what = f"lower {JOB_LOG}" if options["job_log"] else f"turn off {what}"
-            what = "track load" if slot_stats else what
-            message = f"could not temporarily {what} on {name}: {refused}."
-            self.warnings.append(warning("not-held", message, name))
+            self.warnings.append(not_borrowed_warning(name, refused, slot_stats, options))
 
     async def revert_borrowed(self, names: Iterable[str]) -> None:
         """Undo `borrow` on the nodes in `names`. A node's elections are turned back on once it is in sync.
@@ -355,8 +353,10 @@ class Boost:
     def finish_revert(self, reverter: Reverter) -> None:
         """Record which nodes are reverted and which are not; stop the helper once all are."""
         self._record_reverted(reverter)
-        if reverter.not_reverted:
-            self.revert_problem = self._not_reverted_problem(reverter.not_reverted)
+        if reasons := reverter.not_reverted:
+            self._reason = next(iter(reasons.values()))
+            retries = self._helper is not None and bool(self._lowered or self._borrowed)
+            self.revert_problem = not_reverted_problem(reasons, self._borrowed, helper_retries=retries)
             return
         self._left_lowered |= dict.fromkeys(self._left_lowered.keys() & set(reverter.names), False)
         if not self.must_revert:
@@ -368,10 +368,7 @@ class Boost:
         ours = {*self._lowered, *self._borrowed, *self._once_lowered}
         others = [name for name in reverter.reverted if name in self._left_lowered and name not in ours]
         if others:
-            message = f"{count_of(len(others), 'node')} had temporary settings from another run (active or "
-            message += f"interrupted). Restored the original values on {join_few(others)}."
-            problem = warning("lowered-timers-found", message, others[0], kind=Kind.SETTINGS_LOWERED)
-            self.warnings.append(problem)
+            self.warnings.append(reverted_for_others_warning(others))
         self._reverted |= set(reverter.reverted)
         # The same run may lower or borrow from them again.
         for name in reverter.reverted:
@@ -380,17 +377,6 @@ class Boost:
                 self._once_lowered[name] = self._lowered.pop(name)
         if not self._lowered:
             self.high_timeout_ms = 0
-
-    def _not_reverted_problem(self, reasons: Mapping[str, str]) -> Problem:
-        """Return the problem for nodes that were not reverted; `reasons` says why, by node."""
-        name, self._reason = next(iter(reasons.items()))
-        hint = f"run '{UP}' to restore the settings"
-        if self._helper is not None and (self._lowered or self._borrowed):
-            wait = f"wait while a helper process retries; if '{STATUS}' still reports the problem afterward"
-            hint = f"{wait}, {hint}"
-        what = borrowed.describe_borrowed(self._borrowed.get(name, {NODE_TIMEOUT: ""}))
-        message = f"{join_few(list(reasons))} may still have {what}: {self._reason}."
-        return node_problem("not-given-back", message, name, hint=hint, kind=Kind.NOT_REVERTED)
 
     def report(self) -> BoostReport:
         """Return a report of what has been lowered and reverted so far."""
