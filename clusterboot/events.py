@@ -104,11 +104,12 @@ Reporter = Callable[[Event], None]
 
 
 class Warnings:
-    """The warnings of one run, in order."""
+    """The warnings of one run, in order. `omit` selects those that an earlier warning has explained."""
 
     def __init__(self, report: Reporter) -> None:
         self._report = report
         self._reported: dict[Problem, None] = {}
+        self.omit: Callable[[Problem], bool] = lambda problem: False
 
     def __iter__(self) -> Iterator[Problem]:
         return iter(self._reported)
@@ -116,6 +117,6 @@ class Warnings:
     def add(self, problems: Iterable[Problem]) -> None:
         """Report each warning once, however often it is found."""
         for problem in problems:
-            if problem not in self._reported:
+            if problem not in self._reported and not self.omit(problem):
                 self._reported[problem] = None
                 self._report(Warned(problem))

@@ -6,6 +6,7 @@ This is the only module that hides or sorts problems by their code.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from collections.abc import Set as AbstractSet
 
 from clusterboot.base.command_lines import UP
 from clusterboot.errors import Exit, Kind, Problem, Urgency
@@ -25,17 +26,18 @@ def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     shown: list[Problem] = []
     hidden: set[object] = set()
     for rank in sorted(by_rank):
-        shown += [
-            problem
-            for problem in by_rank[rank]
-            if hidden.isdisjoint((problem.code, problem.exit, (problem.code, problem.node)))
-        ]
+        shown += [problem for problem in by_rank[rank] if not is_hidden(hidden, problem)]
         hidden.update(*(problem.hides for problem in by_rank[rank]))
     first = _rank(shown[0]) if shown else Urgency.WARNING
     if any(problem.exit is Exit.NODE for problem in shown):
         shown = [*map(_without_release_advice, shown)]
     refused = any(_rank(problem) in (Urgency.CLONE, Urgency.REFUSAL) for problem in shown)
     return tuple(_defer_advice(first, problem, refused=refused) for problem in shown)
+
+
+def is_hidden(hides: AbstractSet[object], problem: Problem) -> bool:
+    """Whether another problem's `hides` covers `problem`."""
+    return not hides.isdisjoint((problem.code, problem.exit, (problem.code, problem.node)))
 
 
 def _without_release_advice(problem: Problem) -> Problem:

@@ -85,6 +85,8 @@ def _fewer_replicas(situation: Situation) -> Iterator[Problem]:
 
 def _shares_differ(situation: Situation) -> Iterator[Problem]:
     topology, final = situation.topology, situation.final
+    if topology.primaries and any(_primary_count_differs(situation)):
+        return  # the shares depend on the number of primaries, which has its own warning
     # A new node that has no slots yet already has its own warning.
     slotless = any(problem.kind is Kind.NO_SLOTS for problem in situation.target.warnings)
     owned, wanted = slots_owned_and_wanted(topology, situation.current, final)
@@ -215,6 +217,8 @@ def replica_count_warnings(
     hint = f"add a node to the topology and run '{UP}', which adds it as a replica"
     if spare := next(spares, None):
         hint = f"'{REBALANCE}' reassigns {spare}, a spare replica of {primary_of[spare]}; or {hint}"
+    elif topology.primaries and len(target.primary_of) < len(fresh.primary_of):
+        hint = f"run '{REBALANCE}' to turn the extra primaries into replicas"
     details = join_few([f"{name} has {actual[name] or 'none'} of {wanted[name]}" for name in lacking])
     primaries = count_of(len(lacking), "primary has", "primaries have")
     message = f"{primaries} fewer replicas than the topology calls for: {details}."
@@ -254,6 +258,6 @@ def share_warnings(owned: Mapping[str, Slots], wanted: SlotsOrWeights) -> Iterat
             texts.append(f"{name} has {count_of(foreign, 'slot')} meant for other nodes")
         else:
             texts.append(f"{name} has {count_of(len(owned[name]), 'slot')} instead of {goal[name]}")
-    message = f"slot distribution differs from the topology: {join_few(texts)}. No slots were moved."
-    hint = f"run '{UP}' with --rebalance to move them"
+    message = f"slot distribution differs from the topology: {join_few(texts)}."
+    hint = f"run '{REBALANCE}' to move the slots"
     yield warning("shares-differ", message, differing[0], hint=hint)

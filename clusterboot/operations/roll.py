@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from clusterboot import errors
@@ -22,7 +23,7 @@ from clusterboot.base.wording import count_of, inflect, join_few
 from clusterboot.control.act import Actor
 from clusterboot.control.boost import Helper
 from clusterboot.control.grace import on_early_exit
-from clusterboot.control.lock import Lock, cluster_lock
+from clusterboot.control.lock import Lock, cluster_lock, find_other_run
 from clusterboot.diagnosis.verdict import Verdict
 from clusterboot.errors import Cause, Exit, Kind, NodeFailed, Problem, Refused, node_problem, raise_problems
 from clusterboot.events import Event, MoveProgress, Note, Phase, Reporter, Warned, Warnings
@@ -43,6 +44,7 @@ from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import loading_problem
 
 _POLL_SECONDS = 0.1
+_QUICK_LOOK_SECONDS = 2.0
 _SERVER_STEPS = {
     # Starting the server is safe, because it owns no slots and so no replica syncs from it.
     Cause.NOT_LISTENING: f"check its log, and start it again with its data; {READ_LOG_STEP}",
@@ -97,6 +99,7 @@ async def roll(request: RollRequest) -> RollResult:
 
     with on_early_exit(add_outcome):
         request.report(Phase("look", count_of(len(request.topology.nodes), "node")))
+        await _refuse_other_run(request)
         result = _with_up_result(result, await _wait_until_ready(request))
         views = await _current_views(request)
         finished = restart_order.restarted_nodes(views, request.since, request.time(), request.nodes)
@@ -207,6 +210,14 @@ async def _run_step(
         hint = "make the command restart only one server by including {port} in it"
         raise NodeFailed.of("restarted-too", message, node=step.node, hint=hint)
     return up_result
+
+
+async def _refuse_other_run(request: RollRequest) -> None:
+    """Name another active run before its open slots or its stopped node are reported as the problem."""
+    look = await look_at(request.fleet, request.topology.names, until=now() + _QUICK_LOOK_SECONDS)
+    with suppress(NodeFailed):  # the next look reports the node, and a real run still has to take the lock
+        if other_run := await find_other_run(request.fleet, look.views):
+            raise Refused(other_run)
 
 
 async def _wait_until_ready(request: RollRequest) -> UpResult:

@@ -100,8 +100,9 @@ async def _count_load(run: Run, owners: Sequence[View], retry_note: str) -> dict
     load = await measure_load(run.fleet, owners, wait)
     await run.boost.revert_borrowed(chain(*by_value.values()))
     if not load:
-        message = f"there is no load to balance: clients sent no commands with keys for {_LOAD_SECONDS} s."
-        hint = "retry while clients are active, or set 'balance: memory' in the topology file"
+        message = f"there is no load to balance: the nodes counted none for any slot in {_LOAD_SECONDS} s."
+        hint = "retry while clients are active, or set 'balance: memory' in the topology file. "
+        hint += "Lua scripts count only if they start with '#!lua'"
         raise Refused(refusal("no-load", message, hint=hint))
     return load
 

@@ -180,7 +180,7 @@ def _open_slot_warnings(views: Views) -> Iterator[Problem]:
             f"{with_verb(names, 'has')} slots in migrating or importing state: "
             f"{join_few(_describe_open_slots(views))}. A move is in progress or was interrupted."
         )
-        hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
+        hint = f"run '{REBALANCE}' to finish the move; if slots are still moving, wait instead"
         if not any(view.me.migrating for view in views.primaries):
             # A node that starts with keys of other nodes' slots shows them as importing, before Redis 8.4.
             hint += f". {OLD_KEYS_CAUTION} if a node has restarted from an older file"

@@ -345,7 +345,7 @@ def test_an_open_slot_names_an_unlisted_node_by_its_id(state: str, move: str) ->
     views["a"] = replace(views["a"], peers=(views["a"].me._replace(**{state: ((7, "x"),)}),))
     [problem] = node_warnings(views, {})
     assert f"slot 7 {move}." in problem.message
-    assert str(problem.hint).startswith("wait for the move to finish")
+    assert str(problem.hint).startswith("run 'clusterboot up TOPOLOGY --rebalance' to finish")
     assert (OLD_KEYS_CAUTION in str(problem.hint)) == (state == "importing")
 
 
