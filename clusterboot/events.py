@@ -104,19 +104,19 @@ Reporter = Callable[[Event], None]
 
 
 class Warnings:
-    """The warnings of one run, in order. `omit` selects those that an earlier warning has explained."""
+    """The warnings of one run, in order. `revise` adapts new ones to what an earlier one has explained."""
 
     def __init__(self, report: Reporter) -> None:
         self._report = report
         self._reported: dict[Problem, None] = {}
-        self.omit: Callable[[Problem], bool] = lambda problem: False
+        self.revise: Callable[[Iterable[Problem]], Iterable[Problem]] = iter
 
     def __iter__(self) -> Iterator[Problem]:
         return iter(self._reported)
 
     def add(self, problems: Iterable[Problem]) -> None:
         """Report each warning once, however often it is found."""
-        for problem in problems:
-            if problem not in self._reported and not self.omit(problem):
+        for problem in self.revise(problems):
+            if problem not in self._reported:
                 self._reported[problem] = None
                 self._report(Warned(problem))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
 
 from clusterboot.control.lock import find_other_run
@@ -14,12 +14,20 @@ from clusterboot.wire.ask import Asker, now
 
 # Max seconds for the query. The problems are worth showing even without their explanation.
 _QUERY_SECONDS = 1.0
-# Warnings that are normal during another run. Their hints would compete with that run.
-_HIDES = frozenset(
-    {"keys-unserved", "primary-without-slots", "shares-differ", "slots-moving", "slots-open"}
-    | {"failed-over", "primaries-differ", "replica-moved", "replicas-fewer", "retire-pending"}
-    | {"lowered-timers-found", "rebalance-running"}
-)
+# Warnings that are false during another run, which is still using these keys and settings.
+_FALSE = {"keys-unserved", "lowered-timers-found"}
+# Warnings that describe its unfinished work. Scripts may wait for them to clear.
+_UNFINISHED = {
+    *("primary-without-slots", "shares-differ", "slots-moving", "slots-open", "failed-over"),
+    *("primaries-differ", "replica-moved", "replicas-fewer", "retire-pending"),
+}
+
+
+def beside_other_run(warnings: Iterable[Problem]) -> Iterator[Problem]:
+    """Yield the warnings that are true while another run is active, without hints that compete with it."""
+    for warning in warnings:
+        if not is_hidden({*_FALSE, "rebalance-running"}, warning):
+            yield warning.with_hint(None) if is_hidden(_UNFINISHED, warning) else warning
 
 
 async def other_run_warning(
@@ -33,7 +41,7 @@ async def other_run_warning(
     # Advice that saves keys must not be delayed, or contradicted by advice to wait.
     if views.fresh or any(error.urgency is Urgency.KEYS_IN_DANGER for error in errors):
         return None
-    if not errors and not any(is_hidden(_HIDES, problem) for problem in problems):
+    if not errors and not any(is_hidden(_FALSE | _UNFINISHED, problem) for problem in problems):
         return None
     hint = "wait for it to finish"
     if errors:
@@ -41,5 +49,5 @@ async def other_run_warning(
     with suppress(NodeFailed, TimeoutError):
         async with asyncio.timeout_at(min(until, now() + _QUERY_SECONDS)):
             if refusal := await find_other_run(fleet, views):
-                return refusal.with_hint(hint)._replace(exit=Exit.DONE, hides=_HIDES)
+                return refusal.with_hint(hint)._replace(exit=Exit.DONE)
     return None

@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping
-from functools import partial
 
 from clusterboot.control.act import command_for
 from clusterboot.control.lock import find_other_run
-from clusterboot.control.other_run import other_run_warning
-from clusterboot.diagnosis.priority import is_hidden
+from clusterboot.control.other_run import beside_other_run, other_run_warning
 from clusterboot.errors import Exit, NodeFailed, Problem, Refused, raise_problems
 from clusterboot.forming.run import Run
 from clusterboot.goal.examine import Goal
@@ -61,8 +59,8 @@ async def check_other_run(run: Run, goal: Goal) -> None:
 
 
 async def warn_of_other_run(run: Run, problems: Collection[Problem]) -> None:
-    """If another active run may have caused `problems`, say so, and omit the warnings about its work."""
+    """If another active run may have caused `problems`, say so, and give no advice about its work."""
     until = run.deadline.end
     if run.lock is None and (other_run := await other_run_warning(run.fleet, run.views, problems, until)):
         run.warn((other_run,))
-        run.warnings.omit = partial(is_hidden, other_run.hides)
+        run.warnings.revise = beside_other_run

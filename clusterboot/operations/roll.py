@@ -43,9 +43,9 @@ from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import loading_problem
 
 _POLL_SECONDS = 0.1
+_QUICK_LOOK_SECONDS = 2.0
 # Starting the server is safe, because it owns no slots and so no replica syncs from it.
 _START_STEP = "start it with its data (if it exits, see its log and 'clusterboot explain restart-failed')"
-_QUICK_LOOK_SECONDS = 2.0
 _SERVER_STEPS = {
     Cause.NOT_LISTENING: f"{_START_STEP}, and make sure that your command starts the server again",
     # The other nodes still log in to this node with the old password, and `roll` needs every node to work.

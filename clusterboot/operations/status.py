@@ -10,8 +10,8 @@ from functools import partial
 
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import count_of
-from clusterboot.control.other_run import other_run_warning
-from clusterboot.diagnosis.priority import is_hidden, prioritize
+from clusterboot.control.other_run import beside_other_run, other_run_warning
+from clusterboot.diagnosis.priority import prioritize
 from clusterboot.diagnosis.reasons import Findings, memory_problems, missing_slots_problem
 from clusterboot.diagnosis.slow_nodes import slow_node_warnings
 from clusterboot.diagnosis.verdict import UNRESPONSIVE, Judge, failed_slots, served_slots
@@ -144,12 +144,11 @@ def _result(topology: Topology, findings: Findings, problems: Iterable[Problem])
 
 
 async def _with_other_run(result: StatusResult, fleet: Asker, views: Views, until: float) -> StatusResult:
-    """Return the result with a warning about another active run, in place of those about its work."""
+    """Return the result with a warning about another active run first, if there is one."""
     other_run = await other_run_warning(fleet, views, (*result.verdict.reasons, *result.warnings), until)
     if other_run is None:
         return result
-    unrelated = (problem for problem in result.warnings if not is_hidden(other_run.hides, problem))
-    return result._replace(warnings=(other_run, *unrelated))
+    return result._replace(warnings=(other_run, *beside_other_run(result.warnings)))
 
 
 async def _with_activity(result: StatusResult, fleet: Asker, look: Look, until: float) -> StatusResult:

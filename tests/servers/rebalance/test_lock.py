@@ -43,7 +43,9 @@ def test_a_second_run_is_refused_until_the_first_has_ended(trio: Nodes) -> None:
 
 def test_unfinished_work_is_put_down_to_the_run_that_is_doing_it(trio: Nodes) -> None:
     def warnings(command: str) -> list[str]:
-        return [problem["code"] for problem in problems(run(command, trio.file(), "-o", "json"), "warnings")]
+        shown = problems(run(command, trio.file(), "-o", "json"), "warnings")
+        assert "slots-open" in [problem["code"] for problem in shown], "scripts may wait for it to clear"
+        return [problem["code"] for problem in shown if problem["hint"]]
 
     def beside() -> None:
         assert warnings("status") == warnings("up") == ["rebalance-running"]
