@@ -7,9 +7,11 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable
-from enum import Enum, Flag, IntEnum, auto
+from enum import Enum, IntEnum, auto
 from functools import partial
 from typing import ClassVar, NamedTuple, Self, TypedDict
+
+from clusterboot.base.causes import CAUSE_BY_CODE, Cause
 
 
 class Exit(IntEnum):
@@ -34,65 +36,6 @@ class Exit(IntEnum):
 
 SIGNAL_EXITS = (Exit.SIGINT, Exit.SIGTERM, Exit.SIGHUP, Exit.SIGQUIT, Exit.SIGUSR1)
 RESUME_HINT = "continue with:"
-
-
-class Cause(Flag):
-    """Why a node is unusable or rejected a command, in as much detail as a run needs in order to react."""
-
-    OTHER = auto()
-    NOT_LISTENING = auto()
-    HUNG_UP = auto()
-    UNRESOLVED = auto()
-    TIMED_OUT = auto()
-    NO_ROUTE = auto()
-    # The node accepts connections but never replies, like a suspended or hung process.
-    SILENT = auto()
-    NO_TLS = auto()
-    TOO_MANY_CLIENTS = auto()
-    BUSY = auto()
-    LOADING = auto()
-    CLUSTER_DISABLED = auto()
-    # Something other than Redis or Valkey is listening on the port.
-    NOT_REDIS = auto()
-    WRONG_LOGIN = auto()
-    NO_PERMISSION = auto()
-    UNKNOWN_COMMAND = auto()
-    OUT_OF_MEMORY = auto()
-    CLUSTER_DOWN = auto()
-    REFUSED = auto()
-
-    UNREACHABLE = NOT_LISTENING | HUNG_UP | UNRESOLVED | TIMED_OUT | NO_ROUTE
-    # Every other cause means that the server is running.
-    MAYBE_DEAD = UNREACHABLE | SILENT
-    # These may clear on their own, so they are worth waiting for. But a permanent cause, such as a wrong
-    # port, can look the same.
-    MAY_CLEAR = MAYBE_DEAD | NO_TLS | TOO_MANY_CLIENTS | BUSY | LOADING
-    FORBIDDEN = NO_PERMISSION | UNKNOWN_COMMAND
-
-
-_CAUSE_BY_CODE = {
-    "connection-refused": Cause.NOT_LISTENING,
-    "connection-lost": Cause.HUNG_UP,
-    "name-not-resolved": Cause.UNRESOLVED,
-    "connect-timeout": Cause.TIMED_OUT,
-    "unreachable": Cause.NO_ROUTE,
-    "not-answering": Cause.SILENT,
-    "answers-slowly": Cause.SILENT,
-    "tls-not-spoken": Cause.NO_TLS,
-    "max-clients": Cause.TOO_MANY_CLIENTS,
-    "busy": Cause.BUSY,
-    "loading": Cause.LOADING,
-    "cluster-disabled": Cause.CLUSTER_DISABLED,
-    "not-redis": Cause.NOT_REDIS,
-    "auth-required": Cause.WRONG_LOGIN,
-    "wrong-password": Cause.WRONG_LOGIN,
-    "password-not-set": Cause.WRONG_LOGIN,
-    "no-permission": Cause.NO_PERMISSION,
-    "command-unavailable": Cause.UNKNOWN_COMMAND,
-    "out-of-memory": Cause.OUT_OF_MEMORY,
-    "cluster-down": Cause.CLUSTER_DOWN,
-    "refused": Cause.REFUSED,
-}
 
 
 class Kind(Enum):
@@ -239,7 +182,7 @@ class Problem(NamedTuple):
     @property
     def cause(self) -> Cause:
         """The cause of a node's failure, so that a run can react without reading the message."""
-        return _CAUSE_BY_CODE.get(self.code, Cause.OTHER)
+        return CAUSE_BY_CODE.get(self.code, Cause.OTHER)
 
     @property
     def transient(self) -> bool:

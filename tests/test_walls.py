@@ -23,8 +23,8 @@ GROUND = "errors base topology"
 PURE_ROOMS = f"{GROUND} nodes plan safety diagnosis events results goal"
 # Each room with the rooms that it may import, in order. No room imports one that is listed further down.
 ROOMS: dict[str, str] = {
-    "errors": "",
     "base": "",
+    "errors": "base",
     "topology": "errors base",
     "nodes": GROUND,
     "plan": f"{GROUND} nodes",

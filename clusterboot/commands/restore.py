@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from clusterboot import render
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import DOWN
 from clusterboot.base.manifest import TOPOLOGY_FILE
 from clusterboot.base.wording import join_few
@@ -22,7 +23,7 @@ from clusterboot.commands.process import guard_stderr, run_async, without_option
 from clusterboot.commands.shell import Shell
 from clusterboot.commands.sources import check_arguments, is_live, live_sources
 from clusterboot.disk.topology_file import display_name
-from clusterboot.errors import RESUME_HINT, Cause, ClusterbootError, Exit, OutOfTime, Problem, warning
+from clusterboot.errors import RESUME_HINT, ClusterbootError, Exit, OutOfTime, Problem, warning
 from clusterboot.local.binary import find_server, installed_servers
 from clusterboot.local.spawned import cluster_key, read_cluster
 from clusterboot.operations import restore as operation

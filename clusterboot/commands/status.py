@@ -13,13 +13,14 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from clusterboot import render
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
 from clusterboot.commands import connect, process
 from clusterboot.commands.connect import Access, ConnectOptions, load_access
 from clusterboot.commands.node_arguments import Login, load_generated, parse_nodes, reword_for_options
 from clusterboot.commands.shell import Shell
 from clusterboot.disk import records
-from clusterboot.errors import Cause, Exit, Interrupted, NodeFailed, usage_error
+from clusterboot.errors import Exit, Interrupted, NodeFailed, usage_error
 from clusterboot.observe.discovery import discover
 from clusterboot.operations.status import status as read_status
 from clusterboot.render import words

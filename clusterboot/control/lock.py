@@ -24,8 +24,9 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mappi
 from contextlib import asynccontextmanager, suppress
 from typing import Literal, NamedTuple
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.wording import join_words
-from clusterboot.errors import Cause, NodeFailed, Problem, Refused, refusal, warning
+from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.nodes.views import Views, to_int
 from clusterboot.wire.ask import Asker, as_text, ask_or_raise
 from clusterboot.wire.replies import Command, FilteredCommand

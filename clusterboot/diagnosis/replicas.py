@@ -8,13 +8,14 @@ from itertools import chain
 from typing import Any
 
 from clusterboot.base.addresses import Endpoint
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import RERUN_STATUS, UP
 from clusterboot.base.wording import duration
 from clusterboot.diagnosis import failed_syncs, replica_tls
 from clusterboot.diagnosis.bus import Evidence
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.diagnosis.replica_buffer import overflow_problem, overflow_remark, raise_limit_remedy
-from clusterboot.errors import Cause, Kind, Lasting, Problem, Urgency, not_ready
+from clusterboot.errors import Kind, Lasting, Problem, Urgency, not_ready
 from clusterboot.nodes.masterauth import masterauth_remedy
 from clusterboot.nodes.ports import dialed_port, dials_old_address
 from clusterboot.nodes.replication_history import bytes_ahead

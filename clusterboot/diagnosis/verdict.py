@@ -13,8 +13,9 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.slots import SLOT_COUNT, Slots, union
-from clusterboot.errors import Cause, Problem
+from clusterboot.errors import Problem
 from clusterboot.nodes.memory import is_full
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.plan.placement import Placement

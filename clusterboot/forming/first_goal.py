@@ -6,9 +6,10 @@ import asyncio
 from functools import partial
 
 from clusterboot.base.addresses import is_ip_address
+from clusterboot.base.causes import Cause
 from clusterboot.base.wording import count_of, join_few
 from clusterboot.diagnosis.priority import prioritize
-from clusterboot.errors import Cause, NodeFailed, error_from, raise_problems, warning
+from clusterboot.errors import NodeFailed, error_from, raise_problems, warning
 from clusterboot.events import Phase
 from clusterboot.forming.extra_meets import new_address_meets
 from clusterboot.forming.refuse import check_before_changes, check_other_run, warn_of_other_run

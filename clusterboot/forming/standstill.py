@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Sequence
 from math import inf
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import duration
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.diagnosis.verdict import UNRESPONSIVE, served_slots, served_suffix
 from clusterboot.diagnosis.wait_times import seconds_to_confirm_all
-from clusterboot.errors import Cause, Exit, OutOfTime, Problem, not_ready
+from clusterboot.errors import Exit, OutOfTime, Problem, not_ready
 from clusterboot.forming.run import Run
 from clusterboot.observe.investigate import INVESTIGATION_SECONDS, find_away, find_reasons
 from clusterboot.observe.watch import LONG_PAUSE_SECONDS

@@ -10,8 +10,9 @@ import asyncio
 from contextlib import suppress
 from dataclasses import replace
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots
-from clusterboot.errors import Cause, NodeFailed
+from clusterboot.errors import NodeFailed
 from clusterboot.keys.compare_values import has_same_value, small_equal_keys
 from clusterboot.keys.node_keys import ask_per_key, count_keys_by_db, iter_keys, visible_counts
 from clusterboot.nodes.replication_history import bytes_ahead_of_replica

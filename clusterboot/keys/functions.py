@@ -11,8 +11,9 @@ import asyncio
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.wording import it_or_them, join_words
-from clusterboot.errors import Cause, NodeFailed, Problem, refusal
+from clusterboot.errors import NodeFailed, Problem, refusal
 from clusterboot.nodes.views import View
 from clusterboot.wire.ask import Asker, as_text
 from clusterboot.wire.permissions import missing_permissions

@@ -9,9 +9,10 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import progress_counter
 from clusterboot.base.slots import Slots, slot_of
-from clusterboot.errors import Cause, NodeFailed, Problem, refusal
+from clusterboot.errors import NodeFailed, Problem, refusal
 from clusterboot.keys.node_keys import ask_per_key, scan, used_databases
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.versions import missing_modules

@@ -13,9 +13,10 @@ from collections.abc import Callable, Container
 from functools import partial
 from shlex import quote
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import note_progress
 from clusterboot.base.slots import Slots, slot_of
-from clusterboot.errors import Cause, ClusterbootError, Kind, NodeFailed, Problem, Refused, refusal, warning
+from clusterboot.errors import ClusterbootError, Kind, NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.keys import node_keys
 from clusterboot.keys.big_keys import max_dump_bytes
 from clusterboot.keys.compare_values import has_same_value

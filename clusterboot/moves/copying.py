@@ -13,9 +13,10 @@ from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass, field, replace
 from typing import ClassVar
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import note_progress
 from clusterboot.base.slots import Slots, slot_of
-from clusterboot.errors import Cause, NodeFailed, Problem, Refused, node_problem
+from clusterboot.errors import NodeFailed, Problem, Refused, node_problem
 from clusterboot.keys.big_keys import big_key_refusals, bulk_limit_refusal, measure_key, slow_key_refusal
 from clusterboot.keys.compare_values import has_same_value
 from clusterboot.keys.node_keys import (

@@ -10,8 +10,9 @@ from contextlib import suppress
 from math import inf
 from typing import ClassVar, NamedTuple
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.slots import NO_SLOTS, Slots
-from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem, refusal
+from clusterboot.errors import Kind, NodeFailed, Problem, node_problem, refusal
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, to_int
 from clusterboot.plan.copy_pace import leading_slots

@@ -11,9 +11,10 @@ import re
 from collections.abc import Sequence
 from itertools import chain
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots, union
 from clusterboot.base.wording import join_few
-from clusterboot.errors import Cause, NodeFailed, Problem, error_from, node_problem, refusal
+from clusterboot.errors import NodeFailed, Problem, error_from, node_problem, refusal
 from clusterboot.keys.big_keys import big_key_refusals
 from clusterboot.keys.functions import function_copy_problems
 from clusterboot.keys.modules import module_refusals

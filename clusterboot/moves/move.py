@@ -17,8 +17,9 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots, union
-from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, Problem, raise_problems
+from clusterboot.errors import ClusterbootError, Exit, Kind, NodeFailed, Problem, raise_problems
 from clusterboot.events import MoveProgress, Note, Reporter, StepDone, Warned
 from clusterboot.moves.atomic import JobMover
 from clusterboot.moves.claims import clear_stale_flags, may_lose_slots

@@ -13,11 +13,12 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from math import inf
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.deadline import Deadline, note_progress, progress_counter
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import duration
-from clusterboot.errors import Cause, Kind, NodeFailed, Problem, node_problem
+from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
 from clusterboot.keys.node_keys import setslot_commands
 from clusterboot.nodes.parsing import parse_fields, parse_nodes
 from clusterboot.nodes.views import UNHEALTHY_FLAGS, Peer, View, Views, to_int

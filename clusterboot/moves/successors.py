@@ -16,8 +16,9 @@ from dataclasses import replace
 from functools import partial
 from itertools import compress
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots
-from clusterboot.errors import Cause, NodeFailed
+from clusterboot.errors import NodeFailed
 from clusterboot.events import Note, Reporter
 from clusterboot.keys.node_keys import setslot_commands
 from clusterboot.moves import slot_owners

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots, union
-from clusterboot.errors import Cause, Problem, Remedy
+from clusterboot.errors import Problem, Remedy
 from clusterboot.nodes.borrowed import SYNC_DELAY
 from clusterboot.nodes.lost_primaries import is_lost_to_all
 from clusterboot.nodes.ports import may_dial

@@ -13,7 +13,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from clusterboot.base.addresses import Endpoint
-from clusterboot.errors import Cause, NodeFailed, Problem
+from clusterboot.base.causes import Cause
+from clusterboot.errors import NodeFailed, Problem
 from clusterboot.nodes.clones import listed_addresses, same_id_refusal, stable_link_ids
 from clusterboot.nodes.parsing import parse_fields, parse_nodes
 from clusterboot.nodes.views import Peer, View, Views

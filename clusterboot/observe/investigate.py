@@ -19,6 +19,7 @@ from types import MappingProxyType
 from typing import TypeVar
 
 from clusterboot.base.addresses import Endpoint, is_ip_address
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import UP
 from clusterboot.diagnosis.bus import BusView, Evidence, Handshakes
 from clusterboot.diagnosis.bus_tls import possible_bus_addresses
@@ -28,7 +29,7 @@ from clusterboot.diagnosis.reasons import Findings
 from clusterboot.diagnosis.replica_buffer import LIMIT_SETTING, BufferStats, has_overflowed
 from clusterboot.diagnosis.replicas import sync_state, with_sync_crash_advice
 from clusterboot.diagnosis.wrong_address import real_bus_addresses
-from clusterboot.errors import Cause, NodeFailed, Problem
+from clusterboot.errors import NodeFailed, Problem
 from clusterboot.nodes.parsing import link_states, parse_fields, parse_nodes, with_silent, with_unlinked
 from clusterboot.nodes.views import Views, handshake_addresses, to_int
 from clusterboot.observe.tls_evidence import add_certificates

@@ -12,8 +12,9 @@ from dataclasses import replace
 from math import inf
 from typing import NamedTuple
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.wording import duration, join_few
-from clusterboot.errors import Cause, Lasting, NodeFailed, Problem
+from clusterboot.errors import Lasting, NodeFailed, Problem
 from clusterboot.events import Note, Reporter
 from clusterboot.keys.key_copies import with_copy_of, with_shard_keys
 from clusterboot.nodes import parsing

@@ -6,8 +6,9 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 
 from clusterboot.base.addresses import BUS_PROTECTED_MODE
+from clusterboot.base.causes import Cause
 from clusterboot.base.wording import count_of, join_words
-from clusterboot.errors import Cause, NodeFailed, Problem
+from clusterboot.errors import NodeFailed, Problem
 from clusterboot.nodes import parsing
 from clusterboot.nodes.borrowed import SETTINGS
 from clusterboot.nodes.replication_history import AOF_PREAMBLE, started_without_aof, was_promoted

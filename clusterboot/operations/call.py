@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.wording import inflect, join_few
-from clusterboot.errors import Cause, NodeFailed, Problem, node_problem
+from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.results import Answer, CallResult
 from clusterboot.wire import replies
 from clusterboot.wire.ask import ROLE, Asker, ask_all, ask_or_raise

@@ -17,6 +17,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from clusterboot import errors
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import REBALANCE, UP
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import count_of, inflect, join_few
@@ -25,7 +26,7 @@ from clusterboot.control.boost import Helper
 from clusterboot.control.grace import on_early_exit
 from clusterboot.control.lock import Lock, cluster_lock, find_other_run
 from clusterboot.diagnosis.verdict import Verdict
-from clusterboot.errors import Cause, Exit, Kind, NodeFailed, Problem, Refused, node_problem, raise_problems
+from clusterboot.errors import Exit, Kind, NodeFailed, Problem, Refused, node_problem, raise_problems
 from clusterboot.events import Event, MoveProgress, Note, Phase, Reporter, Warned, Warnings
 from clusterboot.keys.unserved_keys import count_unserved_keys, unserved_warnings
 from clusterboot.nodes.parsing import parse_fields

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import count_of
 from clusterboot.control.other_run import beside_other_run, other_run_warning
@@ -16,7 +17,7 @@ from clusterboot.diagnosis.reasons import Findings, memory_problems, missing_slo
 from clusterboot.diagnosis.slow_nodes import slow_node_warnings
 from clusterboot.diagnosis.verdict import UNRESPONSIVE, Judge, failed_slots, served_slots
 from clusterboot.diagnosis.wait_times import seconds_to_confirm_any
-from clusterboot.errors import Cause, ClusterbootError, Exit, Kind, NodeFailed, Problem, Urgency
+from clusterboot.errors import ClusterbootError, Exit, Kind, NodeFailed, Problem, Urgency
 from clusterboot.events import Note, Phase, Reporter
 from clusterboot.goal.examine import Goal, examine
 from clusterboot.keys import unserved_keys

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
+from clusterboot.base.causes import Cause
 from clusterboot.control.write_disks import persist, read_persistence
-from clusterboot.errors import Cause, NodeFailed
+from clusterboot.errors import NodeFailed
 from clusterboot.events import Note
 from clusterboot.forming.run import Run, poll_goal
 from clusterboot.goal.examine import Goal

@@ -15,12 +15,13 @@ from collections.abc import Sequence
 from functools import partial
 
 from clusterboot.base.addresses import Endpoint
+from clusterboot.base.causes import Cause
 from clusterboot.base.passwords import mask_node
 from clusterboot.base.slots import NO_SLOTS
 from clusterboot.base.wording import inflect, it_or_them, join_few, join_words
 from clusterboot.control.act import command_for
 from clusterboot.diagnosis.verdict import Judge, served_slots
-from clusterboot.errors import Cause, Exit, NodeFailed, Problem, Refused, refusal, usage_error, warning
+from clusterboot.errors import Exit, NodeFailed, Problem, Refused, refusal, usage_error, warning
 from clusterboot.events import Note, Phase, StepDone
 from clusterboot.forming.run import Run, result_so_far
 from clusterboot.goal.examine import Goal

@@ -12,9 +12,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS, STATUS
 from clusterboot.base.wording import count_of, duration, inflect, join_words
-from clusterboot.errors import Cause, Problem, Remedy, Urgency, join_steps
+from clusterboot.errors import Problem, Remedy, Urgency, join_steps
 from clusterboot.nodes.away import AwayNode
 from clusterboot.nodes.failovers import last_copy_reason
 from clusterboot.nodes.lost_primaries import (

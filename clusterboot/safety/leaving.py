@@ -9,10 +9,11 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import DOWN, REBALANCE
 from clusterboot.base.slots import union
 from clusterboot.base.wording import inflect, with_verb
-from clusterboot.errors import Cause, Exit, Kind, Lasting, Problem, Remedy, refusal, warning
+from clusterboot.errors import Exit, Kind, Lasting, Problem, Remedy, refusal, warning
 from clusterboot.nodes.addressing import possible_addresses
 from clusterboot.nodes.lost_primaries import LOST_FLAGS, is_lost_to_all, successor_of
 from clusterboot.nodes.replication_history import was_promoted

@@ -11,9 +11,10 @@ from shlex import quote
 from types import MappingProxyType
 
 from clusterboot.base.addresses import Endpoint
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS, TAKEOVER, call_line, call_lines
 from clusterboot.base.wording import count_of, duration, inflect, it_or_them, join_few, join_words, with_verb
-from clusterboot.errors import Cause, Lasting, Problem, Remedy, join_steps
+from clusterboot.errors import Lasting, Problem, Remedy, join_steps
 from clusterboot.nodes.borrowed import BARRIER
 from clusterboot.nodes.lost_primaries import (
     LostPrimary,

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots, union
-from clusterboot.errors import Cause, NodeFailed, Problem, raise_problems, refusal
+from clusterboot.errors import NodeFailed, Problem, raise_problems, refusal
 from clusterboot.events import Note
 from clusterboot.nodes.views import View, Views
 from clusterboot.observe.discovery import reach_members

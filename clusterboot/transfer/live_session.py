@@ -8,10 +8,10 @@ from contextlib import contextmanager
 from dataclasses import replace
 from shlex import quote
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.slots import Slots
 from clusterboot.errors import (
-    Cause,
     ClusterbootError,
     Kind,
     Problem,

@@ -7,9 +7,10 @@ from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import REBALANCE, STATUS, UP
 from clusterboot.base.slots import ALL_SLOTS, union
-from clusterboot.errors import Cause, Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, refusal
+from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, refusal
 from clusterboot.moves.running_jobs import running_jobs
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View, Views, to_int

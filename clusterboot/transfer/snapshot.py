@@ -9,10 +9,11 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.manifest import Shard, rdb_format
 from clusterboot.base.wording import join_few, megabytes
-from clusterboot.errors import Cause, Exit, NodeFailed, Refused, warning
+from clusterboot.errors import Exit, NodeFailed, Refused, warning
 from clusterboot.events import CopyProgress, Note
 from clusterboot.nodes.memory import backlog_headroom, has_backlog, memory_and_limit
 from clusterboot.nodes.parsing import parse_fields

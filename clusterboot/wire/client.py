@@ -18,7 +18,8 @@ from typing import Any
 from redis.exceptions import RedisError, ResponseError
 
 from clusterboot.base.addresses import is_ip_address, is_unix_socket
-from clusterboot.errors import Cause, NodeFailed, Problem
+from clusterboot.base.causes import Cause
+from clusterboot.errors import NodeFailed, Problem
 from clusterboot.topology import Credential, Node, Topology
 from clusterboot.wire import failures
 from clusterboot.wire.ask import ANSWER_SECONDS, now

@@ -13,9 +13,10 @@ from collections.abc import Mapping
 from pathlib import Path
 
 from clusterboot.base.addresses import is_loopback
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.wording import join_words
-from clusterboot.errors import Cause, Kind, Problem, node_problem
+from clusterboot.errors import Kind, Problem, node_problem
 from clusterboot.topology import Auth, Node, Tls
 from clusterboot.wire.replies import AUTH_HINT, PROCESS_HINT, Rejected, explain_reply
 from clusterboot.wire.tls import ssl_reason

@@ -7,9 +7,10 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import Self, TypeAlias
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS, call_line
 from clusterboot.base.wording import join_few
-from clusterboot.errors import Cause, Kind, Lasting, NodeFailed, Problem, Remedy, node_problem
+from clusterboot.errors import Kind, Lasting, NodeFailed, Problem, Remedy, node_problem
 from clusterboot.wire.node_commands import acl_rules_for, command_name
 
 Command = tuple[str, ...]
