@@ -51,7 +51,9 @@ def issuers_problem(node: str, peer: str, evidence: Evidence) -> Problem:
         f"{node} cannot connect to {peer} over TLS. Their certificates are from different CAs, so most "
         "likely one node does not trust the other's CA."
     )
-    return bus_problem("node-certificate", message, node, peer, **_trust_remedy(evidence))
+    otherwise = f"if they already trust each other, check firewalls, maxclients and the log of {peer}"
+    problem = bus_problem("node-certificate", message, node, peer, **_trust_remedy(evidence))
+    return problem.with_remarks(otherwise)
 
 
 def may_be_distrust(bus: BusView, gap: Gap, evidence: Evidence) -> bool:

@@ -117,8 +117,9 @@ def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evide
     hint = f"{announce}, and set 'announce' in the topology to match; {evidence.rerun}"
     commands: tuple[str, ...] = ()
     announced = view.config.get(ANNOUNCE_IP) == address.host and node.announce is None
-    # A loopback address is right only if all nodes are on this machine.
-    local = all(is_loopback_address(other.ip) for other in bus.views.values())
+    # A loopback address is right only if the other nodes use one too. Containers do not.
+    others = (other for other in bus.views.values() if other is not view)
+    local = all(is_loopback_address(other.me.ip or other.ip) for other in others)
     if announced and view.me.port == node.port and (local or not is_loopback_address(view.ip)):
         hint = (
             f"make {name} announce {view.ip}, both at runtime and in its config file; {evidence.rerun}. If "

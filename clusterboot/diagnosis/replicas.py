@@ -9,13 +9,13 @@ from typing import Any
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.causes import Cause
-from clusterboot.base.command_lines import RERUN_STATUS, UP
+from clusterboot.base.command_lines import UP
 from clusterboot.base.wording import duration
 from clusterboot.diagnosis import failed_syncs, replica_tls
 from clusterboot.diagnosis.bus import Evidence
 from clusterboot.diagnosis.reasons import Findings
 from clusterboot.diagnosis.replica_buffer import overflow_problem, overflow_remark, raise_limit_remedy
-from clusterboot.errors import Kind, Lasting, Problem, Urgency, not_ready
+from clusterboot.errors import Kind, Lasting, Problem, Urgency, join_steps, not_ready
 from clusterboot.nodes.masterauth import masterauth_remedy
 from clusterboot.nodes.ports import dialed_port, dials_old_address
 from clusterboot.nodes.replication_history import bytes_ahead
@@ -28,9 +28,8 @@ from clusterboot.topology import Node
 _LOAD_STEP = (
     "make {0} load the same modules as the other nodes (loadmodule in its config), and start it again"
 )
-_UNCOMPARED_HINT = (
-    "the sync may delete keys that only {0} has. Run SAVE on {0} and copy its data directory now. Then "
-    f"{RERUN_STATUS}, as a user that may compare keys (see keys-unchecked)"
+_UNCOMPARED_STEP = (
+    "the sync may delete keys that only {0} has, so run SAVE on it and copy its data directory now"
 )
 # The maximum uptime, in seconds, of a server that crashes on every sync and is restarted by its supervisor.
 _CRASH_LOOP_SECONDS = 10
@@ -49,7 +48,8 @@ def sync_problems(findings: Findings, evidence: Evidence, nodes: Collection[Node
         blocked = primary in cloned or (source is not None and not source.writable)
         if source and views[name].compare_error and views[name].key_count > source.key_count:
             # All other advice leads to the sync.
-            problem = problem.with_hint(_UNCOMPARED_HINT.format(name))
+            steps = join_steps(_UNCOMPARED_STEP.format(name), problem.server_steps or "")
+            problem = problem._replace(server_steps=steps)
         if problem.transient or not blocked:
             yield problem
 
@@ -213,7 +213,9 @@ def _syncs_have_failed(replica: _Replica) -> Iterator[Problem]:
     repeats = failed_syncs.extra_syncs(stats, replica.views, evidence.first_syncs.get(primary)) > 1
     retries = waits and failed_syncs.extra_syncs(stats, replica.views) > 0
     frozen = retries and (replica.name in evidence.frozen or failed_syncs.has_frozen(info, delay))
-    dropped = retries and failed_syncs.has_dropped_data(info)
+    # A connection that breaks once or twice leaves the same trace as a full disk.
+    often = failed_syncs.extra_syncs(stats, replica.views) > 2
+    dropped = waits and often and failed_syncs.has_dropped_data(info)
     if frozen or ((repeats or dropped) and not stats.may_overflow):
         yield failed_syncs.failed_syncs_problem(
             replica.name, primary, evidence.rerun, lasts=repeats and waits

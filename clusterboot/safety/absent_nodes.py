@@ -132,7 +132,10 @@ def _consequence(node: AwayNode, views: Views) -> str:
 def _likely_successor(primary: LostPrimary, views: Views) -> View | None:
     """Return the replica with a lost primary's keys or, if none has received a write, any connected one."""
     empty = (view for view in views.values() if view.me.primary_id == primary.id and not view.key_count)
-    return primary.successor or next((view for view in empty if link_down_seconds(view) is not None), None)
+    replica = primary.successor or next((view for view in empty if link_down_seconds(view) is not None), None)
+    # A replica that has just come from another shard has none of this shard's data.
+    other_shards = {view.info.get("master_replid") for view in views.primaries} - {None}
+    return None if replica is None or replica.info.get("master_replid") in other_shards else replica
 
 
 def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: Views) -> Remedy | None:

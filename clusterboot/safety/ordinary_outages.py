@@ -31,6 +31,8 @@ def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bo
     if recovering or (former and last_copy_reason(former, views)):
         return {}
     rejoin = partial(_rejoin, has_retire=has_retire)
+    # A running member without a view is not a sign of a typo if the topology may account for it.
+    add = partial(_start_or_fix_address, may_be_typo=not (has_retire or any(node.lines for node in nodes)))
 
     def rule_for(node: AwayNode) -> _Rule | None:
         in_shard = node.id in former or (node.lines and all(line.primary_id in former for line in node.lines))
@@ -43,14 +45,14 @@ def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bo
         if held:
             return None
         if not node.lines:
-            return _start_or_fix_address if _is_intact(views) else None
+            return add if _is_intact(views) else None
         return (_resume if node.paused else _start_only_copy) if node.is_only_copy(views) else None
 
     groups = group_pairs((rule_for(node), node) for node in stopped)
     if None in groups:
         return {}
     # Replacing a node needs all the others, so `rejoin` comes last.
-    rules: Sequence[_Rule] = (_start_only_copy, _resume, _check_access, _start_or_fix_address, rejoin)
+    rules: Sequence[_Rule] = (_start_only_copy, _resume, _check_access, add, rejoin)
     remedies = {rule: rule(groups[rule], views) for rule in rules if rule in groups}
     return {node.name: remedy for rule, remedy in remedies.items() for node in groups[rule]}
 
@@ -93,17 +95,17 @@ def new_server_remedy(nodes: Sequence[AwayNode]) -> Remedy:
     )
     step = f"start {servers} in the topology. {_old_data_caution(nodes)}"
     if all(node.problem.kind is Kind.SPAWNABLE for node in nodes):
-        step += f". For a local test cluster, run '{UP} --spawn'"
+        step += f". For new, empty test servers, run '{UP} --spawn'"
     else:
         step += f". If {inflect('it is', nodes)} running, check the 'bind' setting"
     return {"server_steps": step}
 
 
-def _start_or_fix_address(nodes: Sequence[AwayNode], views: Views) -> Remedy:
+def _start_or_fix_address(nodes: Sequence[AwayNode], views: Views, *, may_be_typo: bool) -> Remedy:
     """Return the advice for addresses at which a working cluster has no member."""
     outside = (lines.values() for lines in views.outside_lines.values())
     running = {line.address for lines in outside if all(line.healthy for line in lines) for line in lines}
-    if len(running) != len(nodes):
+    if not may_be_typo or len(running) != len(nodes):
         return new_server_remedy(nodes)
     return {
         "server_steps": f"fix the address of {join_words(_names(nodes))} in the topology: the other nodes "
@@ -140,10 +142,13 @@ def _start_step(nodes: Sequence[AwayNode], views: Views) -> str:
 
 
 def _start_only_copy(nodes: Sequence[AwayNode], views: Views) -> Remedy:
-    start = f"{_start_step(nodes, views)}. Without an AOF, writes since the last save are lost"
+    start = f"{_start_step(nodes, views)}. Without an AOF, unsaved writes are lost"
     empty = f"only if {' or '.join(_names(nodes))} has lost its data, start an empty server in its place"
     steps = join_steps(f"{start}, and deleted keys may come back", empty)
-    return {"server_steps": steps, "hint": RERUN_STATUS}
+    gone = (
+        "" if all(node.down for node in nodes) else ". List a lost machine under 'retire' instead of 'nodes'"
+    )
+    return {"server_steps": steps, "hint": RERUN_STATUS + gone}
 
 
 def _rejoin(nodes: Sequence[AwayNode], views: Views, *, has_retire: bool) -> Remedy:

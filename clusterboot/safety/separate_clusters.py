@@ -181,7 +181,7 @@ def _reused_server_step(servers: Sequence[View]) -> str | None:
     names, keys = [view.name for view in servers], count_of(sum(view.key_count for view in servers), "key")
     return (
         f"if the data on {join_words(names)} ({keys}) is an unwanted leftover, run 'SHUTDOWN SAVE' there, "
-        f"move dump.rdb, appendonlydir and nodes.conf away, start {it_or_them(names)}, and stop here"
+        f"move dump.rdb, appendonly* and nodes.conf away, start {it_or_them(names)}, and stop here"
     )
 
 

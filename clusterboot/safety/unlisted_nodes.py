@@ -75,7 +75,7 @@ def start_empty_hint(names: Sequence[str]) -> str:
     """Return the step that moves nodes' data to another directory and restarts them empty."""
     return (
         f"run SAVE on {join_words(names)}, stop {it_or_them(names)}, move dump.rdb, "
-        f"appendonlydir and nodes.conf to another directory, and start {it_or_them(names)} again"
+        f"appendonly* and nodes.conf to another directory, and start {it_or_them(names)} again"
     )
 
 

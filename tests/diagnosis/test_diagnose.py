@@ -290,11 +290,11 @@ def test_a_primary_that_refuses_config_may_hold_its_copies_unseen(config: dict[s
     assert ("back up the data directory of b, then stop a" in problem.advice) == (not config)
 
 
-def test_nothing_says_to_wait_for_a_sync_that_could_not_be_checked() -> None:
+def test_keys_are_saved_before_a_sync_that_could_not_be_checked() -> None:
     both = views(2)
     both = both.with_views({"b": replace(both["b"], databases={0: 9}, compare_error="NOPERM")})
     evidence = Evidence(replication={"a": {"slave0": "ip=10.0.0.2,port=6379,state=wait_bgsave"}})
-    assert behind(both, {}, evidence).advice.startswith("the sync may delete keys that only b has")
+    assert behind(both, {}, evidence).advice.startswith("1. the sync may delete keys that only b has")
 
 
 @pytest.mark.parametrize(("syncs", "passes"), [(1, True), (2, False)])

@@ -20,6 +20,7 @@ OVERFLOWS = "client_output_buffer_limit_disconnections"
     ("info", "stats", "facts", "blamed"),
     [
         pytest.param(RECEIVED, {}, {}, True, id="full disk"),
+        pytest.param(RECEIVED, {"sync_full": "2"}, {}, False, id="one broken connection"),
         pytest.param(FROZE, {}, {}, True, id="no permission"),
         pytest.param({}, {}, {"frozen": {"b"}}, True, id="frozen right now"),
         pytest.param(FROZE, {"sync_full": "0", "cmdstat_psync": "calls=3"}, {}, True, id="Redis 8"),

@@ -64,6 +64,7 @@ ORDINARY = {
     "a paused replica": (living(shards("A")), "A", PAUSED, "1. resume A "),
     "a paused primary": (before_the_election(), "a", PAUSED, "1. resume a "),
     "a paused former primary": (living(failed_over()), "a", PAUSED, "1. resume a "),
+    "the host of an only copy": (ONLY_COPY, "a", NO_ROUTE, "1. start a with its data, or repair"),
     "a paused only copy": (ONLY_COPY, "a", PAUSED, "1. resume a "),
     "an only copy": (ONLY_COPY, "a", DOWN, "1. start a with its data, and stop here. Without an AOF"),
     "a primary with an AOF": (
@@ -103,6 +104,19 @@ DANGEROUS = {
 def test_syncs_go_on_hold_if_keys_could_be_in_danger(views, names, why, heard) -> None:
     for problem in advise(views, names, why, heard).values():
         assert [command.endswith(HOLD) for command in problem.commands] == [True]
+
+
+def test_an_empty_replica_from_another_shard_is_not_worth_waiting_for() -> None:
+    views = before_the_election(0, master_replid="of b")
+    views = views.with_views({"b": replace(views["b"], info={**views["b"].info, "master_replid": "of b"})})
+    problem = advise(views, "a")["a"]
+    assert "no surviving node has the keys" in problem.message
+    assert problem.commands[0].endswith(HOLD)
+
+
+def test_a_new_server_is_not_taken_for_the_member_that_it_replaces() -> None:
+    problems = with_start_advice({"x": DOWN}, {"x": "?x"}, living(shards()).only("abBcC"), has_retire=True)
+    assert problems["x"].advice.startswith("start x")
 
 
 def test_a_recovery_is_not_cut_short() -> None:
