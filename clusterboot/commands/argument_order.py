@@ -65,9 +65,10 @@ def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None
         raise _error(message, hint, f"{swapped.removesuffix(' --dry-run')} --dry-run")
     if not (os.path.isdir(file) or file.suffix == ".rdb" or file.name == MANIFEST_FILE):
         return
-    if len(topologies) == 1:
+    if len(topologies) == 1 and (not os.path.isdir(file) or os.path.lexists(file / MANIFEST_FILE)):
         message = f"{_SWAPPED}: the source comes first, and the target last."
-        raise _error(message, f"to write to {_quoted(*topologies)}, run:", swapped)
+        verb = "preview writing" if flags.endswith("--dry-run") else "write"
+        raise _error(message, f"to {verb} to {_quoted(*topologies)}, run:", swapped)
     message = f"the last argument must be the target's topology file, but it is {_quoted(file)}."
     raise usage_error(message, "name the sources first, and then the file of the cluster to write to")
 

@@ -36,7 +36,8 @@ DEFAULT_FILE = Path("topology.yaml")
 # Anything else that contains a / is a file. Adjacent parts of the pattern do not overlap, so matching takes
 # linear time.
 _PORT = r"(?:[^/]*[A-Za-z])?[^A-Za-z/:：]*[:：][^A-Za-z/\d]*\d[^A-Za-z/]*"
-_ADDRESS = rf"{_PORT}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*|[^/]*:\d+@\d+,.*|[^/]*:\d+[\s,?].*"
+_WITH_LOGIN = r".*@[\w.-]+:\d+|[^/:]*:.*@[\d.]+"  # an exception, because a password may contain a /
+_ADDRESS = rf"{_PORT}|{_WITH_LOGIN}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*|[^/]*:\d+@\d+,.*|[^/]*:\d+[\s,?].*"
 # The helper process (`control/helper`) reverts node settings if a command is killed. It also steps in this
 # many seconds after the command's time limit, in case the command is suspended (SIGSTOP).
 _HELPER_GRACE_SECONDS = 10.0

@@ -53,7 +53,9 @@ class RestoreArguments(NamedTuple):
         flags = self.login.flags() if (self.login.password_env or "") in os.environ else ""
         given = {"--existing": self.existing, "--server": self.server}
         flags += "".join(f" {name} {shlex.quote(value)}" for name, value in given.items() if value)
-        return flags + " --ask-pass" * options.ask_pass + " --dry-run" * self.dry_run
+        # The correction is a guess, and --existing turns off the check that protects a target with keys.
+        dry_run = self.dry_run or self.existing is not None
+        return flags + " --ask-pass" * options.ask_pass + " --dry-run" * dry_run
 
 
 def restore(shell: Shell, arguments: RestoreArguments, options: ConnectOptions) -> Exit:

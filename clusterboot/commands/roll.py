@@ -104,24 +104,22 @@ def _restart_commands(command: Sequence[str], nodes: Sequence[str], topology: To
     names = chosen_nodes(nodes, topology._replace(retire=()))
     argv = {node.name: _fill_placeholders(command, node) for node in topology.nodes}
     lines = {name: shlex.join(argv[name]) for name in names}
-    ambiguous = len({*lines.values()}) < len(lines)
-    _check_placeholders(command, ambiguous=ambiguous)
-    if ambiguous:
+    if len({*lines.values()}) < len(lines):
+        _check_placeholders(command)
         hint = "identify the node in the command with {name}, or with both {host} and {port}"
         raise usage_error("the command is the same for several nodes.", hint)
     guardian_client.find_command(argv[names[0]][0])
     return lines
 
 
-def _check_placeholders(command: Sequence[str], *, ambiguous: bool) -> None:
-    """Raise UsageError for a misspelled placeholder.
+def _check_placeholders(command: Sequence[str]) -> None:
+    """Raise UsageError for a word in braces that is not a placeholder.
 
-    Any other word in braces may belong to the command, as in awk '{print}'. It counts as a mistake only if
-    the command is `ambiguous`: the same for several nodes.
+    Call this only for a command that cannot work anyway. The word may belong to it, as in xargs -I{PORT}.
     """
     for word in _BRACED_WORD.findall(" ".join(command)):
         meant = [field for field in _PLACEHOLDERS if sorted(field) == sorted(word.strip().lower())]
-        if word not in _PLACEHOLDERS and (meant or ambiguous):
+        if word not in _PLACEHOLDERS:
             hint = f"did you mean {{{meant[0]}}}?" if meant else "use {host}, {port}, {name} or {zone}"
             raise usage_error(f"{{{word}}} in the command is not a placeholder.", hint)
 

@@ -19,7 +19,7 @@ from clusterboot.errors import UsageError, usage_error
 from clusterboot.topology import MAX_NODES, Auth, Node, Topology
 from clusterboot.topology.address import AddressError, parse
 
-_LOGIN = re.compile(r"[^/:]*:[^/]*@")
+_LOGIN = re.compile(r"[^/:]*:.*@", re.DOTALL)
 
 
 class SourceAccess(NamedTuple):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import product
 from shlex import quote
@@ -43,11 +44,14 @@ def existing_keys_refusals(views: Views, source: Sequence[Origin]) -> Iterator[P
         hint = "check that the target is the right cluster. Then add '--existing keep' to restore only the "
         hint += "keys that it lacks, or '--existing replace' to overwrite keys with the same name"
         problem = refusal("target-has-keys", message, first, hint=hint)
-        if source and not any(origin.view.key_count for origin in source):
+        if not source or any(origin.view.key_count for origin in source):
+            yield problem
+        elif re.search(r":\d+$", source[0].source):  # an address cannot be the target
+            yield problem.with_hint("the source has no keys, so check that its address is the right one")
+        else:
             hint = "the source has no keys, so the arguments may be swapped. Try the other direction:"
             swapped = f"clusterboot restore TOPOLOGY {quote(source[0].source)} --dry-run"
-            problem = problem.with_hint(hint, extra_lines=(swapped,))
-        yield problem
+            yield problem.with_hint(hint, extra_lines=(swapped,))
 
 
 def unwritable_problems(views: Views) -> Iterator[Problem]:

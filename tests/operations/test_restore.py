@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+from types import SimpleNamespace
 
 import pytest
 
 from clusterboot.errors import Interrupted
+from clusterboot.transfer.target_checks import existing_keys_refusals
+from tests.goal.live_clusters import running
 from tests.transfer.model import (
     DENIED,
     HIGH_KEYS,
@@ -86,6 +89,15 @@ async def test_an_empty_source_and_a_full_target_suggest_swapped_arguments(world
     [problem] = (await error_of(world.restore("older"))).problems
     assert problem.advice.endswith("\nclusterboot restore TOPOLOGY older --dry-run")
     assert "--existing" not in problem.advice
+
+
+def test_an_address_is_never_suggested_as_the_target() -> None:
+    cluster = running(2, 0)
+    cluster["p1"].keys = 1
+    views = cluster.views()
+    origin = SimpleNamespace(source="127.0.0.1:7100", view=views["p2"])
+    [problem] = existing_keys_refusals(views, [origin])
+    assert problem.advice == "the source has no keys, so check that its address is the right one"
 
 
 async def test_all_missing_databases_are_named(world: KeyWorld) -> None:

@@ -92,7 +92,7 @@ def test_a_failed_command_says_what_became_of_the_node(replies: list[str], state
 
 @pytest.mark.parametrize(
     ("words", "hint"),
-    [("{prot}", "did you mean {port}?"), ("{name} {HOST}", "did you mean {host}?"), ("{ip}", "use {host}, ")],
+    [("{prot}", "did you mean {port}?"), ("{HOST}", "did you mean {host}?"), ("{ip}", "use {host}, ")],
 )
 def test_a_wrong_placeholder_is_named(words: str, hint: str) -> None:
     with pytest.raises(UsageError, match="is not a placeholder") as raised:
@@ -101,7 +101,7 @@ def test_a_wrong_placeholder_is_named(words: str, hint: str) -> None:
 
 
 def test_the_commands_own_braces_are_kept() -> None:
-    own = "${PORT} {print} {{.Name}} {{Name}} {}"
+    own = "${PORT} -I{PORT} { name } {print} {{.Name}} {{Name}} {}"
     assert (
         command._restart_commands(["echo", "{name}", own], (), topology("a", "b"))["a"] == f"echo a '{own}'"
     )
