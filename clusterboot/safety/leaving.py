@@ -247,6 +247,9 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
     with_keys = [view for view in views.values() if view.key_count]
     # A member started from a backup shows the slots of its keys as importing (verifyClusterConfigWithData).
     importers = (view.name for view in with_keys if node_id in dict(view.me.importing).values())
+    promoted = next((view.name for view in with_keys if was_promoted(view)), None)
+    # If the node still has a replica, the remedy gives the slots to that replica, even without the keys.
+    empty = next((view.name for view in views.values() if view.me.primary_id == node_id), None)
     steps = f"if you can start {name} with its data, list it under 'nodes' instead, and stop here"
     if replica := successor_of(node_id, views):
         keys_note = f"Its replica {replica.name} has their keys and will take over automatically"
@@ -254,15 +257,19 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
     elif importer := next(importers, None):
         keys_note = f"{importer} has keys in these slots, but maybe not all of them"
         hint = f"assign these slots to {importer}, giving up any keys that it lacks:"
+        if empty:
+            hint = f"assign these slots to the replica {empty}, giving up any keys that {importer} lacks:"
         remedy = give_up_keys_remedy(node_id, views, hint)
-    elif promoted := next((view.name for view in with_keys if was_promoted(view)), None):
+    elif promoted and not empty:
         # If a SETSLOT NODE that gave the lost node these slots reached only their previous owner, its replica
         # never learned of them.
         keys_note = f"The former replica {promoted} may have their keys"
         hint = "assign the slots to the node that has their keys, giving up any that it lacks:"
         remedy = give_up_keys_remedy(node_id, views, hint)
     else:
-        keys_note = "No surviving node has their keys"
+        keys_note = (
+            f"Its replica {empty} lacks their keys" if promoted else "No surviving node has their keys"
+        )
         remedy = give_up_keys_remedy(node_id, views)
         steps += f"\n{FROM_BACKUP_STEP}"
     member = name if name == node_id else f"{name} (ID {node_id})"

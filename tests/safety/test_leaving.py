@@ -146,6 +146,15 @@ def test_slots_of_a_dead_member_whose_replica_has_keys_are_not_given_up() -> Non
     assert (waits.code, waits.transient, waits.commands) == ("slots-lost", True, ())
 
 
+def test_lost_slots_name_the_replica_that_the_command_promotes(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("clusterboot.safety.leaving.was_promoted", lambda view: view.name == "a")
+    world = gone(flags=frozenset({"master", "fail?"}))
+    world["a"].keys, world["c"].slots, world["c"].primary = 1, NO_SLOTS, "x"
+    (lost,) = leaving_of(world, at()).refusals
+    assert lost.message.endswith("Its replica c lacks their keys.")
+    assert "--node c --" in lost.commands[0]
+
+
 def test_slots_of_a_dead_member_are_named_as_lost() -> None:
     (lost,) = leaving_of(gone(slots=Slots.parse("16000-16099")), at()).refusals
     assert lost.code == "slots-lost"
