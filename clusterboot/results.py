@@ -101,6 +101,7 @@ class Forecast(NamedTuple):
 
     `steps` are those that change the roles and slots of members. Without `slots_known`, the slots in `after`
     are only an estimate. `more_steps` means that the run's first plan does not lead all the way to `after`.
+    A run stops after its takeovers if there are `unlisted` members, which the topology omits.
     """
 
     before: Places
@@ -109,6 +110,7 @@ class Forecast(NamedTuple):
     steps: tuple[Step, ...] = ()
     slots_known: bool = True
     more_steps: bool = False
+    unlisted: tuple[str, ...] = ()
 
     @property
     def changes_roles(self) -> bool:
@@ -126,8 +128,8 @@ class UpResult(NamedTuple):
     that were started. `moved` and `retired` (node names) are the work of `--rebalance`. For a dry run,
     `planned_moves` is what would move, and `open_slots` counts the open slots that would be finished first.
     `balanced` is set if the slots' contents were measured, and `repaired` if the run finished open slots or
-    reverted settings. A dry run has a `forecast`, unless its goal is only a mesh. `given_up` repeats the
-    `warnings` about redundancy that the run gives up.
+    reverted settings. A dry run has a `forecast`, or, for a mesh, the number of nodes already `joined`.
+    `given_up` repeats the `warnings` about redundancy that the run gives up.
     """
 
     topology: Topology
@@ -149,6 +151,7 @@ class UpResult(NamedTuple):
     balanced: BalanceTotals | None = None
     repaired: bool = False
     forecast: Forecast | None = None
+    joined: int | None = None
     given_up: tuple[Problem, ...] = ()
 
     @property

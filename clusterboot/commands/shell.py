@@ -91,6 +91,14 @@ class Shell:
             with process.guard_stderr():
                 render.problems.print_warnings(self.console(stderr=True), problems)
 
+    def annotate(self, warnings: Sequence[Problem]) -> None:
+        """Print warnings as annotations when running under GitHub Actions, unless quiet."""
+        if words.on_github() and not self.quiet:
+            with process.guard_stderr():
+                for problem in warnings:
+                    line = render.github.workflow_command("warning", problem.message, title=problem.code)
+                    print(line, file=sys.stderr)
+
     @staticmethod
     def add_job_summary(text: Callable[[int], str]) -> None:
         """Append Markdown to the job summary when running under GitHub Actions.

@@ -172,6 +172,8 @@ async def _connect_and_run(
 def _print_result(shell: Shell, result: UpResult, access: Access, status: Exit) -> None:
     # All other warnings were printed when they were found.
     shell.warn([problem for problem in result.warnings if words.is_routine(problem)])
+    if result.dry_run:
+        shell.annotate(result.given_up)
     shell.add_job_summary(lambda size: render.github.job_summary(result, max_bytes=size))
     connect = _connect_hint(result, access.credentials)
     shell.show(

@@ -16,7 +16,7 @@ from clusterboot.diagnosis.verdict import served_slots
 from clusterboot.errors import ClusterbootError, Exit, Interrupted, NodeFailed, OutOfTime, error_from
 from clusterboot.events import Looked, Note
 from clusterboot.forming.form import boost_skip_reason
-from clusterboot.forming.run import Run, forecast_for, result_so_far, warn_about_redundancy
+from clusterboot.forming.run import Run, forecast_for, result_so_far
 from clusterboot.forming.standstill import headline_problem, not_ready_reasons, out_of_time_error
 from clusterboot.goal.examine import Goal
 from clusterboot.nodes import borrowed
@@ -31,7 +31,6 @@ from clusterboot.observe.look import look_at
 from clusterboot.observe.survey import SMALL_CLUSTER
 from clusterboot.plan.contents import balance_totals
 from clusterboot.plan.open_slots import half_moved_slots
-from clusterboot.plan.steps import TakeOver
 from clusterboot.results import BoostReport, NodeRow, UpResult
 from clusterboot.safety.absent_nodes import with_status_first_hint
 from clusterboot.wire.ask import Asker, ask_or_raise, now
@@ -50,11 +49,7 @@ def preview(run: Run, goal: Goal) -> UpResult:
     reason = boost_skip_reason(run, goal)
     lowers = reason is None and bool(goal.plan.steps)
     owned = {view.name: view.me.slots for view in goal.views.primaries}
-    contents, forecast = run.rebalance.contents, forecast_for(run, goal)
-    if forecast.more_steps and any(isinstance(step, TakeOver) for step in goal.plan.steps):
-        # A real run warns after its takeovers, so compare with the cluster at that point.
-        members = {name: place for name, place in goal.target.places.items() if name in forecast.before}
-        warn_about_redundancy(run, forecast._replace(before=members))
+    contents, forecast = run.rebalance.contents, run.rebalance.takeover_forecast or forecast_for(run, goal)
     result = result_so_far(run, goal.full_plan)
     verdict = with_reasons(result.verdict, goal.judge, goal.views, run.away)
     verdict = with_memory_problems(verdict, goal.judge, goal.views)
@@ -69,6 +64,7 @@ def preview(run: Run, goal: Goal) -> UpResult:
         open_slots=len(half_moved_slots(goal.views)) if run.rebalance.has_stages else 0,
         balanced=balance_totals(owned, forecast.steps, contents) if contents and contents.keys else None,
         forecast=None if run.mesh_only else forecast,
+        joined=sum(node.name in forecast.before for node in nodes) if run.mesh_only else None,
     )
 
 

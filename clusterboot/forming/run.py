@@ -49,6 +49,7 @@ class NoRebalance:
     `has_stages`: the goal includes the stages, which move slots.
     `gone`: the IDs of the nodes that the user declared permanently lost.
     `taken_over`: the state of the cluster after replicas have replaced those nodes.
+    `takeover_forecast`: in a dry run, the outcome of replacing them and of the stages that follow.
     `contents`: what each slot contains, once that is known.
     `planned_moves`: the most recently measured moves.
     `unfinished`: during a stage, the problem that describes the remaining work.
@@ -63,6 +64,7 @@ class NoRebalance:
         self._run = run
         self.gone: frozenset[str] = frozenset()
         self.taken_over: UpResult | None = None
+        self.takeover_forecast: Forecast | None = None
         self.contents: SlotUsage | None = None
         self.planned_moves: tuple[PlannedMove, ...] = ()
         self.moved = MoveReport()
@@ -250,7 +252,7 @@ def accept_goal(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
     ids = {name: node_id for name, node_id in ids.items() if name not in run.rebalance.new_ids}
     raise_problems(mid_run_problems(ids, views, goal.refusals, acted=bool(run.actor.done)))
     if first and run.rebalance.has_work(goal):
-        warn_about_redundancy(run, forecast_for(run, goal))
+        warn_about_redundancy(run, run.topology, forecast_for(run, goal))
     covered = {problem.kind for problem in run.given_up} & {Kind.FEW_PRIMARIES}
     run.warn(problem for problem in run.rebalance.unfixed(goal.warnings) if problem.kind not in covered)
     if leaving.leavers:
@@ -279,11 +281,11 @@ def forecast_for(run: Run, goal: Goal) -> Forecast:
     return forecast_run(run.topology, goal, leavers, contents, rebalance=run.rebalance.has_stages)
 
 
-def warn_about_redundancy(run: Run, forecast: Forecast) -> None:
+def warn_about_redundancy(run: Run, topology: Topology, forecast: Forecast) -> None:
     """Say what the run gives up while the user can still stop it. A dry run says so only in its result."""
     from clusterboot.goal.redundancy import redundancy_warnings
 
-    run.given_up = tuple(redundancy_warnings(run.topology, forecast))
+    run.given_up = tuple(redundancy_warnings(topology, forecast))
     if not run.dry_run:
         run.warn(run.given_up)
 

@@ -17,7 +17,14 @@ from clusterboot.goal.primaries import more_primaries_hint, primaries_value
 from clusterboot.goal.situation import Situation
 from clusterboot.goal.stages import FRESH, slots_owned_and_wanted
 from clusterboot.nodes.versions import RdbFormats, failover_warnings, rdb_readable
-from clusterboot.plan.placement import Placement, Places, declared_primaries, declared_role, place_nodes
+from clusterboot.plan.placement import (
+    Placement,
+    Places,
+    declared_primaries,
+    declared_role,
+    few_primaries_warnings,
+    place_nodes,
+)
 from clusterboot.plan.shares import SlotsOrWeights, plan_moves, slot_shares
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.topology import Node, Topology
@@ -40,7 +47,12 @@ def _weak_placement(situation: Situation) -> Iterator[Problem]:
     if situation.rebalance and not situation.measured:
         receivers = {*situation.target.places}  # the best guess until the slots are measured
     for problem in situation.target.warnings:
-        if problem.kind is not Kind.NO_SLOTS or problem.node not in receivers:
+        if problem.kind is Kind.FEW_PRIMARIES:
+            # Without --rebalance, retiring primaries keep their slots, and so their votes.
+            places, leaving = situation.after_run.places, situation.topology.leaving
+            roles = [place.role for name, place in places.items() if place.slots or name not in leaving]
+            yield from few_primaries_warnings(roles.count("primary"))
+        elif problem.kind is not Kind.NO_SLOTS or problem.node not in receivers:
             yield problem
 
 

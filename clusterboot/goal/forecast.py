@@ -5,10 +5,9 @@ The first plan is not enough. A run plans again after each stage, and may then f
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 
-from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.goal.examine import Goal
 from clusterboot.goal.situation import current_places
 from clusterboot.goal.stages import FRESH, balances_by_contents, final_target, next_target, plan_stages
@@ -36,23 +35,42 @@ def forecast_run(
 ) -> Forecast:
     """Return the members before and after a run whose first goal is `goal`."""
     views = goal.views
-    before, down = _members(goal, leavers)
-    formed = {name: place for name, place in goal.target.places.items() if name in views}
-    takeovers = tuple(step for step in goal.plan.steps if isinstance(step, TakeOver))
-    # After its takeovers, a run stops if the topology lists a lost node, or omits a primary.
-    whole = formed.keys() >= {*topology.names, *goal.target.primary_of.values()}
-    if not (rebalance and whole and goal.target.slots == ALL_SLOTS):
-        if not whole:
-            formed = {name: place for name, place in formed.items() if name in before}
+    names = {id_: name for name, id_ in goal.judge.ids.items()}
+    before, down = _members(views, names | {leaver.id: leaver.name for leaver in leavers})
+    formed = {**goal.target.places}
+    if not rebalance:
         absent = {name: FRESH if name in down else before[name] for name in before if name not in formed}
-        return Forecast(before, formed | absent, down, takeovers)
-    current = fixed_places(topology, formed) if takeovers else current_places(topology, views)[0]
+        return Forecast(before, formed | absent, down)
+    current = current_places(topology, views)[0]
     after, steps = _play_stages(topology, current, views, contents or SlotUsage(topology.balance, {}))
     listed = apply_steps(formed, chain(*goal.stages))
-    after = {name: place for name, place in after.items() if name not in topology.leaving}
     known = contents is not None or not balances_by_contents(topology, views)
-    more = bool(takeovers) or not known or any(listed[name] != place for name, place in after.items())
-    return Forecast(before, after, down, (*takeovers, *steps), slots_known=known, more_steps=more)
+    more = not known or any(listed[name] != place for name, place in after.items())
+    return Forecast(before, after, down, steps, slots_known=known, more_steps=more)
+
+
+def forecast_takeover(
+    topology: Topology, views: Views, names: Mapping[str, str], takeovers: Sequence[TakeOver]
+) -> Forecast:
+    """Return the members before and after a run that begins with `takeovers`.
+
+    `topology` includes the retiring members, and `views` also the unlisted ones. `names` has the names of the
+    members that do not answer, by ID.
+    """
+    before, down = _members(views, names)
+    places = apply_steps(before, takeovers)
+    places |= {name: FRESH for name in down if not places[name].slots}
+    gone = {*topology.gone, *map(names.get, topology.gone)}
+    unlisted = tuple(name for name in before if name not in topology.names and name not in gone)
+    # The run continues only if the topology lists exactly the working members, and these own all the slots.
+    if unlisted or {*topology.names} - views.keys() or any(places[name].slots for name in down):
+        return Forecast(before, places, down, tuple(takeovers), unlisted=unlisted)
+    current = fixed_places(topology, {name: places[name] for name in topology.names if name in places})
+    if current.keys() - views.keys():  # a replica still follows a lost node
+        return Forecast(before, places, down, tuple(takeovers))
+    after, steps = _play_stages(topology, current, views, SlotUsage(topology.balance, {}))
+    known = not balances_by_contents(topology, views)
+    return Forecast(before, after, down, (*takeovers, *steps), slots_known=known, more_steps=True)
 
 
 def forecast_roll(planned: RollResult) -> Forecast:
@@ -63,16 +81,11 @@ def forecast_roll(planned: RollResult) -> Forecast:
     return Forecast(before, apply_steps(before, failovers), steps=failovers, slots_known=not emptied)
 
 
-def _members(goal: Goal, leavers: Sequence[Leaver]) -> tuple[dict[str, Place], frozenset[str]]:
+def _members(views: Views, known_names: Mapping[str, str]) -> tuple[dict[str, Place], frozenset[str]]:
     """Return the current places of all members, and the members that are down. Fresh nodes are left out."""
-    views = goal.views
     absent = {peer.id: peer for peer in views.lines if not (peer.id in views.name_by_id or peer.handshake)}
     names = {id_: peer.address if peer.ip else id_ for id_, peer in absent.items()}
-    names |= {id_: name for name, id_ in goal.judge.ids.items()}
-    names |= {leaver.id: leaver.name for leaver in leavers}
-    for step in goal.plan.steps:
-        if isinstance(step, TakeOver) and step.node in views:
-            names[views[step.node].me.primary_id or ""] = step.peer
+    names |= known_names
     # A node that came back empty has the name of the member that it was.
     names = {id_: id_ if name in views else name for id_, name in names.items()} | {**views.name_by_id}
     lines = [view.me for view in views.values() if len(view.peers) > 1 or view.me.slots]
@@ -89,21 +102,24 @@ def _members(goal: Goal, leavers: Sequence[Leaver]) -> tuple[dict[str, Place], f
 def _play_stages(
     topology: Topology, current: Places, views: Views, contents: SlotUsage
 ) -> tuple[Places, tuple[Step, ...]]:
-    """Return the places after all stages of --rebalance, and the steps that lead there."""
+    """Return the places of the nodes that stay after --rebalance, and the steps that lead there."""
     formats = mixed_formats(views)
     done: list[Step] = []
+    retiring = bool(topology.leaving or topology.gone)
     for _ in range(_MAX_STAGES):
         final = final_target(topology, current, formats, rebalance=True)
         # As in a real run, new nodes join and the first stage follows without a new plan.
         places = next_target(topology, current, final).places
         if not (stages := plan_stages(topology, current, final, (), views, contents)):
-            break
+            if not retiring:
+                break
+            stages, retiring = ((),), False  # removing members changes no place, but a new plan follows
         # Each failover is a stage, but planning again after each would be slow for hundreds of shards.
         stage = [step for step in chain(*stages) if isinstance(step, Failover)] or stages[0]
         places = apply_steps(places, stage)
         current = fixed_places(topology, places)
         done += stage
-    return places, tuple(done)
+    return {name: place for name, place in places.items() if name not in topology.leaving}, tuple(done)
 
 
 def fixed_places(topology: Topology, places: Places) -> dict[str, Place]:
@@ -131,6 +147,11 @@ def apply_steps(before: Places, steps: Iterable[Step]) -> dict[str, Place]:
             case Failover(node, peer):
                 shard = [name for name, place in places.items() if peer in (name, place.primary)]
                 places |= {**dict.fromkeys(shard, Place("replica", node)), node: places[peer]}
+            case TakeOver(node):
+                # The step's `peer` may by now be the name of an empty server at the lost primary's address.
+                lost = places[node].primary or node
+                shard = [name for name, place in places.items() if place.primary == lost]
+                places |= {**dict.fromkeys(shard, Place("replica", node)), lost: FRESH, node: places[lost]}
             case Replicate(node, primary):
                 shard = [name for name, place in places.items() if node in (name, place.primary)]
                 places |= dict.fromkeys(shard, Place("replica", primary))

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 from clusterboot.base.addresses import is_loopback
 from clusterboot.base.command_lines import REBALANCE
-from clusterboot.base.slots import SLOT_COUNT, allot_slots
+from clusterboot.base.slots import allot_slots, union
 from clusterboot.base.wording import count_of, inflect, join_few
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.goal.forecast import fixed_places
@@ -33,8 +33,9 @@ def redundancy_warnings(topology: Topology, forecast: Forecast) -> Iterator[Prob
         name: place for name, place in forecast.before.items() if {name, place.primary or name} <= listed
     }
     before = {name: place for name, place in before.items() if name not in forecast.down}
-    # Unless each slot has exactly one owner, the cluster is still forming or is failing over.
-    if sum(len(place.slots) for place in before.values()) != SLOT_COUNT:
+    served = sum(len(place.slots) for place in before.values())
+    # Unless each assigned slot has exactly one working owner, the cluster is failing over.
+    if not served or served != len(union(place.slots for place in forecast.before.values())):
         return
     for rule, purpose in _RULES.items():
         if problem := rule(topology, before, forecast.after):

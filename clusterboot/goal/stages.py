@@ -192,9 +192,12 @@ def next_target(topology: Topology, current: Places, final: FinalTarget) -> Plac
     served = union(place.slots for place in current.values())
     at_end = final.placement.places
     replaces = {new: old for old, new in final.successors.items()}
-    unserved = {
-        replaces.get(name, name): place.slots - served for name, place in at_end.items() if place.slots
-    }
+    unserved: dict[str, Slots] = {}
+    for name, place in at_end.items():
+        if place.slots:
+            # Replicas are promoted only once all slots are served, so their primary gets their share.
+            owner = replaces.get(name) or current.get(name, FRESH).primary or name
+            unserved[owner] = unserved.get(owner, NO_SLOTS) | (place.slots - served)
     places: dict[str, Place] = {}
     for node in topology.nodes:
         name = node.name

@@ -264,17 +264,22 @@ def _assign_replicas(
     return primary_of | spread.assign_replicas(free, chosen, Counter(primary_of.values()), preferred, formats)
 
 
+def few_primaries_warnings(count: int) -> Iterator[Problem]:
+    """Yield a warning if `count` primaries are too few for an automatic failover."""
+    if count < 3:
+        few = count_of(count, "primary", "primaries")
+        message = f"with only {few}, there is no majority to approve a failover when one fails."
+        hint = "use at least three primaries if the cluster must survive the loss of one"
+        yield warning("few-primaries", message, hint=hint, kind=Kind.FEW_PRIMARIES)
+
+
 def _warnings(
     topology: Topology, slots: Mapping[str, Slots], primary_of: Mapping[str, str], formats: RdbFormats
 ) -> Iterator[Problem]:
     """Yield warnings about a valid but weak placement. `slots` is by primary, `primary_of` by replica."""
     nodes = {node.name: node for node in topology.nodes}
     primaries = [name for name in nodes if name not in primary_of]
-    if len(primaries) < 3:
-        few = count_of(len(primaries), "primary", "primaries")
-        message = f"with only {few}, there is no majority to approve a failover when one fails."
-        hint = "use at least three primaries if the cluster must survive the loss of one"
-        yield warning("few-primaries", message, hint=hint, kind=Kind.FEW_PRIMARIES)
+    yield from few_primaries_warnings(len(primaries))
     if slotless := [name for name in primaries if not slots.get(name) and nodes[name].slots is None]:
         senders = {formats.get(name) for name in primaries if slots.get(name)}
         old = [

@@ -23,8 +23,9 @@ from clusterboot.control.act import command_for
 from clusterboot.diagnosis.verdict import Judge, served_slots
 from clusterboot.errors import Exit, NodeFailed, Problem, Refused, refusal, usage_error, warning
 from clusterboot.events import Note, Phase, StepDone
-from clusterboot.forming.run import Run, result_so_far
+from clusterboot.forming.run import Run, result_so_far, warn_about_redundancy
 from clusterboot.goal.examine import Goal
+from clusterboot.goal.forecast import apply_steps, forecast_takeover
 from clusterboot.moves.claims import send_meet
 from clusterboot.nodes import lost_primaries
 from clusterboot.nodes.addressing import possible_addresses
@@ -83,6 +84,7 @@ class TakeoverStage:
             if run.dry_run:
                 emptied = newer_replica_problems(self._last_look.views)
                 run.warn(problem._replace(exit=Exit.DONE) for problem in emptied)
+                self._publish_forecast(steps)
             return self._publish_goal(steps)
         if not self._lost_primaries():
             shown = [given if given in self._names else mask_node(given) for given in named]
@@ -313,6 +315,28 @@ class TakeoverStage:
             if serving and served and not view.state_ok:
                 return f"{name} does not serve clients yet"
         return None
+
+    def _publish_forecast(self, steps: Sequence[TakeOver]) -> None:
+        """Predict the whole run. Unlike the goal, this includes the retiring and the unlisted members."""
+        run, listed, members = self._run, self._topology, self._members()
+        retired = {id_: entry for entry in listed.retire for id_ in self._find_node(entry.id or entry.name)}
+        leaving = {
+            name: (retired[view.id].node or Node(name, view.ip, view.me.port))._replace(name=name)
+            for name, view in members.items()
+            if view.id in retired and name not in listed.names
+        }
+        gone = {id_: entry.name for id_, entry in retired.items() if id_ not in members.name_by_id}
+        gone |= self._gone
+        nodes = (*listed.nodes, *leaving.values())
+        topology = listed._replace(nodes=nodes, leaving=frozenset(leaving), gone=frozenset(gone))
+        views = self._last_look.views.only({*listed.names, *members})
+        away = away_node_ids(listed, views, {*listed.names} - views.keys(), run.fleet.ip)
+        forecast = forecast_takeover(topology, views, {id_: name for name, id_ in away.items()} | gone, steps)
+        run.rebalance.takeover_forecast = forecast
+        if forecast.more_steps:
+            # A real run warns after its takeovers, so compare with the cluster at that point.
+            taken_over = apply_steps(forecast.before, steps)
+            warn_about_redundancy(run, topology, forecast._replace(before=taken_over))
 
     def _publish_goal(self, steps: Sequence[TakeOver] = ()) -> Goal:
         """Return the goal of a run that stops here: the current members, with `steps` applied."""

@@ -18,7 +18,8 @@ _NOUNS = (("node", "nodes"), ("primary", "primaries"), ("replica", "replicas"))
 def headline(result: UpResult) -> str:
     """Return the shape of the cluster or, for a dry run, how it would change."""
     if result.forecast is None:
-        return cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
+        before = "" if result.joined in (None, len(result.topology.nodes)) else f"{result.joined} → "
+        return before + cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
     return summary(result.forecast)
 
 

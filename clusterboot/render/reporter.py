@@ -265,7 +265,9 @@ class LogReporter(RunReporter):
             self._write_command("group", self.title())
             self._write_line(self.title())
         elif isinstance(event, events.Planned):
-            self._write_line(f"plan: {words.count_steps(event.plan.steps) or 'nothing is missing'}")
+            # An empty plan says nothing yet, because measuring the slots may still lead to moves.
+            if event.plan.steps:
+                self._write_line(f"plan: {words.count_steps(event.plan.steps)}")
         elif isinstance(event, events.Note):
             # A run repeats its notes in every round, but a log needs each one only once.
             if self.note and self.note not in self._notes:

@@ -136,6 +136,9 @@ def _add_changes(page: Page, result: results.UpResult, finished: str) -> None:
     plan_text.add_steps(page, plan, result.planned_moves, big=len(topology.nodes) > tables.MAX_NODES)
     if result.forecast and result.forecast.more_steps:
         page.line("  further steps are planned during the run")
+    if result.forecast and result.forecast.unlisted:
+        names = words.join_names([*map(words.node_label, result.forecast.unlisted)], 5)
+        page.line((f"  the run then stops, unless you list {names} under 'nodes' or 'retire'", WARN), hang=4)
 
 
 def status(page: Page, result: results.StatusResult, *, watched: bool = False) -> None:

@@ -8,9 +8,12 @@ import pytest
 
 from clusterboot.base.deadline import Deadline
 from clusterboot.errors import Refused
+from clusterboot.forming.final_result import preview
 from clusterboot.forming.request import UpRequest
 from clusterboot.forming.run import Run, accept_goal, goal_for
+from clusterboot.render.forecast import headline
 from tests.forming.model import Fleet
+from tests.goal.live_clusters import add, file, running
 from tests.models.world import build, node, topology
 
 
@@ -28,3 +31,13 @@ async def test_a_run_that_is_stuck_sends_no_meet_to_a_loopback_address() -> None
     with pytest.raises(Refused) as refused:
         accept_goal(run, goal, stuck=True)
     assert [problem.code for problem in refused.value.problems] == ["loopback-among-others"]
+
+
+async def test_a_dry_run_that_only_meets_counts_the_nodes_before_and_after() -> None:
+    world = running(3, 1)
+    add(world, "a", "b")
+    request = UpRequest(
+        file(world, world.servers), Fleet("ab"), lambda event: None, Deadline(10), mesh_only=True
+    )
+    run = Run(request, dry_run=True)
+    assert headline(preview(run, accept_goal(run, goal_for(run, world.views())))) == "6 → 8 nodes"

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from clusterboot.base.slots import NO_SLOTS, Slots
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots
 from clusterboot.goal.examine import examine
 from clusterboot.goal.forecast import forecast_run
 from clusterboot.goal.redundancy import redundancy_warnings
@@ -47,6 +47,13 @@ def test_a_new_node_that_is_listed_first_does_not_take_over():
     forecast, _ = predict(world, top)
     assert forecast.after["a"].primary == "p1-1"
     assert not forecast.more_steps
+
+
+def test_the_plan_that_follows_a_removal_is_announced():
+    world, top = changed(shape=(1, 1), new="a b", leave="p1-1", primaries=1, replicas=0, b=P)
+    forecast, _ = predict(world, top)
+    run_rebalance(world, top)
+    check(world, top, forecast)
 
 
 def check(world, top, forecast):
@@ -167,6 +174,24 @@ def test_a_primary_without_slots_does_not_count_for_a_failover():
     _, [warning] = predict(*changed(shape=(3, 0), replicas=0, p1={"slots": NO_SLOTS}))
     assert warning.code == "few-primaries"
     assert "undo this change" in warning.hint
+
+
+@pytest.mark.parametrize("change", [{"primaries": 6}, {"shape": (1, 1), "new": "a", "primaries": 3}])
+def test_unassigned_slots_hide_neither_the_outcome_nor_its_warning(change):
+    world, top = changed(**change)
+    world["p1"].slots = Slots.parse("0-99")
+    assert assess(world, top)[0].target.slots == ALL_SLOTS, "no stage starts until the cluster is Ready"
+    forecast, [warning] = predict(world, top)
+    assert warning.code == "replicas-given-up"
+    run_rebalance(world, top)
+    check(world, top, forecast)
+
+
+@pytest.mark.parametrize(("primaries", "warnings"), [(3, []), (2, ["with only 2 primaries"])])
+def test_a_retiring_primary_counts_until_it_is_drained(primaries, warnings):
+    adopted, _ = assess(*changed(shape=(primaries, 1), leave="p1"), rebalance=False)
+    few = [problem for problem in adopted.target.warnings if problem.code == "few-primaries"]
+    assert [problem.message.partition(",")[0] for problem in few] == warnings
 
 
 @examples(150)

@@ -10,10 +10,13 @@ from pathlib import Path
 import pytest
 
 from clusterboot import render
+from clusterboot.base.deadline import Deadline
+from clusterboot.commands.connect import Access
 from clusterboot.commands.shell import Shell
+from clusterboot.commands.up import _print_result
 from clusterboot.disk.log import LogFile
 from clusterboot.errors import Exit, Location, Problem
-from clusterboot.events import Note, Phase, Warned
+from clusterboot.events import Note, Phase, Planned, Warned
 from clusterboot.render import github, live
 from clusterboot.render.page import console
 from clusterboot.render.words import CiSafeStream
@@ -169,3 +172,19 @@ def test_no_json_has_a_command_to_a_runner_and_it_is_the_same_document(tmp_path:
     line = (tmp_path / "log").read_text()
     assert json.loads(line)["reply"] == " ".join(MARKED)
     assert not re.search(r"##\w*\[", line)
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+def test_a_dry_run_annotates_what_it_gives_up(
+    actions: Path, capsys: pytest.CaptureFixture[str], dry_run: bool
+) -> None:
+    """A real run has already done so while it ran."""
+    result = FORMED._replace(dry_run=dry_run, given_up=(Problem("few-primaries", "too few"),))
+    _print_result(Shell(), result, Access(result.topology, {}, Deadline()), Exit.DONE)
+    assert ("::warning title=few-primaries::too few" in capsys.readouterr().err) == dry_run
+
+
+def test_an_empty_plan_is_not_logged_because_moves_may_follow(capsys: pytest.CaptureFixture[str]) -> None:
+    with live.reporter(console(stderr=True)) as report:
+        report(Planned(FORMED.target, FORMED.plan._replace(steps=())))
+    assert capsys.readouterr().err == ""

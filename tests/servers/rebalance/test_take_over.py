@@ -76,6 +76,25 @@ def test_replicas_take_over_after_the_loss_of_most_primaries(start: Start, serve
     assert "fail" not in seven.ok(2, "CLUSTER", "NODES")
 
 
+def test_a_dry_run_includes_retiring_and_unlisted_members(start: Start) -> None:
+    six = start(6, node_timeout=1000, extra=NO_DELAY)
+    form_shards(six)
+    for index in (0, 1):
+        six.servers.kill(index)
+    options = ("--rebalance", *take_over(six, 0, 1))
+    _, _, c, heir_of_a, heir_of_b, heir_of_c = six.addresses
+    shown = " ".join(six.up(six.file(nodes=[c, heir_of_b, heir_of_c]), *options, "--dry-run").out.split())
+    assert f"{heir_of_a} replica primary" in shown
+    assert f"stops, unless you list {heir_of_a}" in shown
+    assert "removed" not in shown
+    file = six.file(nodes=six.addresses[3:], retire=[six.id(2)], replicas=0)
+    dry, ended = (six.up(file, *options, "-o", "json", *more).json() for more in (["--dry-run"], []))
+    slots = {node["name"]: node["slots"] for node in ended["nodes"]}
+    assert {node["name"]: node["slots"] for node in dry["after"]} == slots
+    assert [warning["code"] for warning in dry["warnings"]] == ["replicas-given-up"]
+    assert dry["warnings"][0] in ended["warnings"]
+
+
 @pytest.mark.parametrize("server_kind", ["redis70"], indirect=True)
 def test_a_replica_takes_over_when_all_nodes_but_its_primary_return(start: Start, server_kind: str) -> None:
     six = start(6, kind=server_kind, node_timeout=1000, extra=[*NO_DELAY, *AOF])
