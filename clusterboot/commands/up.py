@@ -58,10 +58,8 @@ def up(
     _check_options(take_over, spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only)
     access = load_access(file, options, strategy, _check_slots if rebalance else lambda topology: None)
     if rebalance:
-        note_default_file(shell.note, file, access.topology)
+        _prepare_rebalance(shell, file, access, options)
     warnings, spawned, save_value, record_added = access.warnings, None, None, None
-    if rebalance and options.timeout is None:
-        limit_only_stalls(access.deadline)
     if spawn:
         from clusterboot.commands.spawn import start_servers
 
@@ -100,6 +98,12 @@ def up(
     status = Exit.MISSING if exit_code and result.had_work else Exit.DONE
     _print_result(shell, result, access, status)
     return status
+
+
+def _prepare_rebalance(shell: Shell, file: Path, access: Access, options: ConnectOptions) -> None:
+    note_default_file(shell.note, file, access.topology)
+    if options.timeout is None:
+        limit_only_stalls(access.deadline)
 
 
 def _check_options(take_over: Sized, *, spawn: bool, dry_run: bool, rebalance: bool, mesh_only: bool) -> None:
