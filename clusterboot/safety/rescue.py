@@ -83,10 +83,8 @@ def merged_cluster_problems(
     """
     if not at_risk:
         return
-    cli = {
-        name: redis_cli_line(view.ip, peer_port(view, tls=tls is not None), auth, tls)
-        for name, view in others.items()
-    }
+    ports = {name: peer_port(view, tls=tls is not None) for name, view in others.items()}
+    cli = {name: redis_cli_line(view.ip, ports[name], auth, tls) for name, view in others.items()}
     unheld = held_syncs.unheld_nodes(ours.values())
     unheld_others = held_syncs.unheld_nodes(others.values())
     remedy: Remedy

@@ -163,7 +163,7 @@ def test_a_plain_port_and_a_tls_port_are_told_apart(mutual: Secured) -> None:
     file.write_text(f"version: 1\nnodes: ['localhost:{mutual.tls[0]}']\n")
     (problem,) = problems(run("up", file, "-o", "json", exit=5))
     assert problem["code"] == "connection-lost"
-    assert "a TLS port if the topology has no 'tls'" in problem["hint"]
+    assert "add 'tls: {ca: ca.pem}'" in problem["hint"]
 
 
 def test_files_that_cannot_be_used_are_named_before_connecting(pki: Pki, tmp_path: Path) -> None:
