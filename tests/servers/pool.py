@@ -232,8 +232,12 @@ class Nodes:
                 run(*words, exit=None, module="tests.servers.drivers.short_waits")
                 continue
             assert (program, words[0], words[2]) == ("redis-cli", "-h", "-p"), command
+            # This client has no TLS, so it uses the same server's plain port.
+            plain_ports = {str(tls): plain for plain, tls in self.servers.tls_ports.items()}
+            port = plain_ports[words[3]] if "--tls" in words else words[3]
+            name = next(index for index, word in enumerate(words) if word.isupper())
             with suppress(ConnectionError):  # SHUTDOWN
-                call(f"{words[1]}:{words[3]}", *words[4:])
+                call(f"{words[1]}:{port}", *words[name:])
 
     def follow(self, file: Path, limit: int = 5) -> None:
         """Follow the first problem that `status` reports until the cluster is Ready, up to `limit` times."""

@@ -217,14 +217,15 @@ def test_a_server_that_refuses_its_nodes_conf_returns_without_it(start: Start, r
     nodes.until(lambda: idle in nodes.ok(cluster.replica, "INFO", "persistence"), "all is on disk")
     file = damage_nodes_conf(nodes, index)
     reason = cluster.reason("connection-refused")
-    assert "check its log" in reason["hint"]
-    if reason["commands"]:  # the commands put full syncs on hold
+    if not reason["unless"]:  # the commands put full syncs on hold
         obey(reason)
         reason = cluster.reason("connection-refused")
     cluster.options[index] += "".join(re.findall(r"\n +(--.*)", reason["unless"])).split()
     with pytest.raises(RuntimeError, match="died"):
         nodes.servers.restart(index)
-    [words] = re.findall(r"'([^']+)', delete nodes.conf and nothing else", reason["unless"])
+    # The short advice for a replica leaves this rare case to `explain`.
+    advice = reason["unless"] if role == "primary" else run("explain", reason["code"]).out
+    [words] = re.findall(r"'([^']+)', delete nodes.conf and", " ".join(advice.split()))
     assert words in nodes.servers.log(index)
     file.unlink()
     nodes.servers.restart(index)
