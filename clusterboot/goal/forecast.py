@@ -115,7 +115,9 @@ def _play_stages(
                 break
             stages, retiring = ((),), False  # removing members changes no place, but a new plan follows
         # Each failover is a stage, but planning again after each would be slow for hundreds of shards.
-        stage = [step for step in chain(*stages) if isinstance(step, Failover)] or stages[0]
+        # The first one does need a new plan, in which the nodes that have just joined may take over.
+        failovers = [step for step in chain(*stages) if isinstance(step, Failover)]
+        stage = failovers if failovers and done else stages[0]
         places = apply_steps(places, stage)
         current = fixed_places(topology, places)
         done += stage

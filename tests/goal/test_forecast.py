@@ -56,6 +56,14 @@ def test_the_plan_that_follows_a_removal_is_announced():
     check(world, top, forecast)
 
 
+def test_a_new_node_may_take_over_after_another_shard_has_failed_over():
+    world, top = changed(new="a", leave="p2", p1=R, p1_1=P)
+    top = top._replace(nodes=(top.nodes[-1], *top.nodes[:-1]))
+    forecast, _ = predict(world, top)
+    run_rebalance(world, top)
+    check(world, top, forecast)
+
+
 def check(world, top, forecast):
     announced = {name: (place.primary, place.slots) for name, place in forecast.after.items()}
     assert announced == {name: (world[name].primary, world[name].slots) for name in top.names}
