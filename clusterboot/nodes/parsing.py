@@ -109,9 +109,19 @@ def silent_ids(reply: str) -> set[str]:
 
     `reply` is a reply to CLUSTER NODES.
     """
-    # This approximates the server's clock, because the server pings some node every second.
-    latest = max((int(time) for times in _PING_PONG.findall(reply) for time in times[1:]), default=0)
-    return {id_ for id_, sent, _ in _PING_PONG.findall(reply) if 0 < int(sent) < latest - _MAX_PONG_MS}
+    overdue = _server_time(reply) - _MAX_PONG_MS
+    return {id_ for id_, sent, _ in _PING_PONG.findall(reply) if 0 < int(sent) < overdue}
+
+
+def recently_heard_ids(reply: str) -> set[str]:
+    """Return the IDs of the nodes that have just sent a pong, according to CLUSTER NODES."""
+    recently = _server_time(reply) - _MAX_PONG_MS
+    return {id_ for id_, _, pong in _PING_PONG.findall(reply) if int(pong) >= recently}
+
+
+def _server_time(reply: str) -> int:
+    """Approximate the server's clock, in milliseconds. This works because it pings some node every second."""
+    return max((int(time) for times in _PING_PONG.findall(reply) for time in times[1:]), default=0)
 
 
 def never_answered_ids(reply: str) -> set[str]:

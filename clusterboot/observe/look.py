@@ -17,18 +17,16 @@ from clusterboot.base.wording import duration, join_few
 from clusterboot.errors import Lasting, NodeFailed, Problem
 from clusterboot.events import Note, Reporter
 from clusterboot.keys.key_copies import with_copy_of, with_shard_keys
-from clusterboot.nodes import parsing
 from clusterboot.nodes.views import View, Views, group_pairs
+from clusterboot.observe.silent_peers import disconnect_silent_peers
 from clusterboot.observe.survey import SMALL_CLUSTER, survey
 from clusterboot.safety import rescue
-from clusterboot.wire.ask import CLUSTER_NODES, FIRST_QUERIES, Asker, as_text, ask_all, now
+from clusterboot.wire.ask import CLUSTER_NODES, FIRST_QUERIES, Asker, ask_all, now
 from clusterboot.wire.replies import Rejected, permission_problem, slow_reply_problem
 
 # Max CLUSTER NODES replies in flight. This limits memory use: a reply of 1,000 lines is 110 kB.
 MAX_FULL_REPLIES = 32
 _MAX_FIRST_REPLIES = 512
-# Max seconds to find out which nodes do not answer their peers' pings.
-_PINGS_SECONDS = 0.3
 
 # The progress text for each cause in Cause.MAY_CLEAR.
 _WAIT_REASONS = {
@@ -185,34 +183,12 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
 
     look = await look_with(names, view)
     views = await _with_default_users(fleet, look.views, until)
-    silent = any(problem.cause is Cause.SILENT for problem in look.away.values())
-    if silent and len(views) <= SMALL_CLUSTER and (until is None or now() + _PINGS_SECONDS < until):
-        views = await _disconnect_silent_peers(fleet, views)
+    silent = sum(problem.cause is Cause.SILENT for problem in look.away.values())
+    if silent and len(views) <= SMALL_CLUSTER:
+        views = await disconnect_silent_peers(fleet, views, silent, inf if until is None else until)
     if any(view.key_count for view in views.values()):
         views = await with_copy_of(fleet, await with_shard_keys(fleet, views))
     return look._replace(views=views, seconds=seconds)
-
-
-async def _disconnect_silent_peers(fleet: Asker, views: Views) -> Views:
-    """Return the views with the links to silent nodes marked as disconnected.
-
-    A node is silent if it answers neither clusterboot nor its peers' pings. The peers keep listing the link
-    as connected for up to cluster-node-timeout.
-    """
-
-    async def ask(name: str) -> str:
-        with suppress(NodeFailed, TimeoutError):
-            async with asyncio.timeout(_PINGS_SECONDS):
-                return as_text((await fleet.ask(name, CLUSTER_NODES))[0])
-        return ""
-
-    def updated(view: View, reply: str) -> View:
-        view = replace(view, peers=parsing.with_disconnected(view.peers, lost))
-        return replace(view, last_heard={**parsing.last_pong_times(reply, view), **view.last_heard})
-
-    replies = await asyncio.gather(*map(ask, views))
-    lost = set().union(*map(parsing.silent_ids, replies)) - views.name_by_id.keys()
-    return Views(zip(views, map(updated, views.values(), replies), strict=True))
 
 
 async def _with_default_users(fleet: Asker, views: Views, until: float | None) -> Views:

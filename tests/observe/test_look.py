@@ -7,7 +7,7 @@ import pytest
 from clusterboot.diagnosis.verdict import served_suffix
 from clusterboot.observe.look import look_at
 from clusterboot.operations.status import status
-from clusterboot.wire.ask import now
+from clusterboot.wire.ask import ANSWER_SECONDS, now
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.forming.model import NAMES, TOPOLOGY, Fleet, play, up
 from tests.models.scripted import Act
@@ -20,9 +20,27 @@ def formed() -> Fleet:
     return fleet
 
 
-@pytest.mark.parametrize(("pinged", "told"), [(9_000, ", 8,192 slots not served"), (0, "")])
-def test_a_node_that_answers_neither_clusterboot_nor_pings_serves_no_slots(pinged: int, told: str) -> None:
-    """The other nodes keep their links to it, and report it as failing only after cluster-node-timeout."""
+NOT_SERVED = ", 8,192 slots not served"
+# The last ping and pong, at 20,000 ms on the servers' clock.
+NOT_PINGED, OVERDUE, ANSWERED = "0 8000", "9000 8000", "0 20000"
+
+
+@pytest.mark.parametrize(
+    ("times", "told"),
+    [
+        ([OVERDUE], NOT_SERVED),
+        ([NOT_PINGED, NOT_PINGED, "19000 8000", OVERDUE], NOT_SERVED),
+        ([ANSWERED, OVERDUE], ""),
+        ([NOT_PINGED, ANSWERED, OVERDUE], ""),
+        ([NOT_PINGED], ""),
+    ],
+    ids=["paused", "pinged late", "running", "heard late", "never pinged"],
+)
+def test_a_node_that_answers_neither_clusterboot_nor_pings_serves_no_slots(times, told) -> None:
+    """The other nodes keep their links to it, and report it as failing only after cluster-node-timeout.
+
+    `times` is what they report in each second after clusterboot has given up on it.
+    """
     fleet = formed()
     look = fleet._do
 
@@ -30,13 +48,13 @@ def test_a_node_that_answers_neither_clusterboot_nor_pings_serves_no_slots(pinge
         reply = look(name, command)
         if command != ("CLUSTER", "NODES") or not isinstance(reply, str):
             return reply
-        lines = reply.splitlines()
-        sent = [pinged if line.startswith(fleet.nodes["a"].id) else 0 for line in lines]
+        current = times[min(max(0, int(now() - 1000 - ANSWER_SECONDS)), len(times) - 1)]
         return "\n".join(
-            line.replace(" 0 0 ", f" {time} 20000 ") for line, time in zip(lines, sent, strict=True)
+            line.replace(" 0 0 ", f" {current if line.startswith(fleet.nodes['a'].id) else ANSWERED} ")
+            for line in reply.splitlines()
         )
 
-    fleet._do = with_times  # type: ignore[method-assign]
+    fleet._do = with_times
     fleet.then("a", *[Act("silence")] * 9)
     verdict = play(lambda report: status(TOPOLOGY, fleet, 60.0)).ended.verdict
     assert [reason.code for reason in verdict.reasons] == ["not-answering"]
