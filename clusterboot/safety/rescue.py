@@ -247,7 +247,7 @@ def _election_problems(
         primaries = count_of(total, "primary", "primaries")
         reason = f"{len(gone)} of {primaries} cannot vote, so no replica is elected"
     dead = [_name_of(primary, names) for primary in stuck]
-    message = f"{with_verb(dead, 'is')} gone. {reason}."
+    message = f"{with_verb(dead, 'is')} not responding. {reason}."
     remedy = _promote_or_start_remedy(stuck, views, names)
     if all(name in paused for name in dead):  # a paused process still has all its keys
         remedy["server_steps"] = join_steps(resume_step(dead), remedy.get("server_steps") or "")
@@ -301,7 +301,8 @@ def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: M
 
 def _failover_pending_problem(gone: Sequence[str], successors: Sequence[View]) -> Problem:
     names, wait = [successor.name for successor in successors], duration(2 * successors[0].node_timeout + 2)
-    message = f"{with_verb(gone, 'is')} gone, and {join_few(names)} should take over within about {wait}."
+    message = f"{with_verb(gone, 'is')} not responding, "
+    message += f"and {join_few(names)} should take over within about {wait}."
     hint = f"do not start any server yet. Wait for the failover, then {RERUN_STATUS}"
     return urgent_problem("failover-pending", message, gone[0], names[0], hint, lasting=Lasting.TRANSIENT)
 

@@ -136,6 +136,7 @@ def test_the_message_says_where_the_keys_of_a_primary_are() -> None:
 def test_paused_primaries_are_resumed_rather_than_taken_over() -> None:
     world = shards("ab")
     [problem] = urgent_problems(living(world), ids(world, "ab"), dict.fromkeys("ab", PAUSED))
+    assert problem.message.startswith("a and b are not responding.")
     assert problem.advice.startswith("1. resume a and b ")
 
 
