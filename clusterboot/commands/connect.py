@@ -30,13 +30,15 @@ DEFAULT_FILE = Path("topology.yaml")
 # These arguments count as addresses:
 #   - anything that ends in a port
 #   - an IP address without a port
+#   - user:password@host
 #   - a URL (Path keeps only one of its two slashes)
 #   - an address from CLUSTER NODES that includes a hostname
 #   - an address followed by a client's options, which may include a password
 # Anything else that contains a / is a file. Adjacent parts of the pattern do not overlap, so matching takes
 # linear time.
 _PORT = r"(?:[^/]*[A-Za-z])?[^A-Za-z/:：]*[:：][^A-Za-z/\d]*\d[^A-Za-z/]*"
-_WITH_LOGIN = r".*@[\w.-]+:\d+|[^/:]*:.*@[\d.]+"  # an exception, because a password may contain a /
+# An exception, because a password may contain a /.
+_WITH_LOGIN = r".*@[\w.-]+:\d+|[^/:]*:.*@[\w.:\[\]-]++(?<!\.yaml)(?<!\.yml)(?:/\d*)?"
 _ADDRESS = rf"{_PORT}|{_WITH_LOGIN}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*|[^/]*:\d+@\d+,.*|[^/]*:\d+[\s,?].*"
 # The helper process (`control/helper`) reverts node settings if a command is killed. It also steps in this
 # many seconds after the command's time limit, in case the command is suspended (SIGSTOP).

@@ -186,6 +186,13 @@ def test_the_file_of_the_working_directory_is_the_default(file: Path) -> None:
         assert ("a spawned cluster from 'clusterboot ls'" in outcome.err) == (command == "down")
 
 
+@pytest.mark.parametrize("host", ["localhost", "localhost:1/0", "[::1]:1"])
+def test_a_password_with_a_slash_is_not_taken_for_a_path(host: str) -> None:
+    outcome = clusterboot("up", f"ops:a/hunter2@{host}", env=WIDE)
+    assert "not a node address" in outcome.err
+    assert "hunter2" not in outcome.err
+
+
 @pytest.mark.parametrize("words", ["call CONFIG GET x", "call AUTH hunter2", "roll systemctl restart redis"])
 def test_a_command_without_file_and_dashes_is_not_taken_for_a_file(file: Path, words: str) -> None:
     outcome = clusterboot(*words.split(), cwd=file.parent, env=WIDE)
