@@ -76,7 +76,8 @@ _FOREIGN_FORMATS = {
         "this is an unrendered Helm or Jinja template",
         "render it first, for example with 'helm template'",
     ),
-    r"\s*(?:auth|password|password_env): *['\"]?(\$\{(\w+)\})": (
+    # Expanding this variable would write the password into the file.
+    rf"(?:\s*|{_ANYWHERE_IN_LINE}[{{,] ?)" + r"(?:auth|password|password_env): *['\"]?(\$\{(\w+)\})": (
         "this is a variable, but variables are not expanded in a topology file",
         r"set password_env: \2 under 'auth'",
     ),
@@ -137,6 +138,10 @@ def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem:
         yield "a '- ' is missing before this node", span_of_mark(opened), f"change it to - {node[1]}"
     if "<document start>" in problem and text.lstrip("\r\n")[:1] == " ":
         yield "this line is indented less than the first line", place, "indent both lines equally"
+    if line[: mark.column].endswith("host: [") and (
+        ip := re.match(r"(::[\da-f:.]{1,40})\]", line[mark.column :])
+    ):
+        yield "'host' takes an IPv6 address without brackets", place, f'replace [{ip[1]}] with "{ip[1]}"'
     if line[mark.column :].strip() == ",":
         yield "there is a stray ',' at the end of this line", place, "delete it"
     yield from ((message, place, hint) for part, message, hint in _MESSAGES if part in problem)
