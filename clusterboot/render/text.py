@@ -128,6 +128,11 @@ def _add_changes(page: Page, result: results.UpResult, finished: str) -> None:
     fresh = len(result.forecast.after.keys() - result.forecast.before.keys()) if result.forecast else 0
     if 1 + fresh < plan.groups < len(topology.nodes):
         page.line(f"  the nodes currently form {plan.groups} groups that do not know each other", hang=4)
+    # A reused server may have loaded an old dump.rdb.
+    holders = {row.name: row.keys for row in result.nodes if row.keys}
+    if holders and plan.groups == len(topology.nodes):
+        keys = f"{large_count(sum(holders.values()), 'key')} on {words.join_names([*holders], 5)}"
+        page.line(f"  the cluster does not start empty: {keys}", hang=4)
     if result.open_slots:
         page.line(f"  {finished} first")
     if result.forecast:

@@ -38,6 +38,7 @@ def test_the_hint_keeps_the_keys_of_a_standalone_server(kind: str, others: int, 
                 assert not isinstance(connection.call(*command.split()), Error), command
     assert two.servers.processes[1].wait(10) == 0
     two.servers.restart(1)
+    assert f"{200 + others} keys on {two.addresses[1]}" in two.up(two.file(), "--dry-run").out
     two.ready_up(two.file())
     assert [two.ok(1, "GET", key) for key in keys] == keys
     assert sum(map(int, re.findall(r"keys=(\d+)", two.ok(1, "INFO", "keyspace")))) == 200 + others
