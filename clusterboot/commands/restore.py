@@ -155,6 +155,9 @@ def _with_direction(problems: Sequence[Problem], direction: str) -> tuple[Proble
 def _with_resume_command(problems: Sequence[Problem], resume: str) -> tuple[Problem, ...]:
     """Return why a run failed after its first write, with the command that resumes it."""
     first, *others = map(_problem_after_writes, problems)
+    fix, undo = first.extra_lines[: len(first.commands)], first.extra_lines[len(first.commands) :]
+    if fix and fix == first.commands:  # a temporary setting has to last until the resumed run is over
+        first = first._replace(extra_lines=(*fix, resume, *undo))
     return first.with_resume_command(resume)._replace(commands=(*first.commands, resume)), *others
 
 

@@ -124,7 +124,9 @@ def slow_key_refusal(
     slot = slot_of(cost.key)
     # Leave a margin: the first MIGRATE waits for only a quarter of the node timeout, and hosts get busier.
     timeout_ms = 1000 * ceil(4 * seconds + 1)
-    hint = f"temporarily set cluster-node-timeout to {timeout_ms} on all nodes, or split the key; "
+    hint = (
+        f"set cluster-node-timeout to {timeout_ms} on all nodes {_until_moved(round(1000 * node_timeout))}; "
+    )
     if slot_open or slot in source.me.open_slots:
         hint += "then rerun the same command to resume"
     else:
@@ -138,14 +140,19 @@ def slow_key_refusal(
 _QUERY_BUFFER_BYTES = 2**30
 
 
-def bulk_limit_refusal(source: View, target: View, cost: KeyCost) -> Problem:
-    """Return the refusal to copy a key that is larger than `target` accepts as a single value."""
+def bulk_limit_refusal(source: View, target: View, cost: KeyCost, max_bytes: int) -> Problem:
+    """Return the refusal to copy a key that is larger than the `max_bytes` that `target` accepts."""
     limit = cost.size * 5 // 4
-    also = " and client-query-buffer-limit" if limit > _QUERY_BUFFER_BYTES else ""
     excess = f"more than {target.name} accepts as a single value (proto-max-bulk-len)"
-    hint = f"temporarily set proto-max-bulk-len{also} to {limit} on {target.name}, or split the key; "
+    hint = f"set proto-max-bulk-len to {limit} on {target.name} {_until_moved(max_bytes)}; "
+    if limit > _QUERY_BUFFER_BYTES:
+        hint += "client-query-buffer-limit must be at least as high; "
     hint += "then rerun the same command to resume"
     return refusal("key-too-big", f"{_describe(source, cost)}, {excess}.", source.name, target.name, hint)
+
+
+def _until_moved(original: int) -> str:
+    return f"(and back to {original} once the key has moved), or split the key"
 
 
 def _describe(source: View, cost: KeyCost) -> str:

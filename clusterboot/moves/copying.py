@@ -272,9 +272,10 @@ class WindowCopy:
             problem = slow_key_refusal(self.source, cost, self._node_timeout, waited, slot_open=True)
         else:
             [limit] = await self.fleet.ask(self.target.name, ("CONFIG", "GET", "proto-max-bulk-len"))
-            if not 0 < to_int(parse_config(limit).get("proto-max-bulk-len", "")) < cost.size:
+            max_bytes = to_int(parse_config(limit).get("proto-max-bulk-len", ""))
+            if not 0 < max_bytes < cost.size:
                 return False
-            problem = bulk_limit_refusal(self.source, self.target, cost)
+            problem = bulk_limit_refusal(self.source, self.target, cost, max_bytes)
         self.state.stuck[slot_of(key)] = problem
         if (database, key) in self.state.replaceable:
             with suppress(NodeFailed):  # if this fails, the next run compares the two values

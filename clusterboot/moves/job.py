@@ -210,7 +210,7 @@ class Window(ABC):
         if self.starved:
             reason = "clients never stop writing to the keys being moved"
             hint = f"run 'CONFIG SET slot-migration-max-failover-repl-bytes 16mb' on {source}, "
-            hint += "then rerun the same command"
+            hint += "then rerun the same command. Afterward, set it back (the default is 0)"
         message = f"{source} could not move {self.slots.phrase} to {target}: {reason}."
         return node_problem("move-failed", message, source, target, hint)
 

@@ -171,8 +171,8 @@ class _Restore:
 
     async def _check_sources(self, sources: Sequence[Source], views: Views) -> Inventory:
         session, request = self._session, self._request
-        max_value = await target_checks.max_value_size(session.fleet, views)
-        inventory = Inventory(session, views, request.existing, max_value, dry_run=request.dry_run)
+        limits = await target_checks.size_limits(session.fleet, views)
+        inventory = Inventory(session, views, request.existing, limits, dry_run=request.dry_run)
         # The files of one backup never share slots.
         may_overlap = len(sources) > max(1, sum(file.shard is not None for file in request.files))
         for added, source in enumerate(sources, 1):

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from math import ceil
 
-from clusterboot.base.command_lines import call_line
+from clusterboot.base.command_lines import config_set_lines
 from clusterboot.base.wording import megabytes, truncate_with_note
 from clusterboot.errors import NodeFailed, Problem, Refused, raise_problems, refusal, warning
 from clusterboot.keys.big_keys import MAX_SECONDS_PER_BYTE, measure_key
@@ -22,6 +22,7 @@ from clusterboot.transfer.libraries import conflicting_library
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import slot_owners
 from clusterboot.transfer.source import FileSource, Source
+from clusterboot.transfer.target_checks import SizeLimits
 from clusterboot.wire.raw import encode_per_key
 from clusterboot.wire.replies import Rejected, permission_problem, raise_errors
 
@@ -43,7 +44,7 @@ class Inventory:
     """
 
     def __init__(
-        self, session: Session, views: Views, policy: OnExisting | None, max_value: int, *, dry_run: bool
+        self, session: Session, views: Views, policy: OnExisting | None, limits: SizeLimits, *, dry_run: bool
     ) -> None:
         self._session = session
         self._views = views
@@ -51,7 +52,8 @@ class Inventory:
         self._dry_run = dry_run
         self._measures_keys = dry_run or any(memory_and_limit(view)[1] for view in slot_owners(views))
         self._asks_target = self._measures_keys and any(view.key_count for view in slot_owners(views))
-        self._max_value_bytes = max_value
+        self._limits = limits
+        self._max_value_bytes = min(min(limits[view.name].values()) for view in slot_owners(views))
         self.shards = self.keys = self.outdated = self.expired = self.existing = 0
         self.needed_bytes: Counter[str] = Counter()
         self.libraries: dict[str, Library] = {}
@@ -185,7 +187,8 @@ class Inventory:
     def check_value_sizes(self, values: Values) -> None:
         """Raise Refused if a value is larger than the target accepts in one command."""
         if (size := max(map(len, values.dumps), default=0)) >= self._max_value_bytes:
-            raise_problems([_big_key_refusal(values.keys[[*map(len, values.dumps)].index(size)], size)])
+            key = values.keys[[*map(len, values.dumps)].index(size)]
+            raise_problems([_big_key_refusal(key, size, self._limits)])
 
     def peak_memory(self, view: View) -> int:
         """Estimate a primary's peak memory use during the restore, in bytes, including a reserve."""
@@ -212,17 +215,28 @@ class Inventory:
                 yield refusal("too-little-memory", message, view.name, hint=hint)
 
 
-def _big_key_refusal(key: bytes, size: int) -> Problem:
+def _big_key_refusal(key: bytes, size: int, limits: SizeLimits) -> Problem:
     message = f"the key {_format_key(key)} is {megabytes(size)}, more than the nodes accept in one command."
-    limits = {setting: max(size * 5 // 4, default) for setting, default in target_checks.SIZE_LIMITS.items()}
-    commands = tuple(call_line((), f"CONFIG SET {setting} {value}") for setting, value in limits.items())
-    return refusal("key-too-big", message, hint="raise their limits for the restore", commands=commands)
+    # Larger keys may follow, so a limit is raised to at least its default.
+    needed = {
+        setting: max(size * 5 // 4, default) for setting, default in target_checks.SIZE_DEFAULTS.items()
+    }
+    too_low = {
+        name: {setting: value for setting, value in values.items() if value < needed[setting]}
+        for name, values in limits.items()
+    }
+    lines = config_set_lines(
+        {name: {setting: needed[setting] for setting in too_low[name]} for name in too_low}
+    )
+    shown = (*lines, "after the restore, set them back:", *config_set_lines(too_low))
+    return refusal("key-too-big", message).with_hint("raise their limits:", commands=lines, extra_lines=shown)
 
 
 def _slow_key_warning(key: bytes, seconds: float, owner: View) -> Problem:
     message = f"restoring the key {_format_key(key)} may block {owner.name} for about {seconds:.1f} s, "
     message += f"and a node that is silent for {owner.node_timeout:g} s is failed over."
-    hint = f"set cluster-node-timeout to {1000 * ceil(2 * seconds + 1)} on all nodes for the restore"
+    hint = f"set cluster-node-timeout to {1000 * ceil(2 * seconds + 1)} on all nodes for the restore, "
+    hint += f"and back to {1000 * owner.node_timeout:.0f} afterward"
     return warning("key-too-big", message, owner.name, hint=hint)
 
 

@@ -25,7 +25,8 @@ from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import parse_config
 
 # The settings that limit a command's size, with their defaults.
-SIZE_LIMITS = {"proto-max-bulk-len": 2**29, "client-query-buffer-limit": 2**30}
+SIZE_DEFAULTS = {"proto-max-bulk-len": 2**29, "client-query-buffer-limit": 2**30}
+SizeLimits = dict[str, dict[str, int]]  # their values, by node
 _SAME_SERVER_HINT = (
     "restore into a cluster that runs the same server as the source, in the same or a newer version"
 )
@@ -165,10 +166,11 @@ def missing_module_refusal(source: str, kind: str, name: str, missing: str) -> P
     return refusal("module-missing", message, name, hint=hint).as_server_step()
 
 
-async def max_value_size(fleet: Asker, views: Views) -> int:
-    """Return the largest command size that all primaries accept. Assumes the defaults if CONFIG is denied."""
-    questions = [("CONFIG", "GET", setting) for setting in SIZE_LIMITS]
-    answers = await asyncio.gather(*(fleet.ask(view.name, *questions) for view in slot_owners(views)))
-    configs = [parse_config(*replies) for replies in answers]
-    limits = SIZE_LIMITS.items()
-    return min(to_int(config.get(name, "")) or default for config in configs for name, default in limits)
+async def size_limits(fleet: Asker, views: Views) -> SizeLimits:
+    """Return the limits of the nodes that receive keys. Assumes the defaults if CONFIG is denied."""
+
+    async def read(name: str) -> tuple[str, dict[str, int]]:
+        config = parse_config(*await fleet.ask(name, *(("CONFIG", "GET", key) for key in SIZE_DEFAULTS)))
+        return name, {key: to_int(config.get(key, "")) or default for key, default in SIZE_DEFAULTS.items()}
+
+    return dict(await asyncio.gather(*(read(view.name) for view in receivers(views))))

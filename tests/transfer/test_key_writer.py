@@ -120,6 +120,15 @@ async def test_evictions_from_before_the_restore_do_not_count(world: KeyWorld) -
     assert (await world.restore("old")).keys == len(KEYS)
 
 
+async def test_the_hint_for_a_big_value_lowers_no_limit(world: KeyWorld) -> None:
+    world["a"].config |= {"proto-max-bulk-len": "1000", "client-query-buffer-limit": str(2**32)}
+    world["old"].store({LOW_KEY: Value("x" * 1001)})
+    [problem] = (await error_of(world.restore("old"))).problems
+    line = "clusterboot call TOPOLOGY --node a -- CONFIG SET proto-max-bulk-len"
+    assert problem.commands == (f"{line} {2**29}",)
+    assert problem.advice.endswith(f"{line} 1000")
+
+
 async def test_a_value_that_a_primary_would_not_accept_is_not_sent(world: KeyWorld) -> None:
     world["a"].config["proto-max-bulk-len"] = "1000"
     world["old"].store({LOW_KEY: Value("x" * 1001)})

@@ -222,8 +222,11 @@ def test_a_key_that_is_too_big_for_the_target_is_named_with_the_way_to_continue(
     source.ok(0, "SET", "big", random.randbytes(2_000_000))
     assert target.restore(source.address, "--dry-run", exit=3).codes() == ["key-too-big"]
     [problem] = problems(target.restore(source.address, exit=5))
-    target.obey(target.path, problem)
+    printed = [line.strip() for line in problem["hint"].splitlines() if "clusterboot " in line]
+    assert printed[:-1] == problem["commands"]
+    target.obey(target.path, {**problem, "commands": printed})
     assert target.ok(0, "STRLEN", "big") == 2_000_000
+    assert target.ok(0, "CONFIG", "GET", "proto-max-bulk-len")[1] == str(2**20)
 
 
 @pytest.mark.parametrize("rule", ["+memory", "-memory"])

@@ -255,7 +255,7 @@ def test_a_set_with_many_small_members_moves_as_the_hint_says(trio: Nodes) -> No
         assert (repeated.code, repeated.node) == (problem.code, problem.node)
         assert (trio.ok(0, "SCARD", key), trio.ok(2, "DBSIZE"), marks(trio, range(3))) == (members, 0, 2)
         assert len(trio.sent("MIGRATE")) == 1
-    enough = re.search(r"cluster-node-timeout to (\d+)", problem.hint or "")
+    enough = re.search(r"cluster-node-timeout to (\d+) .*back to 1000 ", problem.hint or "")
     assert enough
     trio.configure({"cluster-node-timeout": enough[1]})
     file = layout(trio, "0-99,101-8191", "8192-16383", "100")
@@ -293,7 +293,7 @@ def test_a_key_that_is_too_big_for_its_target_moves_as_the_hint_says(trio: Nodes
         trio.ok(2, "CONFIG", "SET", "proto-max-bulk-len", 2**20)
         [problem] = _copied(trio, step(trio, 0, 2, "100"), 60_000)
         assert (problem.code, problem.peer) == ("key-too-big", trio.addresses[2])
-        enough = re.search(r"proto-max-bulk-len to (\d+)", problem.hint or "")
+        enough = re.search(r"proto-max-bulk-len to (\d+) .*back to 1048576 ", problem.hint or "")
         assert enough
         trio.ok(2, "CONFIG", "SET", "proto-max-bulk-len", enough[1])
         assert not _copied(trio, step(trio, 0, 2, "100"), 60_000)
