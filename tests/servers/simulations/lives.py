@@ -165,7 +165,9 @@ class Life:
             return True
         if (line := f"  {advice}") != self.journal[-1]:
             self.journal.append(line)
-        assert "come back" not in str(advice), "an ordinary crash needs no merge"
+        # This caution does not apply, because `crash` spares a primary that has neither a replica nor an AOF.
+        without_aof = "Without an AOF, unsaved writes are lost, and deleted keys may come back"
+        assert "come back" not in str(advice).replace(without_aof, ""), "an ordinary crash needs no merge"
         down = self.servers.processes[victim].poll() is not None
         start = next((step for step in advice.steps if re.match(r"start \S+ with its data", step)), None)
         if down and gone and advice.retire:
