@@ -38,7 +38,7 @@ DEFAULT_FILE = Path("topology.yaml")
 # linear time.
 _PORT = r"(?:[^/]*[A-Za-z])?[^A-Za-z/:：]*[:：][^A-Za-z/\d]*\d[^A-Za-z/]*"
 # An exception, because a password may contain a /.
-_WITH_LOGIN = r".*@[\w.-]+:\d+|[^/:]*:.*@[\w.:\[\]-]++(?<!\.yaml)(?<!\.yml)(?:/\d*)?"
+_WITH_LOGIN = r".*@[\w.-]+:\d+|[^/:]*:[^@]*@.*(?<!\.yaml)(?<!\.yml)"
 _ADDRESS = rf"{_PORT}|{_WITH_LOGIN}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*|[^/]*:\d+@\d+,.*|[^/]*:\d+[\s,?].*"
 # The helper process (`control/helper`) reverts node settings if a command is killed. It also steps in this
 # many seconds after the command's time limit, in case the command is suspended (SIGSTOP).

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -18,8 +17,6 @@ from clusterboot.disk.topology_file import STDIN, read_passwords
 from clusterboot.errors import UsageError, usage_error
 from clusterboot.topology import MAX_NODES, Auth, Node, Topology
 from clusterboot.topology.address import AddressError, parse
-
-_LOGIN = re.compile(r"[^/:]*:.*@", re.DOTALL)
 
 
 class SourceAccess(NamedTuple):
@@ -43,7 +40,7 @@ def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
     if [*map(str, (*sources, file))].count(STDIN) > 1:
         raise usage_error("only one topology can come from stdin.", "name a file for the other one")
     for source in sources:
-        if is_node_address(source) or (_LOGIN.match(str(source)) and not os.path.lexists(source)):
+        if is_node_address(source):
             _parse_addresses(source)
         if source.name == manifest.MANIFEST_FILE:
             hint = (

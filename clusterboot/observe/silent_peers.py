@@ -9,7 +9,7 @@ from dataclasses import replace
 from clusterboot.errors import NodeFailed
 from clusterboot.nodes import parsing
 from clusterboot.nodes.views import View, Views
-from clusterboot.wire.ask import CLUSTER_NODES, Asker, as_text, now
+from clusterboot.wire.ask import CLUSTER_NODES, Asker, as_text, now, poll_while
 
 # Max seconds for one reply, and the pause between two polls.
 _POLL_SECONDS = 0.3
@@ -26,7 +26,7 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
     """
     if now() + _POLL_SECONDS >= until:
         return views
-    end = now() + min(_MAX_WAIT_SECONDS, (until - now()) / 2)  # the caller has further queries
+    lost: set[str] = set()
     replies = dict.fromkeys(views, "")
     undecided = {line.id for lines in views.outside_lines.values() for line in lines.values() if line.healthy}
     linked = frozenset(undecided)
@@ -36,18 +36,19 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
             async with asyncio.timeout(_POLL_SECONDS):
                 replies[name] = as_text((await fleet.ask(name, CLUSTER_NODES))[0])
 
-    while True:
+    async def is_undecided() -> bool:
+        nonlocal lost, undecided
         await asyncio.gather(*map(ask, views))
         lost = set().union(*map(parsing.silent_ids, replies.values())) - views.name_by_id.keys()
         undecided -= lost.union(*map(parsing.recently_heard_ids, replies.values()))
-        if not undecided or len(lost & linked) >= silent or now() + 2 * _POLL_SECONDS >= end:
-            break
-        await asyncio.sleep(_POLL_SECONDS)
+        return bool(undecided) and len(lost & linked) < silent
 
     def updated(view: View) -> View:
         view = replace(view, peers=parsing.with_disconnected(view.peers, lost))
-        return replace(
-            view, last_heard={**parsing.last_pong_times(replies[view.name], view), **view.last_heard}
-        )
+        last_pongs = parsing.last_pong_times(replies[view.name], view)
+        return replace(view, last_heard={**last_pongs, **view.last_heard})
 
+    # Leave half of the remaining time for the caller's other queries.
+    seconds = min(_MAX_WAIT_SECONDS, (until - now()) / 2 - 2 * _POLL_SECONDS)
+    await poll_while(is_undecided, seconds, _POLL_SECONDS)
     return Views({name: updated(view) for name, view in views.items()})
