@@ -124,9 +124,7 @@ def slow_key_refusal(
     slot = slot_of(cost.key)
     # Leave a margin: the first MIGRATE waits for only a quarter of the node timeout, and hosts get busier.
     timeout_ms = 1000 * ceil(4 * seconds + 1)
-    hint = (
-        f"set cluster-node-timeout to {timeout_ms} on all nodes {_until_moved(round(1000 * node_timeout))}; "
-    )
+    hint = f"set cluster-node-timeout to {timeout_ms} on all nodes {_until_moved(current_timeout(source))}; "
     if slot_open or slot in source.me.open_slots:
         hint += "then rerun the same command to resume"
     else:
@@ -151,7 +149,12 @@ def bulk_limit_refusal(source: View, target: View, cost: KeyCost, max_bytes: int
     return refusal("key-too-big", f"{_describe(source, cost)}, {excess}.", source.name, target.name, hint)
 
 
-def _until_moved(original: int) -> str:
+def current_timeout(view: View) -> str:
+    """Return a node's cluster-node-timeout for a hint, without guessing it if CONFIG is refused."""
+    return view.config.get("cluster-node-timeout", "its current value")
+
+
+def _until_moved(original: int | str) -> str:
     return f"(and back to {original} once the key has moved), or split the key"
 
 

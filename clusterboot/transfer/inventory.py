@@ -9,7 +9,7 @@ from math import ceil
 from clusterboot.base.command_lines import config_set_lines
 from clusterboot.base.wording import megabytes, truncate_with_note
 from clusterboot.errors import NodeFailed, Problem, Refused, raise_problems, refusal, warning
-from clusterboot.keys.big_keys import MAX_SECONDS_PER_BYTE, measure_key
+from clusterboot.keys.big_keys import MAX_SECONDS_PER_BYTE, current_timeout, measure_key
 from clusterboot.keys.functions import Library, read_libraries
 from clusterboot.keys.modules import first_module_type
 from clusterboot.nodes import memory
@@ -236,7 +236,7 @@ def _slow_key_warning(key: bytes, seconds: float, owner: View) -> Problem:
     message = f"restoring the key {_format_key(key)} may block {owner.name} for about {seconds:.1f} s, "
     message += f"and a node that is silent for {owner.node_timeout:g} s is failed over."
     hint = f"set cluster-node-timeout to {1000 * ceil(2 * seconds + 1)} on all nodes for the restore, "
-    hint += f"and back to {1000 * owner.node_timeout:.0f} afterward"
+    hint += f"and back to {current_timeout(owner)} afterward"
     return warning("key-too-big", message, owner.name, hint=hint)
 
 
