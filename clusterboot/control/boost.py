@@ -361,6 +361,10 @@ class Boost:
         self._left_lowered |= dict.fromkeys(self._left_lowered.keys() & set(reverter.names), False)
         if not self.must_revert:
             self.revert_problem = None  # the nodes that were away are back
+        self.stop_idle_helper()
+
+    def stop_idle_helper(self) -> None:
+        """Stop the helper unless it has settings to watch over."""
         if self._helper is not None and not (self._lowered or self._borrowed):
             self._helper.stop()
 

@@ -66,7 +66,10 @@ async def revert_within_grace(boost: Boost) -> None:
 
     Afterward, `boost.revert_problem` is the problem for any settings that could not be reverted.
     """
-    if boost.revert_problem is not None or not boost.must_revert:
+    if boost.revert_problem is not None:
+        return
+    if not boost.must_revert:
+        boost.stop_idle_helper()  # it starts before the first setting is lowered
         return
     reverter = boost.reverter()
     reverting = asyncio.ensure_future(reverter.run(stable_wait=_STABLE_WAIT_SECONDS))

@@ -116,7 +116,8 @@ class Helper:
         self.started.append(len(self.fleet.sent))
 
     def stop(self) -> None:
-        self.dismissed.append(len(self.fleet.sent))
+        if len(self.started) > len(self.dismissed):  # the real one also ignores needless calls
+            self.dismissed.append(len(self.fleet.sent))
 
 
 @dataclass

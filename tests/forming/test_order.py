@@ -142,7 +142,7 @@ def test_a_run_that_did_nothing_has_no_outcome() -> None:
 
 
 def test_a_run_that_is_cancelled_restores_and_dismisses_the_helper() -> None:
-    for moment in range(1, 30, 2):
+    for moment in range(1, 20):
         fleet = Fleet()
         helper = Helper(fleet)
         up(fleet, helper=helper, cancelled=moment / 1000)
