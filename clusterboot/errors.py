@@ -17,7 +17,7 @@ from clusterboot.base.causes import CAUSE_BY_CODE, Cause
 class Exit(IntEnum):
     """The exit statuses of all commands except `run`, which returns the status of the user's command.
 
-    MISSING is not a failure. It is the way that `up --dry-run --exit-code` reports that there is work to do.
+    MISSING is not a failure. With it, `up --dry-run --exit-code` and `status --strict` report work to do.
     """
 
     DONE = 0

@@ -102,6 +102,8 @@ Event = Phase | Planned | StepDone | Looked | MoveProgress | CopyProgress | Warn
 Reporter = Callable[[Event], None]
 """Shows a run to the user, one event at a time. It must return quickly and never raise."""
 
+Warn = Callable[[Iterable[Problem]], None]
+
 
 class Warnings:
     """The warnings of one run, in order. `revise` adapts new ones to what an earlier one has explained."""

@@ -269,7 +269,7 @@ class RollResult(NamedTuple):
     """What `roll` did (or would do, with `dry_run`), and the state of the nodes afterward.
 
     `left` lists the skipped nodes. They already had the new version, had started after --since, or were not
-    selected with --node.
+    selected with --node. `changes` pairs a node with each user or setting that its restart changed.
     """
 
     topology: Topology
@@ -279,6 +279,7 @@ class RollResult(NamedTuple):
     seconds: float = 0.0
     dry_run: bool = False
     warnings: tuple[Problem, ...] = ()
+    changes: tuple[tuple[str, str], ...] = ()
 
 
 class Answer(NamedTuple):

@@ -27,6 +27,7 @@ ROOMS: dict[str, str] = {
     "errors": "base",
     "topology": "errors base",
     "nodes": GROUND,
+    "application": f"{GROUND} nodes",
     "plan": f"{GROUND} nodes",
     "safety": f"{GROUND} nodes plan",
     "diagnosis": f"{GROUND} nodes plan safety",
@@ -37,13 +38,14 @@ ROOMS: dict[str, str] = {
     "disk": GROUND,
     "local": f"{GROUND} disk",
     "keys": f"{PURE_ROOMS} wire",
-    "observe": f"{PURE_ROOMS} wire keys",
+    "observe": f"{PURE_ROOMS} application wire keys",
     "control": f"{PURE_ROOMS} wire",
     "moves": f"{PURE_ROOMS} wire keys observe control",
-    "forming": f"{PURE_ROOMS} wire keys observe control",
+    "forming": f"{PURE_ROOMS} application wire keys observe control",
     "rebalance": f"{PURE_ROOMS} wire keys observe control moves forming",
     "transfer": f"{PURE_ROOMS} wire disk local keys observe moves",
-    "operations": f"{PURE_ROOMS} wire disk local keys observe control moves forming rebalance transfer",
+    "operations": f"{PURE_ROOMS} wire disk local keys observe control moves forming rebalance transfer "
+    "application",
     "throwaway": f"{PURE_ROOMS} wire disk local operations",
     "pytest_plugin": "errors throwaway",
     "render": PURE_ROOMS,
@@ -65,7 +67,8 @@ PACKAGES = {
     "typer": {"cli"},
 }
 # No I/O, no clock, no asyncio, no random numbers.
-PURE = {*PURE_ROOMS.split(), "wire/node_commands", "wire/replies", "wire/traffic", "forming/extra_meets"}
+PURE = {*PURE_ROOMS.split(), "application"}
+PURE |= {"wire/node_commands", "wire/replies", "wire/traffic", "forming/extra_meets"}
 # These use the clock or start processes, so pure modules must not import them either.
 IMPURE = {"base/background", "base/deadline"}
 WORLD = {

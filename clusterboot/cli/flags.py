@@ -143,6 +143,7 @@ def status(
     interval: float | None = option(
         "--interval", "With --watch: the time between checks. Default: 1.", "SECONDS", minimum=0.1
     ),
+    strict: bool = flag("--strict", "Exit with status 6 if the cluster is Ready but has warnings."),
     wait: float = parameters.WAIT,
     timeout: float | None = timeout_option(
         "Timeout for the run or, with --watch, for each check.", more=", plus --wait"
@@ -157,7 +158,7 @@ def status(
 
     login, connect = Login(username, password_env), ConnectOptions(timeout, ask_pass, wait)
     file = topology or default_file()
-    return status.status(shell, file, connect, login=login, watch=watch, interval=interval)
+    return status.status(shell, file, connect, login=login, watch=watch, interval=interval, strict=strict)
 
 
 @command("clusterboot roll topology.yaml --dry-run -- docker restart redis-{port}")

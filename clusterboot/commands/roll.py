@@ -23,7 +23,7 @@ from clusterboot.commands.process import run_async, set_output_timeout, without_
 from clusterboot.commands.shell import Shell
 from clusterboot.disk.added_keys import record_added_keys
 from clusterboot.disk.kept_values import KeptValues
-from clusterboot.errors import RESUME_HINT, ClusterbootError, Exit, Interrupted, Kind, usage_error
+from clusterboot.errors import RESUME_HINT, ClusterbootError, Exit, Interrupted, Problem, usage_error
 from clusterboot.local import guardian_client
 from clusterboot.operations import roll as operation
 from clusterboot.results import RollResult
@@ -67,7 +67,8 @@ def roll(
     set_output_timeout(lambda: deadline.seconds, results=False)
     restarter = _Restarter(shell, command, time.time() if since_seconds is None else since_seconds)
 
-    async def work() -> RollResult:
+    async def work() -> tuple[RollResult, list[Problem]]:
+        """Return the result, and the warnings that were printed when they were found."""
         helper = access.helper(deadline.seconds, shell.log_file, heartbeats=True)
         # Never use a live screen, because the command's output appears between the progress lines.
         console = render.page.console(stderr=True, no_color=not shell.color, append_only=True)
@@ -87,14 +88,13 @@ def roll(
                     save_value=KeptValues().save,
                     record_added=record_added_keys,
                 )
-                return await operation.roll(request)
+                return await operation.roll(request), report.warnings
 
     try:
-        result = run_async(work())
+        result, printed = run_async(work())
     except ClusterbootError as error:
         return _fail(shell, error, restarter)
-    # Warnings about keys were printed when they were found.
-    shell.warn([problem for problem in result.warnings if problem.kind is not Kind.KEYS_AT_RISK])
+    shell.warn([problem for problem in result.warnings if problem not in printed])
     shell.show(lambda: render.json.roll(result), lambda to: render.text.roll(to, result, commands))
     return Exit.DONE
 

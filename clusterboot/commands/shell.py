@@ -111,10 +111,15 @@ class Shell:
             with suppress(OSError), open(file, "a", encoding="utf-8") as stream:  # noqa: PTH123
                 stream.write(text(render.github.MAX_SUMMARY_BYTES - stream.tell()))
 
-    def print_reasons(self, problems: Sequence[Problem]) -> None:
-        """Print why a cluster is not Ready if no other output would show it (--quiet without JSON)."""
-        if problems and self.quiet and not self.json:
+    def print_reasons(self, problems: Sequence[Problem], warnings: Sequence[Problem] = ()) -> None:
+        """Print the causes of an exit status if no other output would show them (--quiet without JSON)."""
+        if self.json or not self.quiet:
+            return
+        if problems:
             self._print_errors(problems)
+        elif warnings:
+            with process.guard_stderr():
+                render.problems.print_warnings(self.console(stderr=True), warnings)
 
     def fail(self, command: str, problems: Sequence[Problem], document: Document | None = None) -> Exit:
         """Print why a command failed, to stderr or as the JSON document, and return the exit status."""

@@ -51,10 +51,13 @@ def status(
     login: Login = Login(),  # noqa: B008 - a value
     watch: bool = False,
     interval: float | None = None,
+    strict: bool = False,
 ) -> Exit:
     """Report whether a cluster is Ready and, if not, why. With `watch`, repeat every `interval` seconds."""
     if interval is not None and not watch:
         raise usage_error("--interval needs --watch.", "add --watch, or omit --interval")
+    if strict and watch:
+        raise usage_error("--strict sets the exit status, but --watch never ends.", "use only one of them")
     shell.json_line = watch
     if watch:
         shell.ignore_env_default("quiet")
@@ -69,25 +72,29 @@ def status(
         shell.show(lambda: render.json.standalone(access), lambda to: render.text.standalone(to, access))
         shell.print_reasons(access.reasons)
         return Exit.NODE
-    poller = _Poller(shell, access, options)
+    # The screen of --watch has no room for the warnings about the application.
+    poller = _Poller(shell, access, options, for_clients=shell.json or not watch)
     if watch:
         return _watch(shell, poller.look_forever(), WATCH_INTERVAL if interval is None else interval)
     result = process.run_async(poller.look_once(access.deadline.remaining(), options.wait))
+    counted = [problem for problem in result.warnings if strict and not words.is_note(problem)]
+    exit_status = Exit.MISSING if counted and result.exit is Exit.DONE else result.exit
     shell.warn(result.warnings)
-    shell.show(lambda: render.json.status(result), lambda page: render.text.status(page, result))
-    shell.print_reasons(result.verdict.reasons)
+    shell.show(lambda: render.json.status(result, exit_status), lambda page: render.text.status(page, result))
+    shell.print_reasons(result.verdict.reasons, counted)
     if by_address and words.placeholder_was_shown():
         flags = login.flags() + (" --ask-pass" if options.ask_pass else "")
         shell.note(f"  TOPOLOGY stands for the file written by 'clusterboot init --from {file}{flags}'")
-    return result.exit
+    return exit_status
 
 
 class _Poller:
     """Looks at all nodes of a cluster, once or repeatedly."""
 
-    def __init__(self, shell: Shell, access: Access, options: ConnectOptions) -> None:
+    def __init__(self, shell: Shell, access: Access, options: ConnectOptions, *, for_clients: bool) -> None:
         self._shell, self._access, self._options = shell, access, options
-        self._recorded = records.lowered_settings(access.topology)
+        recorded = records.lowered_settings(access.topology)
+        self._read = partial(read_status, recorded=recorded, timed=True, for_clients=for_clients)
 
     async def look_once(self, seconds: float, wait: float = 0.0) -> StatusResult:
         """Connect and poll the nodes. If a signal interrupts --wait, the error says what it waited for."""
@@ -114,8 +121,7 @@ class _Poller:
                 yield await self._look(fleet, self._options.time_limit(self._access.topology))
 
     async def _look(self, fleet: Fleet, seconds: float, **waiting: Any) -> StatusResult:
-        topology = self._access.topology
-        result = await read_status(topology, fleet, seconds, recorded=self._recorded, timed=True, **waiting)
+        result = await self._read(self._access.topology, fleet, seconds, **waiting)
         return result._replace(warnings=(*result.warnings, *self._access.warnings))
 
 

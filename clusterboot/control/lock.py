@@ -20,13 +20,14 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from collections.abc import AsyncIterator, Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Literal, NamedTuple
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.wording import join_words
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
+from clusterboot.events import Warn
 from clusterboot.nodes.views import Views, to_int
 from clusterboot.wire.ask import Asker, as_text, ask_or_raise
 from clusterboot.wire.replies import Command, FilteredCommand
@@ -43,7 +44,6 @@ _KEEP_ALIVE_SECONDS = 0.5
 _PREFIX = "clusterboot"
 _LIST_RUNS = FilteredCommand(("CLIENT", "LIST"), f" name={_PREFIX}:")
 State = Literal["wants", "moves"]
-Warn = Callable[[Iterable[Problem]], None]
 
 
 class Client(NamedTuple):

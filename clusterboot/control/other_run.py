@@ -19,7 +19,7 @@ _FALSE = {"keys-unserved", "lowered-timers-found"}
 # Warnings that describe its unfinished work. Scripts may wait for them to clear.
 _UNFINISHED = {
     *("primary-without-slots", "shares-differ", "slots-moving", "slots-open", "failed-over"),
-    *("primaries-differ", "replica-moved", "replicas-fewer", "retire-pending"),
+    *("primaries-differ", "replica-moved", "replicas-fewer", "retire-pending", "settings-differ"),
 }
 
 

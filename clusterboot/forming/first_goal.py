@@ -12,6 +12,7 @@ from clusterboot.diagnosis.priority import prioritize
 from clusterboot.errors import NodeFailed, error_from, raise_problems, warning
 from clusterboot.events import Phase
 from clusterboot.forming.extra_meets import new_address_meets
+from clusterboot.forming.for_clients import warn_about_setups
 from clusterboot.forming.refuse import check_before_changes, check_other_run, warn_of_other_run
 from clusterboot.forming.run import RETRY_SECONDS, Run, accept_goal, adopt_lowered, goal_for
 from clusterboot.goal.examine import Goal
@@ -48,6 +49,7 @@ async def first_goal(run: Run) -> Goal:
         await check_other_run(run, goal)
         goal = accept_goal(run, goal)
     await check_before_changes(run, goal)
+    await warn_about_setups(run, goal)
     if not run.rebalance.has_work(goal):  # a rebalance calls `adopt_lowered` itself once it has the lock
         await adopt_lowered(run, None)
     return goal

@@ -80,7 +80,11 @@ def spare_replicas(
     spare = sorted((node for node in spare if node.name not in primaries), key=lambda n: _rank(n, planned))
     others = current.keys() - primaries
     replicas = Counter(current[node.name].primary for node in topology.nodes if node.name in others)
-    return [*fixed, *_pick_spares(spare, taken, primary_count(topology) - len(taken), current, replicas)]
+    count = primary_count(topology) - len(taken)
+    # Use only as many barred replicas as it takes.
+    unwanted = [node for node in spare if node.name in topology.barred][::-1][: max(0, len(spare) - count)]
+    spare = [node for node in spare if node not in unwanted]
+    return [*fixed, *_pick_spares(spare, taken, count, current, replicas)]
 
 
 def primaries_key_text(topology: Topology, places: Places) -> str:

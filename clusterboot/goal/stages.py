@@ -146,6 +146,7 @@ def _choose_successors(
                 nodes[primary].replica_of != replica,
                 primary in spare,
                 not same_shard,
+                replica in topology.barred,
                 replicas[primary] - same_shard,
             )
     successors: dict[str, str] = {}

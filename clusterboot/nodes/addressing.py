@@ -21,8 +21,8 @@ from clusterboot.nodes.ports import bus_has_tls, peer_port
 from clusterboot.nodes.views import View, Views, group_pairs, to_int
 from clusterboot.topology import Announce, Node, Topology
 
-_CLIENT_IP, _HOSTNAME = "cluster-announce-client-ipv4", "cluster-announce-hostname"
-_ENDPOINT_TYPE = "cluster-preferred-endpoint-type"
+_CLIENT_IP, ANNOUNCE_HOSTNAME = "cluster-announce-client-ipv4", "cluster-announce-hostname"
+ENDPOINT_TYPE = "cluster-preferred-endpoint-type"
 _PERSIST_HINT = "and update the config files to match, then rerun the same command"
 PUBLISH_BUS_PORTS = "also publish the bus ports, each as client port + 10000"
 _ANNOUNCE_HINT = f"make each node announce its own address, {_PERSIST_HINT}"
@@ -89,7 +89,7 @@ def _announce_refusals(node: Node, announce: Announce, view: View) -> Iterator[P
     if wrong:
         announces = ", ".join(f"{value or 'nothing'} as {setting}" for setting, value in wrong.items())
         says = ", ".join(str(expected[setting]) for setting in wrong)
-        settings = {_setting_name(setting, view): expected[setting] for setting in wrong}
+        settings = {setting_name(setting, view): expected[setting] for setting in wrong}
         yield refusal(
             "announce-contradiction",
             f"{node.name} announces {announces}, but the topology says {says}. The node's setting wins.",
@@ -108,12 +108,12 @@ def announced_values(view: View) -> dict[str, str | None]:
     """
     values = {ANNOUNCE_IP: view.config.get(ANNOUNCE_IP)}
     for setting, actual in ((ANNOUNCE_PORT, view.me.port), (ANNOUNCE_BUS_PORT, view.me.bus_port)):
-        announced = view.config.get(_setting_name(setting, view), "0")
+        announced = view.config.get(setting_name(setting, view), "0")
         values[setting] = announced if announced != "0" else str(actual or "") or None
     return values
 
 
-def _setting_name(setting: str, view: View) -> str:
+def setting_name(setting: str, view: View) -> str:
     """Return the name of `setting` on a node: the TLS client port has a separate setting."""
     tls_clients = view.config.get("tls-port", "0") != "0" and view.me.port == peer_port(view, tls=True)
     tls = tls_clients or bus_has_tls(view)
@@ -174,12 +174,12 @@ def unusable_announcements(topology: Topology, views: Views) -> Iterator[Problem
     if redirecting and (nameless := [node.name for node in nodes if not views[node.name].me.hostname]):
         yield refusal(
             "announce-unusable",
-            f"{with_verb(redirecting, 'redirects')} clients to hostnames ({_ENDPOINT_TYPE}), but "
+            f"{with_verb(redirecting, 'redirects')} clients to hostnames ({ENDPOINT_TYPE}), but "
             f"{with_verb(nameless, 'has')} no hostname, so clients get a question mark instead.",
             nameless[0],
-            hint=f"make {join_words(redirecting)} redirect clients to IP addresses, or set {_HOSTNAME} on "
-            f"{join_words(nameless)}, {_PERSIST_HINT}",
-            commands=(call_line(redirecting, f"CONFIG SET {_ENDPOINT_TYPE} ip"),),
+            hint=f"make {join_words(redirecting)} redirect clients to IP addresses, or set "
+            f"{ANNOUNCE_HOSTNAME} on {join_words(nameless)}, {_PERSIST_HINT}",
+            commands=(call_line(redirecting, f"CONFIG SET {ENDPOINT_TYPE} ip"),),
         )
 
 
@@ -200,7 +200,7 @@ def _public_addresses(node: Node, view: View) -> Iterator[_Address]:
     if for_clients:
         yield _Address(_CLIENT_IP, (view.me.ip, view.me.ip), view.me.port)
     if _prefers_hostnames(view) and view.me.hostname:
-        yield _Address(_HOSTNAME, (view.me.hostname, view.me.hostname), view.me.port)
+        yield _Address(ANNOUNCE_HOSTNAME, (view.me.hostname, view.me.hostname), view.me.port)
 
 
 def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Problem]:
@@ -232,9 +232,10 @@ def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views
     """Return the problem fields (hint, commands) that give each of `nodes` its own address."""
     view = views[nodes[-1].name]
     ips = {node.name: {ANNOUNCE_IP: views[node.name].ip} for node in nodes}
-    if settings[0] == _HOSTNAME:
-        hint = f"give each node its own {_HOSTNAME}, or redirect clients to IP addresses, {_PERSIST_HINT}"
-        return {"hint": hint, "commands": (call_line(ips, f"CONFIG SET {_ENDPOINT_TYPE} ip"),)}
+    if settings[0] == ANNOUNCE_HOSTNAME:
+        hint = f"give each node its own {ANNOUNCE_HOSTNAME}, or redirect clients to IP addresses, "
+        hint += _PERSIST_HINT
+        return {"hint": hint, "commands": (call_line(ips, f"CONFIG SET {ENDPOINT_TYPE} ip"),)}
     if settings[0] == _CLIENT_IP:
         return {"hint": f"give each node its own {_CLIENT_IP} or its own client port, {_PERSIST_HINT}"}
     if view.config.get(ANNOUNCE_IP) and len({views[name].ip for name in ips}) == len(nodes):
@@ -254,7 +255,7 @@ def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views
 def _corrected_ports(node: Node, settings: Sequence[str], views: Views) -> dict[str, int]:
     """Return the correct values for the port `settings`, but only for those that the node has set."""
     view = views[node.name]
-    ports = {_setting_name(key, view): port for key, port in _topology_ports(node).items() if key in settings}
+    ports = {setting_name(key, view): port for key, port in _topology_ports(node).items() if key in settings}
     return {name: port for name, port in ports.items() if view.config.get(name, "0") != "0"}
 
 
@@ -264,7 +265,7 @@ def _topology_ports(node: Node) -> dict[str, int]:
 
 def _prefers_hostnames(view: View) -> bool:
     """Whether a node redirects clients to hostnames instead of IP addresses (since Redis 7.0)."""
-    return view.config.get(_ENDPOINT_TYPE) == "hostname"
+    return view.config.get(ENDPOINT_TYPE) == "hostname"
 
 
 def _lacks_port(view: View) -> bool:

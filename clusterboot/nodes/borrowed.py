@@ -193,7 +193,7 @@ def original_timers(view: View, config: Settings) -> dict[str, str]:
     also omitted on Redis, because changing it helps only on Valkey.
     """
     marked = decode_mark(config) or {}
-    config = {**config, **values_to_revert(config)}
+    config = original_settings(config)
     sets_load = view.kind == "valkey" or DISKLESS_LOAD in marked
     switches = [NO_FAILOVER, DISKLESS_LOAD] if sets_load else [NO_FAILOVER]
     switches = [setting for setting in switches if config.get(setting) in _LOWERED_MARK[setting]]
@@ -208,7 +208,7 @@ def originals_to_pin(
     Settings that another run has overridden are included, so that this run reverts them. Settings that the
     user has turned off or changed, or that the server does not have, are omitted.
     """
-    reverted = {**config, **values_to_revert(config)}
+    reverted = original_settings(config)
     pinned = decode_mark(config) or {}
     asked = {NO_FAILOVER: elections, ALLOW_MIGRATION: migration, SLOT_STATS: slot_stats, JOB_LOG: job_log}
     settings = [setting for setting in asked if setting in reverted and (asked[setting] or setting in pinned)]
@@ -296,6 +296,11 @@ def values_to_revert(config: Settings) -> dict[str, str]:
     if NODE_TIMEOUT in original and config.get(NODE_TIMEOUT) == original[NODE_TIMEOUT]:
         to_revert.add(NODE_TIMEOUT)
     return {setting: original[setting] for setting in reversed(SETTINGS) if setting in to_revert}
+
+
+def original_settings(config: Settings) -> dict[str, str]:
+    """Return a node's settings as they are when no run has borrowed any."""
+    return {**config, **values_to_revert(config)}
 
 
 def mark_repair_values(original: Settings, config: Settings) -> dict[str, str]:

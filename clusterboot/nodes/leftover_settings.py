@@ -9,7 +9,20 @@ from clusterboot.base.wording import count_of, inflect, join_few, join_words, wi
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.nodes import borrowed
 from clusterboot.nodes.borrowed import BARRIER, DEFAULTS, NO_FAILOVER, NODE_TIMEOUT, decode_mark, is_mark
-from clusterboot.nodes.views import Views, group_pairs
+from clusterboot.nodes.views import View, Views, group_pairs
+
+
+def is_barred(view: View) -> bool:
+    """Return whether the user has barred a node from elections. Servers still allow a manual failover."""
+    setting = borrowed.original_settings(view.config).get(NO_FAILOVER)
+    # The flag in the node's own line (since Redis 5.0) covers users who are not allowed to run CONFIG.
+    return setting == "yes" if setting else "nofailover" in view.me.flags
+
+
+def barred_promotion_warning(name: str) -> Problem:
+    """Return the warning, without a hint, that a run promotes a barred replica for lack of another."""
+    message = f"{name} is promoted despite {NO_FAILOVER} yes, because no other replica is eligible."
+    return warning("barred-promoted", message, name)
 
 
 def borrowed_setting_warnings(views: Views) -> Iterator[Problem]:
@@ -43,10 +56,7 @@ def unmarked_setting_warnings(views: Views) -> Iterator[Problem]:
             kind=Kind.SETTINGS_LOWERED,
         )
         unmarked = {name: view for name, view in unmarked.items() if name not in names}
-    # The flag in the node's own line (since Redis 5.0) covers users who are not allowed to run CONFIG.
-    flagged = {name for name, view in unmarked.items() if "nofailover" in view.me.flags}
-    names = [name for name in unmarked if name in flagged or views[name].config.get(NO_FAILOVER) == "yes"]
-    if names:
+    if names := [name for name, view in unmarked.items() if is_barred(view)]:
         failure = "primary fails" if len(names) == 1 else "primaries fail"
         yield warning(
             "elections-off",

@@ -12,6 +12,7 @@ from collections.abc import Collection, Iterator
 from typing import NamedTuple
 
 from clusterboot.base.slots import Slots, union
+from clusterboot.nodes.leftover_settings import is_barred
 from clusterboot.nodes.views import Peer, View, Views, to_int
 
 # The default of repl-ping-replica-period. Servers add it to the maximum data age that still lets a replica be
@@ -72,7 +73,7 @@ def successor_of(node_id: str, views: Views) -> View | None:
     last = min(candidates, key=lambda view: (link_down_seconds(view) is None, link_down_seconds(view) or 0))
     replid = last.info.get("master_replid")
     comparable = (view for view in candidates if view.info.get("master_replid") == replid)
-    return max(comparable, key=lambda view: (view.repl_offset, view.shard_keys))
+    return max(comparable, key=lambda view: (view.repl_offset, view.shard_keys, not is_barred(view)))
 
 
 def link_down_seconds(view: View) -> int | None:

@@ -34,7 +34,7 @@ _INFO_FIELDS = {
     *("rdb_last_bgsave_status", "aof_last_write_status", "aof_enabled", "aof_base_size"),
     *("aof_current_size", "rdb_last_load_keys_loaded", "rdb_bgsave_in_progress", "aof_rewrite_in_progress"),
     *("master_repl_offset", "connected_slaves", "server_time_usec", "instantaneous_ops_per_sec"),
-    *("rdb_changes_since_last_save", "rdb_last_save_time", "total_net_repl_input_bytes"),
+    *("rdb_changes_since_last_save", "rdb_last_save_time", "total_net_repl_input_bytes", "process_id"),
     *("repl_backlog_active", "repl_backlog_size", "cluster_enabled", "number_of_libraries", "sync_full"),
 }
 

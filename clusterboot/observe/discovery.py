@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterable, Sequence
 
-from clusterboot.base.addresses import Endpoint
+from clusterboot.base.addresses import Endpoint, is_loopback_address
 from clusterboot.base.command_lines import UP
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.goal.describe import Answers
@@ -39,6 +39,7 @@ async def reach_members(
     Returns the members that answer and, by ID, why the rest do not. `host` is where the first view's node was
     reached. Each member is tried at the address that its peers list, then at its hostname. If the first node
     is behind NAT or has the same IP address as the member, `host` is tried last, with the member's port.
+    It is tried first for a loopback address, which means that node's machine rather than this one.
 
     No other hosts are tried, because that could leak the password. Only the node ID proves that a server is
     the right one, and a server has already received the password by the time it reports its ID.
@@ -53,7 +54,9 @@ async def reach_members(
         addresses: dict[str, Endpoint] = {}
         for id_, peer in members.items():
             shared_host = host if behind_nat or peer.ip == first.ip else ""
-            candidates = (Endpoint(name, peer.port) for name in (peer.ip, peer.hostname, shared_host) if name)
+            on_first_host = is_loopback_address(peer.ip) and not is_loopback_address(first.ip)
+            hosts = (host if on_first_host else "", peer.ip, peer.hostname, shared_host)
+            candidates = (Endpoint(name, peer.port) for name in hosts if name)
             untried = [address for address in candidates if address not in asked]
             if peer.port and untried and id_ not in answers and id_ not in skipped:
                 addresses[id_] = untried[0]

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
+from clusterboot.nodes.leftover_settings import is_barred
 from clusterboot.nodes.views import Views
 from clusterboot.observe.look import look_at
 from clusterboot.safety.leaving import Leaving, find_leaving, retiring_nodes
@@ -39,6 +40,7 @@ async def find_members(
     are skipped. `gone` has the IDs of nodes that the user declared permanently lost. Changes nothing and
     never raises.
     """
+    topology = topology._replace(barred=frozenset(name for name, view in views.items() if is_barred(view)))
     if not topology.retire:
         return Members(topology, topology), views
     nodes = [node for node in retiring_nodes(topology, views) if node.name not in away]

@@ -30,6 +30,7 @@ _KEPT_SETTINGS = {
     *SETTINGS,
     *(f"cluster-announce-{what}" for what in ("ip", "port", "bus-port", "tls-port")),
     *("cluster-announce-client-ipv4", "cluster-announce-client-ipv6", "cluster-manual-failover-timeout"),
+    *("cluster-announce-client-port", "cluster-announce-client-tls-port"),
     *("tls-port", "tls-cluster", "tls-replication"),
     *("cluster-port", "cluster-preferred-endpoint-type", "cluster-databases"),
     *("masteruser", "cluster-replica-validity-factor", "min-replicas-to-write"),

@@ -4,6 +4,7 @@
     save       keys that a node holds in slots that it does not serve, because a restart would delete them
     step       fail over, or restart a node with the user's command
     wait       until the server is a new process and has loaded its data, and the cluster is Ready again
+    compare    the node's users and settings with those from before its restart
 
 After each step, `roll` polls the nodes again, and stops if anything seems wrong. `plan/restart_order` chooses
 the next step. `roll` calls `up` to wait for Ready, and to move the slots off a primary that has no replica.
@@ -11,13 +12,11 @@ the next step. `roll` calls `up` to wait for Ready, and to move the slots off a 
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
 from clusterboot import errors
-from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import REBALANCE, UP
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import count_of, inflect, join_few
@@ -25,13 +24,18 @@ from clusterboot.control.act import Actor
 from clusterboot.control.boost import Helper
 from clusterboot.control.grace import on_early_exit
 from clusterboot.control.lock import Lock, cluster_lock, find_other_run
+from clusterboot.control.write_disks import persist, read_persistence, wait_for_saves
 from clusterboot.diagnosis.verdict import Verdict
-from clusterboot.errors import Exit, Kind, NodeFailed, Problem, Refused, node_problem, raise_problems
+from clusterboot.errors import Exit, Kind, NodeFailed, Problem, Refused, raise_problems
 from clusterboot.events import Event, MoveProgress, Note, Phase, Reporter, Warned, Warnings
 from clusterboot.keys.unserved_keys import count_unserved_keys, unserved_warnings
-from clusterboot.nodes.parsing import parse_fields
+from clusterboot.nodes.data_files import REWRITE_AOF
+from clusterboot.nodes.replication_history import started_without_aof
 from clusterboot.nodes.views import View, Views, to_int
+from clusterboot.observe.handover import check_users
 from clusterboot.observe.look import look_at, restarted_since
+from clusterboot.observe.restart_log import RestartLog
+from clusterboot.observe.restarted_node import failed_command_problem, restart_problems, wait_until_back
 from clusterboot.operations import up
 from clusterboot.plan import restart_order
 from clusterboot.plan.restart_order import Restart, upgrade_note
@@ -39,19 +43,10 @@ from clusterboot.plan.steps import Failover
 from clusterboot.rebalance.role_changes import fail_over, wait_for_resync
 from clusterboot.results import RecordAddedKeys, RollResult, SaveValue, UpResult
 from clusterboot.topology import Node, Topology
-from clusterboot.wire.ask import INFO_PERSISTENCE, Asker, now
+from clusterboot.wire.ask import Asker, now
 from clusterboot.wire.permissions import missing_permissions
-from clusterboot.wire.replies import loading_problem
 
-_POLL_SECONDS = 0.1
 _QUICK_LOOK_SECONDS = 2.0
-# Starting the server is safe, because it owns no slots and so no replica syncs from it.
-_START_STEP = "start it with its data (if it exits, see its log and 'clusterboot explain restart-failed')"
-_SERVER_STEPS = {
-    Cause.NOT_LISTENING: f"{_START_STEP}, and make sure that your command starts the server again",
-    # The other nodes still log in to this node with the old password, and `roll` needs every node to work.
-    Cause.WRONG_LOGIN: "start it again with the other nodes' password, which a restart must not change",
-}
 
 
 @dataclass(frozen=True)
@@ -91,12 +86,16 @@ async def roll(request: RollRequest) -> RollResult:
     `partial_result` holds the completed steps.
     """
     result = RollResult(request.topology, (), (), (), dry_run=request.dry_run)
-    start = now()
+    start, log = now(), RestartLog(request.fleet, request.report)
+
+    def finish(so_far: RollResult) -> RollResult:
+        warnings = (*log.warnings, *so_far.warnings)
+        return so_far._replace(seconds=now() - start, changes=tuple(log.changes), warnings=warnings)
 
     def add_outcome(error: errors.ClusterbootError) -> None:
         unfinished = error.partial_result
         so_far = _with_up_result(result, unfinished) if isinstance(unfinished, UpResult) else result
-        error.partial_result = so_far._replace(seconds=now() - start)
+        error.partial_result = finish(so_far)
 
     with on_early_exit(add_outcome):
         request.report(Phase("look", count_of(len(request.topology.nodes), "node")))
@@ -108,13 +107,14 @@ async def roll(request: RollRequest) -> RollResult:
         skipped = finished | {*names}.difference(request.nodes or names)
         result = result._replace(left=tuple(name for name in names if name in skipped))
         steps = restart_order.plan_restarts(request.topology, views, skipped)
-        await _check_steps(request, steps, views)
+        await _check_steps(request, steps, views, log)
         result = await _save_unserved(request, result, views, dry_run=True)
         if request.dry_run:
             restarted = (views[step.node] for step in steps if isinstance(step, Restart))
             if needed := next(filter(None, map(upgrade_note, restarted)), None):
                 request.report(Note(needed))
-            return result._replace(steps=steps, seconds=now() - start)
+            log.warnings.add(restart_order.barred_warnings(steps, views))
+            return finish(result._replace(steps=steps))
         async with cluster_lock(request.fleet, views, Warnings(request.report).add) as lock:
             request = replace(request, lock=lock)
             # Another run may have made changes since the first look, and may have been killed.
@@ -124,15 +124,16 @@ async def roll(request: RollRequest) -> RollResult:
             while steps := restart_order.plan_restarts(request.topology, views, skipped | finished):
                 step = steps[0]
                 request.report(Phase("roll", restart_order.describe_step(step)))
-                if (up_result := await _run_step(request, step, views, finished)) is not None:
+                if (up_result := await _run_step(request, step, views, finished, log)) is not None:
                     result, finished = _with_up_result(result, up_result), finished | {step.node}
                 result = result._replace(steps=(*result.steps, step))
+                await log.check_losses(names)
                 views = await _current_views(request)
             if any(isinstance(step, Restart) and step.emptied for step in result.steps):
                 request.report(Phase("move", "move slots back to match the topology"))
                 topology = restart_order.with_emptied_primary(request.topology, views, None)
                 result = _with_up_result(result, await _up(request, topology, rebalance=True))
-    return result._replace(seconds=now() - start)
+    return finish(result)
 
 
 def _with_up_result(result: RollResult, up_result: UpResult) -> RollResult:
@@ -173,7 +174,9 @@ def _can_roll(verdict: Verdict) -> bool:
     return verdict.ready or {reason.kind for reason in verdict.reasons} == {Kind.MEMORY_FULL}
 
 
-async def _check_steps(request: RollRequest, steps: Sequence[Restart | Failover], views: Views) -> None:
+async def _check_steps(
+    request: RollRequest, steps: Sequence[Restart | Failover], views: Views, log: RestartLog
+) -> None:
     """Raise an error if anything forbids `steps`. Changes nothing."""
     # If CONFIG is denied, min-replicas-to-write is unknown. INFO reports the number of good replicas only if
     # that setting is in use, so assume that all of those replicas are required.
@@ -186,16 +189,22 @@ async def _check_steps(request: RollRequest, steps: Sequence[Restart | Failover]
     # INFO is needed to tell a restarted process from the old one.
     problems += await missing_permissions(request.fleet, failovers, ((name, ("INFO",)) for name in views))
     raise_problems(problems)
+    # A replica that restarts before it takes over may come back with other users.
+    restarting = {step.node for step in steps if isinstance(step, Restart)}
+    certain = [step for step in steps if step.node not in restarting]
+    await check_users(request.fleet, request.topology, views, certain, log.warnings.add, acted=False)
     if first := next((step for step in steps if isinstance(step, Restart) and step.emptied), None):
         topology = restart_order.with_emptied_primary(request.topology, views, first.node)
         await _up(request, topology, rebalance=True, dry_run=True)
 
 
 async def _run_step(
-    request: RollRequest, step: Restart | Failover, views: Views, finished: Collection[str]
+    request: RollRequest, step: Restart | Failover, views: Views, finished: Collection[str], log: RestartLog
 ) -> UpResult | None:
     """Perform one step. Returns the cluster's state after a restart, and None after a failover."""
     if isinstance(step, Failover):
+        await check_users(request.fleet, request.topology, views, [step], log.warnings.add, acted=True)
+        log.warnings.add(restart_order.barred_warnings([step], views))
         actor = Actor(request.fleet, lambda event: None)
         await fail_over(request.fleet, actor, step, views, lambda why: request.report(Note(why)))
         return None
@@ -205,14 +214,26 @@ async def _run_step(
         # file's topology would turn the empty node into a replica.
         topology = restart_order.with_emptied_primary(topology, views, step.node)
         await _up(request, topology, rebalance=True)
-    await _restart(request, step.node, views, finished)
+    setup = await log.before(views[step.node])
+    restarted = await _restart(request, step.node, views, finished)
+    await log.after(setup, restarted)
     await wait_for_resync(request.fleet, views[step.node], views)
     up_result = await _up(request, topology)
     if others := restarted_since(views, await _current_views(request)).keys() - {step.node}:
         message = f"{join_few(sorted(others))} {inflect('was', others)} restarted along with {step.node}."
         hint = "make the command restart only one server by including {port} in it"
         raise NodeFailed.of("restarted-too", message, node=step.node, hint=hint)
+    if started_without_aof(restarted):
+        log.warnings.add(await _finish_first_aof(request.fleet, restarted))
     return up_result
+
+
+async def _finish_first_aof(fleet: Asker, view: View) -> Iterable[Problem]:
+    """Get a new AOF rewritten before its node owns slots, or the node would seem to have lost its keys."""
+    if view.me.is_replica:
+        await wait_for_saves(fleet, view)  # its full sync has started the rewrite
+        return ()
+    return await persist(fleet, await read_persistence(fleet, view), [REWRITE_AOF])
 
 
 async def _refuse_other_run(request: RollRequest) -> None:
@@ -273,8 +294,8 @@ async def _current_views(request: RollRequest) -> Views:
     return (await look_at(request.fleet, request.topology.names)).all_views
 
 
-async def _restart(request: RollRequest, name: str, views: Views, finished: Iterable[str]) -> None:
-    """Restart a node and wait for it. It must return with its old ID, and the same version as `finished`."""
+async def _restart(request: RollRequest, name: str, views: Views, finished: Iterable[str]) -> View:
+    """Restart a node and return its new view. It must have its old ID, and the version of `finished`."""
     before = views[name]
     if request.lock is not None:
         await request.lock.renew()
@@ -285,84 +306,9 @@ async def _restart(request: RollRequest, name: str, views: Views, finished: Iter
     # The command keeps running if this run is killed. It keeps the lock's connections open, so that no other
     # run can give the node slots while it restarts.
     if status := await request.restart(node, request.lock.descriptors() if request.lock is not None else ()):
-        raise NodeFailed(await _failed_command_problem(request.fleet, before, status))
-    await _wait_until_back(request, before)
+        raise NodeFailed(await failed_command_problem(request.fleet, before, status))
+    await wait_until_back(request.fleet, before, request.seconds, request.report)
     after = (await look_at(request.fleet, [name])).all_views[name]
-    if concern := next(_restart_problems(before, after, [views[other] for other in finished]), None):
+    if concern := next(restart_problems(before, after, [views[other] for other in finished]), None):
         raise NodeFailed(concern)
-
-
-async def _failed_command_problem(fleet: Asker, before: View, status: int) -> Problem:
-    """Return the problem for a command that failed, with the state in which it left the server."""
-    away = await _why_not_back(fleet, before)
-    if away and away[0].cause is Cause.HUNG_UP:  # that may have been the connection to the old process
-        away = await _why_not_back(fleet, before)
-    step, hint = None, "fix the command (see its output), and finish its work on this node by hand"
-    if away is None or away[0].cause is Cause.LOADING:
-        state = "but the node has restarted"
-    elif away[0].kind is Kind.NOT_RESTARTED:
-        state, hint = "and the node has not restarted", "fix the command (see its output)"
-    elif away[0].cause in Cause.MAYBE_DEAD:
-        state = "and the node " + ("is down" if away[0].cause is Cause.NOT_LISTENING else "does not answer")
-        step = _START_STEP
-    else:
-        state, step = f"and {away[0].message.removesuffix('.')}", away[0].advice
-    message = f"the command for {before.name} failed with exit status {status}, {state}."
-    return node_problem("restart-failed", message, before.name, hint=hint, server_steps=step)
-
-
-def _restart_problems(before: View, after: View, finished: Iterable[View]) -> Iterator[Problem]:
-    """Yield the reasons not to restart any more nodes, now that this one is back."""
-    name = before.name
-    if after.id != before.id:
-        message = f"{name} lost its cluster-config-file and came back as a new node with a new ID."
-        hint = f"add 'retire: [\"{before.id}\"]' to the topology and run '{REBALANCE}'; "
-        hint += "make sure that every node's data directory survives a restart"
-        yield node_problem("restarted-empty", message, name, hint=hint)
-    if after.me.slots:
-        message = f"{name} owned slots while it restarted, so any keys that it had not saved are lost."
-        hint = "before you continue, find out what else is moving slots or starting failovers"
-        yield node_problem("restarted-serving", message, name, hint=hint)
-    versions = {(view.kind, view.version) for view in finished}
-    if versions and (after.kind, after.version) not in versions:
-        message = f"{name} restarted with {after.kind} {after.version}, unlike the nodes restarted before it."
-        hint = "install the same version on this node before you continue"
-        yield node_problem("restarted-other-version", message, name, hint=hint)
-
-
-async def _wait_until_back(request: RollRequest, before: View) -> None:
-    """Wait until a server is a new process and has loaded its data, for as long as it makes progress."""
-    deadline, reported = Deadline(request.seconds, bounded=False), set()
-    while (away := await _why_not_back(request.fleet, before)) is not None:
-        problem, loaded = away
-        waits_for = "restarts" if problem.kind is Kind.NOT_RESTARTED else "is back"
-        if problem.cause is Cause.LOADING:
-            waits_for = "has loaded its data"
-        if waits_for not in reported:
-            reported.add(waits_for)
-            request.report(Note(f"waiting until {before.name} {waits_for}"))
-        # A problem that has not been seen yet counts as progress. A server that keeps crashing only repeats
-        # its earlier problems, so the wait times out.
-        deadline.note_progress(loaded, key=problem.code)
-        if deadline.expired or not (problem.kind is Kind.NOT_RESTARTED or problem.cause in Cause.MAY_CLEAR):
-            raise NodeFailed(problem)
-        await asyncio.sleep(_POLL_SECONDS)
-
-
-async def _why_not_back(fleet: Asker, before: View) -> tuple[Problem, int] | None:
-    """Return why a server is not back yet and how many bytes it has loaded, or None once it is back."""
-    name = before.name
-    try:
-        fields = parse_fields(*await fleet.ask(name, ("INFO", "server"), INFO_PERSISTENCE))
-    except NodeFailed as failed:
-        [problem] = failed.problems
-        if problem.cause in _SERVER_STEPS:
-            problem = problem.with_hint(server_steps=_SERVER_STEPS[problem.cause])
-        return problem, 0
-    if fields.get("run_id", before.run_id) == before.run_id:
-        message = f"{name} has not restarted: it is still the same process."
-        hint = "check the command's output, and make sure that it restarts this server"
-        return node_problem("not-restarted", message, name, hint=hint, kind=Kind.NOT_RESTARTED), 0
-    if fields.get("loading") == "1":
-        return loading_problem(name), to_int(fields.get("loading_loaded_bytes", ""))
-    return None
+    return after

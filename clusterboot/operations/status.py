@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 
+from clusterboot.application.settings import Layout
 from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import count_of
@@ -24,13 +25,16 @@ from clusterboot.keys import unserved_keys
 from clusterboot.keys.compare_replicas import with_replica_diffs
 from clusterboot.nodes.borrowed import Settings, with_marks
 from clusterboot.nodes.leftover_settings import borrowed_setting_warnings, unmarked_setting_warnings
+from clusterboot.nodes.masterauth import primary_by_replica
 from clusterboot.nodes.memory import uneven_memory_warnings
 from clusterboot.nodes.views import Views, to_int
+from clusterboot.observe.client_access import access_warnings
 from clusterboot.observe.closer_look import RECHECK_SECONDS, examine_closely, find_urgent_problems
 from clusterboot.observe.investigate import find_reasons
 from clusterboot.observe.look import Look, end_of_waiting, look_at
 from clusterboot.observe.members import find_members
 from clusterboot.observe.response_times import time_nodes
+from clusterboot.observe.setups import setup_warnings
 from clusterboot.observe.watch import LONG_PAUSE_SECONDS
 from clusterboot.plan.open_slots import confirmed_stale_slots, stale_open_slots
 from clusterboot.plan.placement import place_nodes
@@ -56,6 +60,7 @@ async def status(
     report: Reporter = lambda event: None,
     recorded: Mapping[str, Settings] | None = None,
     timed: bool = False,
+    for_clients: bool = False,
 ) -> StatusResult:
     """Look at every node and judge the replies. Changes nothing and never raises.
 
@@ -65,7 +70,7 @@ async def status(
 
     `recorded` has the original settings of nodes that an earlier version of clusterboot left lowered
     (`borrowed.with_marks`). With `timed`, this also measures response times, which takes a few more seconds
-    if a node seems slow.
+    if a node seems slow. With `for_clients`, it also warns about what only the application would notice.
     """
     until = now() + seconds
     end = end_of_waiting(wait, until)
@@ -82,6 +87,8 @@ async def status(
         permanent = any(reason.cause not in Cause.MAY_CLEAR for reason in unusable)
         permanent |= deadline.idle_seconds >= give_up_after
         if verdict.ready or permanent or now() + _POLL_SECONDS >= end:
+            if for_clients:
+                result = await _with_application_warnings(result, fleet, views, until)
             result = await _with_other_run(result, fleet, views, until)
             return await _with_activity(result, fleet, look._replace(views=views), until) if timed else result
         report(Note(f"waiting: {verdict.reasons[0].message.removesuffix('.')}"))
@@ -142,6 +149,21 @@ def _result(topology: Topology, findings: Findings, problems: Iterable[Problem])
     verdict = findings.verdict._replace(ready=findings.verdict.ready and not reasons, reasons=reasons)
     nodes = node_rows(topology, findings.views, verdict, findings.judge.ids)
     return StatusResult(topology, verdict, nodes, warnings)
+
+
+async def _with_application_warnings(
+    result: StatusResult, fleet: Asker, views: Views, until: float
+) -> StatusResult:
+    """Return the result with the warnings about users, settings, data files, addresses and certificates."""
+    topology, reasons = result.topology, result.verdict.reasons
+    # The nodes that are left would make a misleading majority, and the outage comes first anyway.
+    if any(reason.exit is Exit.NODE or reason.urgency < Urgency.REFUSAL for reason in reasons):
+        return result
+    owners = {view.name for view in views.primaries if view.me.slots}
+    layout = Layout(owners, primary_by_replica(views), topology.leaving)
+    warnings = await access_warnings(fleet, topology, views, until)
+    warnings += await setup_warnings(fleet, topology, views, layout, until)
+    return result._replace(warnings=(*result.warnings, *warnings))
 
 
 async def _with_other_run(result: StatusResult, fleet: Asker, views: Views, until: float) -> StatusResult:

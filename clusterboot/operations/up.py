@@ -26,6 +26,7 @@ from clusterboot.control.grace import on_early_exit, revert_on_failure
 from clusterboot.events import Phase
 from clusterboot.forming.final_result import add_outcome, final_error, final_result, preview
 from clusterboot.forming.first_goal import first_goal
+from clusterboot.forming.for_clients import warn_about_access
 from clusterboot.forming.form import form
 from clusterboot.forming.request import UpRequest
 from clusterboot.forming.run import Run, Work, adopt_lowered, poll_goal
@@ -45,6 +46,7 @@ async def up(request: UpRequest) -> UpResult:
         goal = await first_goal(run)
         while work := next_work(run, goal):
             goal = await work(goal)
+        await warn_about_access(run, goal)
         return await final_result(run, goal)
 
 
@@ -52,6 +54,7 @@ async def dry_run(request: UpRequest) -> UpResult:
     """Return what `up` would do, and change nothing."""
     async with start_run(request, dry_run=True) as run:
         goal = await first_goal(run)
+        await warn_about_access(run, goal)
         return preview(run, await run.rebalance.measure(goal))
 
 

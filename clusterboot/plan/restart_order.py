@@ -14,10 +14,11 @@ from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from clusterboot.base.addresses import BUS_PROTECTED_MODE
-from clusterboot.base.command_lines import UP, call_lines
+from clusterboot.base.command_lines import UP, call_line, call_lines
 from clusterboot.base.slots import NO_SLOTS
 from clusterboot.base.wording import join_few
 from clusterboot.errors import Problem, refusal
+from clusterboot.nodes.leftover_settings import barred_promotion_warning, is_barred
 from clusterboot.nodes.masterauth import masterauth_refusals
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.plan.steps import Failover
@@ -101,12 +102,32 @@ def _shard_steps(primary: str, replicas: list[str], views: Views, done: Collecti
         return
     has_slots = bool(views[primary].me.slots)
     if has_slots and replicas:
-        # Promote the replica with the oldest version, because an older replica cannot sync with a newer
-        # primary. A replica that has yet to restart counts as the newest, since the restart may upgrade it.
-        newest = max(_version(views[name]) for name in replicas)
-        oldest = min(replicas, key=lambda name: _version(views[name]) if name in done else newest)
-        yield Failover(oldest, primary)
+        yield Failover(_successor(replicas, views, done), primary)
     yield Restart(primary, emptied=has_slots and not replicas)
+
+
+def _successor(replicas: list[str], views: Views, done: Collection[str]) -> str:
+    """Return the replica to promote: one with the oldest version and, among those, one that is not barred.
+
+    An older replica cannot sync with a newer primary, unless only the patch level differs. A replica that has
+    yet to restart counts as the newest, since the restart may upgrade it.
+    """
+    newest = max(_version(views[name]) for name in replicas)
+
+    def rank(name: str) -> tuple[object, ...]:
+        is_valkey, version = _version(views[name]) if name in done else newest
+        return is_valkey, version[:2], is_barred(views[name]), version
+
+    return min(replicas, key=rank)
+
+
+def barred_warnings(steps: Iterable[Step], views: Views) -> Iterator[Problem]:
+    """Yield a warning for each barred replica that replaces a primary that is not barred."""
+    for step in steps:
+        if isinstance(step, Failover) and is_barred(views[step.node]) and not is_barred(views[step.peer]):
+            commands = (call_line([step.peer], "CLUSTER FAILOVER"),)
+            hint = "to hand the slots back once 'roll' has finished, run:"
+            yield barred_promotion_warning(step.node).with_hint(hint, commands=commands)
 
 
 def describe_step(step: Step) -> str:

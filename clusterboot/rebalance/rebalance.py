@@ -15,7 +15,16 @@ from clusterboot.base.wording import count_of
 from clusterboot.errors import ClusterbootError, Kind, NodeFailed, Problem, Refused, error_from
 from clusterboot.events import Event, Note, Phase, StepDone, Warned
 from clusterboot.forming.first_goal import first_goal
-from clusterboot.forming.run import NoRebalance, Run, Work, accept_goal, goal_for, look_again, poll_goal
+from clusterboot.forming.run import (
+    NoRebalance,
+    Run,
+    Work,
+    accept_goal,
+    forecast_for,
+    goal_for,
+    look_again,
+    poll_goal,
+)
 from clusterboot.goal.examine import Goal
 from clusterboot.goal.stages import balances_by_contents
 from clusterboot.keys.functions import copy_functions
@@ -47,6 +56,7 @@ from clusterboot.rebalance.after_moves import DiskUpdate
 from clusterboot.rebalance.balance import measure_slots
 from clusterboot.rebalance.detach import detach, was_interrupted
 from clusterboot.rebalance.epoch_bump import resolve_disputes
+from clusterboot.rebalance.new_owners import check_new_owners
 from clusterboot.rebalance.permissions import needed_permissions
 from clusterboot.rebalance.remaining_work import describe_stage, slot_count, unfinished_problem
 from clusterboot.rebalance.retire import retire
@@ -183,6 +193,8 @@ class Rebalance(NoRebalance):
             emptied = {step.node: without_keys(goal.views[step.node]) for step in _detach_steps(*goal.stages)}
             views = goal.views.with_views(emptied)
             self.planned_moves = await measure_moves(run.fleet, moves, views, self.contents)
+        if goal.stages:
+            await check_new_owners(run, forecast_for(run, goal).steps, goal.views)
         return goal
 
     async def finish_half_moved(self) -> None:
@@ -308,6 +320,7 @@ class Rebalance(NoRebalance):
 
     async def _run_steps(self, stage: Sequence[Step], views: Views) -> None:
         run, first = self._run, stage[0]
+        await check_new_owners(run, stage, views)  # again, because earlier stages may have taken hours
         if isinstance(first, Failover):
             await fail_over(run.fleet, run.actor, first, views, self._report_waiting)
         elif isinstance(first, Detach):

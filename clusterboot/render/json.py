@@ -53,7 +53,7 @@ _EMPTY_RESULT: Mapping[str, Document] = {
         "seconds": 0.0,
     },
     "status": {"ready": False, "mesh": False, "reasons": [], "nodes": []},
-    "roll": {"steps": [], "left": [], "nodes": [], "seconds": 0.0, "dry_run": False},
+    "roll": {"steps": [], "left": [], "changes": [], "nodes": [], "seconds": 0.0, "dry_run": False},
     "call": {"answers": []},
     "backup": {"folder": None, "shards": [], "keys": 0, "bytes": 0, "seconds": 0.0},
     "restore": {
@@ -145,12 +145,12 @@ def _after(forecast: results.Forecast) -> list[Document]:
     ]
 
 
-def status(result: results.StatusResult) -> Document:
+def status(result: results.StatusResult, exit_status: Exit | None = None) -> Document:
     """Return the document of `status`."""
     reasons = [problem(reason) for reason in result.verdict.reasons]
     fields = {"ready": result.ready, "mesh": result.verdict.mesh, "reasons": reasons}
     rows = _nodes_with_activity(result)
-    return _document("status", (), result.warnings, result.exit, **fields, nodes=rows)
+    return _document("status", (), result.warnings, exit_status or result.exit, **fields, nodes=rows)
 
 
 def standalone(result: results.StandaloneResult) -> Document:
@@ -164,6 +164,7 @@ def roll(result: results.RollResult, errors: Sequence[Problem] = ()) -> Document
     """Return the document of `roll`, with the `errors` that stopped it."""
     fields = _fields(result, *_EMPTY_RESULT["roll"])
     fields |= {"steps": list(map(step, result.steps)), "nodes": nodes(result.nodes, result.topology)}
+    fields["changes"] = [{"node": node, "change": change} for node, change in result.changes]
     fields["seconds"] = round(result.seconds, 3)
     if result.dry_run:
         fields["plan"] = {"steps": fields["steps"]}  # the same place as in a dry run of `up`

@@ -22,6 +22,7 @@ from clusterboot.render.words import (
     MAX_HINT,
     MAX_MESSAGE,
     format_advice,
+    is_note,
     is_routine,
     routine_summary,
     sanitize,
@@ -38,6 +39,7 @@ _NUMBERED_STEP = re.compile(r"\d\. ")
 
 ERROR: Part = ("error:", BAD)
 WARNING: Part = ("warning:", WARN)
+NOTE: Part = ("note:", DIM)
 REASON: Part = ("  ·", DIM)
 
 
@@ -55,9 +57,10 @@ def print_errors(console: Console, problems: Sequence[Problem], *, quiet: bool =
 def print_warnings(console: Console, problems: Sequence[Problem]) -> None:
     """Print warnings; those that need no action share one line."""
     page = Page(console)
-    add(page, [problem for problem in problems if not is_routine(problem)], WARNING)
+    add(page, [problem for problem in problems if not is_note(problem)], WARNING)
+    add(page, [problem for problem in problems if is_note(problem) and not is_routine(problem)], NOTE)
     if line := routine_summary(problems):
-        page.line(("note:", DIM), f" {line}")
+        page.line(NOTE, f" {line}")
     page.print()
 
 

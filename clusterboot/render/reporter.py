@@ -278,9 +278,10 @@ class LogReporter(RunReporter):
 
     def _show_warnings(self, warnings: Sequence[Problem]) -> None:
         if self._groups:
-            for group in group_problems(warnings):
+            for group in group_problems(problem for problem in warnings if not words.is_note(problem)):
                 self._write_command("warning", group.text, title=group.problem.code)
-        else:
+            warnings = [*filter(words.is_note, warnings)]
+        if warnings:
             problems.print_warnings(self._console, warnings)
 
     def _write_phase_end(self) -> None:

@@ -231,6 +231,8 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
         page.line((f"● {restarted} restarted", _SUCCESS), f" in {format_seconds(result.seconds)}{version}")
     if result.left and result.steps:
         page.line(f"  skipped: {join_names(result.left, _MAX_NAMES)}", hang=4)
+    for change, count in Counter(change for _, change in result.changes).items():
+        page.line(f"  changed on {count_of(count, 'node')}: {sanitize(change, MAX_MESSAGE)}", hang=4)
     if result.dry_run and result.steps:
         tables.add_forecast(page, result.topology, forecast_roll(result))
     page.start_details()

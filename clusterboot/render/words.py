@@ -211,6 +211,11 @@ def is_routine(warning: Problem) -> bool:
     return warning.code in _ROUTINE_WARNINGS
 
 
+def is_note(warning: Problem) -> bool:
+    """Return whether a warning is shown as a note, because it reports nothing wrong with the cluster."""
+    return is_routine(warning) or warning.code == "not-compared"
+
+
 def slow_node_warnings(warnings: Iterable[Problem]) -> list[Problem]:
     """Return the warnings about slow nodes, which `status --watch` shows."""
     return [warning for warning in warnings if warning.code == "node-slow"]

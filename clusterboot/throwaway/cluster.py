@@ -244,7 +244,10 @@ class ThrowawayCluster:
 
     def _new_server(self, port: int) -> Server:
         directory = self.guardian.directory / str(port)
-        return Server(f"{HOST}:{port}", HOST, port, directory, settings=self.settings)
+        # A node learns its address from its peers, so a single node would give clients an empty host.
+        settings = dict.fromkeys(self.binary.optional_settings & {"cluster-announce-ip"}, HOST)
+        settings.update(self.settings)
+        return Server(f"{HOST}:{port}", HOST, port, directory, settings=tuple(settings.items()))
 
     def _start(self, index: int, server: Server) -> None:
         self._servers[index] = server

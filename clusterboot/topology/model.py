@@ -127,7 +127,8 @@ class Topology(NamedTuple):
     `warnings` are non-fatal problems in the file.
 
     `leaving` and `gone` are filled in during a run. A retiring member that is still running is added to
-    `nodes`, and its name goes in `leaving`. The IDs of the other retiring members go in `gone`.
+    `nodes`, and its name goes in `leaving`. The IDs of the other retiring members go in `gone`. A run
+    also fills in `barred`, the nodes that have cluster-replica-no-failover yes.
     """
 
     nodes: tuple[Node, ...]
@@ -145,6 +146,7 @@ class Topology(NamedTuple):
     retire: tuple[RetireEntry, ...] = ()
     leaving: frozenset[str] = frozenset()
     gone: frozenset[str] = frozenset()
+    barred: frozenset[str] = frozenset()
     warnings: tuple[Problem, ...] = ()
 
     @property

@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from math import inf
 from typing import Any, Protocol, TypeVar
 
+from clusterboot.base.x509 import Certificate
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.topology import Node, Tls
 from clusterboot.wire.raw import RawConnection
@@ -56,6 +57,9 @@ class Asker(Protocol):
 
     def ip(self, name: str) -> str:
         """Return the numeric address at which the node answered."""
+
+    def certificates(self, name: str) -> list[Certificate]:
+        """Return the TLS certificates of a connected node: its own, then those of its CAs."""
 
     def add(self, node: Node) -> None:
         """Add a node, unless its name is already known."""
@@ -117,6 +121,14 @@ async def ask_all(
     results = dict(zip(names, await asyncio.gather(*map(attempt, names)), strict=True))
     problems = {name: result for name, result in results.items() if isinstance(result, Problem)}
     return {name: result for name, result in results.items() if not isinstance(result, Problem)}, problems
+
+
+async def ask_each(fleet: Asker, names: Iterable[str], command: Command) -> dict[str, Reply]:
+    """Return each node's reply to one command. Raises NodeFailed if a node does not answer."""
+    replies, away = await ask_all(dict.fromkeys(names), lambda name: fleet.ask(name, command))
+    if away:
+        raise NodeFailed(*away.values())
+    return {name: reply for name, [reply] in replies.items()}
 
 
 async def poll_while(

@@ -6,7 +6,6 @@ A failed command is never resent. The main loop first checks the nodes and then 
 from __future__ import annotations
 
 import asyncio
-import resource
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from copy import copy
@@ -19,11 +18,13 @@ from redis.exceptions import RedisError, ResponseError
 
 from clusterboot.base.addresses import is_ip_address, is_unix_socket
 from clusterboot.base.causes import Cause
+from clusterboot.base.x509 import Certificate
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.topology import Credential, Node, Topology
 from clusterboot.wire import failures
 from clusterboot.wire.ask import ANSWER_SECONDS, now
 from clusterboot.wire.connection import Connection, exchange
+from clusterboot.wire.open_files import raise_nofile_limit
 from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.raw import RawConnection
 from clusterboot.wire.replies import Command, Login, Rejected, Reply, hide_secrets
@@ -40,23 +41,6 @@ _PREFETCH_SECONDS = 0.05
 _POOL_SIZE = 16
 # How many open files to allow per node for raw connections and for the files that they write to.
 _RAW_FILES_PER_NODE = 6
-# Open files besides the connections: streams, event loop, records, probes of bus ports, name servers.
-_OTHER_FILES = 100
-
-
-def raise_nofile_limit(connections: int) -> None:
-    """Raise the soft limit on open files as far as needed. Raises NodeFailed if the hard limit is too low."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    needed = connections + _OTHER_FILES
-    if soft == resource.RLIM_INFINITY or soft >= needed:
-        return
-    try:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
-    except (ValueError, OSError) as error:
-        limit = soft if hard == resource.RLIM_INFINITY else hard
-        message = f"{connections} nodes need {needed} open files, but this process is limited "
-        hint = f"raise the limit first, with 'ulimit -n {needed}' or, for a service, LimitNOFILE="
-        raise NodeFailed.of("too-few-open-files", f"{message}to {limit}.", hint=hint) from error
 
 
 class _Link:
@@ -159,6 +143,11 @@ class Fleet:
     def ip(self, name: str) -> str:
         """Return the numeric address at which the node answered, or "" if it has not answered yet."""
         return self._links[name].ip
+
+    def certificates(self, name: str) -> list[Certificate]:
+        """Return the TLS certificates of a connected node: its own, then those of its CAs."""
+        connection = self._links[name].connection
+        return connection.certificates if connection else []
 
     async def prefetch(self, *commands: Command) -> None:
         """Send `commands` to all nodes in advance. The first `ask` for the same commands gets the replies.

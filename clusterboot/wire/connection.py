@@ -20,6 +20,7 @@ from redis.asyncio.connection import AbstractConnection
 from redis.exceptions import ResponseError
 
 from clusterboot.base.addresses import is_unix_socket
+from clusterboot.base.x509 import Certificate
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.wire.node_commands import command_name
 from clusterboot.wire.raw import encode_command, write_chunks
@@ -32,18 +33,19 @@ from clusterboot.wire.replies import (
     hide_secrets,
     too_long_problem,
 )
+from clusterboot.wire.tls import peer_certificates
 from clusterboot.wire.traffic import Recorder
 
 # Limits for all replies to one request. CLUSTER LINKS for 2,000 nodes is 1 MB with 52,000 elements.
 MAX_BYTES = 8 * 2**20
 MAX_ELEMENTS = 60_000
 MAX_DEPTH = 8
-# These commands return key names, values, functions or a log of moves. No server can be asked for a limited
+# These commands return key names, values, functions, clients or moves. No server can be asked for a limited
 # number of bytes of them: a single name or element may have 512 MB, MEMORY USAGE only samples a value, and a
 # compact value is scanned in one go. So a request with one of them gets _DATA_FACTOR times the limits: 1 GiB.
 _USER_DATA_COMMANDS = {
     *("CLUSTER GETKEYSINSLOT", "SCAN", "DUMP", "LRANGE", "ZRANGE", "HSCAN", "HGET", "SSCAN"),
-    *("FUNCTION LIST", "CLUSTER GETSLOTMIGRATIONS", "CLUSTER MIGRATION"),
+    *("FUNCTION LIST", "CLIENT LIST", "CLUSTER GETSLOTMIGRATIONS", "CLUSTER MIGRATION"),
 }
 _DATA_FACTOR = 128
 # The maximum line length and the size of each read, in bytes.
@@ -145,6 +147,11 @@ class Connection(AbstractConnection):
         """The file descriptor of an open connection."""
         assert self._writer is not None, "connect comes first"
         return int(self._writer.get_extra_info("socket").fileno())
+
+    @property
+    def certificates(self) -> list[Certificate]:
+        """The node's TLS certificate, then those of its CAs; empty unless the connection is open."""
+        return peer_certificates(self._writer) if self._writer else []
 
     def abort(self) -> None:
         """Close the connection immediately, without waiting for a node that may be gone."""
@@ -346,7 +353,9 @@ async def exchange(
     size = batch_size or max(1, len(commands))
     packets = deque(commands[start : start + size] for start in range(0, len(commands), size))
     replies: list[Reply] = []
-    awaited, user_data = 0, not _USER_DATA_COMMANDS.isdisjoint(map(command_name, commands))
+    # A filtered reply has no size limit, so it must not extend its timeout.
+    unfiltered = (command_name(command) for command in commands if not isinstance(command, FilteredCommand))
+    awaited, user_data = 0, not _USER_DATA_COMMANDS.isdisjoint(unfiltered)
     while packets or len(replies) < awaited:
         if packets and awaited - len(replies) <= size:
             packet = packets.popleft()

@@ -1,4 +1,4 @@
-"""Builds the TLS context that all connections share from the files under `tls` in the topology.
+"""Builds the TLS context that all connections share from the topology's files, and reads certificates.
 
 `failures` explains failed handshakes.
 """
@@ -8,7 +8,9 @@ from __future__ import annotations
 import asyncio
 import errno
 import ssl
-from collections.abc import Callable
+import sys
+from base64 import b64decode
+from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from clusterboot.base.x509 import Certificate, parse_certificate
@@ -84,8 +86,43 @@ async def read_certificate(context: ssl.SSLContext, ip: str, port: int) -> Certi
     """Return the certificate that a TLS port presents, or None. Nothing is sent after the handshake."""
     try:
         _, writer = await asyncio.open_connection(ip, port, ssl=context)
-        session = writer.get_extra_info("ssl_object")
-        writer.transport.abort()
-        return parse_certificate(session.getpeercert(binary_form=True) or b"") if session else None
     except (OSError, ValueError):
         return None
+    certificates = peer_certificates(writer)
+    writer.transport.abort()
+    return next(iter(certificates), None)
+
+
+def unverified_context() -> ssl.SSLContext:
+    """Return a context that accepts any certificate, for connections that only read it."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    return context
+
+
+def peer_certificates(writer: asyncio.StreamWriter) -> list[Certificate]:
+    """Return the certificate of a connection's server, then those of its CAs."""
+    session = writer.get_extra_info("ssl_object")
+    if session is None:
+        return []
+    if sys.version_info >= (3, 13):
+        return _parse_chain(session.get_verified_chain())
+    # Older versions have the same method only on the object that `session` wraps.
+    chain = session._sslobj.get_verified_chain() or ()
+    return _parse_chain(ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in chain)
+
+
+def certificates_in_file(path: Path) -> list[Certificate]:
+    """Return the certificates in a PEM file; none if it cannot be read right now."""
+    try:
+        blocks = path.read_bytes().split(_PEM_CERTIFICATE)[1:]
+    except OSError:
+        return []
+    return _parse_chain(b64decode(block.partition(b"-")[0]) for block in blocks)
+
+
+def _parse_chain(chain: Iterable[bytes]) -> list[Certificate]:
+    try:
+        return [*map(parse_certificate, chain)]
+    except ValueError:
+        return []

@@ -12,7 +12,7 @@ from clusterboot.errors import Exit, NodeFailed, Problem, UsageError
 from clusterboot.events import Event, Note
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
-from clusterboot.operations import roll
+from clusterboot.observe.restarted_node import failed_command_problem, wait_until_back
 from clusterboot.render.words import format_advice
 from clusterboot.results import RollResult
 from clusterboot.wire.replies import Command, Reply
@@ -37,8 +37,7 @@ class Restarting:
 
 def wait_for(*codes: str) -> list[Event]:
     events: list[Event] = []
-    asked = SimpleNamespace(fleet=Restarting(*codes), seconds=60, report=events.append)
-    virtual_clock.run(roll._wait_until_back(asked, BEFORE))
+    virtual_clock.run(wait_until_back(Restarting(*codes), BEFORE, 60, events.append))
     return events
 
 
@@ -85,7 +84,7 @@ def test_a_failed_command_says_what_became_of_the_node(replies: list[str], state
             return [reply]
         raise NodeFailed.of(reply, "It fails.")
 
-    problem = virtual_clock.run(roll._failed_command_problem(SimpleNamespace(ask=ask), BEFORE, 7))
+    problem = virtual_clock.run(failed_command_problem(SimpleNamespace(ask=ask), BEFORE, 7))
     assert problem.message == f"the command for a failed with exit status 7, {state}."
     assert problem.advice.startswith("1. start it") == ("restarted" not in state)
 

@@ -20,10 +20,11 @@ from clusterboot.errors import Exit, Kind, NodeFailed
 from clusterboot.topology import Announce, Auth, Credential, Node, RetireEntry, Secret, Tls, Topology
 from clusterboot.wire import resolve
 from clusterboot.wire.ask import poll_while
-from clusterboot.wire.client import Fleet, raise_nofile_limit
+from clusterboot.wire.client import Fleet
 from clusterboot.wire.connection import exchange
 from clusterboot.wire.failures import explain_failure, login_problem
-from clusterboot.wire.replies import Login, Rejected, Reply
+from clusterboot.wire.open_files import raise_nofile_limit
+from clusterboot.wire.replies import FilteredCommand, Login, Rejected, Reply
 from clusterboot.wire.replies import explain_reply as explain_reply
 from tests.harness.servers import Servers
 from tests.models import virtual_clock
@@ -167,7 +168,7 @@ def test_the_problem_of_a_too_long_reply_names_its_command(name: str, reply: byt
 
 @pytest.mark.parametrize(
     ("command", "mebibytes"),
-    [(("DUMP", "k"), 3), (("CLIENT", "LIST"), 0), (("ECHO", "x" * 2 * 2**20), 2)],
+    [(("DUMP", "k"), 3), (FilteredCommand(("CLIENT", "LIST"), "name"), 0), (("ECHO", "x" * 2 * 2**20), 2)],
     ids=["a value arrives", "a list that may never end", "a value is sent"],
 )
 def test_each_mebibyte_of_user_data_restarts_the_timeout(command: tuple[str, ...], mebibytes: int) -> None:

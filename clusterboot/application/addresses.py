@@ -1,0 +1,180 @@
+"""Checks the addresses that nodes give to clients in MOVED and CLUSTER SLOTS. Pure.
+
+A node takes them from the table that CLUSTER NODES shows, including its own. The topology stands for where
+clients are, so only an address that differs from the one at which clusterboot reached the node is suspect.
+An address that the user has declared is not: it may be meant for clients in another network.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from clusterboot.base.addresses import Endpoint, is_ip_address, is_loopback_address
+from clusterboot.base.command_lines import call_line, config_set_lines
+from clusterboot.base.wording import join_few
+from clusterboot.base.x509 import Certificate
+from clusterboot.errors import Problem, Remedy, warning
+from clusterboot.nodes.addressing import (
+    ANNOUNCE_HOSTNAME,
+    ANNOUNCE_IP,
+    ANNOUNCE_PORT,
+    ENDPOINT_TYPE,
+    setting_name,
+)
+from clusterboot.nodes.views import View, Views, group_pairs, to_int
+from clusterboot.topology import Node, Topology
+
+_HOST_SETTINGS = (ANNOUNCE_IP, "cluster-announce-client-ipv4", "cluster-announce-client-ipv6")
+_CLIENT_PORTS = ("cluster-announce-client-port", "cluster-announce-client-tls-port")
+_NO_HOST = ("", "0.0.0.0", "::")  # noqa: S104 - nothing binds to it
+_APPLY = "run this, which takes a few seconds to spread, and make the same change in the config files:"
+
+
+class Redirect(NamedTuple):
+    """An address that some node gives to clients for `node`, whose view is `view`."""
+
+    node: Node
+    view: View
+    address: Endpoint
+
+    @property
+    def reached(self) -> Endpoint:
+        """Where clusterboot reached the node."""
+        return Endpoint(self.view.ip, self.node.port)
+
+    @property
+    def bus(self) -> Endpoint:
+        """Where the other nodes would look for it if it announced the host at which it was reached."""
+        return Endpoint(self.view.ip, self.view.me.bus_port)
+
+    @property
+    def is_plaintext(self) -> bool:
+        """Whether it is the port without TLS, on a node that has both."""
+        tls_port, port = self.view.config.get("tls-port", ""), self.view.info.get("tcp_port", "")
+        return self.node.port != self.address.port == to_int(port) != to_int(tls_port) > 0
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the address neither is known to work nor has been declared."""
+        (host, port), config = self.address, self.view.config
+        if host in _NO_HOST:
+            return True
+        if self.node.announce or str(port) in map(config.get, _CLIENT_PORTS):
+            return False
+        if host in (self.view.ip, self.node.host):
+            return port != self.node.port
+        return is_ip_address(host) and host not in (self.view.me.hostname, *map(config.get, _HOST_SETTINGS))
+
+
+def find_redirects(topology: Topology, views: Views) -> list[Redirect]:
+    """Return every address that any node gives to clients. A node that is alone redirects nobody."""
+    nodes = {views[node.name].id: node for node in topology.without_leaving.nodes if node.name in views}
+    members = (view for view in views.values() if len(view.peers) > 1)
+    by_type = group_pairs((view.config.get(ENDPOINT_TYPE, "ip"), view.name) for view in members)
+    by_ip, by_name = (views.only({*by_type.get(kind, ())}).lines for kind in ("ip", "hostname"))
+    if not all(line.healthy for line in (*by_ip, *by_name)):
+        return []  # The bus has to be fixed first, and that may change the addresses.
+    addresses = {(line.id, Endpoint(line.ip, line.port)) for line in by_ip}
+    addresses |= {(line.id, Endpoint(line.hostname, line.port)) for line in by_name if line.hostname}
+    by_id = group_pairs(sorted(addresses))
+    return [
+        Redirect(node, views[node.name], address)
+        for node_id, node in nodes.items()
+        for address in by_id.get(node_id, ())
+        if address.port  # `nodes/addressing` refuses port 0, and missing hostnames
+    ]
+
+
+def addresses_to_probe(redirects: Sequence[Redirect]) -> set[Endpoint]:
+    """Return the addresses of which `address_warnings` needs to know whether they accept connections."""
+    suspects = [redirect for redirect in redirects if redirect.is_suspect]
+    unclear = {suspect.address for suspect in suspects if not _evident_fault(suspect, redirects)}
+    return unclear | {suspect.bus for suspect in suspects}
+
+
+def address_warnings(redirects: Sequence[Redirect], reachable: Collection[Endpoint]) -> Iterator[Problem]:
+    """Yield a warning for each kind of address that clients cannot use."""
+    faults: dict[str, list[Redirect]] = {}
+    for suspect in (redirect for redirect in redirects if redirect.is_suspect):
+        unreachable = "" if suspect.address in reachable else "which this machine cannot reach"
+        if fault := _evident_fault(suspect, redirects) or unreachable:
+            faults.setdefault(fault, []).append(suspect)
+    for fault, group in faults.items():
+        yield _warning(group, fault, _announce_remedy(group, reachable))
+
+
+def _evident_fault(suspect: Redirect, redirects: Sequence[Redirect]) -> str:
+    """Return what is wrong with an address even if it accepts connections from this machine, or ""."""
+    if suspect.address.host in _NO_HOST:
+        return "which names no host"
+    remote = any(not is_loopback_address(redirect.view.ip) for redirect in redirects)
+    if remote and is_loopback_address(suspect.address.host):
+        return "a loopback address that other machines cannot use"
+    return (
+        "where another node answers" if any(suspect.address == other.reached for other in redirects) else ""
+    )
+
+
+def _announce_remedy(group: Sequence[Redirect], reachable: Collection[Endpoint]) -> Remedy:
+    """Return the remedy that makes nodes announce the addresses at which clusterboot reached them."""
+    settings: dict[str, dict[str, object]] = {}
+    for redirect in group:
+        node, view, (host, port) = redirect
+        changes = settings.setdefault(node.name, {})
+        if port != node.port:
+            changes[setting_name(ANNOUNCE_PORT, view)] = node.port
+        if host not in (view.ip, node.host):
+            setting = next((name for name in _HOST_SETTINGS if host and view.config.get(name) == host), None)
+            changes[setting or ANNOUNCE_IP] = view.ip
+            if not _may_announce_reached_host(redirect, reachable):
+                hint = f"set {ANNOUNCE_IP} on each node to an address that both clients and nodes can reach. "
+                hint += "In containers, publish the bus port too, and set cluster-announce-port and "
+                return Remedy(hint=f"{hint}cluster-announce-bus-port to the published ports")
+    return Remedy(hint=_APPLY, commands=config_set_lines(settings))
+
+
+def _may_announce_reached_host(redirect: Redirect, reachable: Collection[Endpoint]) -> bool:
+    """Whether the other nodes can use the host too. If they cannot, announcing it splits the cluster."""
+    node, view, (_, port) = redirect
+    if is_loopback_address(view.ip):
+        peers = (peer.ip for peer in view.peers if not peer.myself)
+        if not all(ip in _NO_HOST or is_loopback_address(ip) for ip in peers):
+            return False
+    return port == node.port and redirect.bus in reachable
+
+
+def tls_address_warnings(
+    redirects: Sequence[Redirect], verified: Mapping[str, Certificate]
+) -> Iterator[Problem]:
+    """Yield the warnings for clients that use TLS. `verified` has the certificates whose names they check."""
+    if plain := [redirect for redirect in redirects if redirect.is_plaintext]:
+        hint = "upgrade to Redis 7.2 or later, or turn on tls-cluster as docs/security.md describes"
+        yield _warning(plain, "a port without TLS", Remedy(hint=hint))
+    checked = (redirect for redirect in redirects if redirect.node.name in verified)
+    if uncovered := [
+        redirect
+        for redirect in checked
+        if redirect.address.host == redirect.view.ip != redirect.node.host
+        and redirect.address.host not in verified[redirect.node.name].addresses
+    ]:
+        yield _warning(uncovered, "which its TLS certificate does not cover", _hostname_remedy(redirects))
+
+
+def _hostname_remedy(redirects: Sequence[Redirect]) -> Remedy:
+    otherwise = "If your clients expect a fixed name, set tls.server_name in the topology"
+    if not all(ENDPOINT_TYPE in view.config and ":" not in node.host for node, view, _ in redirects):
+        return Remedy(hint=f"add the IP addresses to the certificates. {otherwise}")
+    names = config_set_lines({node.name: {ANNOUNCE_HOSTNAME: node.host} for node, _, _ in redirects})
+    # A node that has not heard a peer's hostname yet would give clients a question mark.
+    wait = f"sleep {max(view.node_timeout for _, view, _ in redirects) / 2 + 2:.0f}"
+    hint = f"make the nodes give out their hostnames, also in their config files. {otherwise} instead"
+    return Remedy(hint=hint, commands=(*names, wait, call_line((), f"CONFIG SET {ENDPOINT_TYPE} hostname")))
+
+
+def _warning(group: Sequence[Redirect], fault: str, remedy: Remedy) -> Problem:
+    first, *others = dict.fromkeys(redirect.node.name for redirect in group)
+    message = f"clients that need {first} are sent to {group[0].address}, {fault}."
+    if others:
+        message += f" The same goes for {join_few(others)}."
+    return warning("address-unusable", message, first, **remedy)

@@ -1,0 +1,25 @@
+"""Makes sure that this process may open as many files as it has connections."""
+
+from __future__ import annotations
+
+import resource
+
+from clusterboot.errors import NodeFailed
+
+# Open files besides the connections: streams, event loop, records, probes of bus ports, name servers.
+_OTHER_FILES = 100
+
+
+def raise_nofile_limit(connections: int) -> None:
+    """Raise the soft limit on open files as far as needed. Raises NodeFailed if the hard limit is too low."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    needed = connections + _OTHER_FILES
+    if soft == resource.RLIM_INFINITY or soft >= needed:
+        return
+    try:
+        resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
+    except (ValueError, OSError) as error:
+        limit = soft if hard == resource.RLIM_INFINITY else hard
+        message = f"{connections} nodes need {needed} open files, but this process is limited "
+        hint = f"raise the limit first, with 'ulimit -n {needed}' or, for a service, LimitNOFILE="
+        raise NodeFailed.of("too-few-open-files", f"{message}to {limit}.", hint=hint) from error
