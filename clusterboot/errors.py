@@ -70,6 +70,8 @@ class Kind(Enum):
     RELEASES_HOLD = auto()
     # `up --spawn` could start the server that is not running.
     SPAWNABLE = auto()
+    # A check was skipped, because the node does not allow its command. `status --strict` ignores that.
+    NOT_PERMITTED = auto()
     SETSLOT_REFUSED = auto()
     SETSLOT_AT_REPLICA = auto()
     NOT_REVERTED = auto()

@@ -7,6 +7,7 @@ An address that the user has declared is not: it may be meant for clients in ano
 
 from __future__ import annotations
 
+import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
@@ -28,7 +29,12 @@ from clusterboot.topology import Node, Topology
 _HOST_SETTINGS = (ANNOUNCE_IP, "cluster-announce-client-ipv4", "cluster-announce-client-ipv6")
 _CLIENT_PORTS = ("cluster-announce-client-port", "cluster-announce-client-tls-port")
 _NO_HOST = ("", "0.0.0.0", "::")  # noqa: S104 - nothing binds to it
-_APPLY = "run this, which takes a few seconds to spread, and make the same change in the config files:"
+_VALID_HOSTNAME = re.compile(r"[A-Za-z0-9.-]+")  # isValidAnnouncedHostname in config.c
+_CHOOSE = (
+    f"set {ANNOUNCE_IP} on each node to an address that both clients and nodes can reach. In containers, "
+    "publish the bus port too, and set cluster-announce-port and cluster-announce-bus-port to the published "
+    "ports"
+)
 
 
 class Redirect(NamedTuple):
@@ -44,11 +50,6 @@ class Redirect(NamedTuple):
         return Endpoint(self.view.ip, self.node.port)
 
     @property
-    def bus(self) -> Endpoint:
-        """Where the other nodes would look for it if it announced the host at which it was reached."""
-        return Endpoint(self.view.ip, self.view.me.bus_port)
-
-    @property
     def is_plaintext(self) -> bool:
         """Whether it is the port without TLS, on a node that has both."""
         tls_port, port = self.view.config.get("tls-port", ""), self.view.info.get("tcp_port", "")
@@ -62,9 +63,11 @@ class Redirect(NamedTuple):
             return True
         if self.node.announce or str(port) in map(config.get, _CLIENT_PORTS):
             return False
+        declared = host in (self.view.me.hostname, *map(config.get, _HOST_SETTINGS))
         if host in (self.view.ip, self.node.host):
-            return port != self.node.port
-        return is_ip_address(host) and host not in (self.view.me.hostname, *map(config.get, _HOST_SETTINGS))
+            listens = str(port) in (self.view.info.get("tcp_port"), config.get("tls-port"))
+            return port != self.node.port and not (declared and listens)
+        return is_ip_address(host) and not declared
 
 
 def find_redirects(topology: Topology, views: Views) -> list[Redirect]:
@@ -89,19 +92,24 @@ def find_redirects(topology: Topology, views: Views) -> list[Redirect]:
 def addresses_to_probe(redirects: Sequence[Redirect]) -> set[Endpoint]:
     """Return the addresses of which `address_warnings` needs to know whether they accept connections."""
     suspects = [redirect for redirect in redirects if redirect.is_suspect]
-    unclear = {suspect.address for suspect in suspects if not _evident_fault(suspect, redirects)}
-    return unclear | {suspect.bus for suspect in suspects}
+    return {suspect.address for suspect in suspects if not _evident_fault(suspect, redirects)}
 
 
-def address_warnings(redirects: Sequence[Redirect], reachable: Collection[Endpoint]) -> Iterator[Problem]:
-    """Yield a warning for each kind of address that clients cannot use."""
+def address_warnings(
+    redirects: Sequence[Redirect], reachable: Collection[Endpoint], direct: Collection[str]
+) -> Iterator[Problem]:
+    """Yield a warning for each kind of address that clients cannot use.
+
+    `direct` has the nodes that clusterboot reached at an address of their own, without NAT or a tunnel.
+    """
     faults: dict[str, list[Redirect]] = {}
     for suspect in (redirect for redirect in redirects if redirect.is_suspect):
         unreachable = "" if suspect.address in reachable else "which this machine cannot reach"
         if fault := _evident_fault(suspect, redirects) or unreachable:
             faults.setdefault(fault, []).append(suspect)
     for fault, group in faults.items():
-        yield _warning(group, fault, _announce_remedy(group, reachable))
+        safe = all(suspect.node.name in direct and _peers_can_follow(suspect, redirects) for suspect in group)
+        yield _warning(group, fault, _announce_remedy(group) if safe else Remedy(hint=_CHOOSE))
 
 
 def _evident_fault(suspect: Redirect, redirects: Sequence[Redirect]) -> str:
@@ -116,32 +124,25 @@ def _evident_fault(suspect: Redirect, redirects: Sequence[Redirect]) -> str:
     )
 
 
-def _announce_remedy(group: Sequence[Redirect], reachable: Collection[Endpoint]) -> Remedy:
+def _peers_can_follow(suspect: Redirect, redirects: Sequence[Redirect]) -> bool:
+    """Whether other nodes can use the host at which it was reached. If not, announcing it breaks the bus."""
+    hosts = {redirect.address.host for redirect in redirects if redirect.node is suspect.node}
+    on_one_machine = all(host in _NO_HOST or is_loopback_address(host) for host in hosts)
+    return on_one_machine or not hosts.isdisjoint((suspect.view.ip, suspect.node.host))
+
+
+def _announce_remedy(group: Sequence[Redirect]) -> Remedy:
     """Return the remedy that makes nodes announce the addresses at which clusterboot reached them."""
     settings: dict[str, dict[str, object]] = {}
-    for redirect in group:
-        node, view, (host, port) = redirect
+    for node, view, (host, port) in group:
         changes = settings.setdefault(node.name, {})
         if port != node.port:
             changes[setting_name(ANNOUNCE_PORT, view)] = node.port
         if host not in (view.ip, node.host):
             setting = next((name for name in _HOST_SETTINGS if host and view.config.get(name) == host), None)
             changes[setting or ANNOUNCE_IP] = view.ip
-            if not _may_announce_reached_host(redirect, reachable):
-                hint = f"set {ANNOUNCE_IP} on each node to an address that both clients and nodes can reach. "
-                hint += "In containers, publish the bus port too, and set cluster-announce-port and "
-                return Remedy(hint=f"{hint}cluster-announce-bus-port to the published ports")
-    return Remedy(hint=_APPLY, commands=config_set_lines(settings))
-
-
-def _may_announce_reached_host(redirect: Redirect, reachable: Collection[Endpoint]) -> bool:
-    """Whether the other nodes can use the host too. If they cannot, announcing it splits the cluster."""
-    node, view, (_, port) = redirect
-    if is_loopback_address(view.ip):
-        peers = (peer.ip for peer in view.peers if not peer.myself)
-        if not all(ip in _NO_HOST or is_loopback_address(ip) for ip in peers):
-            return False
-    return port == node.port and redirect.bus in reachable
+    hint = "run this, which takes a few seconds to spread, and make the same change in the config files:"
+    return Remedy(hint=hint, commands=config_set_lines(settings))
 
 
 def tls_address_warnings(
@@ -163,7 +164,9 @@ def tls_address_warnings(
 
 def _hostname_remedy(redirects: Sequence[Redirect]) -> Remedy:
     otherwise = "If your clients expect a fixed name, set tls.server_name in the topology"
-    if not all(ENDPOINT_TYPE in view.config and ":" not in node.host for node, view, _ in redirects):
+    if not all(
+        ENDPOINT_TYPE in view.config and _VALID_HOSTNAME.fullmatch(node.host) for node, view, _ in redirects
+    ):
         return Remedy(hint=f"add the IP addresses to the certificates. {otherwise}")
     names = config_set_lines({node.name: {ANNOUNCE_HOSTNAME: node.host} for node, _, _ in redirects})
     # A node that has not heard a peer's hostname yet would give clients a question mark.

@@ -32,7 +32,7 @@ def expiry_warnings(chains: Mapping[str, Sequence[Certificate]], now: float) -> 
 def client_expiry_warnings(path: str, chain: Sequence[Certificate], now: float) -> Iterator[Problem]:
     """Yield a warning for the certificate with which clusterboot itself connects."""
     if expiry := _expiry(chain, now):
-        message = f"the client certificate in tls.cert ({path}) {expiry}."
+        message = f"a certificate in tls.cert ({path}) {expiry}."
         yield warning("certificate-expiring", message, hint="renew it, and replace the file")
 
 

@@ -10,6 +10,7 @@ from clusterboot.application.settings import persistence_of, show_value
 from clusterboot.application.users import Users, locked_out, name_users
 from clusterboot.base.command_lines import call_line
 from clusterboot.base.passwords import may_be_secret
+from clusterboot.base.wording import join_few
 from clusterboot.errors import Problem, node_problem, warning
 from clusterboot.nodes.views import View
 
@@ -17,6 +18,7 @@ from clusterboot.nodes.views import View
 _ALIASES = {"slave": "replica", "ziplist": "listpack", "primary": "master", "_": "-"}
 _ALIASES["lua-time-limit"] = "busy-reply-threshold"
 _ROLE_SETTINGS = ("replicaof", "slaveof")
+_WIDEST_RULES = {"+": "+@all", "~": "~*", "%": "~*", "&": "&*"}
 _ACL_LIST = call_line((), "ACL LIST")
 
 
@@ -36,8 +38,11 @@ def describe_changes(before: Setup, after: Setup) -> list[str]:
     return [*_user_changes(before, after), *_setting_changes(before.settings, after.settings)]
 
 
+def _same_version(before: Setup, after: Setup) -> bool:
+    return (before.view.kind, before.view.version) == (after.view.kind, after.view.version)
+
+
 def _user_changes(before: Setup, after: Setup) -> Iterator[str]:
-    same_version = (before.view.kind, before.view.version) == (after.view.kind, after.view.version)
     for name in sorted({*before.users, *after.users}) if before.users and after.users else ():
         old, new = before.users.get(name), after.users.get(name)
         if old is None or new is None:
@@ -47,7 +52,7 @@ def _user_changes(before: Setup, after: Setup) -> Iterator[str]:
             yield f"user {name}: {'enabled' if new.enabled else 'disabled'}"
         if old.passwords != new.passwords:
             yield f"user {name}: passwords changed"
-        if old.rules != new.rules and same_version:
+        if old.rules != new.rules and _same_version(before, after):
             yield f"user {name}: rules may differ"
 
 
@@ -78,9 +83,23 @@ def lost_user_problem(node: str, user: str, fault: str) -> Problem:
     return node_problem("user-lost", message, node, hint=hint)
 
 
+def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
+    """Yield the passwords and rules that the remaining users have lost. Clients may or may not need them."""
+    # Each version prints the rules for commands in its own way.
+    signs = "~%&+" if _same_version(before, after) else "~%&"
+    for name in sorted((before.users.keys() & after.users.keys()) - lost_users(before, after).keys()):
+        old, new = before.users[name], after.users[name]
+        if old.enabled and old.passwords - new.passwords:
+            yield f"a password of the user {name}"
+        kept = new.grants(signs)
+        lost = sorted(rule for rule in old.grants(signs) - kept if _WIDEST_RULES[rule[0]] not in kept)
+        if old.enabled and lost:
+            yield f"{join_few(lost)} from the rules of the user {name}"
+
+
 def loss_warnings(before: Setup, after: Setup, users: Sequence[str]) -> dict[str, Problem]:
     """Return warnings about the changes that are rarely intended, by what was lost. `users` were lost."""
-    node, losses = before.view.name, {}
+    node, losses = before.view.name, dict.fromkeys(_partial_losses(before, after), "ACL SETUSER")
     if users:
         losses[f"the login of {name_users(users)}"] = "ACL SETUSER"
     old, new = persistence_of(before.settings), persistence_of(after.settings)

@@ -65,7 +65,7 @@ class _Nodes:
     ) -> Iterator[Problem]:
         """Yield warnings if `key` of a setting differs between `names`.
 
-        If it is not `harmless` to change the odd value to the usual one, the hint ends with `caution`.
+        The hint has a command if it is `harmless` to change the odd value to the usual one.
         """
         values = {name: self.settings[name][setting] for name in names if setting in self.settings[name]}
         for group, others in odd_groups({name: key(value) for name, value in values.items()}, self.views):
@@ -77,8 +77,8 @@ class _Nodes:
             problem = warning("settings-differ", message, odd[0], others[0])
             if harmless(old, new):
                 commands = config_set_lines({name: {setting: new} for name in odd})
-                hint = "run this, then make the same change in the config file:"
-                yield problem.with_hint(hint, commands=commands)
+                hint = "run this, then make the same change in the config file"
+                yield problem.with_hint(hint, commands=commands).with_remarks(caution)
             else:
                 hint = "give these nodes the same value, first at runtime and then in their config files"
                 yield problem.with_hint(hint).with_remarks(caution)
@@ -99,10 +99,10 @@ def _persistence(nodes: _Nodes) -> Iterator[Problem]:
     kinds = {name: persistence_of(settings) for name, settings in nodes.settings.items()}
     owners = [name for name in kinds if name in layout.owners]
     with_aof = [name for name in owners if kinds[name] == "appendonly"]
-    yield from nodes.compare("appendfsync", with_aof, "a power failure loses more writes in some shards")
-    # If only replicas persist, a failover makes the primaries differ, but all shards still have the same mix.
-    shards = group_pairs((layout.shard_of(name), kind) for name, kind in kinds.items())
-    if len({frozenset(shards[layout.shard_of(name)]) for name in owners}) <= 1:
+    fsync = {name: nodes.settings[name].get("appendfsync", "") for name in kinds}
+    if _shards_differ(fsync, layout):
+        yield from nodes.compare("appendfsync", with_aof, "a power failure loses more writes in some shards")
+    if not _shards_differ(kinds, layout):
         return
     shared = shares_a_directory(nodes.views)
     yield from nodes.compare(
@@ -111,8 +111,17 @@ def _persistence(nodes: _Nodes) -> Iterator[Problem]:
         "some shards lose writes in a restart",
         key=lambda value: value in ("", "no"),
         harmless=lambda old, new: old in ("", "no") and not shared,
-        caution="before you turn it on, make sure that each node has its own data files" if shared else "",
+        caution="persistence needs a writable directory with free space, and separate files for each node",
     )
+
+
+def _shards_differ(values: Mapping[str, str], layout: Layout) -> bool:
+    """Whether the shards have different mixes of values.
+
+    If only replicas persist, a failover makes the primaries differ, but all shards still have the same mix.
+    """
+    shards = group_pairs((layout.shard_of(name), value) for name, value in values.items())
+    return len({frozenset(shards[layout.shard_of(name)]) for name in values if name in layout.owners}) > 1
 
 
 def _eviction(nodes: _Nodes) -> Iterator[Problem]:
@@ -126,7 +135,7 @@ def _eviction(nodes: _Nodes) -> Iterator[Problem]:
 
 def _notifications(nodes: _Nodes) -> Iterator[Problem]:
     def classes(flags: str) -> frozenset[str]:
-        return frozenset(flags.replace("A", "Ag$lshzxetd"))
+        return frozenset(flags.replace("A", "g$lshzxetd"))
 
     def only_adds(old: str, new: str) -> bool:
         return classes(old) <= classes(new)

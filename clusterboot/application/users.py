@@ -28,11 +28,15 @@ _MAX_IDLE_SECONDS = 300
 
 
 class User(NamedTuple):
-    """An ACL user. `passwords` has the hashes, which are secrets. `rules` is only for comparing."""
+    """An ACL user. `passwords` has the hashes, which are secrets."""
 
     enabled: bool
     passwords: frozenset[str]
-    rules: frozenset[object]
+    rules: frozenset[frozenset[object]]
+
+    def grants(self, signs: str) -> set[str]:
+        """Return the rules that start with `signs`: + for commands, ~ or % for keys, & for channels."""
+        return {rule for rules in self.rules for rule in rules if isinstance(rule, str) and rule[0] in signs}
 
     def __repr__(self) -> str:
         return f"User(enabled={self.enabled})"
@@ -76,7 +80,7 @@ def active_users(client_list: str) -> set[str]:
 
 
 def locked_out(source: Users, target: Users) -> dict[str, str]:
-    """Return the users who can log in to `source` but not to `target`, each with a verb for `target`."""
+    """Return the users who can work on `source` but not on `target`, each with a verb for `target`."""
     faults = {}
     for name, user in source.items():
         if not (user.enabled and user.passwords):
@@ -87,6 +91,8 @@ def locked_out(source: Users, target: Users) -> dict[str, str]:
             faults[name] = "has disabled"
         elif target[name].passwords.isdisjoint({*user.passwords, _ANY_LOGIN}):
             faults[name] = "has a different password for"
+        elif user.grants("+") and not target[name].grants("+"):
+            faults[name] = "allows no commands for"
     return faults
 
 

@@ -20,7 +20,7 @@ from clusterboot.commands.connect import Access, ConnectOptions, load_access
 from clusterboot.commands.node_arguments import Login, load_generated, parse_nodes, reword_for_options
 from clusterboot.commands.shell import Shell
 from clusterboot.disk import records
-from clusterboot.errors import Exit, Interrupted, NodeFailed, usage_error
+from clusterboot.errors import Exit, Interrupted, Kind, NodeFailed, usage_error
 from clusterboot.observe.discovery import discover
 from clusterboot.operations.status import status as read_status
 from clusterboot.render import words
@@ -77,7 +77,8 @@ def status(
     if watch:
         return _watch(shell, poller.look_forever(), WATCH_INTERVAL if interval is None else interval)
     result = process.run_async(poller.look_once(access.deadline.remaining(), options.wait))
-    counted = [problem for problem in result.warnings if strict and not words.is_note(problem)]
+    findings = (problem for problem in result.warnings if problem.kind is not Kind.NOT_PERMITTED)
+    counted = [problem for problem in findings if strict and not words.is_note(problem)]
     exit_status = Exit.MISSING if counted and result.exit is Exit.DONE else result.exit
     shell.warn(result.warnings)
     shell.show(lambda: render.json.status(result, exit_status), lambda page: render.text.status(page, result))

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Collection, Iterable, Iterator, Mapping
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.base.wording import count_of
@@ -91,7 +92,8 @@ def unchecked_warnings(failed: NodeFailed) -> Iterator[Problem]:
     """Yield a warning for each node that could not be checked for unreachable keys."""
     for problem in failed.problems:
         message = f"{problem.node} may have keys in slots that it does not own: {problem.message}"
-        yield warning("keys-unchecked", message, problem.node, **problem.remedy)
+        kind = Kind.NOT_PERMITTED if problem.cause in Cause.FORBIDDEN else Kind.OTHER
+        yield warning("keys-unchecked", message, problem.node, kind=kind, **problem.remedy)
 
 
 # Max slots per pipeline when keys are counted.

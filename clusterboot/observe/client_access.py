@@ -16,7 +16,7 @@ from clusterboot.errors import Problem, warning
 from clusterboot.nodes.views import Views, to_int
 from clusterboot.observe.look import look_at
 from clusterboot.topology import Topology
-from clusterboot.wire.ask import CLUSTER_INFO, Asker, ask_all
+from clusterboot.wire.ask import CLUSTER_INFO, Asker, as_text, ask_all
 from clusterboot.wire.resolve import probe_port
 from clusterboot.wire.tls import certificates_in_file, read_certificate, unverified_context
 
@@ -53,7 +53,10 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
         warnings += addresses.tls_address_warnings(redirects, verified)
         redirects = [redirect for redirect in redirects if not redirect.is_plaintext]
     reachable = await _reachable([*addresses.addresses_to_probe(redirects)])
-    return [*addresses.address_warnings(redirects, reachable), *warnings]
+    reached = {redirect.node.name: redirect.reached for redirect in redirects if redirect.is_suspect}
+    replies, _ = await ask_all(reached, lambda name: fleet.ask(name, ("CLIENT", "INFO")))
+    direct = {name for name, [client] in replies.items() if f" laddr={reached[name]} " in as_text(client)}
+    return [*addresses.address_warnings(redirects, reachable, direct), *warnings]
 
 
 async def _reachable(endpoints: Sequence[Endpoint]) -> set[Endpoint]:

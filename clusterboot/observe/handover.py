@@ -44,7 +44,9 @@ async def check_users(
     in_use = await users_in_use(fleet, group_pairs((source, user) for source, _, user, _ in faults), warn)
     refusals: dict[tuple[str, str], Problem] = {}
     for source, target, user, fault in faults:
-        if user in in_use[source]:
+        # After a failover, the source itself is a client of the target.
+        follows = views[target].me.primary_id == views[source].id
+        if user in in_use[source] or (follows and user == views[source].config.get("masteruser")):
             refusals.setdefault((target, user), missing_user_refusal(target, source, user, fault))
     raise_problems(problem._replace(exit=Exit.NODE) if acted else problem for problem in refusals.values())
 

@@ -34,6 +34,8 @@ class RestartLog:
         # Clients that only read from this replica show up nowhere else once it has restarted.
         in_use = await users_in_use(self._fleet, {view.name: setup.users}, lambda notes: None, 0.0)
         self._own_users = in_use[view.name]
+        if view.me.is_replica:  # after a failover, its primary will log in to it as this user
+            self._own_users.add(view.config.get("masteruser", ""))
         return setup
 
     async def after(self, before: Setup, view: View) -> None:

@@ -10,7 +10,7 @@ from clusterboot.application.settings import COMPARED_SETTINGS, Layout, setting_
 from clusterboot.application.shared_files import FILE_SETTINGS, shared_file_warnings
 from clusterboot.application.users import Users, parse_users, user_warnings
 from clusterboot.base.wording import join_few, join_words, with_verb
-from clusterboot.errors import NodeFailed, Problem, warning
+from clusterboot.errors import Kind, NodeFailed, Problem, warning
 from clusterboot.nodes.views import View, Views
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, ask_all
@@ -77,4 +77,4 @@ def rejection_notes(replies: Mapping[str, Iterable[Reply]]) -> Iterator[Problem]
         message = f"could not compare {subjects}, because {rejects} {join_words(commands)}."
         rules = sorted({rule for _, error in errors if error.denied for rule in acl_rules_for(error.command)})
         hint = f"optionally, give clusterboot's user {join_words(rules)}" if rules else None
-        yield warning("not-compared", message, names[0], hint=hint)
+        yield warning("not-compared", message, names[0], hint=hint, kind=Kind.NOT_PERMITTED)

@@ -89,7 +89,7 @@ async def roll(request: RollRequest) -> RollResult:
     start, log = now(), RestartLog(request.fleet, request.report)
 
     def finish(so_far: RollResult) -> RollResult:
-        warnings = (*log.warnings, *so_far.warnings)
+        warnings = tuple(dict.fromkeys((*log.warnings, *so_far.warnings)))
         return so_far._replace(seconds=now() - start, changes=tuple(log.changes), warnings=warnings)
 
     def add_outcome(error: errors.ClusterbootError) -> None:
@@ -100,7 +100,10 @@ async def roll(request: RollRequest) -> RollResult:
     with on_early_exit(add_outcome):
         request.report(Phase("look", count_of(len(request.topology.nodes), "node")))
         await _refuse_other_run(request)
-        result = _with_up_result(result, await _wait_until_ready(request))
+        first = await _wait_until_ready(request)
+        log.warnings.add(problem for problem in first.warnings if problem.kind is Kind.NOT_PERMITTED)
+        request = replace(request, topology=request.topology._replace(barred=first.topology.barred))
+        result = _with_up_result(result, first)
         views = await _current_views(request)
         finished = restart_order.restarted_nodes(views, request.since, request.time(), request.nodes)
         names = request.topology.names
@@ -110,10 +113,7 @@ async def roll(request: RollRequest) -> RollResult:
         await _check_steps(request, steps, views, log)
         result = await _save_unserved(request, result, views, dry_run=True)
         if request.dry_run:
-            restarted = (views[step.node] for step in steps if isinstance(step, Restart))
-            if needed := next(filter(None, map(upgrade_note, restarted)), None):
-                request.report(Note(needed))
-            log.warnings.add(restart_order.barred_warnings(steps, views))
+            _report_forecast(request, steps, views, log)
             return finish(result._replace(steps=steps))
         async with cluster_lock(request.fleet, views, Warnings(request.report).add) as lock:
             request = replace(request, lock=lock)
@@ -134,6 +134,15 @@ async def roll(request: RollRequest) -> RollResult:
                 topology = restart_order.with_emptied_primary(request.topology, views, None)
                 result = _with_up_result(result, await _up(request, topology, rebalance=True))
     return finish(result)
+
+
+def _report_forecast(
+    request: RollRequest, steps: Sequence[Restart | Failover], views: Views, log: RestartLog
+) -> None:
+    restarted = (views[step.node] for step in steps if isinstance(step, Restart))
+    if needed := next(filter(None, map(upgrade_note, restarted)), None):
+        request.report(Note(needed))
+    log.warnings.add(restart_order.barred_warnings(steps, views))
 
 
 def _with_up_result(result: RollResult, up_result: UpResult) -> RollResult:

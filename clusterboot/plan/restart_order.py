@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
 from typing import NamedTuple
 
 from clusterboot.base.addresses import BUS_PROTECTED_MODE
@@ -93,30 +94,34 @@ def plan_restarts(topology: Topology, views: Views, done: Collection[str]) -> tu
         return primary not in done, bool(replicas), min(positions[name] for name in (primary, *replicas))
 
     primaries = sorted(shards, key=order)
-    return tuple(step for name in primaries for step in _shard_steps(name, shards[name], views, done))
+    steps = (_shard_steps(name, shards[name], views, done, topology.barred) for name in primaries)
+    return tuple(chain(*steps))
 
 
-def _shard_steps(primary: str, replicas: list[str], views: Views, done: Collection[str]) -> Iterator[Step]:
+def _shard_steps(
+    primary: str, replicas: list[str], views: Views, done: Collection[str], barred: Collection[str]
+) -> Iterator[Step]:
     yield from (Restart(name) for name in replicas if name not in done)
     if primary in done or views[primary].me.is_replica:
         return
     has_slots = bool(views[primary].me.slots)
     if has_slots and replicas:
-        yield Failover(_successor(replicas, views, done), primary)
+        yield Failover(_successor(replicas, views, done, barred), primary)
     yield Restart(primary, emptied=has_slots and not replicas)
 
 
-def _successor(replicas: list[str], views: Views, done: Collection[str]) -> str:
+def _successor(replicas: list[str], views: Views, done: Collection[str], barred: Collection[str]) -> str:
     """Return the replica to promote: one with the oldest version and, among those, one that is not barred.
 
     An older replica cannot sync with a newer primary, unless only the patch level differs. A replica that has
-    yet to restart counts as the newest, since the restart may upgrade it.
+    yet to restart counts as the newest, since the restart may upgrade it. `barred` is from the start of
+    the run, because a restart drops a bar that was set at runtime.
     """
     newest = max(_version(views[name]) for name in replicas)
 
     def rank(name: str) -> tuple[object, ...]:
         is_valkey, version = _version(views[name]) if name in done else newest
-        return is_valkey, version[:2], is_barred(views[name]), version
+        return is_valkey, version[:2], name in barred or is_barred(views[name]), version
 
     return min(replicas, key=rank)
 

@@ -14,7 +14,6 @@ from clusterboot.topology import Announce
 from tests.application.clusters import SIX, configured, messages, six
 from tests.models.world import build, node, topology
 
-BUS = ("10.0.0.1", 17002)
 LOOPBACK = "a loopback address that other machines cannot use"
 
 
@@ -27,11 +26,11 @@ def listing(listers="abcdef", **changes) -> Views:
     return views
 
 
-def check(views, top=SIX, reachable=(BUS,)):
-    return [*address_warnings(find_redirects(top, views), reachable)]
+def check(views, top=SIX, reachable=(), direct="abcdef"):
+    return [*address_warnings(find_redirects(top, views), reachable, direct)]
 
 
-@pytest.mark.parametrize("listers", ["abcdef", "b", "f"])
+@pytest.mark.parametrize("listers", ["acdef", "b", "f"])
 @pytest.mark.parametrize(
     ("change", "fault", "setting"),
     [
@@ -50,11 +49,11 @@ def test_any_node_may_give_out_the_wrong_address(listers, change, fault, setting
 
 
 def test_no_command_announces_an_address_at_which_the_bus_would_break():
-    [unpublished] = check(listing(ip="127.0.0.1"), reachable=())
-    tunneled = six().with_views({"b": replace(six()["b"], ip="127.0.0.1")})
-    top = topology("a", node("b", host="127.0.0.1"), *"cdef")
-    [local] = check(tunneled, top, [("127.0.0.1", 17002)])
-    assert unpublished.commands == local.commands == ()
+    assert check(listing(ip="127.0.0.1"))[0].commands
+    [behind_nat] = check(listing(ip="127.0.0.1"), direct="")
+    [tunneled] = check(listing(port=6379), direct="")
+    [other_network] = check(listing(ip="172.17.0.2"))
+    assert behind_nat.commands == tunneled.commands == other_network.commands == ()
 
 
 def test_deliberate_and_working_addresses_get_no_warning():
@@ -66,6 +65,8 @@ def test_deliberate_and_working_addresses_get_no_warning():
         assert check(configured(named, abcdef={"cluster-preferred-endpoint-type": kind})) == []
     assert check(local, topology("a", node("b", announce=Announce("127.0.0.1")), *"cdef")) == []
     assert check(listing(ip="10.1.0.1"), reachable=[("10.1.0.1", 7002)]) == []
+    tunneled = configured(listing(port=6379), "info", b={"tcp_port": "6379"})
+    assert check(configured(tunneled, b={"cluster-announce-ip": "10.0.0.1"})) == []
     assert find_redirects(topology("a"), build(topology("a"), "a:0-16383").views()) == []
     assert addresses_to_probe(find_redirects(SIX, six())) == set()
 

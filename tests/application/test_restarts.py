@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from clusterboot.application.restarts import Setup, describe_changes
+from clusterboot.application.restarts import Setup, describe_changes, loss_warnings
 from clusterboot.application.users import parse_users
 from clusterboot.errors import NodeFailed
 from clusterboot.goal.adopt import adopt_cluster
@@ -36,6 +36,20 @@ def test_each_change_is_named_once_and_without_secrets():
         *("ldap.bind: changed", "masterauth: changed", 'replica-priority: 1 → ""'),
     ]
     assert describe_changes(before, after._replace(settings={}, users={})) == []
+
+
+@pytest.mark.parametrize(
+    ("now", "losses"),
+    [
+        ("#a1 ~x &* +get", ["d lost a password of the user app"]),
+        ("#a1 #b2 ~x resetchannels +get", ["d lost &* from the rules of the user app"]),
+        ("#a1 #b2 #c3 ~* &* +@all", []),
+    ],
+)
+def test_a_lost_password_or_rule_gets_a_warning(now, losses):
+    users = (parse_users([f"user app on {rules}"]) for rules in ("#a1 #b2 ~x &* +get", now))
+    warnings = loss_warnings(*(Setup(six()["d"], {}, defined) for defined in users), ())
+    assert [text.partition(" when")[0] for text in messages(warnings.values())] == losses
 
 
 async def restart_replicas(in_use_on):

@@ -64,6 +64,8 @@ def test_no_command_shares_an_aof_or_stops_a_node():
         {"abc": AOF},
         {"fed": AOF},
         {"aef": AOF},  # the same, after a failover
+        {"aef": AOF | {"appendfsync": "always"}, "bcd": AOF | {"appendfsync": "no"}},
+        {"a": {"notify-keyspace-events": "AKE"}, "b": {"notify-keyspace-events": "g$lshzxetdKE"}},
         {"a": {"save": "60 1"}, "bc": {"save": "900 1"}},
         {"abc": AOF, "a": {"save": "60 1"}, "b": {"save": ""}},
         {"ad": {"maxmemory": "100"}, "bcef": {"maxmemory": "200"}},

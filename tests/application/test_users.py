@@ -94,7 +94,9 @@ def fleet(user_on_others, *clients):
 
 
 @pytest.mark.parametrize("step", [MOVE, Failover("d", "a"), MOVE._replace(node="d")])
-@pytest.mark.parametrize("line", ["user other", "user app off #a1", "user app on #c3"])
+@pytest.mark.parametrize(
+    "line", ["user other", "user app off #a1", "user app on #c3 +get", "user app on #a1"]
+)
 async def test_a_handover_that_locks_clients_out_is_refused(step, line):
     for acted, error in ((False, Refused), (True, NodeFailed)):
         with pytest.raises(error, match="the user app, which clients are using on a, so it cannot take over"):
@@ -104,8 +106,8 @@ async def test_a_handover_that_locks_clients_out_is_refused(step, line):
 @pytest.mark.parametrize(
     ("top", "line", "clients", "notes"),
     [
-        (SIX, "user app on #b2", WRITING, []),
-        (SIX, "user app on nopass", WRITING, []),
+        (SIX, "user app on #b2 +get", WRITING, []),
+        (SIX, "user app on nopass +get", WRITING, []),
         (SIX, "user other", WRITING.replace("set", "info"), []),
         (OWN_LOGIN, "user other", WRITING, []),
         (SIX, "user other", Rejected("NOPERM", "ops", "CLIENT LIST"), ["not-compared"]),
@@ -115,6 +117,13 @@ async def test_other_handovers_go_ahead(top, line, clients, notes):
     warnings = []
     await check_users(fleet(line, clients), top, six(), [MOVE], warnings.extend, acted=False)
     assert [problem.code for problem in warnings] == notes
+
+
+async def test_a_new_primary_needs_the_user_that_its_replicas_log_in_as():
+    views = configured(six(), a={"masteruser": "app"})
+    await check_users(fleet("user other"), SIX, views, [MOVE], list, acted=False)
+    with pytest.raises(Refused):
+        await check_users(fleet("user other"), SIX, views, [Failover("d", "a")], list, acted=False)
 
 
 async def test_only_a_run_with_take_over_is_not_refused():

@@ -96,7 +96,7 @@ def test_compose_starts_restarts_and_removes_a_cluster(
         run(ENGINE, "start", *named("network", "redis-2", "redis-5"))
         compose_up()
         write_and_read()
-        run(*COMPOSE, "run", "--rm", "-T", "clusterboot", "status", "/topologies/compose.yaml")
+        run(*COMPOSE, "run", "--rm", "-T", "clusterboot", "status", "/topologies/compose.yaml", "--strict")
         deadline = time.monotonic() + 60
         while len(containers("health=healthy")) < len(NODES):
             assert time.monotonic() < deadline, run(ENGINE, "ps")

@@ -204,7 +204,7 @@ def test_a_hundred_nodes_cost_no_more_commands_than_they_must() -> None:
     fleet.sent.clear()
     assert up(fleet, topology).result.steps == ()
     assert fleet.changes == []
-    assert len(fleet.sent) <= 8 * 100 + 3 * 2  # three nodes are also asked how long their links last
+    assert len(fleet.sent) <= 10 * 100 + 3 * 2  # three nodes are also asked how long their links last
 
 
 def test_only_lost_meets_are_sent_again() -> None:

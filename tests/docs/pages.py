@@ -26,6 +26,14 @@ ENTRIES = [
     *re.findall(r"^\| `([a-z-]+)` \| (.+) \| (.+) \|$", _MESSAGES, re.MULTILINE),
     *re.findall(r"^### `([a-z-]+)`\n((?:>.*\n)+)(?:(?!#).*\n)*?\*\*Do:\*\* (.+)", _MESSAGES, re.MULTILINE),
 ]
+# No example may cause these warnings.
+APPLICATION_CODES = {
+    "users-differ",
+    "settings-differ",
+    "address-unusable",
+    "shared-data-files",
+    "not-compared",
+}
 
 
 def blocks(text: str, kind: str) -> list[str]:

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 from redis.cluster import ClusterNode, RedisCluster
 
-from tests.docs.pages import PAGES, blocks
+from tests.docs.pages import APPLICATION_CODES, PAGES, blocks
 from tests.harness.cli import ROOT, environment, program, run, runs
 from tests.harness.resp import Connection
 from tests.harness.servers import binary, free_ports
@@ -85,7 +85,9 @@ class Example:
     def nodes(self) -> dict[str, dict]:
         """Return the nodes of a cluster that has to be Ready."""
         words = ("status", self.folder / "local.yaml", "--wait", "30", "-o", "json")
-        return {node["name"]: node for node in run(*words, env={"REDIS_PASSWORD": PASSWORD}).json()["nodes"]}
+        status = run(*words, env={"REDIS_PASSWORD": PASSWORD})
+        assert not APPLICATION_CODES.intersection(status.codes("warnings")), status
+        return {node["name"]: node for node in status.json()["nodes"]}
 
     def client(self) -> RedisCluster:
         seeds = [ClusterNode("127.0.0.1", self.ports[name]) for name in self.processes()]

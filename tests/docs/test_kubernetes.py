@@ -20,6 +20,7 @@ from redis.cluster import RedisCluster
 from clusterboot.topology import load
 from tests.clients.writer import Verifier
 from tests.docs.images import Containers
+from tests.docs.pages import APPLICATION_CODES
 from tests.harness.cli import ROOT, clusterboot, program
 from tests.harness.marked import wait_until
 from tests.harness.servers import parts
@@ -200,6 +201,7 @@ class Pods(Containers):
         command, _, *usual = CONTAINER["args"]
         done = clusterboot(command, file, *usual, *options, env={"REDIS_PASSWORD": self.secret})
         assert done.exit == 0, done
+        assert not any(code in done.err for code in APPLICATION_CODES), done
 
 
 @pytest.mark.about("starting")

@@ -124,6 +124,18 @@ def test_the_only_replica_is_promoted_although_barred_and_can_hand_back(scene):
     scene.assert_solved()
 
 
+@pytest.mark.about("clusterboot")
+def test_a_replica_stays_barred_for_the_roll_even_if_its_restart_drops_the_setting(scene):
+    scene.start(3)
+    scene.edit(replicas=2)
+    run("up", FILE)
+    scene.nodes.ok(1, "CONFIG", "SET", "cluster-replica-no-failover", "yes")
+    unit = Unit(scene.nodes)
+    with unit.working():
+        run("roll", FILE, *unit.command)
+    assert scene.role(2) == "master"
+
+
 @pytest.mark.about("forming")
 def test_strict_counts_warnings_but_not_what_could_not_be_compared(scene):
     scene.live(3)
@@ -138,14 +150,14 @@ def test_strict_counts_warnings_but_not_what_could_not_be_compared(scene):
     assert [problem["node"] for problem in differing] == [scene.names[2]] * 4
     paste(*differing)
     scene.assert_solved()
-    rules = ["+info", "+cluster|info", "+cluster|nodes", "+cluster|countkeysinslot"]
+    rules = ["+info", "+cluster|info", "+cluster|nodes"]
     allow(scene.nodes, rules)
     scene.edit(auth=OPS)
     Path(FILE).chmod(0o600)
     noted = run("status", FILE, "--strict").err
     assert noted.count("note: could not compare users and settings") == 1
     assert run("status", FILE, "--strict", "-q").err == ""
-    allow(scene.nodes, [*rules, *re.findall(r"\+\S+", noted)])
+    allow(scene.nodes, [*rules, *re.findall(r"\+[\w|]+", noted)])
     assert warnings("not-compared") == []
 
 

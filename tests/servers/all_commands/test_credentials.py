@@ -80,7 +80,7 @@ def test_servers_that_have_info_and_config_renamed_are_ready(start: Start) -> No
     three = start(3, extra=["--rename-command", "INFO", "", "--rename-command", "CONFIG", ""])
     outcome = three.up(three.file(), "-o", "json")
     assert outcome.json()["boost"]["reason"] == f"{three.addresses[0]} rejects CONFIG GET"
-    assert outcome.codes("warnings") == ["info-refused"]
+    assert outcome.codes("warnings") == ["info-refused", "not-compared"]
     assert "cluster_state:ok" in three.ok(0, "CLUSTER", "INFO")
 
 

@@ -203,7 +203,7 @@ def test_the_documented_rules_are_enough_to_measure(trio: Nodes) -> None:
             [("SELECT", database), *(("SET", key, "x" * size) for key in keys)],
         )
     dry_run = trio.up(file, "--rebalance", "--dry-run", "-o", "json").json()
-    assert {warning["code"] for warning in dry_run["warnings"]} == {"password-readable"}
+    assert {warning["code"] for warning in dry_run["warnings"]} == {"password-readable", "not-compared"}
     before, after = dry_run["balanced"]["before"], dry_run["balanced"]["after"]
     whole = sum(sizes.values()) * len(keys)
     assert before[trio.addresses[0]] == pytest.approx(whole, rel=0.1)
