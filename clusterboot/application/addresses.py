@@ -136,11 +136,12 @@ def _announce_remedy(group: Sequence[Redirect]) -> Remedy:
     settings: dict[str, dict[str, object]] = {}
     for node, view, (host, port) in group:
         changes = settings.setdefault(node.name, {})
-        if port != node.port:
-            changes[setting_name(ANNOUNCE_PORT, view)] = node.port
         if host not in (view.ip, node.host):
             setting = next((name for name in _HOST_SETTINGS if host and view.config.get(name) == host), None)
             changes[setting or ANNOUNCE_IP] = view.ip
+        # Valkey 8 caches its reply to CLUSTER SLOTS. A new port clears that cache, but a new host does not.
+        if port != node.port or (view.kind == "valkey" and view.version.major == 8):
+            changes[setting_name(ANNOUNCE_PORT, view)] = node.port
     hint = "run this, which takes a few seconds to spread, and make the same change in the config files:"
     return Remedy(hint=hint, commands=config_set_lines(settings))
 

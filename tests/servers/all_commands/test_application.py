@@ -166,6 +166,7 @@ def test_strict_counts_warnings_but_not_what_could_not_be_compared(scene):
 def test_nodes_that_share_their_files_keep_their_keys_by_following_the_hint(scene, aof):
     for index in (0, 1):
         scene.options[index] = ["--dir", str(Path.cwd()), "--cluster-config-file", f"{index}.conf"]
+        scene.options[index] += ["--save", "3600", "1"]  # Redis 6.2 needs separate arguments
     scene.start(2)
     for index in (0, 1):  # one at a time, because their rewrites would collide
         scene.nodes.ok(index, "CONFIG", "SET", "appendonly", aof)
@@ -230,7 +231,7 @@ def test_a_cluster_that_was_formed_on_loopback_gets_its_network_address(scene):
     scene.assert_solved()
 
 
-@pytest.mark.about("clusterboot copying")
+@pytest.mark.parametrize("server_kind", ["redis70", "valkey80"], indirect=True)
 def test_a_node_that_has_moved_still_gives_out_its_former_address(scene):
     hosts = scene.start_on_hosts(3)
     run("up", FILE)
