@@ -82,11 +82,11 @@ class Example:
         with Connection(f"127.0.0.1:{self.ports[name]}", password=PASSWORD) as connection:
             return connection.call(*command)
 
-    def nodes(self) -> dict[str, dict]:
-        """Return the nodes of a cluster that has to be Ready."""
+    def nodes(self, *warnings: str) -> dict[str, dict]:
+        """Return the nodes of a cluster that has to be Ready, with only these of APPLICATION_CODES."""
         words = ("status", self.folder / "local.yaml", "--wait", "30", "-o", "json")
         status = run(*words, env={"REDIS_PASSWORD": PASSWORD})
-        assert not APPLICATION_CODES.intersection(status.codes("warnings")), status
+        assert APPLICATION_CODES.intersection(status.codes("warnings")) == {*warnings}, status
         return {node["name"]: node for node in status.json()["nodes"]}
 
     def client(self) -> RedisCluster:
@@ -149,7 +149,7 @@ def test_only_outdated_servers_restart_and_a_host_is_drained_before_it_stops(exa
     assert (example.processes(), files()) == (before, written)
 
     example.play()
-    after, nodes = example.processes(), example.nodes()
+    after, nodes = example.processes(), example.nodes("settings-differ")  # only redis1 has 2gb
     assert after.keys() == nodes.keys() == before.keys() - {"redis2", f"redis{leaving}"}
     assert [name for name in after if after[name] != before[name]] == ["redis1"]
     assert (nodes["redis1"]["role"], nodes["redis1"]["maxmemory"]) == ("replica", 2 << 30)
