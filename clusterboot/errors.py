@@ -206,7 +206,8 @@ class Problem(NamedTuple):
     def advice(self) -> str:
         """The operator's next steps as text; `render` adds the commands and fills in the file name."""
         steps = [step for step in (*re.split(r"\n(?! )", self.server_steps or ""), self.hint) if step]
-        steps[-1:] = filter(None, ["; ".join((*steps[-1:], *self.remarks))])
+        if self.remarks:
+            steps[-1:] = ["; ".join((*(step.removesuffix(":") for step in steps[-1:]), *self.remarks))]
         if len(steps) > 1:
             steps = [f"{number}. {step}".replace("\n", "\n ") for number, step in enumerate(steps, 1)]
         return "\n".join((*steps, *self.extra_lines))

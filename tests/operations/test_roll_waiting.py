@@ -57,6 +57,7 @@ def test_the_same_problem_again_is_none() -> None:
         ({}, "continue with:\nresume"),
         ({"hint": "start it"}, "start it; then continue with:\nresume"),
         ({"hint": "hold the copy:", "commands": ("save keys",)}, "hold the copy:\nsave keys"),
+        ({"hint": "run:", "remarks": ("it is safe",), "commands": ("save",)}, "run; it is safe\nsave"),
         ({"hint": "allow it:", "extra_lines": ("ACL SETUSER",)}, "allow it:\nACL SETUSER"),
     ],
 )
