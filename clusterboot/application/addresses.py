@@ -119,16 +119,16 @@ def _evident_fault(suspect: Redirect, redirects: Sequence[Redirect]) -> str:
     remote = any(not is_loopback_address(redirect.view.ip) for redirect in redirects)
     if remote and is_loopback_address(suspect.address.host):
         return "a loopback address that other machines cannot use"
-    return (
-        "where another node answers" if any(suspect.address == other.reached for other in redirects) else ""
-    )
+    taken = any(suspect.address == other.reached for other in redirects)
+    return "where another node answers" if taken else ""
 
 
 def _peers_can_follow(suspect: Redirect, redirects: Sequence[Redirect]) -> bool:
     """Whether other nodes can use the host at which it was reached. If not, announcing it breaks the bus."""
     hosts = {redirect.address.host for redirect in redirects if redirect.node is suspect.node}
     on_one_machine = all(host in _NO_HOST or is_loopback_address(host) for host in hosts)
-    return on_one_machine or not hosts.isdisjoint((suspect.view.ip, suspect.node.host))
+    in_use = not hosts.isdisjoint((suspect.view.ip, suspect.node.host))
+    return on_one_machine or (in_use and not is_loopback_address(suspect.view.ip))
 
 
 def _announce_remedy(group: Sequence[Redirect]) -> Remedy:

@@ -14,6 +14,7 @@ from clusterboot.topology import Announce
 from tests.application.clusters import SIX, configured, messages, six
 from tests.models.world import build, node, topology
 
+LOCAL_B = topology("a", node("b", host="127.0.0.1"), *"cdef")
 LOOPBACK = "a loopback address that other machines cannot use"
 
 
@@ -53,7 +54,9 @@ def test_no_command_announces_an_address_at_which_the_bus_would_break():
     [behind_nat] = check(listing(ip="127.0.0.1"), direct="")
     [tunneled] = check(listing(port=6379), direct="")
     [other_network] = check(listing(ip="172.17.0.2"))
-    assert behind_nat.commands == tunneled.commands == other_network.commands == ()
+    views = listing("b", ip="127.0.0.1")
+    [local] = check(views.with_views({"b": replace(views["b"], ip="127.0.0.1")}), LOCAL_B)
+    assert behind_nat.commands == tunneled.commands == other_network.commands == local.commands == ()
 
 
 def test_deliberate_and_working_addresses_get_no_warning():
