@@ -72,7 +72,7 @@ def status(
         shell.show(lambda: render.json.standalone(access), lambda to: render.text.standalone(to, access))
         shell.print_reasons(access.reasons)
         return Exit.NODE
-    # The screen of --watch has no room for the warnings about the application.
+    # --watch shows the warnings about the application only in JSON, so skip their queries otherwise.
     poller = _Poller(shell, access, options, for_clients=shell.json or not watch)
     if watch:
         return _watch(shell, poller.look_forever(), WATCH_INTERVAL if interval is None else interval)

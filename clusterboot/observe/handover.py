@@ -82,12 +82,11 @@ async def index_warnings(fleet: Asker, views: Views, steps: Iterable[object]) ->
         missing = sorted(needed.difference(as_strings(replies.get(target))))
         if missing and not isinstance(replies.get(target), Rejected):
             indexes = f"index{'es' if len(missing) > 1 else ''} {join_few(missing)}"
-            message = f"{target} lacks the search {indexes}, so searches will miss the keys that move to it."
+            message = f"{target} lacks the search {indexes}, so searches may miss the keys that move to it."
             hint = "run the application's FT.CREATE on it once it has slots, which also indexes existing keys"
             if _OLD_SEARCH in views[sources[0]].modules:
-                hint = (
-                    "RediSearch 1 cannot move an index, so create it again afterward, and add its documents"
-                )
+                hint = "with RediSearch 1, build a new index whose name and documents share a {hash tag}. "
+                hint += "Do not run FT.DROP on the old one, because that deletes its documents"
             warnings.append(warning("search-index-left-behind", message, target, sources[0], hint))
     return warnings
 
@@ -101,7 +100,8 @@ async def _list_indexes(fleet: Asker, view: View) -> Reply:
     while cursor != "0":
         match await fleet.ask(view.name, ("SCAN", cursor or "0", "COUNT", "1000", "TYPE", "ft_index0")):
             case [[str(cursor), keys]]:
-                indexes += (key.removeprefix("idx:") for key in as_strings(keys))
+                # With a hash tag in its name, all of an index's keys move together.
+                indexes += (key.removeprefix("idx:") for key in as_strings(keys) if "{" not in key)
             case [error]:
                 return error
         note_progress()

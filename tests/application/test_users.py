@@ -139,7 +139,7 @@ async def test_only_a_run_with_take_over_is_not_refused():
     ("on_target", "expected"),
     [
         (["teas", "cups"], []),
-        (["cups"], ["b lacks the search index teas, so searches will miss the keys that move to it."]),
+        (["cups"], ["b lacks the search index teas, so searches may miss the keys that move to it."]),
         (
             Rejected("NOPERM", "ops", "FT._LIST"),
             ["could not compare search indexes, because b rejects FT._LIST."],

@@ -260,10 +260,11 @@ def test_an_index_that_would_stay_behind_is_named(scene):
     scene.start(2, "--loadmodule", module())
     scene.list_first(1)
     run("up", FILE)
-    scene.nodes.ok(0, "FT.CREATE", "{b}teas", "SCHEMA", "name", "TEXT")
+    for name in ("teas", "{b}moves-as-a-whole"):
+        scene.nodes.ok(0, "FT.CREATE", name, "SCHEMA", "name", "TEXT")
     scene.list_first(2)
     [problem] = warnings("search-index-left-behind", "up", FILE, "--rebalance", "--dry-run")
-    assert problem["message"].startswith(f"{scene.names[1]} lacks the search index {{b}}teas")
+    assert problem["message"].startswith(f"{scene.names[1]} lacks the search index teas,")
 
 
 @pytest.mark.parametrize("server_kind", ["redis70-tls", "valkey80-tls"], indirect=True)
