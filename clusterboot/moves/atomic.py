@@ -73,7 +73,7 @@ class JobMover:
     opens_slots: ClassVar = False
 
     async def move(self, source: View, target: View, slots: Slots, state: WindowState) -> None:
-        """Move one window from its owner, `source`, and store its key count in `state`.
+        """Move one window from its owner, `source`, and add its key count to `state`.
 
         `pace` is updated with how long the move took. Waits while the source is saving its data. If the job
         fails three times, the slots are copied instead. A job that finds no break in the writes to its slots
@@ -103,16 +103,18 @@ class JobMover:
             return min(state.expected_keys, await count_arrived())
 
         async with self.report_progress(poll_progress):
-            state.keys = await self._migrate(source, target, slots, state)
+            await self._migrate(source, target, slots, state)
 
-    async def _migrate(self, source: View, target: View, slots: Slots, state: WindowState) -> int:
-        """Move slots with jobs, falling back to copying, and return how many keys they contained."""
+    async def _migrate(self, source: View, target: View, slots: Slots, state: WindowState) -> None:
+        """Move slots with jobs, falling back to copying."""
 
-        async def migrate_parts(*parts: Slots) -> int:
-            return sum([await self._migrate(source, target, part, state) for part in parts])
+        async def migrate_parts(*parts: Slots) -> None:
+            for part in parts:
+                await self._migrate(source, target, part, state)
 
         if len(slots.ranges) > (limit := max_ranges(source, target)):
-            return await migrate_parts(*(Slots(tuple(ranges)) for ranges in batches(slots.ranges, limit)))
+            await migrate_parts(*(Slots(tuple(ranges)) for ranges in batches(slots.ranges, limit)))
+            return
         if source.kind == "redis":
             # A Redis job replaces the target's functions with the source's. The two were compared earlier,
             # but a client may have loaded other functions since.
@@ -123,11 +125,13 @@ class JobMover:
         keys = sum(counted.values())
         state.expected_keys = max(state.expected_keys, keys)
         if trial := self.pace.trial_slots(target.id, slots, counted):
-            return await migrate_parts(trial, slots - trial)
+            await migrate_parts(trial, slots - trial)
+            return
         window = job_window(self.fleet, source, target, slots)
         job = await self._run_job(window, keys)
         if job.moved:
-            return keys
+            state.keys += keys
+            return
         full = "OOM" in job.message
         divisible = window.starved and len(slots) > 1
         should_copy = not (full or (divisible and keys > _MAX_COPIED_KEYS))
@@ -140,7 +144,6 @@ class JobMover:
             await migrate_parts(*slots.take(len(slots) // 2))
         else:
             raise NodeFailed(window.failure_problem(job), *obstacles)
-        return keys
 
     async def _run_job(self, window: Window, keys: int) -> Job:
         """Try a window up to three times, and return the last job. Raises NodeFailed if an ACL blocks it."""

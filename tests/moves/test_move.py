@@ -342,7 +342,7 @@ class Jobs:
         self.together: list[int] = []
         self.sizes: list[int] = []
 
-    async def migrate(self, model: Model, source: Any, target: Any, slots: Slots, sent: object) -> int:
+    async def migrate(self, model: Model, source: Any, target: Any, slots: Slots, sent: object) -> None:
         self.sends[source.name] += 1
         self.takes[target.name] += 1
         self.together.append(self.sends.total())
@@ -356,7 +356,6 @@ class Jobs:
             raise NodeFailed.of("move-failed", "it failed")
         model.nodes[source.name].slots -= {*slots}
         model.nodes[target.name].slots |= {*slots}
-        return 0
 
 
 @given(st.lists(st.permutations(range(5)), min_size=1, max_size=12), st.randoms(use_true_random=False))
