@@ -300,7 +300,9 @@ class Rebalance(NoRebalance):
                 self.all_moved = len(goal.stages) == 1 and slot_count(stage) == moved > 0
         except Refused as refused:
             # The cause may be that another tool has started moving slots.
-            jobs = foreign_job_refusals(await running_jobs(run.fleet, goal.views), goal.views)
+            jobs: list[Problem] = []
+            with suppress(NodeFailed):  # a primary that has died must not hide the refusal
+                jobs = foreign_job_refusals(await running_jobs(run.fleet, goal.views), goal.views)
             raise error_from(jobs or [*self._mover.stuck.values()] or refused.problems) from refused
         except NodeFailed as failed:
             views = await look_again(run)
