@@ -111,8 +111,8 @@ class TaskWindow(Window):
     async def wait_for_end(self, end: float = inf) -> Job:
         """Wait until the task has finished on both nodes, or until `end` (loop time).
 
-        Cancels a task that keeps failing. Raises NodeFailed if the task does not start or the target loses
-        keys.
+        Cancels a task that keeps failing. Raises NodeFailed if the task does not start, the source has died,
+        or the target loses keys.
         """
         start = now()
         start_deadline = start + _START_SECONDS
@@ -128,8 +128,11 @@ class TaskWindow(Window):
                 start_deadline = inf
             elif now() > start_deadline:
                 raise NodeFailed(self.failure_problem(task._replace(message=_NOT_STARTED_REASON)))
-            if task.retries > _MAX_RETRIES:
+            # Give up only between attempts. After a failover, an attempt runs against the promoted replica.
+            # `cancel` does not reach that node, whose writes could then stay paused for ten seconds.
+            if task.state == _FAILED and task.retries >= _MAX_RETRIES:
                 await self.cancel()
+                await self._read_task(self.source)  # raises if it has died, so that no new task is started
                 if any(phrase in task.message for phrase in _BUSY_ERRORS):
                     raise Refused(slots_moving_refusal(self.source.name, task.message))
                 return task._replace(ended=True)

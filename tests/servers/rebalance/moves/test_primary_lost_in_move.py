@@ -8,6 +8,8 @@ import signal
 import pytest
 
 from clusterboot.base.slots import SLOT_COUNT
+from clusterboot.moves import redis_jobs
+from clusterboot.moves.job import Job
 from clusterboot.nodes.parsing import parse_fields
 from tests.harness import shards
 from tests.harness.cli import launch
@@ -20,6 +22,7 @@ from tests.servers.trio import fill, layout
 _GIVEN, _KEYS, _DELAY = 200, 100, "10000"
 _BEFORE = ("0-7999", "8000-15999", "16000-16383")
 _AFTER = ("200-7999", "8200-15999", "0-199,8000-8199,16000-16383")
+_with_tasks = pytest.mark.parametrize("server_kind", ["redis810"], indirect=True)
 
 
 def _sends(nodes: Nodes, index: int) -> bool:
@@ -29,18 +32,39 @@ def _sends(nodes: Nodes, index: int) -> bool:
     return "[" in nodes.ok(index, "CLUSTER", "NODES") or any(fields.get(name, "0") != "0" for name in active)
 
 
+def _tasks(nodes: Nodes, index: int) -> list[Job]:
+    return redis_jobs.parse(f"n{index}", nodes.ok(index, *redis_jobs.LIST_TASKS))
+
+
+def _prepare(start: Start, kind: str, node_timeout: int):
+    """Return three shards, the keys that are going to move, and the command that moves them."""
+    six = start(6, kind=kind, node_timeout=node_timeout, extra=["--repl-diskless-sync-delay", "0"])
+    six.ready_up(layout(six, *_BEFORE, 0, 1, 2))
+    keys = []
+    for index in (0, 1):
+        keys += fill(six, index, range(8000 * index, 8000 * index + 99), _KEYS)
+        six.wait_replicated(index)
+    six.configure({"rdb-key-save-delay": _DELAY})
+    return six, keys, ("up", layout(six, *_AFTER, 0, 1, 2), "--rebalance", "-o", "json")
+
+
+def _finish(six: Nodes, run, keys: list[str], victim: int) -> int:
+    """Check that all slots and keys arrive, and return how many keys the run reports as moved."""
+    target, final = six.addresses[2], SLOT_COUNT - 16000 + 2 * _GIVEN
+    six.until(lambda: shards.counts(target)[target] == final or run.poll() is not None, "all arrive", 60)
+    run.send_signal(signal.SIGINT)  # it would wait for the dead node
+    out, err = run.communicate(timeout=30)
+    moved = json.loads(out)["moved"]
+    assert moved["slots"] == 2 * _GIVEN, err
+    assert [six.ok(2, "GET", key) for key in keys] == [f"value of {key}" for key in keys]
+    assert shards.open_slots(address for index, address in enumerate(six.addresses) if index != victim) == []
+    return moved["keys"]
+
+
 @pytest.mark.about("moving")
 @pytest.mark.parametrize("victim", [0, pytest.param(1, marks=pytest.mark.soak)])
 def test_all_slots_arrive_although_a_source_dies(server_kind: str, start: Start, victim: int) -> None:
-    six = start(6, kind=server_kind, node_timeout=1500, extra=["--repl-diskless-sync-delay", "0"])
-    six.ready_up(layout(six, *_BEFORE, 0, 1, 2))
-    keys = [
-        key for index in (0, 1) for key in fill(six, index, range(8000 * index, 8000 * index + 99), _KEYS)
-    ]
-    for index in (0, 1):
-        six.ok(index, "CONFIG", "SET", "rdb-key-save-delay", _DELAY)
-    target = six.addresses[2]
-    up = ("up", layout(six, *_AFTER, 0, 1, 2), "--rebalance", "-o", "json")
+    six, keys, up = _prepare(start, server_kind, 1500)
     process = six.servers.processes[victim]
     # Moves that copy keys may finish before the test notices them, so in that case the run kills its source
     # at the 30th command.
@@ -49,10 +73,38 @@ def test_all_slots_arrive_although_a_source_dies(server_kind: str, start: Start,
     with launch(*up) if atomic else launch(*driven, module="tests.servers.drivers.signalled_run") as run:
         six.until(lambda: process.poll() is not None or (atomic and _sends(six, victim)), "it sends slots")
         six.servers.kill(victim)
-        final = SLOT_COUNT - 16000 + 2 * _GIVEN
-        six.until(lambda: shards.counts(target)[target] == final or run.poll() is not None, "all arrive", 60)
-        run.send_signal(signal.SIGINT)
-        out, err = run.communicate(timeout=30)
-    assert json.loads(out)["moved"]["slots"] == 2 * _GIVEN, err
-    assert [six.ok(2, "GET", key) for key in keys] == [f"value of {key}" for key in keys]
-    assert shards.open_slots(address for index, address in enumerate(six.addresses) if index != victim) == []
+        _finish(six, run, keys, victim)
+
+
+def _replace_source(six: Nodes, retries: int) -> None:
+    """Kill n0 during a task, and promote its replica once the target has retried that often in vain."""
+
+    def has_failed(task: Job) -> bool:
+        return task.state in ("failed", "canceled") and task.retries >= retries
+
+    six.until(lambda: _sends(six, 0), "it sends slots")
+    six.servers.kill(0)
+    six.until(lambda: any(map(has_failed, _tasks(six, 2))), "the task fails")
+    six.ok(3, "CLUSTER", "FAILOVER", "FORCE")
+
+
+@_with_tasks
+@pytest.mark.parametrize("retries", [0, 2])
+def test_no_task_is_canceled_while_the_promoted_replica_sends_it(server_kind, start, retries) -> None:
+    """The replica may have paused its writes for the handoff, and would then wait ten seconds for it."""
+    six, keys, up = _prepare(start, server_kind, 15000)
+    with launch(*up) as run:
+        _replace_source(six, retries)
+        assert _finish(six, run, keys, 0) == len(keys)
+    assert {task.state for task in _tasks(six, 3) if task.source == six.id(3)} == {"completed"}
+
+
+@_with_tasks
+def test_a_dead_source_does_not_hide_why_a_later_move_is_refused(server_kind, start) -> None:
+    six, _, up = _prepare(start, server_kind, 15000)
+    with launch(*up) as run:
+        _replace_source(six, 0)
+        six.ok(1, "CLUSTER", "SETSLOT", 15000, "MIGRATING", six.id(2))
+        out, err = run.communicate(timeout=60)
+    error = json.loads(out)["errors"][0]
+    assert (error["code"], error["node"]) == ("slots-moving", "n1"), err
