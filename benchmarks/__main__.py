@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 from benchmarks import (
     balancing,
     chart,
+    copying,
     cost,
     forming,
     importing,
@@ -112,7 +113,12 @@ def _move(given: argparse.Namespace) -> Iterator[moving.Moved]:
 
 
 def _move_millions(given: argparse.Namespace) -> Iterable[millions.Moved]:
-    return millions.measure(_kinds(given, ("valkey91", "redis810", "redis70")), given.most_keys, given.runs)
+    kinds = _kinds(given, ("valkey91", "redis810", *millions.COPYING))
+    return millions.measure(kinds, given.most_keys, given.runs)
+
+
+def _copy(given: argparse.Namespace) -> Iterable[copying.Copied]:
+    return copying.measure(_kinds(given, millions.COPYING), given.runs)
 
 
 def _balance(given: argparse.Namespace) -> Iterable[balancing.Balanced]:
@@ -183,6 +189,7 @@ PARTS = {
     "joining": Part("Joining a serving cluster, from the first MEET on", joining, _join),
     "moving": Part("Moving slots", moving, _move),
     "millions": Part("Moving millions of keys", millions, _move_millions),
+    "copying": Part("Copying slots on a busy machine, and from far away", copying, _copy),
     "balancing": Part("Sharing out {0.balanced:,} keys and their memory", balancing, _balance),
     "restoring": Part("Restoring {0.restored:,} keys from 3 shards into 5", restoring, _restore),
     "importing": Part("Copying {0.restored:,} keys from a live server into 3 shards", importing, _import),

@@ -4,8 +4,8 @@
 
 There are four primaries, and one or three of them own all slots. The rest receive their share while a
 redis-py client writes, reads and verifies, pausing 1 ms between calls. Each run uses new servers. Times cover
-the whole command. On Valkey the peer runs one job per source and target, in sequence, as valkey-cli 9.1 does
-with --cluster-use-atomic-slot-migration. On Redis the peer is `redis-cli --cluster rebalance`, which has
+the whole command. On Valkey 9 the peer runs one job per source and target, in turn, as valkey-cli 9.1 does
+with --cluster-use-atomic-slot-migration. Otherwise the peer is `redis-cli --cluster rebalance`, which has
 moved slots atomically since 8.10.
 """
 
@@ -40,6 +40,7 @@ class Case(NamedTuple):
     limit: float | None
 
 
+COPYING = ("redis70", "valkey81")
 CASES = (
     Case("valkey91", 200_000, 30, 1, None),
     Case("valkey91", 2_000_000, 30, 1, 2.5),
@@ -47,10 +48,10 @@ CASES = (
     Case("valkey91", 2_000_000, 30, 3, 2.5),
     Case("valkey91", 30_000, 100_000, 1, 2.5),
     Case("redis810", 2_000_000, 30, 1, 1.0),
-    Case("redis70", 2_000_000, 30, 1, 1.0),
+    *(Case(server, 2_000_000, 30, 1, 0.7) for server in COPYING),
 )
-# Limits in milliseconds: for any call on Valkey, and for the 99th percentile in a case with a limit.
-SLOWEST, P99 = 250.0, 10.0
+# Limits in milliseconds: for any call on Valkey 9, and for the 99th percentile there and when copying.
+SLOWEST, P99, COPYING_P99 = 250.0, 10.0, 6.0
 _NODES, _PAUSE, _ONCE_ABOVE = 4, 0.001, 10_000_000
 
 
@@ -161,6 +162,10 @@ def targets(results: Iterable[Moved]) -> Iterator[Target]:
         what = f"{case.server}, {case.keys:,} keys of {case.size:,} bytes on {case.sources} of 4 primaries"
         if case.limit is not None:
             yield Target(f"{what}: times as long as the peer", case.limit, moved.ratio)
+        if case.server in COPYING:
+            peer = statistics.median(run.slowest for run in moved.peer)
+            yield Target(f"{what}: slowest call in ms", peer, moved.median("slowest"))
+            yield Target(f"{what}: p99 in ms", COPYING_P99, moved.median("p99"))
         if case.server == "valkey91":
             yield Target(f"{what}: slowest call in ms", SLOWEST, moved.median("slowest"))
             if case.limit is not None:

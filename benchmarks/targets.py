@@ -11,6 +11,7 @@ SERVER_NAMES = {
     "redis70": "Redis 7.0",
     "redis86": "Redis 8.6",
     "redis810": "Redis 8.10",
+    "valkey81": "Valkey 8.1",
     "valkey91": "Valkey 9.1",
 }
 

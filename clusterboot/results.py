@@ -81,7 +81,7 @@ class PlannedMove(NamedTuple):
     """A planned move of slots, with the key count for each non-empty slot on the source, and the method.
 
     `why_copied` says why the slots cannot move atomically, and is empty if they can. `size` is the slots'
-    approximate size in bytes, if it was measured.
+    approximate size in bytes, if it was measured. For `key_bytes`, see `CopyPace`.
     """
 
     step: MoveSlots
@@ -89,6 +89,7 @@ class PlannedMove(NamedTuple):
     method: Literal["atomic", "copy"]
     why_copied: str = ""
     size: int | None = None
+    key_bytes: Mapping[int, float] = {}
 
     @property
     def keys(self) -> int:

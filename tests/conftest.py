@@ -166,17 +166,6 @@ def free_ports() -> Callable[[int], list[int]]:
 
 
 @pytest.fixture(autouse=True)
-def lowered_priority(monkeypatch: pytest.MonkeyPatch) -> list[int]:
-    """Record how much a command running in this process would have lowered its priority.
-
-    The priority does not change, because lowering it cannot be undone and would slow down all later tests.
-    """
-    lowered: list[int] = []
-    monkeypatch.setattr(os, "nice", lowered.append)
-    return lowered
-
-
-@pytest.fixture(autouse=True)
 def working_folder(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempPathFactory) -> None:
     """Start each test in an empty directory, because commands read some files in the current one by name."""
     folder = tmp_path_factory.getbasetemp() / f"cwd-{uuid.uuid4().hex[:12]}"

@@ -34,9 +34,6 @@ if TYPE_CHECKING:
     from clusterboot.results import UpResult
     from clusterboot.topology import Credential, Strategy, Topology
 
-# How far --rebalance lowers its own CPU priority.
-_NICENESS = 10
-
 
 def up(
     shell: Shell,
@@ -73,9 +70,6 @@ def up(
         values = KeptValues()
         save_value, record_added = values.save, record_added_keys
         warnings += values.old_file_warnings()
-        if not take_over:
-            # On a machine with few cores, moving slots would otherwise slow down local clients and servers.
-            os.nice(_NICENESS)
     request = partial(
         UpRequest,
         access.topology,

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Mapping
-from math import ceil
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping, Sequence
+from math import ceil, inf
 from typing import NamedTuple
 
+from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import progress_counter
 from clusterboot.base.slots import Slots, slot_of
-from clusterboot.errors import Problem, refusal
+from clusterboot.errors import NodeFailed, Problem, refusal
 from clusterboot.keys.node_keys import ask_in_db, ask_per_key, iter_keys, used_databases
 from clusterboot.nodes.views import View, to_int
-from clusterboot.wire.ask import ANSWER_SECONDS, Asker, as_text, now
+from clusterboot.wire.ask import ANSWER_SECONDS, Asker, as_text, now, round_trip_seconds
 
 # MIGRATE blocks the source and the target until a key has moved, and a node that is silent for the node
 # timeout is failed over. So one key may take at most half that timeout.
@@ -33,6 +35,11 @@ MAX_SECONDS_PER_BYTE = _SECONDS_PER_BYTE + 1e-6 / 24
 # the best of _TIMINGS tries. An idle machine needs up to _SECONDS_PER_SAMPLE per member. A source that takes
 # longer will also take longer for MIGRATE.
 _SAMPLES, _SECONDS_PER_SAMPLE, _TIMINGS = 100_000, 0.2e-6, 3
+# Below these sizes, the bytes of a key, or of all keys together, make no difference to the pace of a copy.
+_SMALL_KEY_BYTES, _TINY_DATASET_BYTES = 256, 4_000_000
+# The sizes of so many keys are read in one request: few if the node is near, so that its clients hardly wait,
+# and otherwise as many as take about one round trip.
+_MIN_BATCH_KEYS, _MAX_BATCH_KEYS, _SECONDS_PER_SIZE = 500, 8000, 3e-6
 
 
 class KeyCost(NamedTuple):
@@ -80,37 +87,55 @@ async def measure_key(fleet: Asker, name: str, database: int, key: str) -> KeyCo
     return KeyCost(key, size, members, per_member, slowness)
 
 
-async def big_key_refusals(
-    fleet: Asker, source: View, slots: Slots, keys: Mapping[int, int], node_timeout: float
-) -> list[Problem]:
-    """Return a refusal for the biggest key in `slots` if copying it would block `source` for too long.
+class KeySizes(NamedTuple):
+    """The average bytes per key of each slot that has more than small keys, and why not to copy the slots."""
 
-    `keys` has the key count of each slot. Sends no queries if the source's entire dataset is small enough.
-    Raises NodeFailed.
+    key_bytes: Mapping[int, float] = {}
+    refusals: Sequence[Problem] = ()
+
+
+async def measure_keys(
+    fleet: Asker, source: View, slots: Slots, keys: Mapping[int, int], node_timeout: float
+) -> KeySizes:
+    """Measure all keys in `slots`, and refuse the biggest if copying it would block `source` for too long.
+
+    `keys` has the key count of each slot. Raises NodeFailed.
     """
-    max_seconds = node_timeout / 2
-    safe_bytes = max_seconds / MAX_SECONDS_PER_BYTE
-    if 0 < to_int(source.info.get("used_memory_dataset", "")) < safe_bytes:
-        return []
+    safe_bytes = node_timeout / 2 / MAX_SECONDS_PER_BYTE
+    dataset = to_int(source.info.get("used_memory_dataset", "")) or inf
+    if not keys or dataset < min(safe_bytes, _TINY_DATASET_BYTES):
+        return KeySizes()
+    totals: Counter[int] = Counter()
     biggest, note_progress = KeyCost(""), progress_counter("measure", source.name, slots)
-    for database in used_databases(source):
-        async for batch in iter_key_sizes(fleet, source.name, database, slots, keys):
-            for key, size in batch:
-                if size > safe_bytes:
-                    cost = await measure_key(fleet, source.name, database, key)
-                    biggest = max(biggest, cost, key=lambda cost: cost.seconds)
-                    note_progress()
-    return [slow_key_refusal(source, biggest, node_timeout)] if biggest.seconds > max_seconds else []
+    try:
+        for database in used_databases(source):
+            async for batch in iter_key_sizes(fleet, source.name, database, slots, keys, _SMALL_KEY_BYTES):
+                for key, size in batch:
+                    totals[slot_of(key)] += size
+                    if size > safe_bytes:
+                        cost = await measure_key(fleet, source.name, database, key)
+                        biggest = max(biggest, cost, key=lambda cost: cost.seconds)
+                        note_progress()
+    except NodeFailed as failed:
+        if dataset >= safe_bytes or failed.problems[0].cause not in Cause.FORBIDDEN:
+            raise
+        # No key of so small a dataset can be too big, and the pace can do with an estimate.
+        return KeySizes(dict.fromkeys(keys, dataset / source.key_count))
+    key_bytes = {slot: total / keys.get(slot, 1) for slot, total in totals.items()}
+    too_slow = biggest.seconds > node_timeout / 2
+    return KeySizes(key_bytes, [slow_key_refusal(source, biggest, node_timeout)] if too_slow else [])
 
 
 async def iter_key_sizes(
-    fleet: Asker, name: str, database: int, slots: Slots, keys: Mapping[int, int]
+    fleet: Asker, name: str, database: int, slots: Slots, keys: Mapping[int, int], min_bytes: int = 0
 ) -> AsyncIterator[list[tuple[str, int]]]:
-    """Yield batches of the keys in `slots` of one database, with their sizes in bytes."""
-    async for batch in iter_keys(fleet, name, database, slots, keys):
+    """Yield batches of the keys in `slots` of one database that have `min_bytes`, with their sizes."""
+    batch_keys = _MIN_BATCH_KEYS + int(await round_trip_seconds(fleet, name) / _SECONDS_PER_SIZE)
+    async for batch in iter_keys(fleet, name, database, slots, keys, min(batch_keys, _MAX_BATCH_KEYS)):
         sizes = await ask_per_key(fleet, name, database, "MEMORY USAGE", batch, asking=False)
         # None means that the key has just been deleted.
-        yield [(key, size) for key, size in zip(batch, sizes, strict=True) if isinstance(size, int)]
+        pairs = zip(batch, sizes, strict=True)
+        yield [(key, size) for key, size in pairs if isinstance(size, int) and size >= min_bytes]
 
 
 def slow_key_refusal(

@@ -9,6 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
+from itertools import chain, repeat
 from typing import TypeVar
 
 from clusterboot.base.deadline import progress_counter
@@ -17,7 +18,7 @@ from clusterboot.errors import NodeFailed
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View
 from clusterboot.plan.copy_pace import leading_slots
-from clusterboot.wire.ask import Asker, as_text, ask_atomically, ask_or_raise
+from clusterboot.wire.ask import Asker, Pacing, as_text, ask_atomically, ask_or_raise
 from clusterboot.wire.replies import Command, Rejected, Reply, as_strings, explain_reply, raise_errors
 
 ASKING: Command = ("ASKING",)
@@ -31,6 +32,11 @@ _Item = TypeVar("_Item")
 async def read_keyspace(fleet: Asker, view: View) -> dict[int, int]:
     """Return a node's current key count by database, or the counts in `view` if the node rejects INFO."""
     [reply] = await fleet.ask(view.name, KEYSPACE)
+    return parse_keyspace(reply, view)
+
+
+def parse_keyspace(reply: Reply, view: View) -> dict[int, int]:
+    """Like `read_keyspace`, for a reply to KEYSPACE."""
     return dict(view.databases) if isinstance(reply, Rejected) else parse_info(reply)[1]
 
 
@@ -41,9 +47,9 @@ async def ask_in_db(
     *commands: Command,
     asking: bool = False,
     timeout: float = _REPLY_SECONDS,
-    batch_size: int | None = None,
+    pacing: Pacing | None = None,
 ) -> list[Reply]:
-    """Run commands in one of a node's databases, then select 0 again. For `batch_size`, see `Asker.ask`.
+    """Run commands in one of a node's databases, then select 0 again.
 
     With `asking`, the node also answers for keys in slots that it is importing. Raises NodeFailed if it
     rejects any command but MIGRATE or RESTORE-ASKING. If a key has just moved away during a slot move, the
@@ -51,7 +57,7 @@ async def ask_in_db(
     """
     sent = [word for command in commands for word in (ASKING, command)] if asking else commands
     # Database 0 is used without SELECT, which needs an extra permission.
-    replies = await fleet.ask(name, *in_database(database, *sent), timeout=timeout, batch_size=batch_size)
+    replies = await fleet.ask(name, *in_database(database, *sent), timeout=timeout, pacing=pacing)
     for index, reply in enumerate(replies):
         if isinstance(reply, Rejected) and reply.command not in ("MIGRATE", "RESTORE-ASKING"):
             # A source answers ASK for keys that it does not have (getNodeByQuery in cluster.c).
@@ -66,7 +72,8 @@ async def ask_per_key(
     fleet: Asker, name: str, database: int, command: str, keys: Iterable[str], *, asking: bool = True
 ) -> list[Reply]:
     """Like `ask_in_db`, but run a command such as "MEMORY USAGE" for each of `keys`."""
-    return await ask_in_db(fleet, name, database, *((*command.split(), key) for key in keys), asking=asking)
+    commands = zip(*map(repeat, command.split()), keys, strict=False)
+    return await ask_in_db(fleet, name, database, *commands, asking=asking)
 
 
 @asynccontextmanager
@@ -204,24 +211,26 @@ async def scan(
 
 
 async def iter_keys(
-    fleet: Asker, name: str, database: int, slots: Slots, keys: Mapping[int, int]
+    fleet: Asker, name: str, database: int, slots: Slots, keys: Mapping[int, int], size: int = _BATCH_KEYS
 ) -> AsyncIterator[list[str]]:
-    """Yield the keys in `slots` of one database, in batches; `keys` is the key count per slot.
+    """Yield the keys in `slots` of one database, about `size` at a time; `keys` is the key count per slot.
 
     Each batch counts as progress.
     """
     note_progress = progress_counter("list", name, database, slots)
     crowded = {slot for slot in slots if keys.get(slot, 0) > _MAX_LISTED_KEYS}
     remaining = [slot for slot in slots if keys.get(slot) and slot not in crowded]
-    while group := leading_slots(remaining[:_BATCH_SLOTS], keys, _KEYS_PER_LISTING):
+    while group := leading_slots(remaining[:_BATCH_SLOTS], keys, max(size, _KEYS_PER_LISTING)):
         del remaining[: len(group)]
         replies = await ask_in_db(fleet, name, database, *getkeys_commands(group, _MAX_LISTED_KEYS))
         note_progress()
-        for part in batches([key for reply in replies for key in as_strings(reply)], _BATCH_KEYS):
+        for part in batches([*chain(*map(as_strings, replies))], size):
             yield [*part]
             note_progress()
     if crowded:
-        async for batch in scan(fleet, name, database, "SCAN", count=_BATCH_KEYS, asking=False):
+        async for batch in scan(
+            fleet, name, database, "SCAN", count=min(size, _KEYS_PER_LISTING), asking=False
+        ):
             note_progress()
             yield [key for key in batch if slot_of(key) in crowded]
 

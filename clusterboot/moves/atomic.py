@@ -15,12 +15,14 @@ from typing import ClassVar
 from clusterboot.base.deadline import note_progress
 from clusterboot.base.slots import Slots
 from clusterboot.errors import NodeFailed, raise_problems
+from clusterboot.keys.big_keys import KeySizes
 from clusterboot.keys.functions import library_refusals, read_libraries
 from clusterboot.keys.node_keys import batches, count_keys, read_keyspace
 from clusterboot.moves.conflicting_values import ConflictingValues
-from clusterboot.moves.copying import CopyMover, ReportProgress, WindowState
+from clusterboot.moves.copying import CopyMover, ReportProgress
 from clusterboot.moves.job import Job, JobPace, Window
-from clusterboot.moves.measure import copy_problems, job_login_problem
+from clusterboot.moves.measure import job_login_problem, measure_copy
+from clusterboot.moves.migrate import WindowState
 from clusterboot.moves.running_jobs import job_window, running_jobs
 from clusterboot.moves.successors import Successors
 from clusterboot.moves.valkey_jobs import max_ranges
@@ -135,15 +137,15 @@ class JobMover:
         full = "OOM" in job.message
         divisible = window.starved and len(slots) > 1
         should_copy = not (full or (divisible and keys > _MAX_COPIED_KEYS))
-        obstacles = await copy_problems(self.fleet, source, target, slots) if should_copy else []
-        if should_copy and not obstacles:
-            await self._copy(source, target, slots, state)
+        sizes = await measure_copy(self.fleet, source, target, slots) if should_copy else KeySizes()
+        if should_copy and not sizes.refusals:
+            await self._copy(source, target, slots, state, CopyPace(sizes.key_bytes))
         elif divisible:
             # Fewer slots get fewer writes, so a smaller job is more likely to find a break in the writes.
             self.pace.record_starvation(len(slots))
             await migrate_parts(*slots.take(len(slots) // 2))
         else:
-            raise NodeFailed(window.failure_problem(job), *obstacles)
+            raise NodeFailed(window.failure_problem(job), *sizes.refusals)
 
     async def _run_job(self, window: Window, keys: int) -> Job:
         """Try a window up to three times, and return the last job. Raises NodeFailed if an ACL blocks it."""
@@ -160,13 +162,15 @@ class JobMover:
             await asyncio.sleep(pause)
         return job
 
-    async def _copy(self, source: View, target: View, slots: Slots, state: WindowState) -> None:
+    async def _copy(
+        self, source: View, target: View, slots: Slots, state: WindowState, pace: CopyPace
+    ) -> None:
         """Copy slots that no job can move."""
         state.resumable = False  # copying opens slots, which have to be closed before the next job can start
         while slots:
             batch, slots = slots.take(_MAX_COPIED_SLOTS)
             async with self.reserve_target():  # a job cannot start on a node with open slots
-                copying = CopyMover(self.fleet, self.conflicts, self.report_progress, CopyPace())
+                copying = CopyMover(self.fleet, self.conflicts, self.report_progress, pace)
                 await copying.move(source, target, batch, state)
 
     async def has_stale_job(self, source: View, target: View) -> bool:

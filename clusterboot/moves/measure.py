@@ -15,7 +15,7 @@ from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots, union
 from clusterboot.base.wording import join_few
 from clusterboot.errors import NodeFailed, Problem, error_from, node_problem, refusal
-from clusterboot.keys.big_keys import big_key_refusals
+from clusterboot.keys.big_keys import KeySizes, measure_keys
 from clusterboot.keys.functions import function_copy_problems
 from clusterboot.keys.modules import module_refusals
 from clusterboot.keys.node_keys import count_keys, select_rejection
@@ -109,8 +109,12 @@ async def measure_moves(
         problems += chain(*await asyncio.gather(*(module_refusals(fleet, *move) for move in moving)))
         problems += await function_copy_problems(fleet, pairs)
         timeout = min(view.node_timeout for view in views.values())
-        for name in dict.fromkeys(planned.step.node for planned in measured if planned.method == "copy"):
-            problems += await big_key_refusals(fleet, owners[name], outgoing[name], keys[name], timeout)
+        for index, move in enumerate(measured):
+            if move.method == "copy":
+                owner, slots = owners[move.step.node], move.step.slots
+                key_bytes, too_big = await measure_keys(fleet, owner, slots, move.keys_by_slot, timeout)
+                measured[index] = move._replace(key_bytes=key_bytes)
+                problems += too_big
     except NodeFailed as failed:
         # A failed check must not hide the other checks' results. Report a missing permission only once.
         others = (problem for problem in failed.problems if not (denied and problem.cause in Cause.FORBIDDEN))
@@ -160,16 +164,17 @@ async def _missing_command_reason(fleet: Asker, source: View, target: View) -> s
     return ""
 
 
-async def copy_problems(fleet: Asker, source: View, target: View, slots: Slots) -> list[Problem]:
-    """Return the problems that forbid copying `slots` after their job has failed. Raises NodeFailed."""
+async def measure_copy(fleet: Asker, source: View, target: View, slots: Slots) -> KeySizes:
+    """Check whether `slots` can be copied after their job has failed. Raises NodeFailed."""
     if problem := move_version_refusal(source, target, "copy"):
-        return [problem]
+        return KeySizes(refusals=[problem])
     if problems := await missing_permissions(fleet, _probes_for(source, target, "copy")):
-        return problems
+        return KeySizes(refusals=problems)
     problems = await module_refusals(fleet, source, target, slots)
     timeout = min(source.node_timeout, target.node_timeout)
     keys = await count_keys(fleet, source, slots)
-    return problems + await big_key_refusals(fleet, source, slots, keys, timeout)
+    key_bytes, too_big = await measure_keys(fleet, source, slots, keys, timeout)
+    return KeySizes(key_bytes, [*problems, *too_big])
 
 
 async def job_login_problem(fleet: Asker, source: View, target: View, failure: str = "") -> Problem | None:

@@ -24,9 +24,10 @@ from clusterboot.events import MoveProgress, Note, Reporter, StepDone, Warned
 from clusterboot.moves.atomic import JobMover
 from clusterboot.moves.claims import clear_stale_flags, may_lose_slots
 from clusterboot.moves.conflicting_values import ConflictingValues
-from clusterboot.moves.copying import CopyMover, WindowState
+from clusterboot.moves.copying import CopyMover
 from clusterboot.moves.job import JobPace
 from clusterboot.moves.merge import Merge
+from clusterboot.moves.migrate import WindowState
 from clusterboot.moves.resurrected_keys import warn_of_resurrected
 from clusterboot.moves.running_jobs import pace_for
 from clusterboot.moves.schedule import Schedule
@@ -67,7 +68,6 @@ class Mover:
         self._received: Counter[str] = Counter()  # number of slots received, by target ID
         self._schedule = Schedule()
         self._first_window_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by target
-        self._paces: defaultdict[str, CopyPace] = defaultdict(CopyPace)  # by source name
         self._moved: set[int] = set()
         # Windows whose move was started but not confirmed, by source and target name.
         self._unconfirmed: dict[tuple[str, str], Slots] = {}
@@ -167,7 +167,7 @@ class Mover:
         """Return the mover for a move's windows. `job_pace` is the source's pace for migration jobs."""
         step, shared = move.step, (self._fleet, self.conflicts, self._report_progress)
         if move.method == "copy":
-            return CopyMover(*shared, self._paces[step.node])
+            return CopyMover(*shared, CopyPace(move.key_bytes))
         return JobMover(*shared, job_pace, partial(self._schedule.reserve_target, step.peer))
 
     async def _run_move(self, move: PlannedMove, mover: CopyMover | JobMover) -> bool:

@@ -9,7 +9,7 @@ from clusterboot.base.wording import count_of, join_few
 from clusterboot.errors import Kind, NodeFailed, warning
 from clusterboot.keys.node_keys import ask_per_key, batches
 from clusterboot.moves.conflicting_values import Warn
-from clusterboot.moves.copying import WindowState
+from clusterboot.moves.migrate import WindowState
 from clusterboot.moves.slot_owners import command_calls
 from clusterboot.nodes.views import View, group_pairs
 from clusterboot.wire.ask import Asker, poll_while

@@ -10,7 +10,7 @@ promoted, and losing the slots would make it delete the keys that clients have w
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from math import inf
 
 from clusterboot.base.causes import Cause
@@ -24,7 +24,7 @@ from clusterboot.nodes.parsing import parse_fields, parse_nodes
 from clusterboot.nodes.views import UNHEALTHY_FLAGS, Peer, View, Views, to_int
 from clusterboot.wire import ask
 from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, ask_or_raise, now, poll_while
-from clusterboot.wire.replies import Command, Rejected
+from clusterboot.wire.replies import Command, Rejected, Reply, raise_errors
 
 # Members that do not list the new owner are told again every _RESEND_SECONDS, and the move fails
 # after _AGREE_SECONDS. The new owner must list itself within _RESEND_SECONDS.
@@ -168,21 +168,34 @@ def replicates_setslot(node: View) -> bool:
 
 
 async def send_setslot(
-    fleet: Asker, node: View, slots: Iterable[int], *args: str, retry_all: bool = False
-) -> None:
+    fleet: Asker,
+    node: View,
+    slots: Iterable[int],
+    *args: str,
+    retry_all: bool = False,
+    then: Sequence[Command] = (),
+) -> list[Reply]:
     """Send `CLUSTER SETSLOT n args…` to a node for each of `slots`. Raises NodeFailed if one is rejected.
+
+    Returns the replies to the queries in `then`, which follow in the same round trip if possible.
 
     Retries for a few seconds while Redis is still deleting the keys of atomically moved slots, or while the
     node does not yet know that another node is a primary. With `retry_all`, retries after any rejection.
     """
     commands = setslot_commands(slots, *args)
-    spread = replicates_setslot(node) and len(commands) >= _MIN_PARALLEL_SETSLOTS
+    blocks = replicates_setslot(node) and node.info.get("connected_slaves") != "0"
+    spread = blocks and len(commands) >= _MIN_PARALLEL_SETSLOTS
+    answers: list[Reply] = []
     note_progress = progress_counter("setslot", node.name, *args)
 
     async def try_send() -> NodeFailed | None:
         try:
             while batch := commands[:_MAX_SETSLOTS]:
-                await ask_or_raise(fleet, node.name, *batch, timeout=_SETSLOT_SECONDS, parallel=spread)
+                queries = then if batch == commands and not spread else ()
+                send = fleet.ask_parallel if spread else fleet.ask
+                replies = await send(node.name, *batch, *queries, timeout=_SETSLOT_SECONDS)
+                raise_errors(node.name, *replies[: len(batch)])
+                answers.extend(replies[len(batch) :])
                 del commands[:_MAX_SETSLOTS]
                 note_progress()
         except NodeFailed as failed:
@@ -194,6 +207,7 @@ async def send_setslot(
 
     if failed := await poll_while(try_send, _TRIM_SECONDS, FAST_POLL_SECONDS):
         raise failed
+    return answers if len(answers) == len(then) else await fleet.ask(node.name, *then)
 
 
 async def wait_for_state_ok(fleet: Asker, view: View) -> bool:
@@ -206,19 +220,60 @@ async def wait_for_state_ok(fleet: Asker, view: View) -> bool:
     return not await poll_while(is_down, 2 * view.node_timeout + _OK_MARGIN_SECONDS)
 
 
-async def hand_over_slots(fleet: Asker, source: View, target: View, slots: Slots) -> None:
-    """Make `target`, which has all the keys, the owner of `slots`, and then tell `source`.
+class Handover:
+    """Makes `target` the owner of slots whose keys it has received from `source`."""
 
-    Raises NodeFailed, without changing anything, if `source` is no longer migrating these slots.
-    """
-    migrating = {(slot, target.id) for slot in slots}
+    def __init__(self, fleet: Asker, source: View, target: View) -> None:
+        self._fleet, self._source, self._target = fleet, source, target
 
-    async def is_epoch_unknown() -> bool:
+    async def look(
+        self, on_source: Sequence[Command] = (), on_target: Sequence[Command] = ()
+    ) -> tuple[list[Reply], list[Reply]]:
+        """Read what `finish` needs to know. Return the replies to other queries that share the round trip."""
+        from_source, from_target = await asyncio.gather(
+            self._fleet.ask(self._source.name, *on_source, ask.CLUSTER_NODES),
+            self._fleet.ask(self._target.name, *on_target, ask.CLUSTER_NODES, ask.CLUSTER_INFO),
+        )
+        self._source_nodes, (self._target_nodes, self._target_info) = from_source[-1], from_target[-2:]
+        return from_source[:-1], from_target[:-2]
+
+    async def finish(self, slots: Slots) -> None:
+        """Assign `slots` on the target, and then tell the source. This must directly follow a `look`.
+
+        Raises NodeFailed, without changing anything, if the source is no longer migrating these slots.
+        """
+        fleet, source, target = self._fleet, self._source, self._target
+
+        async def look_again() -> bool:
+            await self.look()
+            return self._is_epoch_unknown(slots)
+
+        if self._is_epoch_unknown(slots) and await poll_while(look_again, GOSSIP_SECONDS):
+            raise node_changed_error(source, f"{target.name} disagrees about its role, state or epoch")
+        # If the user may not run BUMPEPOCH, the epoch still rises with each importing slot that the target
+        # claims.
+        if await self._get_highest_epoch() and target.kind == "redis":
+            await ask_or_raise(fleet, target.name, *_claim_commands(target, slots), timeout=_SETSLOT_SECONDS)
+        else:
+            await send_setslot(fleet, target, slots, "NODE", target.id)
+        try:
+            await send_setslot(fleet, source, slots, "NODE", target.id)
+        except NodeFailed as failed:
+            # A source with no slots left may already have become the target's replica, which is fine. It then
+            # rejects SETSLOT, or in the case of Valkey 8, disconnects.
+            if failed.problems[0].kind is not Kind.SETSLOT_AT_REPLICA:
+                [sender] = await read_peers(fleet, source, source)
+                if sender.primary_id != target.id:
+                    raise
+
+    def _is_epoch_unknown(self, slots: Slots) -> bool:
         """Return whether the target has yet to learn the source's epoch."""
-        [sender] = await read_peers(fleet, source, source)
+        source, target = self._source, self._target
+        migrating = {(slot, target.id) for slot in slots}
+        [sender] = _parse_peers(self._source_nodes, source, source)
         if sender.is_replica or not migrating <= set(sender.migrating):
             raise node_changed_error(source, "it is no longer migrating these slots")
-        seen = {peer.id: peer for peer in await read_peers(fleet, target, target, source)}
+        seen = {peer.id: peer for peer in _parse_peers(self._target_nodes, target, target, source)}
         source_line = seen.get(source.id)
         if source_line is None or source_line.is_replica or source_line.flags & UNHEALTHY_FLAGS:
             return True
@@ -227,24 +282,14 @@ async def hand_over_slots(fleet: Asker, source: View, target: View, slots: Slots
         # because one of them gets a new epoch within moments.
         return source_line.epoch < sender.epoch or sender.epoch == seen[target.id].epoch
 
-    if await poll_while(is_epoch_unknown, GOSSIP_SECONDS):
-        raise node_changed_error(source, f"{target.name} disagrees about its role, state or epoch")
-    # If the user may not run BUMPEPOCH, the epoch still rises with each importing slot that the target
-    # claims.
-    [bumped] = await fleet.ask(target.name, _BUMP_EPOCH)
-    if target.kind == "redis" and not isinstance(bumped, Rejected):
-        await ask_or_raise(fleet, target.name, *_claim_commands(target, slots), timeout=_SETSLOT_SECONDS)
-    else:
-        await send_setslot(fleet, target, slots, "NODE", target.id)
-    try:
-        await send_setslot(fleet, source, slots, "NODE", target.id)
-    except NodeFailed as failed:
-        # A source with no slots left may already have become the target's replica, which is fine. It then
-        # rejects SETSLOT, or in the case of Valkey 8, disconnects.
-        if failed.problems[0].kind is not Kind.SETSLOT_AT_REPLICA:
-            [sender] = await read_peers(fleet, source, source)
-            if sender.primary_id != target.id:
-                raise
+    async def _get_highest_epoch(self) -> bool:
+        """Return whether the target gets the highest epoch, or still has it from its last window."""
+        fields = parse_fields(self._target_info)
+        own, highest = (to_int(fields.get(f"cluster_{name}_epoch", "")) for name in ("my", "current"))
+        if 0 < own == highest:
+            return True
+        [bumped] = await self._fleet.ask(self._target.name, _BUMP_EPOCH)
+        return not isinstance(bumped, Rejected)
 
 
 def _claim_commands(target: View, slots: Slots) -> list[Command]:
@@ -262,7 +307,12 @@ def _claim_commands(target: View, slots: Slots) -> list[Command]:
 
 async def read_peers(fleet: Asker, view: View, *nodes: View) -> list[Peer]:
     """Run CLUSTER NODES on `view`, and return the lines for `nodes`, which must include `view`."""
-    [reply] = await ask_or_raise(fleet, view.name, ask.CLUSTER_NODES)
+    [reply] = await fleet.ask(view.name, ask.CLUSTER_NODES)
+    return _parse_peers(reply, view, *nodes)
+
+
+def _parse_peers(reply: Reply, view: View, *nodes: View) -> list[Peer]:
+    raise_errors(view.name, reply)
     ids = tuple(node.id for node in nodes)
     try:
         return [*parse_nodes("\n".join(line for line in as_text(reply).splitlines() if line.startswith(ids)))]

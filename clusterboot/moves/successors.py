@@ -133,8 +133,13 @@ class Successors:
         Returns how many seconds the replicas took. `tell` is passed to `wait_for_agreement`.
         """
         views = Views(self.views)
-        await wait_for_agreement(self._fleet, [view.name for view in views.primaries], target, slots, tell)
-        return await wait_for_replicas(self._fleet, target, views)
+        primaries = [view.name for view in views.primaries]
+        replicated = asyncio.ensure_future(wait_for_replicas(self._fleet, target, views))
+        try:
+            await wait_for_agreement(self._fleet, primaries, target, slots, tell)
+            return await replicated
+        finally:
+            replicated.cancel()
 
     def in_same_shard(self, name: str, other: str) -> bool:
         """Return whether two members were in the same shard at the start."""

@@ -1,19 +1,15 @@
-"""Checks that targets have enough memory for the incoming keys, both before and during a move."""
+"""Checks that targets have enough memory for the incoming keys before a move starts."""
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import Sequence
 
-from clusterboot.base.slots import Slots
 from clusterboot.base.wording import megabytes
-from clusterboot.errors import NodeFailed, Problem, refusal
-from clusterboot.moves.target_losses import STATS, TargetLosses
+from clusterboot.errors import Problem, refusal
 from clusterboot.nodes.memory import data_size
-from clusterboot.nodes.views import View, Views, to_int
+from clusterboot.nodes.views import Views, to_int
 from clusterboot.results import PlannedMove
-from clusterboot.wire.ask import Asker
 
 # Allows for hash tables that grow and for clients that keep writing.
 _HEADROOM_FACTOR = 1.1
@@ -39,20 +35,3 @@ def memory_refusals(moves: Sequence[PlannedMove], views: Views) -> list[Problem]
             hint = f"raise maxmemory on {name}, or give it fewer slots ('weight' in the topology)"
             problems.append(refusal("too-little-memory", message, name, hint=hint))
     return problems
-
-
-@asynccontextmanager
-async def fail_on_eviction(fleet: Asker, source: View, target: View, slots: Slots) -> AsyncIterator[None]:
-    """Raise NodeFailed if `target` evicts keys while the block copies `slots` to it.
-
-    Sends no queries if the target has no maxmemory. Migration jobs have their own check.
-    """
-    if not to_int(target.info.get("maxmemory", "")):
-        yield
-        return
-    losses = TargetLosses(source, target, slots)
-    losses.update((await fleet.ask(target.name, STATS))[0])
-    yield
-    losses.update((await fleet.ask(target.name, STATS))[0])
-    if problem := losses.memory_problem:
-        raise NodeFailed(problem)

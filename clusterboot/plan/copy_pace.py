@@ -4,18 +4,21 @@ Slots are copied in batches, called windows. MIGRATE blocks the source until the
 are affected by how long each call takes, and by how long a slot stays open. While a slot is open, commands on
 several of its keys get TRYAGAIN, and clients give up after a few retries. valkey-py and redis-py give up
 after about three sleeps of 50 ms.
+
+Calls are sized by their keys and bytes, never by how long earlier calls took. On a busy machine, any call is
+slow, so smaller calls would only keep slots open for longer.
 """
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from math import inf
+from math import ceil
 from typing import ClassVar
 
 
-def leading_slots(slots: Sequence[int], keys: Mapping[int, int], limit: float) -> Sequence[int]:
+def leading_slots(slots: Sequence[int], keys: Mapping[int, float], limit: float) -> Sequence[int]:
     """Return the leading `slots` that hold at most `limit` keys in total, but at least one slot."""
-    total = 0
+    total = 0.0
     for index, slot in enumerate(slots):
         total += keys.get(slot, 0)
         if index and total > limit:
@@ -24,7 +27,10 @@ def leading_slots(slots: Sequence[int], keys: Mapping[int, int], limit: float) -
 
 
 class CopyPace:
-    """How fast one source copies its keys. `batch_size` is the current maximum number of keys per MIGRATE.
+    """How fast one source copies its keys. "Work" is the estimated seconds for which they block the source.
+
+    `key_bytes` has the average size of a key, for the slots whose keys are not all small. `round_trip` is the
+    seconds between clusterboot and the source, or 0 until it is known.
 
     `JobPace`, the counterpart for atomic slot migration, also has `exclusive` and `next_window`.
     """
@@ -32,53 +38,71 @@ class CopyPace:
     # A target imports from one source at a time. MIGRATE blocks both the source and the target, so two
     # sources would wait for each other.
     exclusive: ClassVar = True
-    # How many seconds the keys of one MIGRATE should block the source, unless the round trip takes longer.
-    _BLOCK_SECONDS = 0.0003
-    _INITIAL_KEYS, _MAX_KEYS = 4, 400
-    # How many seconds it may take to copy a window's keys. When replicas lag, the budget shrinks from
-    # _MAX_SECONDS down to _MIN_SECONDS.
-    _MAX_SECONDS, _MIN_SECONDS = 0.025, 0.001
+    # The work per key and per byte, as measured on an idle machine.
+    _KEY_WORK, _BYTE_WORK = 6e-6, 5e-9
+    # The most work in one MIGRATE; in all calls in flight, which a source that has stalled runs in one go;
+    # and in one listing of a slot.
+    _CALL_WORK, _FLIGHT_WORK, _LISTING_WORK = 0.001, 0.006, 0.025
+    # The calls in flight share one timeout. More than two are allowed only if each still gets this long.
+    _MIN_TIMEOUT_SECONDS = 0.5
+    # Copying a window's keys should take this many seconds, plus this many round trips.
+    _WINDOW_SECONDS, _WINDOW_ROUND_TRIPS = 0.025, 8
+    # However slow the copying is, a window has this much work. Otherwise its fixed cost would dominate.
+    _MIN_WINDOW_WORK = 0.008
     # The maximum number of slots in a window. The target receives all of them together.
     _MAX_SLOTS = 64
-    # How many seconds the target's replicas may take to catch up after a window.
-    _MAX_LAG_SECONDS = 0.25
+    # If the target's replicas take longer than this to catch up, windows shrink, down to _MIN_SHARE.
+    _MAX_LAG_SECONDS, _MIN_SHARE = 0.25, 0.04
     # A client may not know a node that had no slots until a MOVED reply sends it there. If an ASK reply sends
     # it there first, redis-py and valkey-py fail. To make that unlikely, the target must own this many slots
     # for each slot in a window.
     _SERVED_PER_SLOT = 20
 
-    def __init__(self) -> None:
-        self.batch_size = self._INITIAL_KEYS
-        self._window_seconds = self._MAX_SECONDS
-        self._call_seconds = inf  # the fixed cost of a MIGRATE, measured on the first small calls
-        self._key_seconds = 0.00002  # the additional cost of each key
+    def __init__(self, key_bytes: Mapping[int, float]) -> None:
+        self.key_bytes = dict(key_bytes)
+        self.round_trip = 0.0
+        self._slowness = 1.0  # seconds that a second of work really takes
+        self._share = 1.0
+
+    def work(self, slot: int, keys: int = 1) -> float:
+        """Return the work for so many keys of a slot."""
+        return keys * (self._KEY_WORK + self._BYTE_WORK * self.key_bytes.get(slot, 0))
 
     def next_window(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
         """Return as many of the leading slots in `remaining` as fit in one window, but at least one.
 
         `keys` maps each nonempty slot to its key count. `served` is the number of slots that the target owns.
         """
-        limit = max(1, min(self._MAX_SLOTS, served // self._SERVED_PER_SLOT))
-        return leading_slots(remaining[:limit], keys, self._window_seconds / max(self._key_seconds, 1e-9))
+        slots = remaining[: max(1, min(self._MAX_SLOTS, served // self._SERVED_PER_SLOT))]
+        seconds = self._WINDOW_SECONDS + self._WINDOW_ROUND_TRIPS * self.round_trip
+        limit = self._share * max(self._MIN_WINDOW_WORK, seconds / self._slowness)
+        return leading_slots(slots, {slot: self.work(slot, keys.get(slot, 0)) for slot in slots}, limit)
 
-    def record_calls(self, calls: int, keys: int, seconds: float) -> None:
-        """Adjust the pace after `calls` MIGRATEs moved a total of `keys` keys in `seconds`."""
-        duration, size = seconds / calls, keys / calls
-        self._call_seconds = min(self._call_seconds, duration)
-        # A call may be slow because the host is busy, or because there are large keys nearby.
-        change = (duration - self._call_seconds) / size - self._key_seconds
-        self._key_seconds += change / 8 if change > 0 else change / 2
-        # If the round trip takes longer than the keys do, smaller batches would only mean more calls.
-        limit = int(max(self._BLOCK_SECONDS, self._call_seconds) / max(self._key_seconds, 1e-6))
-        if limit < self.batch_size:
-            self.batch_size = max(1, limit)
-        elif size > self.batch_size / 2:
-            self.batch_size = min(self._MAX_KEYS, limit, self.batch_size * 3 // 2 + 1)
+    def keys_per_listing(self, slot: int) -> int:
+        """Return how many keys of a slot to list and move before looking again."""
+        return ceil(self._LISTING_WORK / self.work(slot))
+
+    def keys_per_call(self, slot: int, keys: int) -> int:
+        """Return how many of a slot's `keys` go into each MIGRATE.
+
+        Most slots fit in one call. Their keys then move together, and clients get no TRYAGAIN.
+        """
+        return ceil(keys / ceil(self.work(slot, keys) / self._CALL_WORK))
+
+    def depth(self, call_work: float, timeout: float) -> int:
+        """Return how many calls of up to `call_work` may be in flight, if they share `timeout` seconds."""
+        useful, allowed = self.round_trip / self._CALL_WORK, self._FLIGHT_WORK / call_work
+        return max(2, round(min(useful, allowed, timeout // self._MIN_TIMEOUT_SECONDS)))
+
+    def record_copy(self, work: float, seconds: float) -> None:
+        """Adjust the window size after one pipeline of MIGRATEs has taken `seconds`."""
+        self._slowness += (max(1.0, (seconds - self.round_trip) / work) - self._slowness) / 4
 
     def record_lag(self, seconds: float) -> None:
         """Adjust the window size after the target's replicas took `seconds` to catch up with a window."""
-        factor = 0.5 if seconds > self._MAX_LAG_SECONDS else 1.25
-        self._window_seconds = min(self._MAX_SECONDS, max(self._MIN_SECONDS, self._window_seconds * factor))
+        # Asking the target and then its replicas takes two round trips, even if nothing lags.
+        factor = 0.5 if seconds > self._MAX_LAG_SECONDS + 2 * self.round_trip else 1.25
+        self._share = min(1.0, max(self._MIN_SHARE, self._share * factor))
 
 
 def first_window(slots: Sequence[int], keys: Mapping[int, int]) -> Sequence[int]:

@@ -24,7 +24,7 @@ from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View, group_pairs
 from clusterboot.plan.contents import SlotUsage, no_stats_refusal
 from clusterboot.topology.model import Balance
-from clusterboot.wire.ask import Asker, as_text
+from clusterboot.wire.ask import Asker, Pacing, as_text
 from clusterboot.wire.replies import Command, as_list, as_strings
 
 # Keys sampled per slot. With only ten, one big key put the shares off by up to 24 percentage points.
@@ -68,7 +68,7 @@ async def slot_stats(fleet: Asker, view: View) -> dict[int, dict[str, int]]:
     ranges = ((str(low), str(min(low + _MAX_SLOTS - 1, end))) for low, end in starts)
     commands = (("CLUSTER", "SLOT-STATS", "SLOTSRANGE", *bounds) for bounds in ranges)
     stats: dict[int, dict[str, int]] = {}
-    for reply in await fleet.ask(view.name, *commands, batch_size=1):
+    for reply in await fleet.ask(view.name, *commands, pacing=Pacing(1)):
         for entry in as_list(reply):
             match entry:
                 case [int() as slot, list() as fields]:
@@ -196,7 +196,7 @@ async def _estimate_sizes(fleet: Asker, name: str, database: int, keys: Mapping[
     note_progress = progress_counter("sample", name, database)
     for slots in batches([*keys], _MAX_SLOTS):
         commands = getkeys_commands(slots, _SAMPLE_KEYS)
-        lists = await ask_in_db(fleet, name, database, *commands, batch_size=_PIPELINE_DEPTH)
+        lists = await ask_in_db(fleet, name, database, *commands, pacing=Pacing(_PIPELINE_DEPTH))
         listed = [(slot, key) for slot, reply in zip(slots, lists, strict=True) for key in as_strings(reply)]
         for batch in batches(listed, _PIPELINE_DEPTH):
             key_names = (key for _, key in batch)

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from math import inf
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 from clusterboot.base.x509 import Certificate
 from clusterboot.errors import NodeFailed, Problem
@@ -35,6 +35,18 @@ ANSWER_SECONDS = 5.0
 T = TypeVar("T")
 
 
+class Pacing(NamedTuple):
+    """Splits a pipeline into packets, so that the node serves other clients in between.
+
+    Each packet has `commands` commands. At most `depth` packets are in flight, at least `interval` seconds
+    apart. An error reply stops the sending, and unsent commands get no reply.
+    """
+
+    commands: int
+    depth: int = 2
+    interval: float = 0.0
+
+
 class Asker(Protocol):
     """The part of `client.Fleet` that is needed to query and change nodes.
 
@@ -45,7 +57,7 @@ class Asker(Protocol):
     tls: Tls | None
 
     async def ask(
-        self, name: str, *commands: Command, timeout: float = ..., batch_size: int | None = ...
+        self, name: str, *commands: Command, timeout: float = ..., pacing: Pacing | None = ...
     ) -> list[Reply]:
         """Send commands to a node and return the replies. Raises NodeFailed if it does not answer."""
 
@@ -89,19 +101,26 @@ def now() -> float:
     return asyncio.get_running_loop().time()
 
 
+async def round_trip_seconds(fleet: Asker, name: str) -> float:
+    """Return how far away a node is. The best of three tries leaves out the delays of a busy machine."""
+    best = inf
+    for _ in range(3):
+        start = now()
+        await fleet.ask(name, PING)
+        best = min(best, now() - start)
+    return best
+
+
 def as_text(reply: Reply) -> str:
     """Return the reply if it is a string, otherwise an empty string."""
     return reply if isinstance(reply, str) else ""
 
 
 async def ask_or_raise(
-    fleet: Asker, name: str, *commands: Command, timeout: float = ANSWER_SECONDS, parallel: bool = False
+    fleet: Asker, name: str, *commands: Command, timeout: float = ANSWER_SECONDS
 ) -> list[Reply]:
-    """Send commands to a node and return the replies. Raises NodeFailed on an error reply or no reply.
-
-    Set `parallel` for commands that block their client.
-    """
-    replies = await (fleet.ask_parallel if parallel else fleet.ask)(name, *commands, timeout=timeout)
+    """Send commands to a node and return the replies. Raises NodeFailed on an error reply or no reply."""
+    replies = await fleet.ask(name, *commands, timeout=timeout)
     raise_errors(name, *replies)
     return replies
 

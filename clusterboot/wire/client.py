@@ -22,7 +22,7 @@ from clusterboot.base.x509 import Certificate
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.topology import Credential, Node, Topology
 from clusterboot.wire import failures
-from clusterboot.wire.ask import ANSWER_SECONDS, now
+from clusterboot.wire.ask import ANSWER_SECONDS, Pacing, now
 from clusterboot.wire.connection import Connection, exchange
 from clusterboot.wire.open_files import raise_nofile_limit
 from clusterboot.wire.pauses import timeout_without_pauses
@@ -161,14 +161,12 @@ class Fleet:
         await asyncio.wait(self._prefetched.values(), timeout=_PREFETCH_SECONDS)
 
     async def ask(
-        self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS, batch_size: int | None = None
+        self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS, pacing: Pacing | None = None
     ) -> list[Reply]:
         """Send `commands` to a node in one pipeline and return one reply per command.
 
-        With `batch_size`, commands are sent in batches of that size with at most two in flight, so that other
-        clients get a turn in between. In that mode an error reply stops the sending, and unsent commands get
-        no reply. `timeout` is in seconds and applies to each reply, because reading thousands of replies on a
-        busy machine takes longer.
+        `timeout` is in seconds and applies to each reply, because reading thousands of replies on a busy
+        machine takes longer.
 
         Connects first if necessary, which may add up to CONNECT_SECONDS. A `Login` in a command becomes AUTH
         with the named node's credentials. Error replies are `Rejected` values. Raises NodeFailed if the node
@@ -180,7 +178,7 @@ class Fleet:
             if was_done or not prefetched.done() or prefetched.exception() is None:
                 return await prefetched
             # The prefetch failed just now, possibly by timing out while modules were being imported.
-        return await self._ask(self._links[name], commands, timeout, batch_size)
+        return await self._ask(self._links[name], commands, timeout, pacing)
 
     async def ask_parallel(
         self, name: str, *commands: Command, timeout: float = ANSWER_SECONDS
@@ -217,7 +215,7 @@ class Fleet:
         link: _Link,
         commands: tuple[Command, ...],
         timeout: float,
-        batch_size: int | None,
+        pacing: Pacing | None,
         *,
         sent: bool = False,
     ) -> list[Reply]:
@@ -232,7 +230,8 @@ class Fleet:
             # (its `timeout` setting) while thousands of replies are still being read.
             link.asked_at = now()
             secrets = {link.password}
-            filled = tuple(self._fill_in_logins(command, secrets) for command in commands)
+            if Login in map(type, chain.from_iterable(commands)):
+                commands = tuple(self._fill_in_login(command, secrets) for command in commands)
             try:
                 async with timeout_without_pauses(timeout, self._deadline_of(link)) as limit:
 
@@ -240,7 +239,7 @@ class Fleet:
                         limit.reschedule(now() + timeout)
 
                     replies = await exchange(
-                        connection, name, filled, secrets, batch_size, extend_timeout, recorder, sent=sent
+                        connection, name, commands, secrets, pacing, extend_timeout, recorder, sent=sent
                     )
             except TimeoutError as timed_out:
                 raise NodeFailed(failures.no_reply_problem(link.node, timeout)) from timed_out
@@ -326,20 +325,17 @@ class Fleet:
             reply = Rejected(hide_secrets((link.password,), str(error)), command="AUTH")
             raise NodeFailed(failures.login_problem(reply, node, link.password)) from None
 
-    def _fill_in_logins(self, command: Command, secrets: set[str]) -> Command:
-        """Return a command with every `Login` filled in, and add the passwords to `secrets`."""
-        if Login not in map(type, command):
-            return command
-        words: list[str] = []
-        for word in command:
-            if not isinstance(word, Login):
-                words.append(word)
-                continue
-            username, password = self._credential(self._links[word].node)
-            if password:
-                secrets.add(password)
-                words += ["AUTH2", username, password] if username else ["AUTH", password]
-        return tuple(words)
+    def _fill_in_login(self, command: Command, secrets: set[str]) -> Command:
+        """Return a command with its `Login` filled in, and add the password to `secrets`."""
+        for index, word in enumerate(command):
+            if isinstance(word, Login):
+                username, password = self._credential(self._links[word].node)
+                login: Command = ()
+                if password:
+                    secrets.add(password)
+                    login = ("AUTH2", username, password) if username else ("AUTH", password)
+                return (*command[:index], *login, *command[index + 1 :])
+        return command
 
     def _tls_arguments(self, node: Node) -> dict[str, Any]:
         if self.tls_context is None or self.tls is None:

@@ -8,10 +8,9 @@ such as NOAUTH from error replies, close the connection on LOADING, and trust ev
 from __future__ import annotations
 
 import asyncio
-import re
 import socket
 from collections import deque
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from math import inf
 from typing import Any
@@ -22,8 +21,9 @@ from redis.exceptions import ResponseError
 from clusterboot.base.addresses import is_unix_socket
 from clusterboot.base.x509 import Certificate
 from clusterboot.errors import NodeFailed, Problem
+from clusterboot.wire.ask import Pacing, now
 from clusterboot.wire.node_commands import command_name
-from clusterboot.wire.raw import encode_command, write_chunks
+from clusterboot.wire.raw import write_chunks
 from clusterboot.wire.replies import (
     Command,
     FilteredCommand,
@@ -33,31 +33,17 @@ from clusterboot.wire.replies import (
     hide_secrets,
     too_long_problem,
 )
+from clusterboot.wire.resp import KEEP_BYTES, ReplyReader, ReplyTooLong, encode
 from clusterboot.wire.tls import peer_certificates
 from clusterboot.wire.traffic import Recorder
 
-# Limits for all replies to one request. CLUSTER LINKS for 2,000 nodes is 1 MB with 52,000 elements.
-MAX_BYTES = 8 * 2**20
-MAX_ELEMENTS = 60_000
-MAX_DEPTH = 8
 # These commands return key names, values, functions, clients or moves. No server can be asked for a limited
 # number of bytes of them: a single name or element may have 512 MB, MEMORY USAGE only samples a value, and a
-# compact value is scanned in one go. So a request with one of them gets _DATA_FACTOR times the limits: 1 GiB.
+# compact value is scanned in one go. So a request with one of them gets higher limits (see `resp`).
 _USER_DATA_COMMANDS = {
     *("CLUSTER GETKEYSINSLOT", "SCAN", "DUMP", "LRANGE", "ZRANGE", "HSCAN", "HGET", "SSCAN"),
     *("FUNCTION LIST", "CLIENT LIST", "CLUSTER GETSLOTMIGRATIONS", "CLUSTER MIGRATION"),
 }
-_DATA_FACTOR = 128
-# The maximum line length and the size of each read, in bytes.
-_MAX_LINE_BYTES, _CHUNK_BYTES = 2**16, 2**16
-# Keys are binary, so bytes that are not valid UTF-8 become lone surrogates and are sent back unchanged.
-# `render/words` and `render/json` escape them.
-KEEP_BYTES = "surrogateescape"
-_ONE_LINE_REPLIES = re.compile(r"([:+][^\r\n]*\r\n)+")
-
-
-class ReplyTooLong(ValueError):
-    """A RESP2 reply has too many bytes or elements. The message says which limit."""
 
 
 class Connection(AbstractConnection):
@@ -105,7 +91,7 @@ class Connection(AbstractConnection):
         return [("host", self._ip), ("port", self._port)]
 
     async def send(
-        self, commands: Iterable[Command], on_progress: Callable[[], None], *, user_data: bool
+        self, commands: Sequence[Command], on_progress: Callable[[], None], *, user_data: bool
     ) -> None:
         """Send `commands` in one go. Each produces one reply, which `receive` reads.
 
@@ -114,14 +100,14 @@ class Connection(AbstractConnection):
         """
         self._replies.reset_limits(on_progress if user_data else None)
         assert self._writer is not None, "connect comes first"
-        await write_chunks(writer := self._writer, b"".join(map(_encode, commands)), on_progress)
+        await write_chunks(writer := self._writer, encode(commands), on_progress)
         await writer.drain()
 
-    def prepare_write(self, commands: Iterable[Command]) -> Callable[[], None]:
+    def prepare_write(self, commands: Sequence[Command]) -> Callable[[], None]:
         """Encode `commands` in advance, and return a function that only has to write them."""
         self._replies.reset_limits()
         assert self._writer is not None, "connect comes first"
-        return partial(self._writer.write, b"".join(map(_encode, commands)))
+        return partial(self._writer.write, encode(commands))
 
     async def receive(self, limit: int = 1, line_filter: str = "") -> list[Reply]:
         """Wait for the next reply, and return it with any others that have arrived, up to `limit` in total.
@@ -164,150 +150,6 @@ class Connection(AbstractConnection):
         self.abort()
 
 
-class ReplyReader:
-    """Reads one connection's RESP2 replies. Nodes are not trusted, so size, elements and depth are capped."""
-
-    def __init__(self, stream: asyncio.StreamReader) -> None:
-        self._stream = stream
-        # The received data, one character per byte, and the offset at which the next reply starts.
-        self._data, self._offset = "", 0
-        self.reset_limits()
-
-    def reset_limits(self, on_progress: Callable[[], None] | None = None) -> None:
-        """Reset the limits for the replies to the next request.
-
-        With `on_progress`, the higher limits for user data apply, and it is called for each MiB received.
-        """
-        self._on_progress, self._received = on_progress, 0
-        self._factor = _DATA_FACTOR if on_progress else 1
-        self._bytes_left, self._elements_left = self._factor * MAX_BYTES, self._factor * MAX_ELEMENTS
-
-    async def read(self, line_filter: str = "", depth: int = 1) -> Reply:
-        """Return the next reply. Error replies are `Rejected` values.
-
-        A bulk reply keeps all its bytes (`KEEP_BYTES`), so that it can be sent back. If `line_filter` is
-        given, only the lines that contain it are kept, and the reply may be of any length.
-
-        Raises ReplyTooLong, another ValueError for invalid RESP2, or ConnectionResetError if the stream ends.
-        """
-        if depth > MAX_DEPTH:
-            raise ValueError("reply is nested too deeply")
-        line = await self._read_line()
-        kind, content = line[:1], line[1:]
-        if kind == "+":
-            return _decode(content, "replace")
-        if kind == "-":
-            return Rejected(_decode(content, "replace"))
-        if kind == ":":
-            return int(content)
-        if kind not in ("$", "*"):
-            raise ValueError("not a valid RESP2 reply")
-        length = int(content)
-        if length == -1:
-            return None
-        if length < 0:
-            raise ValueError(f"invalid reply length {length}")
-        if kind == "*":
-            return await self._read_list(length, depth)
-        if line_filter:
-            return await self._read_lines_with(line_filter, length)
-        return _decode((await self._read_exactly(length + 2))[:-2])
-
-    async def _read_list(self, length: int, depth: int) -> list[Reply]:
-        self._elements_left -= length
-        if self._elements_left < 0:
-            raise ReplyTooLong(f"more than {self._factor * MAX_ELEMENTS:,} elements")
-        elements: list[Reply] = []
-        while len(elements) < length:
-            elements += self.read_buffered(length - len(elements))
-            if len(elements) < length:
-                elements.append(await self.read(depth=depth + 1))
-        return elements
-
-    def read_buffered(self, limit: int) -> list[Reply]:
-        """Return up to `limit` replies that are already in the buffer. Stops at the first error or list.
-
-        This is the fast path for nearly all replies. Awaiting thousands of them one by one would dominate the
-        run time.
-        """
-        data, offset = self._data, self._offset
-        replies: list[Reply] = []
-        while len(replies) < limit:
-            if match := _ONE_LINE_REPLIES.match(data, offset):
-                *lines, tail = match[0].split("\r\n", limit - len(replies))
-                replies += [
-                    int(line[1:]) if line[0] == ":" else _decode(line[1:], "replace") for line in lines
-                ]
-                offset = match.end() - len(tail)
-                continue
-            if not data.startswith("$", offset) or (end := data.find("\r\n", offset)) < 0:
-                break
-            stop = end + 2 + int(data[offset + 1 : end])
-            if stop < end + 2 or stop + 2 > len(data):
-                break
-            replies.append(_decode(data[end + 2 : stop]))
-            offset = stop + 2
-        self._consume(offset - self._offset)
-        return replies
-
-    async def _read_line(self) -> str:
-        while (end := self._data.find("\r\n", self._offset)) < 0:
-            if len(self._data) - self._offset > _MAX_LINE_BYTES:
-                raise ValueError("line is too long")
-            await self._receive()
-        return self._consume(end + 2 - self._offset)[:-2]
-
-    async def _read_lines_with(self, line_filter: str, length: int) -> str:
-        """Return the lines of a bulk reply that contain `line_filter`. Only those count toward MAX_BYTES."""
-        matches, tail = [], ""
-        while length:
-            part = await self._read_exactly(min(length, _CHUNK_BYTES))
-            length -= len(part)
-            *lines, tail = (tail + part).split("\n")
-            for line in lines:
-                if line_filter in line:
-                    matches.append(line)
-                else:
-                    self._bytes_left += len(line) + 1
-        await self._read_exactly(2)
-        return _decode("\n".join([*matches, tail]))
-
-    async def _read_exactly(self, length: int) -> str:
-        if length > self._bytes_left:
-            raise self._size_error()
-        await self._receive(length - len(self._data) + self._offset)
-        return self._consume(length)
-
-    async def _receive(self, missing: int = 1) -> None:
-        """Add at least `missing` bytes to the buffer. Joining them only once keeps long replies fast."""
-        parts = []
-        while missing > 0:
-            data = await self._stream.read(_CHUNK_BYTES)
-            if not data:
-                raise ConnectionResetError("the stream ended in the middle of a reply")
-            parts.append(data.decode("latin-1"))
-            missing -= len(data)
-            mebibytes, self._received = divmod(self._received + len(data), 2**20)
-            if mebibytes and self._on_progress:
-                self._on_progress()
-        if parts:
-            self._data, self._offset = "".join([self._data[self._offset :], *parts]), 0
-
-    def _size_error(self) -> ReplyTooLong:
-        return ReplyTooLong(f"more than {self._factor * MAX_BYTES >> 20:,} MiB")
-
-    def _consume(self, length: int) -> str:
-        self._bytes_left -= length
-        if self._bytes_left < 0:
-            raise self._size_error()
-        taken = self._data[self._offset : self._offset + length]
-        self._offset += length
-        if self._offset == len(self._data):
-            # Otherwise each connection would keep its last reply in memory.
-            self._data, self._offset = "", 0
-        return taken
-
-
 async def _connected_socket(ip: str, port: int) -> socket.socket:
     # asyncio sets TCP_NODELAY only if the protocol is given explicitly.
     tcp = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, proto=socket.IPPROTO_TCP)
@@ -320,25 +162,12 @@ async def _connected_socket(ip: str, port: int) -> socket.socket:
     return tcp
 
 
-def _encode(command: Command) -> bytes:
-    """Encode a command as RESP. redis-py's encoder is several times slower, and moves send many commands."""
-    text = "".join([f"${len(word)}\r\n{word}\r\n" for word in command])
-    if text.isascii():
-        return f"*{len(command)}\r\n{text}".encode()
-    return encode_command(*(word.encode(errors=KEEP_BYTES) for word in command))
-
-
-def _decode(data: str, errors: str = KEEP_BYTES) -> str:
-    """Decode UTF-8 data that is stored as one character per byte."""
-    return data if data.isascii() else data.encode("latin-1").decode(errors=errors)
-
-
 async def exchange(
     connection: Connection,
     node: str,
     commands: tuple[Command, ...],
     secrets: Iterable[str],
-    batch_size: int | None,
+    pacing: Pacing | None,
     on_progress: Callable[[], None],
     recorder: Recorder | None,
     *,
@@ -346,18 +175,18 @@ async def exchange(
 ) -> list[Reply]:
     """Send commands to `node` and return the replies. `on_progress` is called whenever the node advances.
 
-    With `batch_size`, commands are sent in batches of that size with at most two in flight, and an error
-    reply stops the sending. `secrets` are hidden in error replies. `recorder` receives every command and
-    reply. `sent` means that the commands have already been sent.
+    `secrets` are hidden in error replies. `recorder` receives every command and reply. `sent` means that the
+    commands have already been sent.
     """
-    size = batch_size or max(1, len(commands))
+    size, depth, interval = pacing or Pacing(max(1, len(commands)))
     packets = deque(commands[start : start + size] for start in range(0, len(commands), size))
     replies: list[Reply] = []
-    # A filtered reply has no size limit, so it must not extend its timeout.
-    unfiltered = (command_name(command) for command in commands if not isinstance(command, FilteredCommand))
-    awaited, user_data = 0, not _USER_DATA_COMMANDS.isdisjoint(unfiltered)
+    awaited, due, user_data = 0, 0.0, _returns_user_data(commands)
     while packets or len(replies) < awaited:
-        if packets and awaited - len(replies) <= size:
+        if packets and awaited - len(replies) <= size * (depth - 1):
+            if interval:
+                await asyncio.sleep(due - now())
+                due = now() + interval
             packet = packets.popleft()
             if recorder is not None:
                 recorder.on_send(len(packet))
@@ -378,10 +207,15 @@ async def exchange(
             packets.clear()
         replies += received
         if recorder is not None:
-            for reply in received:
-                recorder.on_reply(reply)
+            recorder.on_replies(received)
         on_progress()
     return replies
+
+
+def _returns_user_data(commands: Sequence[Command]) -> bool:
+    # A filtered reply has no size limit, so it must not extend its timeout.
+    starts = {command[:2] for command in commands if type(command) is not FilteredCommand}
+    return not _USER_DATA_COMMANDS.isdisjoint(map(command_name, starts))
 
 
 def _explain(error: Exception, node: str, command: Command, replies: list[Reply]) -> Problem | None:

@@ -63,6 +63,11 @@ class Recorder:
         now = self._clock()
         self._pending.extend((command, now) for command in islice(self._commands, count))
 
+    def on_replies(self, replies: Iterable[Reply]) -> None:
+        """Record the next replies."""
+        for reply in replies:
+            self.on_reply(reply)
+
     def on_reply(self, reply: Reply) -> None:
         """Report the oldest unanswered command with this reply."""
         command, sent_at = self._pending.popleft()

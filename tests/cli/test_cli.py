@@ -85,7 +85,6 @@ def test_contradicting_flags_are_refused(
 def test_the_default_of_timeout_bounds_a_rebalance_only_while_nothing_moves(
     file: Path,
     monkeypatch: pytest.MonkeyPatch,
-    lowered_priority: list[int],
     rebalance: bool,
     timeout: float | None,
 ) -> None:
@@ -104,7 +103,6 @@ def test_the_default_of_timeout_bounds_a_rebalance_only_while_nothing_moves(
     assert request.deadline.bounded == bounded
     assert (request.fleet._deadline is not None) == bounded
     assert request.helper._heartbeats != bounded
-    assert bool(lowered_priority) == rebalance
 
 
 @pytest.mark.parametrize(

@@ -116,11 +116,11 @@ class Phase(NamedTuple):
 class Report(NamedTuple):
     """What one client found; `problems` are its errors and wrong reads, at most 20.
 
-    `lost` is how often the library gave up early (`_gives_up_early`).
+    `given_up` has the name of each command on which the library gave up early (`_gives_up_early`).
     """
 
     library: str
-    lost: int
+    given_up: list[str]
     problems: list[str]
     phases: dict[str, Phase]
 
@@ -140,9 +140,9 @@ class Writers:
     def stop(self) -> None:
         """Have the clients read every key once more, and collect their reports."""
         for process in self._processes:
-            library, lost, problems, phases = json.loads(process.communicate(timeout=120)[0])
+            library, given_up, problems, phases = json.loads(process.communicate(timeout=120)[0])
             times = {name: Phase(*figures) for name, figures in phases.items()}
-            self.reports.append(Report(library, lost, problems, times))
+            self.reports.append(Report(library, given_up, problems, times))
 
     def problems(self) -> list[str]:
         """Return what went wrong for any of the clients."""
@@ -185,7 +185,7 @@ class Verifier:
     def __init__(self, client: Any, prefix: str) -> None:
         self.problems: list[str] = []
         self.times = {"idle": array("d")}
-        self.lost = 0
+        self.given_up: list[str] = []
         self._now = self.times["idle"]
         self._client = client
         self._random = random.Random(prefix)
@@ -226,7 +226,7 @@ class Verifier:
             except Exception as error:
                 if not _gives_up_early(str(command[0]), str(error)):
                     raise
-                self.lost += 1
+                self.given_up.append(str(command[0]))
                 self._client.nodes_manager.initialize()
         return self._client.execute_command(*command), True
 
@@ -277,7 +277,7 @@ def _main(library: str, address: str, pause: str) -> None:
         time.sleep(float(pause))
     verifier.finish()
     phases = {name: _phase(times) for name, times in verifier.times.items()}
-    print(json.dumps(Report(library, verifier.lost, verifier.problems, phases)))
+    print(json.dumps(Report(library, verifier.given_up, verifier.problems, phases)))
 
 
 if __name__ == "__main__":

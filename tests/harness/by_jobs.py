@@ -7,12 +7,13 @@ from contextlib import nullcontext
 import pytest
 
 from clusterboot.base.slots import Slots
-from clusterboot.errors import Problem, refusal
+from clusterboot.errors import refusal
+from clusterboot.keys.big_keys import KeySizes
 from clusterboot.moves import running_jobs as running
 from clusterboot.moves.atomic import JobMover
 from clusterboot.moves.conflicting_values import ConflictingValues
-from clusterboot.moves.copying import WindowState
 from clusterboot.moves.job import JobPace
+from clusterboot.moves.migrate import WindowState
 from clusterboot.nodes.views import View
 from clusterboot.wire.ask import Asker
 
@@ -20,8 +21,8 @@ from clusterboot.wire.ask import Asker
 async def move(fleet: Asker, source: View, target: View, slots: Slots, pace: JobPace | None = None) -> int:
     """Move slots without falling back to copying if a job fails. Returns how many keys they held."""
 
-    async def cannot_copy(*window: object) -> list[Problem]:
-        return [refusal("no-copies", "this test is about jobs", source.name)]
+    async def cannot_copy(*window: object) -> KeySizes:
+        return KeySizes(refusals=[refusal("no-copies", "this test is about jobs", source.name)])
 
     sent = WindowState()
     mover = JobMover(
@@ -34,6 +35,6 @@ async def move(fleet: Asker, source: View, target: View, slots: Slots, pace: Job
         )
     )
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("clusterboot.moves.atomic.copy_problems", cannot_copy)
+        patch.setattr("clusterboot.moves.atomic.measure_copy", cannot_copy)
         await mover.move(source, target, slots, sent)
     return sent.keys

@@ -109,7 +109,7 @@ class ScriptedFleet:
         """Do nothing."""
 
     async def ask(
-        self, name: str, *commands: Command, timeout: float = 5.0, batch_size: int | None = None
+        self, name: str, *commands: Command, timeout: float = 5.0, pacing: object = None
     ) -> list[Reply]:
         """Answer as `client.Fleet.ask` does: replies, or NodeFailed."""
         clock = asyncio.get_running_loop().time

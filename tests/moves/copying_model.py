@@ -14,6 +14,7 @@ from typing import Any
 from clusterboot.base.slots import Slots
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, Views
+from clusterboot.wire.ask import Pacing
 from clusterboot.wire.replies import Command, Rejected, Reply, with_command
 
 _OTHERS: Mapping[str, Reply] = {
@@ -101,19 +102,16 @@ class Model:
         return "\n".join(map(str.rstrip, lines))
 
     async def ask(
-        self, name: str, *commands: Command, timeout: float = 5.0, batch_size: int | None = None
+        self, name: str, *commands: Command, timeout: float = 5.0, pacing: Pacing | None = None
     ) -> list[Reply]:
         self.asked += 1
         self.on_ask(self.asked)
         await asyncio.sleep(0)
         replies: list[Reply] = []
         for place, command in enumerate(commands):
-            # A packet is sent once the second-to-last one is answered, and never after an error.
-            known = (
-                replies[: (place // batch_size - 1) * batch_size]
-                if batch_size and place >= batch_size
-                else ()
-            )
+            # No packet is sent after an error reply has arrived.
+            size, depth, _ = pacing or Pacing(len(commands))
+            known = replies[: max(0, place // size - depth + 1) * size]
             if any(isinstance(reply, Rejected) for reply in known):
                 break
             replies.append(with_command(command, self._answer(name, command)))
@@ -160,11 +158,14 @@ class Model:
                 self._bump(node)
                 return f"BUMPED {node.epoch}"
             case ("GETKEYSINSLOT", slot, most):
-                return list(node.keys[int(slot)])[: int(most)]
-            case ("COUNTKEYSINSLOT", slot):
                 if int(slot) in node.migrating and not node.keys[int(slot)]:
                     node.keys[int(slot)] |= node.late.pop(int(slot), {})
+                return list(node.keys[int(slot)])[: int(most)]
+            case ("COUNTKEYSINSLOT", slot):
                 return len(node.keys[int(slot)])
+            case ("INFO",):
+                highest = max(other.epoch for other in self.nodes.values())
+                return f"cluster_current_epoch:{highest}\r\ncluster_my_epoch:{node.epoch}\r\n"
             case ("NODES",):
                 return self._listed(node.name)
         raise AssertionError(words)

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given
@@ -18,7 +19,7 @@ from hypothesis import strategies as st
 from clusterboot.base.slots import NO_SLOTS, Slots, slot_of, union
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.events import Event, MoveProgress, Note, Warned
-from clusterboot.keys.big_keys import KeyCost
+from clusterboot.keys.big_keys import KeyCost, KeySizes
 from clusterboot.moves import move as module
 from clusterboot.moves import redis_jobs, valkey_jobs
 from clusterboot.moves.atomic import JobMover
@@ -109,10 +110,10 @@ def test_all_keys_move_with_their_slots() -> None:
 def test_progress_counts_the_keys_of_a_slot_that_is_still_moving(monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a run without a deadline would stop in the middle of a slot with many keys."""
     monkeypatch.setattr(module, "_PROGRESS_SECONDS", 0)
-    model, _ = filled([3], (), keys_per_slot=2000)
+    model, _ = filled([3], (), keys_per_slot=9000)
     moved = [event for event in run(model, ("n0", "n1", [3])) if isinstance(event, MoveProgress)]
-    assert any(event.slots == 0 and 0 < event.keys < 2000 for event in moved)
-    assert (moved[-1].slots, moved[-1].keys) == (1, 2000)
+    assert any(event.slots == 0 and 0 < event.keys < 9000 for event in moved)
+    assert (moved[-1].slots, moved[-1].keys) == (1, 9000)
 
 
 @pytest.mark.parametrize("full", [False, True], ids=["", "on a full node, which queues no commands"])
@@ -152,7 +153,7 @@ def test_of_two_values_the_served_one_stays_and_the_other_is_saved_in_a_file(ful
 
 
 def test_a_slot_stays_open_if_a_second_value_cannot_be_saved(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("clusterboot.moves.copying.slot_of", lambda key: int(key.partition(":")[0]))
+    monkeypatch.setattr("clusterboot.moves.migrate.slot_of", lambda key: int(key.partition(":")[0]))
     model, _ = filled(range(10), ())
     source, target = model.nodes.values()
     target.keys[5]["5:0"] = "another one"
@@ -166,7 +167,7 @@ def test_earlier_values_of_the_target_are_saved_after_a_migrate_without_an_answe
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A killed run has moved the key, and a client has written to it; then a failover brought it back."""
-    monkeypatch.setattr("clusterboot.moves.copying.slot_of", lambda key: int(key.partition(":")[0]))
+    monkeypatch.setattr("clusterboot.moves.migrate.slot_of", lambda key: int(key.partition(":")[0]))
     model, _ = filled(range(10), ())
     target = model.nodes["n1"]
     target.keys[5]["5:0"] = "newer"
@@ -181,7 +182,7 @@ def test_earlier_values_of_the_target_are_saved_after_a_migrate_without_an_answe
 def test_the_copy_of_a_key_that_is_too_big_is_deleted_only_if_the_source_has_the_key(
     monkeypatch: pytest.MonkeyPatch, replaced: bool
 ) -> None:
-    monkeypatch.setattr("clusterboot.moves.copying.slot_of", lambda key: int(key.partition(":")[0]))
+    monkeypatch.setattr("clusterboot.moves.migrate.slot_of", lambda key: int(key.partition(":")[0]))
     model, _ = filled(range(10), ())
     source, target = model.nodes.values()
     model.silent = {"5:0"}
@@ -192,7 +193,8 @@ def test_the_copy_of_a_key_that_is_too_big_is_deleted_only_if_the_source_has_the
             target.keys[5][key] = "newer"
         return KeyCost(key, 10**12)
 
-    monkeypatch.setattr("clusterboot.moves.copying.measure_key", measure_key)
+    monkeypatch.setattr("clusterboot.moves.migrate.measure_key", measure_key)
+    monkeypatch.setattr("clusterboot.moves.migrate._HARMLESS_BYTES", -1)
     run(model, ("n0", "n1", range(10)))
     assert target.slots == {*range(10)} - {5}
     assert target.keys[5].get("5:0") == ("newer" if replaced else None)
@@ -403,7 +405,8 @@ def test_no_job_continues_with_slots_that_a_copy_left_open(monkeypatch: pytest.M
         return answer(name, command)
 
     monkeypatch.setattr(redis_jobs.TaskWindow, "run", fail)
-    for name in ("copy_problems", "job_login_problem", "read_libraries"):
+    monkeypatch.setattr("clusterboot.moves.atomic.measure_copy", AsyncMock(return_value=KeySizes()))
+    for name in ("job_login_problem", "read_libraries"):
         monkeypatch.setattr(f"clusterboot.moves.atomic.{name}", nothing)
     monkeypatch.setattr("clusterboot.moves.atomic.library_refusals", lambda *libraries: [])
     monkeypatch.setattr("clusterboot.moves.atomic._RETRY_SECONDS", [0])

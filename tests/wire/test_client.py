@@ -19,7 +19,7 @@ from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.errors import Exit, Kind, NodeFailed
 from clusterboot.topology import Announce, Auth, Credential, Node, RetireEntry, Secret, Tls, Topology
 from clusterboot.wire import resolve
-from clusterboot.wire.ask import poll_while
+from clusterboot.wire.ask import Pacing, poll_while
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.connection import exchange
 from clusterboot.wire.failures import explain_failure, login_problem
@@ -214,7 +214,7 @@ def test_commands_sent_some_at_a_time_leave_room_for_others(error: int | None, e
             return [Rejected("ERR no") if self.answered == error else "PONG"]
 
     connection: Any = Scripted()
-    replies = asyncio.run(exchange(connection, "a", (PING,) * 10, (), 1, lambda: None, None))
+    replies = asyncio.run(exchange(connection, "a", (PING,) * 10, (), Pacing(1), lambda: None, None))
     assert (replies, max(waiting), waiting[-1]) == (expected, 2, 0)
 
 

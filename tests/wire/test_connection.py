@@ -21,8 +21,10 @@ from hypothesis import strategies as st
 from redis.asyncio.connection import AbstractConnection
 from redis.exceptions import RedisError, ResponseError
 
-from clusterboot.wire.connection import Connection, ReplyReader, ReplyTooLong
+from clusterboot.wire.connection import Connection
+from clusterboot.wire.raw import encode_command
 from clusterboot.wire.replies import Rejected, Reply
+from clusterboot.wire.resp import ReplyReader, ReplyTooLong, encode
 from tests.models.fake_node import Fake, bulk
 from tests.models.world import examples
 
@@ -173,6 +175,18 @@ def test_any_bytes_for_longer(read: Callable[..., Any], data: bytes) -> None:
     _check_any(read, data)
 
 
+@examples(200)
+@given(
+    keys=st.lists(
+        st.lists(st.sampled_from([b"a", b"\r\n", b"$1", b"%s", b"\xff", b"\xc3\xbc"])).map(b"".join)
+    )
+)
+def test_any_key_names_are_read_and_sent_back_unchanged(read, keys):
+    listing = encode_command(*keys)
+    names, following = read(listing + b"$1\r\na\r\n", count=2)
+    assert (encode([names, names]), following) == (2 * listing, "a")
+
+
 @examples(60)
 @given(replies=st.lists(VALID, min_size=1, max_size=4), data=st.data())
 def test_replies_in_any_pieces(read: Callable[..., Any], replies: list[bytes], data: st.DataObject) -> None:
@@ -243,7 +257,7 @@ def test_only_the_wanted_lines_of_a_long_list_are_kept(
     finally:
         tracemalloc.stop()
     for size in range(1, 30):  # each line is cut at every position
-        monkeypatch.setattr("clusterboot.wire.connection._CHUNK_BYTES", size)
+        monkeypatch.setattr("clusterboot.wire.resp._CHUNK_BYTES", size)
         assert read(bulk(few), wanted=" name=me:") == ["\n".join([*own, ""])]
 
 

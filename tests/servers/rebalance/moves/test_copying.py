@@ -19,8 +19,8 @@ from clusterboot.errors import Exit, Problem, Refused
 from clusterboot.keys.big_keys import measure_key
 from clusterboot.keys.compare_values import has_same_value
 from clusterboot.keys.functions import copy_functions
-from clusterboot.moves.copying import migrate_address
 from clusterboot.moves.measure import _databases, measure_moves
+from clusterboot.moves.migrate import migrate_address
 from clusterboot.moves.move import Mover
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import MoveSlots

@@ -18,7 +18,7 @@ from clusterboot.base.deadline import Deadline, note_progress
 from clusterboot.base.slots import Slots, slot_of
 from clusterboot.events import Event, MoveProgress
 from clusterboot.keys import modules
-from clusterboot.keys.big_keys import big_key_refusals
+from clusterboot.keys.big_keys import measure_keys
 from clusterboot.keys.compare_values import has_same_value
 from clusterboot.keys.node_keys import count_keys
 from clusterboot.moves import half_moved_slots, move
@@ -100,7 +100,7 @@ def test_checks_that_read_all_keys_count(trio: Nodes, slots: range) -> None:
 
     async def check(fleet: Fleet, source: Any, *_: object) -> None:
         own = source.me.slots
-        await big_key_refusals(fleet, source, own, await count_keys(fleet, source, own), 0.05)
+        await measure_keys(fleet, source, own, await count_keys(fleet, source, own), 0.05)
         await modules._find_module_type(fleet, source, own)
         note_progress()  # otherwise reading the same slots again is a mere repeat
         await read_contents(fleet, [source], "keys")

@@ -13,7 +13,7 @@ from clusterboot.base.slots import Slots, slot_of
 from clusterboot.errors import ClusterbootError, NodeFailed, Problem, Refused
 from clusterboot.keys.modules import module_refusals
 from clusterboot.moves.measure import measure_moves
-from clusterboot.moves.target_memory import fail_on_eviction
+from clusterboot.moves.move import Mover
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.results import PlannedMove
@@ -148,12 +148,11 @@ def test_a_job_stops_with_all_keys_at_their_source_when_its_target_is_full(trio:
 
 @pytest.mark.about("clusterboot copying")
 def test_a_copy_stops_when_its_target_evicts_keys(trio: Nodes) -> None:
-    keys = keys_in(range(9000, 9010), 5_000)
+    write(trio, *(("SET", key, "x" * 1000) for key in keys_in(range(10), 5_000)))
+    step = MoveSlots(trio.addresses[SOURCE], trio.addresses[PLAIN], Slots.parse("0-9"))
 
     async def move(fleet: Fleet, views: Views) -> None:
-        source, target = (views[trio.addresses[index]] for index in (SOURCE, PLAIN))
-        async with fail_on_eviction(fleet, source, target, Slots.parse("0-9")):
-            write(trio, *(("SET", key, "x" * 1000) for key in keys), to=PLAIN)
+        await Mover(fleet, lambda event: None).run([PlannedMove(step, {}, "copy")], views)
 
     with pytest.raises(NodeFailed) as failed, full(trio, PLAIN):
         with_views(trio.addresses, move)

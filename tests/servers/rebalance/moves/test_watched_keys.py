@@ -8,10 +8,10 @@ from contextlib import nullcontext
 
 import pytest
 
-from clusterboot.base.slots import Slots, slot_of
+from clusterboot.base.slots import slot_of
 from clusterboot.errors import NodeFailed, Refused, UsageError
 from clusterboot.moves.conflicting_values import ConflictingValues
-from clusterboot.moves.copying import WindowCopy, WindowState
+from clusterboot.moves.migrate import KeySender, WindowState
 from clusterboot.nodes.views import Views
 from clusterboot.plan.copy_pace import CopyPace
 from clusterboot.wire.ask import PING, ask_atomically
@@ -64,18 +64,18 @@ def test_a_key_that_cannot_be_saved_is_unwatched(importing: Nodes, why: str) -> 
 def test_a_copy_that_cannot_be_withdrawn_is_unwatched(
     importing: Nodes, error: BaseException, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def ask_source(copy: WindowCopy, database: int, *commands: Command) -> list[Reply]:
+    async def ask_source(copy: KeySender, database: int, *commands: Command) -> list[Reply]:
         raise error
 
-    monkeypatch.setattr(WindowCopy, "_ask", ask_source)
+    monkeypatch.setattr(KeySender, "_ask", ask_source)
 
     async def withdraw(fleet: Fleet, views: Views) -> None:
         _, source, target = views.values()
         state, doubles = WindowState(), ConflictingValues(fleet, None)
         with pytest.raises(type(error)):
-            await WindowCopy(
-                fleet, source, target, Slots(), CopyPace(), ("", 0), state, doubles
-            )._delete_target_copy(0, KEY)
+            await KeySender(fleet, source, target, ("", 0), CopyPace({}), state, doubles)._delete_target_copy(
+                0, KEY
+            )
         await assert_unwatched(importing, fleet)
 
     with_views(importing.addresses, withdraw, **OPS)

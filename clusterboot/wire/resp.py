@@ -1,0 +1,209 @@
+"""Encodes commands and reads replies, in RESP2.
+
+A move sends a command for each of millions of keys, so the common cases run no Python code per command.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Sequence
+from functools import lru_cache
+from itertools import chain
+
+from clusterboot.wire.replies import Command, Rejected, Reply
+
+# Limits for all replies to one request. CLUSTER LINKS for 2,000 nodes is 1 MB with 52,000 elements.
+MAX_BYTES = 8 * 2**20
+MAX_ELEMENTS = 60_000
+MAX_DEPTH = 8
+# Replies with user data get this many times the limits: 1 GiB.
+_DATA_FACTOR = 128
+# The maximum line length and the size of each read, in bytes.
+_MAX_LINE_BYTES, _CHUNK_BYTES = 2**16, 2**16
+# Keys are binary, so bytes that are not valid UTF-8 become lone surrogates and are sent back unchanged.
+# `render/words` and `render/json` escape them.
+KEEP_BYTES = "surrogateescape"
+_NUMBERS, _STATUSES = re.compile(r"(?::-?[0-9]+\r\n)+"), re.compile(r"(?:\+[^\r\n]*\r\n)+")
+_ASCII_STRINGS = re.compile(r"(?:\$[0-9]+\r\n[ -~]*\r\n)+")
+
+
+class ReplyTooLong(ValueError):
+    """A RESP2 reply has too many bytes or elements. The message says which limit."""
+
+
+def encode(commands: Sequence[Command]) -> bytes:
+    """Encode commands. redis-py's encoder takes many times as long."""
+    words = [*chain.from_iterable(commands)]
+    if not all(map(str.isascii, words)):
+        words = [word.encode(errors=KEEP_BYTES).decode("latin-1") for word in words]
+    values: list[object] = [None] * (2 * len(words))
+    values[::2], values[1::2] = map(len, words), words
+    return ("".join(map(_template, map(len, commands))) % tuple(values)).encode("latin-1")
+
+
+@lru_cache(maxsize=256)
+def _template(words: int) -> str:
+    return f"*{words}\r\n" + "$%d\r\n%s\r\n" * words
+
+
+class ReplyReader:
+    """Reads one connection's RESP2 replies. Nodes are not trusted, so size, elements and depth are capped."""
+
+    def __init__(self, stream: asyncio.StreamReader) -> None:
+        self._stream = stream
+        # The received data, one character per byte, and the offset at which the next reply starts.
+        self._data, self._offset = "", 0
+        self.reset_limits()
+
+    def reset_limits(self, on_progress: Callable[[], None] | None = None) -> None:
+        """Reset the limits for the replies to the next request.
+
+        With `on_progress`, the higher limits for user data apply, and it is called for each MiB received.
+        """
+        self._on_progress, self._received = on_progress, 0
+        self._factor = _DATA_FACTOR if on_progress else 1
+        self._bytes_left, self._elements_left = self._factor * MAX_BYTES, self._factor * MAX_ELEMENTS
+
+    async def read(self, line_filter: str = "", depth: int = 1) -> Reply:
+        """Return the next reply. Error replies are `Rejected` values.
+
+        A bulk reply keeps all its bytes (`KEEP_BYTES`), so that it can be sent back. If `line_filter` is
+        given, only the lines that contain it are kept, and the reply may be of any length.
+
+        Raises ReplyTooLong, another ValueError for invalid RESP2, or ConnectionResetError if the stream ends.
+        """
+        if depth > MAX_DEPTH:
+            raise ValueError("reply is nested too deeply")
+        line = await self._read_line()
+        kind, content = line[:1], line[1:]
+        if kind == "+":
+            return _decode(content, "replace")
+        if kind == "-":
+            return Rejected(_decode(content, "replace"))
+        if kind == ":":
+            return int(content)
+        if kind not in ("$", "*"):
+            raise ValueError("not a valid RESP2 reply")
+        length = int(content)
+        if length == -1:
+            return None
+        if length < 0:
+            raise ValueError(f"invalid reply length {length}")
+        if kind == "*":
+            return await self._read_list(length, depth)
+        if line_filter:
+            return await self._read_lines_with(line_filter, length)
+        return _decode((await self._read_exactly(length + 2))[:-2])
+
+    async def _read_list(self, length: int, depth: int) -> list[Reply]:
+        self._elements_left -= length
+        if self._elements_left < 0:
+            raise ReplyTooLong(f"more than {self._factor * MAX_ELEMENTS:,} elements")
+        elements: list[Reply] = []
+        while len(elements) < length:
+            elements += self._read_ascii_strings(length - len(elements))
+            elements += self.read_buffered(length - len(elements))
+            if len(elements) < length:
+                elements.append(await self.read(depth=depth + 1))
+        return elements
+
+    def _read_ascii_strings(self, limit: int) -> list[str]:
+        """Return up to `limit` strings from the buffer, if they are like most key names: one line of text."""
+        if not (match := _ASCII_STRINGS.match(self._data, self._offset)):
+            return []
+        *lines, tail = match[0].split("\r\n", 2 * limit)
+        strings = lines[1::2]
+        if "".join(lines[::2]) != "$%d" * len(strings) % tuple(map(len, strings)):
+            return []  # a string has a line break
+        self._consume(len(match[0]) - len(tail))
+        return strings
+
+    def read_buffered(self, limit: int) -> list[Reply]:
+        """Return up to `limit` replies that are already in the buffer. Stops at the first error or list.
+
+        This is the fast path for nearly all replies. Awaiting thousands of them one by one would dominate the
+        run time.
+        """
+        data, offset = self._data, self._offset
+        replies: list[Reply] = []
+        while len(replies) < limit:
+            if match := _NUMBERS.match(data, offset) or _STATUSES.match(data, offset):
+                *lines, tail = match[0].split("\r\n", limit - len(replies))
+                if match.re is _NUMBERS:
+                    replies += map(int, "".join(lines)[1:].split(":"))
+                else:
+                    replies += [_decode(line[1:], "replace") for line in lines]
+                offset = match.end() - len(tail)
+                continue
+            if not data.startswith("$", offset) or (end := data.find("\r\n", offset)) < 0:
+                break
+            stop = end + 2 + int(data[offset + 1 : end])
+            if stop < end + 2 or stop + 2 > len(data):
+                break
+            replies.append(_decode(data[end + 2 : stop]))
+            offset = stop + 2
+        self._consume(offset - self._offset)
+        return replies
+
+    async def _read_line(self) -> str:
+        while (end := self._data.find("\r\n", self._offset)) < 0:
+            if len(self._data) - self._offset > _MAX_LINE_BYTES:
+                raise ValueError("line is too long")
+            await self._receive()
+        return self._consume(end + 2 - self._offset)[:-2]
+
+    async def _read_lines_with(self, line_filter: str, length: int) -> str:
+        """Return the lines of a bulk reply that contain `line_filter`. Only those count toward MAX_BYTES."""
+        matches, tail = [], ""
+        while length:
+            part = await self._read_exactly(min(length, _CHUNK_BYTES))
+            length -= len(part)
+            *lines, tail = (tail + part).split("\n")
+            for line in lines:
+                if line_filter in line:
+                    matches.append(line)
+                else:
+                    self._bytes_left += len(line) + 1
+        await self._read_exactly(2)
+        return _decode("\n".join([*matches, tail]))
+
+    async def _read_exactly(self, length: int) -> str:
+        if length > self._bytes_left:
+            raise self._size_error()
+        await self._receive(length - len(self._data) + self._offset)
+        return self._consume(length)
+
+    async def _receive(self, missing: int = 1) -> None:
+        """Add at least `missing` bytes to the buffer. Joining them only once keeps long replies fast."""
+        parts = []
+        while missing > 0:
+            data = await self._stream.read(_CHUNK_BYTES)
+            if not data:
+                raise ConnectionResetError("the stream ended in the middle of a reply")
+            parts.append(data.decode("latin-1"))
+            missing -= len(data)
+            mebibytes, self._received = divmod(self._received + len(data), 2**20)
+            if mebibytes and self._on_progress:
+                self._on_progress()
+        if parts:
+            self._data, self._offset = "".join([self._data[self._offset :], *parts]), 0
+
+    def _size_error(self) -> ReplyTooLong:
+        return ReplyTooLong(f"more than {self._factor * MAX_BYTES >> 20:,} MiB")
+
+    def _consume(self, length: int) -> str:
+        self._bytes_left -= length
+        if self._bytes_left < 0:
+            raise self._size_error()
+        taken = self._data[self._offset : self._offset + length]
+        self._offset += length
+        if self._offset == len(self._data):
+            # Otherwise each connection would keep its last reply in memory.
+            self._data, self._offset = "", 0
+        return taken
+
+
+def _decode(data: str, errors: str = KEEP_BYTES) -> str:
+    """Decode UTF-8 data that is stored as one character per byte."""
+    return data if data.isascii() else data.encode("latin-1").decode(errors=errors)

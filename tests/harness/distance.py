@@ -1,0 +1,68 @@
+"""Makes local servers seem far away: a TCP proxy that delays all data, and counts round trips."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Sequence
+from concurrent.futures import Future
+from contextlib import AsyncExitStack, closing, suppress
+from functools import partial
+
+
+class Distance:
+    """Within the block, `addresses` lead to the `servers`, with a round trip of `seconds`.
+
+    `round_trips` is the longest chain of requests in which each was sent after the reply to the one before.
+    """
+
+    def __init__(self, servers: Sequence[str], seconds: float) -> None:
+        self._servers, self._one_way = servers, seconds / 2
+        self.round_trips = 0
+
+    def __enter__(self) -> Distance:
+        listening: Future[list[str]] = Future()
+        self._thread = threading.Thread(target=lambda: asyncio.run(self._serve(listening)), daemon=True)
+        self._thread.start()
+        self.addresses = listening.result(timeout=30)
+        return self
+
+    def __exit__(self, *exc: object) -> None:
+        self._loop.call_soon_threadsafe(self._stop.set)
+        self._thread.join()
+
+    async def _serve(self, listening: Future[list[str]]) -> None:
+        self._loop, self._stop = asyncio.get_running_loop(), asyncio.Event()
+        async with AsyncExitStack() as stack:
+            ports = []
+            for server in self._servers:
+                proxy = await asyncio.start_server(partial(self._connect, server), "127.0.0.1", 0)
+                stack.callback(proxy.close)
+                ports.append(proxy.sockets[0].getsockname()[1])
+            listening.set_result([f"127.0.0.1:{port}" for port in ports])
+            await self._stop.wait()
+
+    async def _connect(
+        self, server: str, requests: asyncio.StreamReader, client: asyncio.StreamWriter
+    ) -> None:
+        chain = 0  # the place in its chain of the last request that has reached the server
+
+        def deliver(writer: asyncio.StreamWriter, data: bytes, place: int) -> None:
+            nonlocal chain
+            if writer is client:
+                self.round_trips = max(self.round_trips, place)
+            else:
+                chain = place
+            if not writer.is_closing():
+                writer.write(data)
+
+        async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            with closing(writer), suppress(OSError):
+                while data := await reader.read(2**18):
+                    place = chain if writer is client else self.round_trips + 1
+                    self._loop.call_later(self._one_way, deliver, writer, data, place)
+                await asyncio.sleep(self._one_way)
+
+        with closing(client), suppress(OSError, asyncio.CancelledError):
+            replies, node = await asyncio.open_connection(*server.split(":"))
+            await asyncio.gather(forward(requests, node), forward(replies, client))
