@@ -22,15 +22,15 @@ from clusterboot.control.act import Actor
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal
 from clusterboot.keys.key_copies import nodes_losing_keys
 from clusterboot.nodes.data_files import Persistence
-from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.saves import is_saving
 from clusterboot.nodes.views import View, Views
 from clusterboot.observe.look import Look, look_at
+from clusterboot.observe.redirects import wait_until_unused
 from clusterboot.plan.steps import Forget, Reset
 from clusterboot.safety.leaving import Leaver
 from clusterboot.safety.rescue import merged_cluster_problems
-from clusterboot.wire.ask import POLL_SECONDS, Asker, as_text, now
-from clusterboot.wire.replies import Command, FilteredCommand, Rejected, Reply
+from clusterboot.wire.ask import POLL_SECONDS, Asker, now
+from clusterboot.wire.replies import Command, Reply
 
 # If the cluster has Valkey nodes, a removal is done only after no node has listed the removed nodes for this
 # many seconds, because they could rejoin (see above).
@@ -38,9 +38,6 @@ _QUIET_SECONDS = 1.0
 # A retiring node counts as unused once it has redirected no client for _IDLE_SECONDS. We wait at most
 # _MAX_DRAIN_SECONDS for that. A redis-py client refreshes its slot map only on every fifth MOVED.
 _IDLE_SECONDS, _MAX_DRAIN_SECONDS = 1.0, 10.0
-_ERRORSTATS: Command = ("INFO", "errorstats")  # since 6.2
-_ACTIVE = " idle=0 "
-_LIST_ACTIVE_CLIENTS = FilteredCommand(("CLIENT", "LIST", "TYPE", "normal"), _ACTIVE)
 # Max seconds for removing all retiring nodes. This fits within the 60 s ban.
 _RETIRE_SECONDS = 50.0
 # A retiring primary's replicas are reset first. The primary's own reset waits at most this many seconds.
@@ -73,7 +70,10 @@ async def retire(
     ids = {leaver.name: leaver.id for leaver in running if look.views[leaver.name].id == leaver.id}
     saving = [view for view in look.views.only(ids).values() if is_saving(view.info)]
     await asyncio.gather(*(write_disks.wait_for_saves(fleet, view) for view in saving))
-    if await _wait_until_unused(fleet, ids) or saving:
+    if (
+        await wait_until_unused(fleet, ids, quiet_seconds=_IDLE_SECONDS, max_seconds=_MAX_DRAIN_SECONDS)
+        or saving
+    ):
         # A retiring replica may have been promoted during the wait, so check again.
         look = await _look_and_check(fleet, staying, leavers)
     quiet_seconds = _QUIET_SECONDS if any(view.kind == "valkey" for view in look.views.values()) else 0.0
@@ -119,40 +119,6 @@ async def _look_and_check(fleet: Asker, staying: Sequence[str], leavers: Sequenc
     if unsynced and (problems := [*merged_cluster_problems(own, unsynced, losing)]):
         raise Refused(*problems)
     return look
-
-
-async def _wait_until_unused(fleet: Asker, names: Iterable[str]) -> bool:
-    """Wait until clients stop asking these nodes for their former slots, and return whether any did ask.
-
-    Before the reset, MOVED redirects clients to the right node. After it, the node replies CLUSTERDOWN, which
-    makes many clients sleep and some report an error.
-    """
-    names, start = tuple(names), now()
-
-    async def redirections() -> list[str]:
-        replies = await asyncio.gather(*(_ask_or_none(fleet, name, _ERRORSTATS) for name in names))
-        return [parse_fields(reply).get("errorstat_MOVED", "") for reply in replies]
-
-    counts = await redirections()
-    clients = await asyncio.gather(*(_ask_or_none(fleet, name, _LIST_ACTIVE_CLIENTS) for name in names))
-    in_use = any(map(_may_have_clients, clients))
-    since, end = start, start + _MAX_DRAIN_SECONDS
-    # A client that reconnects for each request shows up only in the redirect count.
-    while now() - since < (_IDLE_SECONDS if in_use else 2 * POLL_SECONDS) and now() < end:
-        await asyncio.sleep(POLL_SECONDS)
-        if (latest := await redirections()) != counts:
-            counts, since, in_use = latest, now(), True
-    return in_use
-
-
-def _may_have_clients(reply: Reply) -> bool:
-    """Return whether a client may have used a node within the last second.
-
-    Also returns True if there is no client list, because the user may not see it or it is too long.
-    """
-    if reply is None or isinstance(reply, Rejected):
-        return True
-    return any(_ACTIVE in client and " cmd=client" not in client for client in as_text(reply).splitlines())
 
 
 def _removal_refusals(staying: Sequence[str], leavers: Sequence[Leaver], views: Views) -> list[Problem]:

@@ -23,6 +23,7 @@ from clusterboot.moves.slot_owners import wait_for_replicas
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, Views
 from clusterboot.observe.look import Look
+from clusterboot.observe.redirects import wait_until_unused
 from clusterboot.plan.open_slots import Leftover
 from clusterboot.rebalance import retire
 from clusterboot.safety.leaving import Leaver
@@ -188,12 +189,12 @@ def client(idle: int, command: str = "get") -> str:
     ],
     ids=["idle", "many, and all are idle", "many, and one is active", "too many active ones to read"],
 )
-def test_a_node_does_not_leave_while_clients_use_it(
-    clients: str, active: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(retire, "_IDLE_SECONDS", 0.0)
+def test_a_node_does_not_leave_while_clients_use_it(clients: str, active: bool) -> None:
     with Fake({("CLIENT", "LIST"): bulk(clients)}) as fake:
-        assert use(lambda fleet: retire._wait_until_unused(fleet, ["a"]), at(fake.port)) == active
+        assert (
+            use(lambda fleet: wait_until_unused(fleet, ["a"], quiet_seconds=0, max_seconds=1), at(fake.port))
+            == active
+        )
 
 
 _A, _B = f"{1:040x}", f"{2:040x}"
