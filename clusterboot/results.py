@@ -121,6 +121,17 @@ class Forecast(NamedTuple):
         )
 
 
+class StopReport(NamedTuple):
+    """The servers of retired nodes: those that the stop command has `stopped`, and those still `running`.
+
+    `due` has the command line for each server that the command has yet to stop.
+    """
+
+    stopped: tuple[str, ...] = ()
+    running: tuple[str, ...] = ()
+    due: Mapping[str, str] = {}
+
+
 class UpResult(NamedTuple):
     """What `up` did, and the state of the cluster.
 
@@ -153,11 +164,13 @@ class UpResult(NamedTuple):
     forecast: Forecast | None = None
     joined: int | None = None
     given_up: tuple[Problem, ...] = ()
+    stops: StopReport = StopReport()
 
     @property
     def changed(self) -> bool:
         """Whether anything was changed, or in a dry run would be."""
         done = self.steps or self.started or self.moved.slots or self.retired or self.repaired
+        done = done or self.stops.stopped
         return self.had_work if self.dry_run else bool(done or (self.boost and self.boost.used))
 
     @property
@@ -167,7 +180,7 @@ class UpResult(NamedTuple):
         This is also true if a dry run cannot tell whether slots would move, because their load is unknown.
         """
         warned = any(warning.kind in (Kind.SETTINGS_LOWERED, Kind.LOAD_UNKNOWN) for warning in self.warnings)
-        return bool(self.plan.steps or self.planned_moves or self.open_slots or warned)
+        return bool(self.plan.steps or self.planned_moves or self.open_slots or self.stops.due or warned)
 
     @property
     def ready(self) -> bool:

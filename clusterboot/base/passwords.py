@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+import shlex
+from collections.abc import Iterable, Sequence
 
 # Valkey calls masterauth primaryauth, and accepts both names.
 LOGIN_SETTINGS = ("requirepass", "masterauth", "primaryauth")
@@ -13,6 +15,10 @@ PASSWORD_AFTER_KEYWORD = re.compile(
     r"((?:pass\w{0,20}|(?:master|primary)auth)[\s=:]{1,20}|\s-a\s{1,20}|[?&]auth=)\S.*",
     re.IGNORECASE | re.DOTALL,
 )
+_PASSWORD_OPTION = re.compile(
+    r"(?:^| )(?:-a|--[\w-]{0,20}(?:pass|password|token|secret)|\S{0,99}sshpass -p)$"
+)
+_PASSWORD_IN_WORD = re.compile(r"((?:auth|token|secret)=|bearer ).+|(:)(?!//)\S{1,999}(?=@)", re.IGNORECASE)
 _PLAIN_ADDRESS = re.compile(r"[\w.:\[\]-]+:[0-9]+(@[0-9]+)?")
 _PLAIN_NODE = re.compile(r"([\w.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5}([-@][0-9]{1,5})?)?")
 
@@ -30,6 +36,17 @@ def mask_password(argument: str) -> str:
     if PASSWORD_AFTER_KEYWORD.search(login):  # the @ may be part of the password
         return "*****"
     return ("*****@" if at else "") + PASSWORD_AFTER_KEYWORD.sub(r"\1*****", rest)
+
+
+def mask_command(argv: Sequence[str], passwords: Iterable[str]) -> str:
+    """Return a command line with asterisks for these `passwords`, and for anything that looks like one."""
+    words = list(argv)
+    for password in passwords:
+        words = [re.sub(rf"(?<![\w-]){re.escape(password)}(?![\w-])", "*****", word) for word in words]
+    for index, word in enumerate(words):
+        masked = PASSWORD_AFTER_KEYWORD.sub(r"\1*****", _PASSWORD_IN_WORD.sub(r"\1\2*****", word))
+        words[index] = "*****" if _PASSWORD_OPTION.search(" ".join(argv[:index][-2:])) else masked
+    return shlex.join(words)
 
 
 def mask_node(argument: str) -> str:

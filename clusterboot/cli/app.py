@@ -176,8 +176,13 @@ class Command(ConvertingCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the command's own words, and store the user's command, unchanged, in `ctx.obj`."""
-        cut = args.index("--") if self.name in TAKES_USER_COMMAND and "--" in args else len(args)
-        ctx.obj, ctx.args = args[cut + 1 :], super().parse_args(ctx, args[:cut])
+        cut = args.index("--") if "--" in args else len(args)
+        after, own = args[cut + 1 :], args[:cut] if self.name in TAKES_USER_COMMAND else args
+        ctx.obj, ctx.args = after, super().parse_args(ctx, own)
+        if self.name == "up" and after:
+            # The words are a command only if all are left over. In 'up -- FILE', the first is the topology.
+            is_command = ctx.args[-len(after) :] == after
+            ctx.obj, ctx.args = (after, ctx.args[: -len(after)]) if is_command else ([], ctx.args)
         return []
 
     def invoke(self, ctx: Any) -> NoReturn:
@@ -204,6 +209,8 @@ class Command(ConvertingCommand):
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Return the parts of the usage line without typer's braces around required arguments."""
         pieces = [piece.replace("{", "").replace("}", "") for piece in super().collect_usage_pieces(ctx)]
+        if self.name == "up":
+            return [*pieces, "[-- STOP_COMMAND [ARGS]...]"]
         return [*pieces, "-- COMMAND [ARGS]..."] if self.name in TAKES_USER_COMMAND else pieces
 
 

@@ -92,6 +92,7 @@ def plan(
 
 @command("clusterboot up topology.yaml --spawn", "clusterboot up topology.yaml --rebalance --dry-run")
 def up(
+    context: typer.Context,
     topology: parameters.File = None,
     dry_run: bool = flag("--dry-run", "Print the steps that the live nodes still need; change nothing."),
     exit_code: bool = flag(
@@ -118,7 +119,11 @@ def up(
     ),
     ask_pass: bool = parameters.ASK_PASS,
 ) -> int:
-    """Join the nodes into a cluster, and exit once it is usable. Safe to rerun at any time."""
+    """Join the nodes into a cluster, and exit once it is usable. Safe to rerun at any time.
+
+    With --rebalance, give a command that stops a retired server after TOPOLOGY and '--', such as 'ssh {host}
+    systemctl stop redis'. It runs on this machine, without a shell, with {host}, {port} and {name} filled in.
+    """
     from clusterboot.commands import up
 
     return up.up(
@@ -133,6 +138,7 @@ def up(
         spawn=spawn,
         rebalance=rebalance,
         take_over=tuple(take_over or ()),
+        stop_command=context.obj,
     )
 
 

@@ -87,6 +87,8 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
         message = message if option else "'--' is missing before the command."
     elif extra[:1] == [word_after.get("--ask-pass")]:
         message, hint = "--ask-pass takes no value.", "omit the password, and type it at the prompt"
+    elif command == "up" and extra and ("--" in given or "{" in "".join(extra)):
+        hint = "a stop command comes after the file and '--': clusterboot up FILE --rebalance -- COMMAND"
     if unknown := option or (error.ctx and error.ctx.invoked_subcommand):
         word = word_after.get("--cluster", unknown)  # in redis-cli syntax, that is the command
         if own_way := equivalent(word, command):

@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import re
 import shlex
-import signal
-import subprocess
 import sys
 import time
 from collections.abc import Sequence
@@ -21,6 +18,7 @@ from clusterboot.commands.connect import ConnectOptions, load_access, note_defau
 from clusterboot.commands.node_arguments import chosen_nodes
 from clusterboot.commands.process import run_async, set_output_timeout, without_option
 from clusterboot.commands.shell import Shell
+from clusterboot.commands.user_command import check_placeholders, fill_placeholders, run_command
 from clusterboot.disk.added_keys import record_added_keys
 from clusterboot.disk.kept_values import KeptValues
 from clusterboot.errors import RESUME_HINT, ClusterbootError, Exit, Interrupted, Problem, usage_error
@@ -28,20 +26,6 @@ from clusterboot.local import guardian_client
 from clusterboot.operations import roll as operation
 from clusterboot.results import RollResult
 from clusterboot.topology import Node, Topology
-from clusterboot.wire.ask import poll_while
-
-_PLACEHOLDERS = ("host", "port", "name", "zone")
-# A word in braces, other than a shell's ${word}, curl's %{word} or a template's {{word}}.
-_BRACED_WORD = re.compile(r"(?<![$%{])\{( ?[A-Za-z_]{1,12} ?)\}")
-# Runs a command and exits with its status. If a signal killed it, the status is 128 + n, as in a shell.
-_WRAPPER_SCRIPT = """
-import subprocess, sys
-try:
-    status = subprocess.call(sys.argv[1:])
-except OSError as failed:
-    sys.exit(f"{sys.argv[1]}: {failed.strerror}")
-sys.exit(status if status >= 0 else 128 - status)
-"""
 
 
 def roll(
@@ -102,26 +86,15 @@ def roll(
 def _restart_commands(command: Sequence[str], nodes: Sequence[str], topology: Topology) -> dict[str, str]:
     """Return the restart command line for each node, by name. Raises UsageError if it cannot work."""
     names = chosen_nodes(nodes, topology._replace(retire=()))
-    argv = {node.name: _fill_placeholders(command, node) for node in topology.nodes}
+    argv = {node.name: fill_placeholders(command, node) for node in topology.nodes}
     lines = {name: shlex.join(argv[name]) for name in names}
     if len({*lines.values()}) < len(lines):
-        _check_placeholders(command)
+        # Only now, because a word in braces may belong to a working command, as in xargs -I{PORT}.
+        check_placeholders(command)
         hint = "identify the node in the command with {name}, or with both {host} and {port}"
         raise usage_error("the command is the same for several nodes.", hint)
     guardian_client.find_command(argv[names[0]][0])
     return lines
-
-
-def _check_placeholders(command: Sequence[str]) -> None:
-    """Raise UsageError for a word in braces that is not a placeholder.
-
-    Call this only for a command that cannot work anyway. The word may belong to it, as in xargs -I{PORT}.
-    """
-    for word in _BRACED_WORD.findall(" ".join(command)):
-        meant = [field for field in _PLACEHOLDERS if sorted(field) == sorted(word.strip().lower())]
-        if word not in _PLACEHOLDERS:
-            hint = f"did you mean {{{meant[0]}}}?" if meant else "use {host}, {port}, {name} or {zone}"
-            raise usage_error(f"{{{word}}} in the command is not a placeholder.", hint)
 
 
 def _fail(shell: Shell, error: ClusterbootError, restarter: _Restarter) -> Exit:
@@ -151,45 +124,14 @@ class _Restarter:
         if not self.begun:
             self._shell.note(f"If this run is killed, {RESUME_HINT}\n{self.resume_command}")
         self.begun = self._shell.changed = True
-        process = _start_command(_fill_placeholders(self._command, node), descriptors)
-
-        async def running() -> bool:
-            return process.poll() is None
-
         try:
-            await poll_while(running)
+            status = await run_command(fill_placeholders(self._command, node), descriptors=descriptors)
         except asyncio.CancelledError:
             stopped = Interrupted()
             stopped.activity = f"running the command for {node.name}, which continues in the background"
             raise stopped from None
-        return process.returncode
-
-
-def _start_command(argv: Sequence[str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
-    """Start the user's command, and make it ignore Ctrl-C.
-
-    An interrupted command could leave the server stopped or half installed. The command does not get stdout,
-    which is for clusterboot's result, or stdin, which a calling script may be reading in a loop.
-
-    A wrapper process keeps `descriptors` open while the command runs. The command cannot do that itself,
-    because ssh and sudo close descriptors, and a newly started server must not inherit them.
-    """
-    signums = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
-    handlers = {signum: signal.signal(signum, signal.SIG_IGN) for signum in signums}
-    try:
-        wrapper = (sys.executable, "-I", "-S", "-c", _WRAPPER_SCRIPT)
-        return subprocess.Popen([*wrapper, *argv], stdin=subprocess.DEVNULL, stdout=2, pass_fds=descriptors)
-    finally:
-        for signum, handler in handlers.items():
-            signal.signal(signum, handler)
-
-
-def _fill_placeholders(command: Sequence[str], node: Node) -> list[str]:
-    """Fill in the command's placeholders for a node. Other braces, as in docker's --format, are kept."""
-    argv = list(command)
-    for field in _PLACEHOLDERS:
-        argv = [word.replace(f"{{{field}}}", str(getattr(node, field) or "")) for word in argv]
-    return argv
+        assert status is not None, "the command has no time limit"
+        return status
 
 
 def _parse_time(text: str) -> float:

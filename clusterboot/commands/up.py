@@ -6,13 +6,14 @@ import os
 import shutil
 import sys
 import time
-from collections.abc import Callable, Mapping, Sized
+from collections.abc import Callable, Mapping, Sequence, Sized
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from clusterboot import render
-from clusterboot.base.command_lines import DOWN
+from clusterboot.base.command_lines import DOWN, REBALANCE
+from clusterboot.base.passwords import mask_command
 from clusterboot.commands.connect import (
     Access,
     ConnectOptions,
@@ -23,8 +24,8 @@ from clusterboot.commands.connect import (
 )
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
-from clusterboot.errors import ClusterbootError, Exit, error_from, usage_error
-from clusterboot.forming.request import UpRequest
+from clusterboot.errors import ClusterbootError, Exit, Problem, error_from, raise_problems, usage_error
+from clusterboot.forming.request import StopCommand, UpRequest
 from clusterboot.render import words
 from clusterboot.topology.address import client_address
 
@@ -51,12 +52,18 @@ def up(
     spawn: bool = False,
     rebalance: bool = False,
     take_over: tuple[str, ...] = (),
+    stop_command: Sequence[str] = (),
 ) -> Exit:
     """Make a topology's nodes into a Ready cluster."""
     if exit_code and not dry_run:
         raise usage_error("--exit-code needs --dry-run.", "add --dry-run, or omit --exit-code")
     _check_options(take_over, spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only)
-    access = load_access(file, options, strategy, _check_slots if rebalance else lambda topology: None)
+    if stop_command and not rebalance:
+        message = "the command after '--' stops retired servers, so it needs --rebalance."
+        raise usage_error(message, "add --rebalance before '--', or omit the command")
+    check = partial(_check_rebalance, stop_command) if rebalance else lambda topology: None
+    access = load_access(file, options, strategy, check)
+    stop = _stop_command(stop_command, access) if stop_command else None
     if rebalance:
         _prepare_rebalance(shell, file, access, options)
     warnings, spawned, save_value, record_added = access.warnings, None, None, None
@@ -88,11 +95,14 @@ def up(
         warnings=warnings,
         save_value=save_value,
         record_added=record_added,
+        stop=stop,
     )
     # Print nothing until the screen is cleared and the event loop has stopped.
     try:
-        result = run_async(_connect_and_run(shell, access, request, dry_run=dry_run))
+        result = run_async(_connect_and_run(shell, access, request, dry_run=dry_run, live=stop is None))
     except ClusterbootError as error:
+        if stop:
+            error.problems = tuple(map(_with_stop_reminder, error.problems))
         return _fail(shell, error, spawned)
     result = result._replace(started=len(spawned.names) if spawned else 0)
     status = Exit.MISSING if exit_code and result.had_work else Exit.DONE
@@ -119,22 +129,53 @@ def _check_options(take_over: Sized, *, spawn: bool, dry_run: bool, rebalance: b
         raise usage_error("--take-over needs --rebalance.", "add --rebalance, or omit --take-over")
 
 
-def _check_slots(topology: Topology) -> None:
-    """Raise UsageError if the topology has no slots for --rebalance to move."""
+def _check_rebalance(stop_command: Sequence[str], topology: Topology) -> None:
+    """Raise UsageError if the topology has no slots for --rebalance to move, or the command cannot work."""
     if topology.slots == "none":
         message = "--rebalance moves slots, but this topology has 'slots: none'."
         raise usage_error(message, "omit --rebalance, or remove 'slots: none' from the topology")
+    if stop_command:
+        _check_stop_command(stop_command, topology)
+
+
+def _check_stop_command(command: Sequence[str], topology: Topology) -> None:
+    from clusterboot.commands.user_command import check_placeholders, fill_placeholders
+    from clusterboot.local.guardian_client import find_command
+    from clusterboot.safety.leaving import addressed_entries, shared_command_refusals
+
+    check_placeholders(command, ("host", "port", "name"))
+    retiring, argv = addressed_entries(topology), partial(fill_placeholders, command)
+    for node in retiring or topology.nodes[:1]:
+        find_command(argv(node)[0])
+    raise_problems(shared_command_refusals(argv, retiring, topology.nodes))
+
+
+def _stop_command(command: Sequence[str], access: Access) -> StopCommand:
+    from clusterboot.commands.user_command import fill_placeholders, run_command
+
+    passwords = {password for _, password in access.credentials.values() if password}
+    argv = partial(fill_placeholders, command)
+    return StopCommand(argv, lambda node: mask_command(argv(node), passwords), run_command)
+
+
+def _with_stop_reminder(problem: Problem) -> Problem:
+    """Remind the user of the stop command, which hints never repeat because it may contain a secret."""
+    names_rerun = any(REBALANCE in text for text in (problem.advice, *problem.commands))
+    return problem.with_remarks("add your stop command again" if names_rerun else "")
 
 
 async def _connect_and_run(
-    shell: Shell, access: Access, request: Callable[..., UpRequest], *, dry_run: bool
+    shell: Shell, access: Access, request: Callable[..., UpRequest], *, dry_run: bool, live: bool
 ) -> UpResult:
     """Connect, and run the request built for these connections. Raises if the cluster is not Ready."""
     from clusterboot.disk import records
     from clusterboot.wire.ask import FIRST_QUERIES
 
     def open_screen(clock: Clock) -> RunReporter:
-        return render.live.reporter(shell.console(stderr=True), quiet=shell.quiet, groups=True, clock=clock)
+        # A live screen would overwrite the lines of --verbose, and the output and prompts of a stop command.
+        append_only = shell.verbose or not live
+        console = render.page.console(stderr=True, no_color=not shell.color, append_only=append_only)
+        return render.live.reporter(console, quiet=shell.quiet, groups=True, clock=clock)
 
     topology, deadline = access.topology, access.deadline
     # The helper process reverts node settings if this run dies or hangs. A run without an overall time limit
@@ -153,8 +194,9 @@ async def _connect_and_run(
             from clusterboot.operations import up as operation
             from clusterboot.render.deferred import deferred_reporter
 
-            # With --verbose, open the screen immediately, so that steps and commands are printed in order.
-            with open_screen(time.monotonic) if shell.verbose else deferred_reporter(open_screen) as report:
+            # Open the screen immediately if other output has to appear in order with the steps.
+            at_once = shell.verbose or not live
+            with open_screen(time.monotonic) if at_once else deferred_reporter(open_screen) as report:
                 # Earlier versions recorded the original values of lowered settings on disk. Store these
                 # values on the nodes instead, as marks (see `nodes/borrowed`).
                 recorded = records.lowered_settings(topology)

@@ -126,7 +126,8 @@ def add_outcome(run: Run, error: ClusterbootError) -> None:
         error.activity = _describe_wait(run)
     error.problems = tuple(with_status_first_hint(problem, run.views) for problem in error.problems)
     error.warnings = tuple(run.warnings)
-    done = run.goal is not None and (run.actor.done or run.rebalance.moved.slots)
+    changed = run.actor.done or run.rebalance.moved.slots or run.rebalance.stops().stopped
+    done = run.goal is not None and changed
     error.partial_result = result_so_far(run) if done else run.rebalance.taken_over
 
 

@@ -28,7 +28,7 @@ from clusterboot.observe.look import look_at
 from clusterboot.observe.members import Members, find_members
 from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.steps import Plan
-from clusterboot.results import Forecast, MoveReport, PlannedMove, UpResult, node_rows
+from clusterboot.results import Forecast, MoveReport, PlannedMove, StopReport, UpResult, node_rows
 from clusterboot.safety import preflight
 from clusterboot.topology import Topology
 from clusterboot.wire.replies import Command
@@ -121,6 +121,10 @@ class NoRebalance:
     def next_stage(self, goal: Goal) -> Work | None:
         """Return the next piece of work once the cluster is formed."""
         return None
+
+    def stops(self) -> StopReport:
+        """Return the state of the retired nodes' servers."""
+        return StopReport()
 
 
 class Run:
@@ -326,6 +330,7 @@ def result_so_far(run: Run, plan: Plan | None = None) -> UpResult:
         given_up=run.given_up,
         moved=rebalance.moved,
         retired=rebalance.retired,
+        stops=rebalance.stops(),
         repaired=rebalance.repaired or bool(boost.restored),
         planned_moves=rebalance.planned_moves if run.dry_run else (),
     )

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.nodes.ports import peer_port, redis_cli_line
+from clusterboot.nodes.replication_history import was_promoted
 from clusterboot.nodes.views import View, to_int
 from clusterboot.topology import Tls
 
@@ -72,6 +73,13 @@ class Persistence(NamedTuple):
         if self.view.key_count:
             return (SAVE, REWRITE_AOF) if self.has_aof else (SAVE,)
         return (SAVE,) if self.has_stale_rdb else ()
+
+    @property
+    def commands_after_earlier_reset(self) -> tuple[str, ...]:
+        """The same for a node that an earlier run has reset, so that it is unknown whether it had keys."""
+        if self.has_executed("flushall", "flushdb") and not was_promoted(self.view):  # a reset promotes
+            return self.commands_after_reset
+        return (REWRITE_AOF,) if self.has_aof else (SAVE,)
 
 
 def has_aof_move_bug(view: View) -> bool:

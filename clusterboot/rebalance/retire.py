@@ -13,13 +13,14 @@ was paused.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 
 from clusterboot.base.wording import count_of, duration, join_few
 from clusterboot.control import write_disks
 from clusterboot.control.act import Actor
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal
+from clusterboot.forming.run import Run
 from clusterboot.keys.key_copies import nodes_losing_keys
 from clusterboot.nodes.data_files import Persistence
 from clusterboot.nodes.saves import is_saving
@@ -27,17 +28,19 @@ from clusterboot.nodes.views import View, Views
 from clusterboot.observe.look import Look, look_at
 from clusterboot.observe.redirects import wait_until_unused
 from clusterboot.plan.steps import Forget, Reset
+from clusterboot.rebalance.stop_servers import RetiredServers
 from clusterboot.safety.leaving import Leaver
 from clusterboot.safety.rescue import merged_cluster_problems
-from clusterboot.wire.ask import POLL_SECONDS, Asker, now
+from clusterboot.wire.ask import FAST_POLL_SECONDS, POLL_SECONDS, Asker, now
 from clusterboot.wire.replies import Command, Reply
 
 # If the cluster has Valkey nodes, a removal is done only after no node has listed the removed nodes for this
 # many seconds, because they could rejoin (see above).
 _QUIET_SECONDS = 1.0
-# A retiring node counts as unused once it has redirected no client for _IDLE_SECONDS. We wait at most
-# _MAX_DRAIN_SECONDS for that. A redis-py client refreshes its slot map only on every fifth MOVED.
-_IDLE_SECONDS, _MAX_DRAIN_SECONDS = 1.0, 10.0
+# A retiring node counts as unused once it has redirected no client for _IDLE_SECONDS. If its server is not
+# stopped, a client that stays behind keeps failing, so the wait is longer. Clients get _MAX_DRAIN_SECONDS to
+# leave: redis-py refreshes its slot map only on every fifth MOVED.
+_IDLE_SECONDS, _IDLE_SECONDS_WITHOUT_STOP, _MAX_DRAIN_SECONDS = 1.0, 5.0, 10.0
 # Max seconds for removing all retiring nodes. This fits within the 60 s ban.
 _RETIRE_SECONDS = 50.0
 # A retiring primary's replicas are reset first. The primary's own reset waits at most this many seconds.
@@ -47,33 +50,27 @@ _KILL_CLIENTS: Command = ("CLIENT", "KILL", "TYPE", "normal")
 _MYID: Command = ("CLUSTER", "MYID")
 
 
-async def retire(
-    fleet: Asker,
-    actor: Actor,
-    staying: Sequence[str],
-    leavers: Sequence[Leaver],
-    warn: Callable[[Iterable[Problem]], None] = lambda problems: None,
-) -> tuple[str, ...]:
-    """Make all members forget `leavers`, reset those nodes, and return the names of the nodes removed.
+async def retire(run: Run, servers: RetiredServers) -> tuple[str, ...]:
+    """Make all members forget the retiring nodes, reset and stop these nodes, and return their names.
 
-    `staying` has the names of all remaining members. A retiring node whose ID has changed was reset by an
-    earlier run, so its old ID is forgotten and the node itself is left alone.
+    A retiring node whose ID has changed was reset by an earlier run, so only its old ID is forgotten.
 
     Raises Refused, without changing anything, if a retiring node still has slots or keys, has replicas that
     are not retiring, or is in another cluster. Raises NodeFailed if a node does not answer, rejects a
     command, or keeps rejoining.
     """
-    leavers = sorted(leavers, key=lambda leaver: leaver.node is None)
+    fleet, actor, staying = run.fleet, run.actor, run.members.listed.names
+    leavers = sorted(run.members.leaving.leavers, key=lambda leaver: leaver.node is None)
     look = await _look_and_check(fleet, staying, leavers)
     names = {leaver.id: leaver.name for leaver in leavers}
     running = _running_leavers(leavers)
     ids = {leaver.name: leaver.id for leaver in running if look.views[leaver.name].id == leaver.id}
     saving = [view for view in look.views.only(ids).values() if is_saving(view.info)]
     await asyncio.gather(*(write_disks.wait_for_saves(fleet, view) for view in saving))
-    if (
-        await wait_until_unused(fleet, ids, quiet_seconds=_IDLE_SECONDS, max_seconds=_MAX_DRAIN_SECONDS)
-        or saving
-    ):
+    idle = _IDLE_SECONDS if run.request.stop else _IDLE_SECONDS_WITHOUT_STOP
+    # Waiting for clients must not use up a short --timeout.
+    limit = min(_MAX_DRAIN_SECONDS + idle, run.deadline.remaining() / 2)
+    if await wait_until_unused(fleet, ids, quiet_seconds=idle, max_seconds=limit) or saving:
         # A retiring replica may have been promoted during the wait, so check again.
         look = await _look_and_check(fleet, staying, leavers)
     quiet_seconds = _QUIET_SECONDS if any(view.kind == "valkey" for view in look.views.values()) else 0.0
@@ -82,9 +79,16 @@ async def retire(
     while True:
         reason = next((problem.message for problem in look.away.values()), None)
         reason = reason or _remaining_link(staying, ids, names, look.views)
-        if reason is None and now() - quiet_since >= quiet_seconds:
-            break
-        if reason is not None:
+        if reason is None and disks:
+            # Clients fail until these servers stop, so this does not wait for the quiet time.
+            await servers.empty_and_stop(disks)
+            ids = {name: ids[name] for name in ids if name not in run.members.away}
+            disks, start = {}, now()
+        elif reason is None:
+            if now() - quiet_since >= quiet_seconds:
+                break
+            await asyncio.sleep(POLL_SECONDS)
+        else:
             if now() - start >= _RETIRE_SECONDS:
                 elapsed = duration(_RETIRE_SECONDS)
                 message = f"{reason.removesuffix('.')}, {elapsed} after all nodes were told to forget the "
@@ -98,11 +102,8 @@ async def retire(
             ids |= new_ids
             names |= {new_id: name for name, new_id in new_ids.items()}
             quiet_since = now()
-        await asyncio.sleep(POLL_SECONDS)
+            await asyncio.sleep(FAST_POLL_SECONDS if new_ids else POLL_SECONDS)
         look = await look_at(fleet, (*staying, *ids))
-    writes = (write_disks.persist(fleet, disk, disk.commands_after_reset) for disk in disks.values())
-    for warnings in await asyncio.gather(*writes):
-        warn(warnings)
     return tuple(leaver.name for leaver in leavers)
 
 

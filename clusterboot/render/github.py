@@ -124,6 +124,8 @@ def _markdown(result: UpResult, errors: Sequence[Problem], max_rows: int, diagra
         lines[0] = f"### Cluster{name}: dry run (now {state})"
         lines.append(f"- missing: {words.count_steps(result.plan.steps)}")
     lines += [f"- {_escape_cell(line)}" for line in words.rebalance_lines(result)]
+    if advice := words.stop_advice(result):
+        lines.append(f"- {_escape_cell(advice, MAX_MESSAGE)}")
     groups = group_problems(errors)
     lines += [f"- {_escape_cell(group.text, MAX_MESSAGE)}" for group in groups[:max_rows]]
     lines += _omitted_note(groups, max_rows, "error")

@@ -50,6 +50,8 @@ _EMPTY_RESULT: Mapping[str, Document] = {
         "boost": None,
         "moved": {"slots": 0, "keys": 0, "seconds": 0.0},
         "retired": [],
+        "stopped": [],
+        "still_running": [],
         "seconds": 0.0,
     },
     "status": {"ready": False, "mesh": False, "reasons": [], "nodes": []},
@@ -121,6 +123,8 @@ def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | 
         "boost": _fields(boost, "used", "settings", "nodes", "restored", "reason") if boost else None,
         "moved": {**_fields(moved, "slots", "keys"), "seconds": round(moved.seconds, 3)},
         "retired": list(result.retired),
+        "stopped": list(result.stops.stopped),
+        "still_running": list(result.stops.running),
         "seconds": round(result.seconds, 3),
     }
     if result.dry_run:
@@ -132,6 +136,7 @@ def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | 
         ]
         balanced = result.balanced and result.balanced._asdict()
         fields |= {"dry_run": True, "plan": _plan(result), "transfers": moves, "balanced": balanced}
+        fields["stops"] = [{"node": name, "command": line} for name, line in result.stops.due.items()]
         fields["after"] = result.forecast and _after(result.forecast)
     return _document("up", errors, result.warnings, status, **fields)
 

@@ -108,9 +108,9 @@ class Page:
         self.has_headline, self._details_start = True, len(self.parts)
         self.line()
 
-    def set_last_line(self, *parts: Part) -> None:
-        """Set a line that is always printed last and never wraps."""
-        self._last_line = ["", _Paragraph(self.text(*parts), None)]
+    def set_last_line(self, *parts: Part, hang: int | None = None) -> None:
+        """Set a line that is always printed last. It wraps only if `hang` is given."""
+        self._last_line = ["", _Paragraph(self.text(*parts), hang)]
 
     def table(self, *columns: Column, indent: int = 2) -> None:
         """Add a table, omitting columns whose cells are all empty."""

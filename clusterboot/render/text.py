@@ -51,9 +51,14 @@ def up(page: Page, result: results.UpResult, *, verbose: bool = False, connect: 
     page.has_headline = True
     if result.dry_run:
         _add_dry_run(page, result)
+        for name, line in result.stops.due.items():
+            page.line(f"  stop {sanitize(name, MAX_MESSAGE)} with:")
+            page.line((f"    {sanitize(line, MAX_MESSAGE)}", DIM), hang=6)
     else:
         _add_outcome(page, result, verbose=verbose)
-    if connect is not None:
+    if advice := words.stop_advice(result):
+        page.set_last_line(("  → ", DIM), (advice, WARN), hang=4)
+    elif connect is not None:
         page.set_last_line(("  → ", DIM), connect)
 
 
@@ -108,6 +113,8 @@ def _add_dry_run(page: Page, result: results.UpResult) -> None:
         shape += tables.version_suffix(result.nodes)
         unknown = any(warning.kind is Kind.LOAD_UNKNOWN for warning in result.warnings)
         nothing = "whether slots would move is not known" if unknown else "nothing to do"
+        if result.stops.due:
+            nothing = f"{count_of(len(result.stops.due), 'retired server')} would be stopped"
         page.line(head, f": {shape}; {finished if result.open_slots else nothing}")
         if result.balanced is not None and len(result.topology.nodes) <= tables.MAX_NODES:
             page.start_details()

@@ -190,7 +190,8 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
     from clusterboot.diagnosis.verdict import served_suffix
     from clusterboot.plan.steps import TakeOver
 
-    moved = result.moved
+    moved, stops = result.moved, result.stops
+    all_stopped = {*stops.stopped} == {*result.retired}
     takeovers = [done.step for done in result.steps if isinstance(done.step, TakeOver)]
     if pairs := [f"{step.node} took over from {step.peer}" for step in takeovers]:
         yield f"{join_names(pairs, _MAX_RETIRED)}{served_suffix(result.verdict.served)}"
@@ -202,8 +203,18 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
         # --take-over removes nodes that have no entry under 'retire'.
         listed = [entry for entry in result.topology.retire if entry.line and entry.name in result.retired]
         entries = "its entry" if len(listed) == 1 else "their entries"
-        more = f"; you can now delete {entries} under 'retire'" if listed else ""
-        yield f"{retired} retired{more}"
+        more = f"; you can now delete {entries} under 'retire'" if listed and not stops.due else ""
+        yield f"{retired} retired{' and stopped' if all_stopped else ''}{more}"
+    if stops.stopped and not all_stopped:
+        yield f"{join_names(stops.stopped, _MAX_RETIRED)} stopped"
+
+
+def stop_advice(result: UpResult) -> str:
+    """Return the advice to stop the retired servers that no stop command covers, if there are any."""
+    names = [name for name in result.stops.running if name not in result.stops.due]
+    servers = "this server" if len(names) == 1 else "these servers"
+    reason = "While a retired server runs, its clients get CLUSTERDOWN and its subscribers get no messages"
+    return f"stop {servers} now: {join_names(names, len(names))}. {reason}" if names else ""
 
 
 def is_routine(warning: Problem) -> bool:

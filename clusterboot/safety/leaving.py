@@ -6,7 +6,7 @@ interrupted run). It may also have left already, which is fine: a topology may k
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from clusterboot.base.causes import Cause
@@ -42,12 +42,17 @@ class Leaving(NamedTuple):
     """All retiring members, plus warnings about entries that match no node.
 
     `refusals` block every run. The problems in `removal_refusals` block only runs that remove members.
+
+    Two fields name entries with a server that is not a member. Those in `empty` are as a reset leaves them,
+    with a new ID. Those in `occupied` are in use, or cannot be checked.
     """
 
     leavers: tuple[Leaver, ...] = ()
     refusals: tuple[Problem, ...] = ()
     removal_refusals: tuple[Problem, ...] = ()
     warnings: tuple[Problem, ...] = ()
+    empty: tuple[str, ...] = ()
+    occupied: tuple[str, ...] = ()
 
     def extend(self, topology: Topology) -> Topology:
         """Return `topology` plus the retiring members that take part until they are drained."""
@@ -112,7 +117,32 @@ def find_leaving(
             if node_id not in backed_up:
                 refusals += _lost_slots_refusals(entry.name, node_id, lines, answering)
     flagged = tuple(_flag_orphans(leavers, views, retiring))
-    return Leaving(flagged, tuple(refusals), tuple(maybe_alive), tuple(warnings))
+    known = {leaver.name for leaver in leavers if leaver.node}
+    others = [name for name in retiring if name not in known]
+    empty = tuple(
+        name for name in others if retiring.only([name]).fresh and retiring[name].id not in views.name_by_id
+    )
+    others += [name for name, problem in away.items() if problem.cause not in Cause.UNREACHABLE]
+    occupied = tuple(name for name in others if name not in empty)
+    return Leaving(flagged, tuple(refusals), tuple(maybe_alive), tuple(warnings), empty, occupied)
+
+
+def addressed_entries(topology: Topology) -> list[Node]:
+    """Return a node for every `retire` entry that has an address."""
+    return [entry.node._replace(name=entry.name) for entry in topology.retire if entry.node]
+
+
+def shared_command_refusals(
+    argv: Callable[[Node], Sequence[str]], retiring: Iterable[Node], staying: Sequence[Node]
+) -> Iterator[Problem]:
+    """Refuse a stop command that is the same for a retiring node and for one that stays."""
+    names = {tuple(argv(node)): node.name for node in reversed(staying)}
+    for node in retiring:
+        if other := names.get(tuple(argv(node))):
+            message = f"the stop command for {node.name} would also stop {other}, which stays in the cluster."
+            hint = "identify the server in the command with {name}, or with both {host} and {port}"
+            yield refusal("usage", message, node.name, other, hint, exit=Exit.USAGE)
+            return
 
 
 def _member_views(views: Views, retiring: Views) -> Views:

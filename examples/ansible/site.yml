@@ -11,6 +11,7 @@
     # With --check, nothing is started or changed, so clusterboot cannot plan the steps after that.
     can_plan: "{{ not (ansible_check_mode and new_hosts) }}"
     dry_run: "{{ ['--dry-run'] if ansible_check_mode else [] }}"
+    inventories: "{{ ansible_inventory_sources | map('regex_replace', '^', '--inventory=') | list }}"
   tasks:
     - name: Require a password
       ansible.builtin.assert:
@@ -38,7 +39,9 @@
       ansible.builtin.import_tasks: tasks/clusterboot.yml
       vars:
         subcommand: up
-        arguments: "{{ ['--rebalance'] + (dry_run or ['--wait', '30']) }}"
+        arguments: "{{ ['--rebalance'] + (dry_run or ['--wait', '30'])
+                       + ['--', 'ansible-playbook', playbook_dir + '/stop.yml', '--limit={name}']
+                       + ['--extra-vars=drained=true'] + inventories }}"
         # The restarts below may raise maxmemory.
         tolerated: "{{ ['writes-refused'] if outdated_hosts else [] }}"
       when: can_plan | bool
@@ -53,18 +56,10 @@
         subcommand: roll
         arguments: "{{ dry_run + outdated_hosts | map('regex_replace', '^', '--node=') | list
                        + ['--', 'ansible-playbook', playbook_dir + '/restart.yml', '--limit={name}']
-                       + ansible_inventory_sources | map('regex_replace', '^', '--inventory=') | list }}"
+                       + inventories }}"
         tolerated: "{{ ['not-as-written'] if ansible_check_mode else [] }}"
       when: can_plan | bool and outdated_hosts | length > 0
 
+# This also disables the service of a server that was down, for which clusterboot runs no command.
 - name: Servers that have left the cluster
-  hosts: redis_leaving
-  gather_facts: false
-  ignore_unreachable: true  # a dead machine can leave too
-  tasks:
-    - name: Stop them
-      ansible.builtin.import_tasks: tasks/stop.yml
-      become: "{{ redis_systemd }}"
-      vars: {permanently: true}
-      # The play above may have failed, or --limit may have skipped it.
-      when: groups.redis | map('extract', hostvars) | selectattr('drained', 'defined') | list | length > 0
+  ansible.builtin.import_playbook: stop.yml

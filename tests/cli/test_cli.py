@@ -339,7 +339,8 @@ def test_without_a_command_the_help_is_shown_and_the_status_is_2() -> None:
 @pytest.mark.parametrize(
     ("command", "arguments"),
     [
-        *((command, "[OPTIONS] [TOPOLOGY]") for command in ("plan", "up", "down")),
+        *((command, "[OPTIONS] [TOPOLOGY]") for command in ("plan", "down")),
+        ("up", "[OPTIONS] [TOPOLOGY] [-- STOP_COMMAND [ARGS]...]"),
         ("status", "[OPTIONS] [TOPOLOGY|HOST:PORT]"),
         ("backup", "[OPTIONS] TOPOLOGY DIR"),
         ("restore", "[OPTIONS] SOURCE... TOPOLOGY"),

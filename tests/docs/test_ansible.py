@@ -148,7 +148,8 @@ def test_only_outdated_servers_restart_and_a_host_is_drained_before_it_stops(exa
     assert re.search(r"TASK \[clusterboot up\].*\nchanged", checked), checked
     assert (example.processes(), files()) == (before, written)
 
-    example.play()
+    last_play = example.play().partition("PLAY [Servers that have left")[2]
+    assert "ok: [redis2]" in last_play, "the stop command has stopped it before"
     after, nodes = example.processes(), example.nodes("settings-differ")  # only redis1 has 2gb
     assert after.keys() == nodes.keys() == before.keys() - {"redis2", f"redis{leaving}"}
     assert [name for name in after if after[name] != before[name]] == ["redis1"]

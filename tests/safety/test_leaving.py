@@ -198,7 +198,7 @@ def test_a_forgotten_member_that_still_serves_takes_part_until_it_is_drained() -
     assert not leaver.alive
     assert leaver.node is not None
     world["x"].knows = set()
-    assert leaving_of(world, at(), "x") == Leaving()
+    assert leaving_of(world, at(), "x") == Leaving(empty=("old",))
 
 
 def test_a_member_without_slots_that_some_have_forgotten_is_only_forgotten() -> None:
@@ -217,7 +217,7 @@ def test_another_node_at_the_address_of_a_lost_member_does_not_leave() -> None:
     world = gone(slots=NO_SLOTS)
     world.add(Server("y", port=7004))
     leaving = leaving_of(world, at(), "y")
-    assert leaving == Leaving((Leaver("old", world["x"].id, None, alive=False),), ())
+    assert leaving == Leaving((Leaver("old", world["x"].id, None, alive=False),), empty=("old",))
     # The ID identifies the node.
     leaving = leaving_of(world, at(node_id=world["x"].id), "y")
     assert [leaver.id for leaver in leaving.leavers] == [world["x"].id]

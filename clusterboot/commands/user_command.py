@@ -1,0 +1,86 @@
+"""The user's command that restarts or stops one server: its placeholders, and how it is run."""
+
+from __future__ import annotations
+
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Sequence
+from math import inf
+
+from clusterboot.errors import usage_error
+from clusterboot.topology import Node
+from clusterboot.wire.ask import poll_while
+
+_PLACEHOLDERS = ("host", "port", "name", "zone")
+# A word in braces, other than a shell's ${word}, curl's %{word} or a template's {{word}}.
+_BRACED_WORD = re.compile(r"(?<![$%{])\{( ?[A-Za-z_]{1,12} ?)\}")
+_TERMINATE_SECONDS = 0.2
+# Runs a command and exits with its status. If a signal killed it, the status is 128 + n, as in a shell.
+_WRAPPER_SCRIPT = """
+import signal, subprocess, sys
+try:
+    command = subprocess.Popen(sys.argv[1:])
+    signal.signal(signal.SIGTERM, lambda *_: command.terminate())
+    status = command.wait()
+except OSError as failed:
+    sys.exit(f"{sys.argv[1]}: {failed.strerror}")
+sys.exit(status if status >= 0 else 128 - status)
+"""
+
+
+def check_placeholders(command: Sequence[str], fields: Sequence[str] = _PLACEHOLDERS) -> None:
+    """Raise UsageError for a word in braces that is not one of these placeholders."""
+    for word in _BRACED_WORD.findall(" ".join(command)):
+        meant = [field for field in fields if sorted(field) == sorted(word.strip().lower())]
+        if word not in fields:
+            *others, last = (f"{{{field}}}" for field in fields)
+            hint = f"did you mean {{{meant[0]}}}?" if meant else f"use {', '.join(others)} or {last}"
+            raise usage_error(f"{{{word}}} in the command is not a placeholder.", hint)
+
+
+async def run_command(
+    argv: Sequence[str], seconds: float = inf, *, descriptors: Sequence[int] = ()
+) -> int | None:
+    """Run a command, and return its exit status. After `seconds`, terminate it and return None.
+
+    If this coroutine is canceled, the command continues in the background.
+    """
+    process = _start_command(argv, descriptors)
+
+    async def running() -> bool:
+        return process.poll() is None
+
+    if await poll_while(running, seconds):
+        process.terminate()
+        await poll_while(running, _TERMINATE_SECONDS)
+        return None
+    return process.returncode
+
+
+def _start_command(argv: Sequence[str], descriptors: Sequence[int]) -> subprocess.Popen[bytes]:
+    """Start the user's command, and make it ignore Ctrl-C.
+
+    An interrupted command could leave the server stopped or half installed. The command does not get stdout,
+    which is for clusterboot's result, or stdin, which a calling script may be reading in a loop.
+
+    A wrapper process keeps `descriptors` open while the command runs. The command cannot do that itself,
+    because ssh and sudo close descriptors, and a newly started server must not inherit them.
+    """
+    signums = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
+    handlers = {signum: signal.signal(signum, signal.SIG_IGN) for signum in signums}
+    try:
+        wrapper = (sys.executable, "-I", "-S", "-c", _WRAPPER_SCRIPT)
+        return subprocess.Popen([*wrapper, *argv], stdin=subprocess.DEVNULL, stdout=2, pass_fds=descriptors)
+    finally:
+        for signum, handler in handlers.items():
+            signal.signal(signum, handler)
+
+
+def fill_placeholders(command: Sequence[str], node: Node) -> list[str]:
+    """Fill in the command's placeholders for a node. Other braces, as in docker's --format, are kept."""
+    argv = list(command)
+    for field in _PLACEHOLDERS:
+        argv = [word.replace(f"{{{field}}}", str(getattr(node, field) or "")) for word in argv]
+    return argv
