@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from clusterboot.results import RecordAddedKeys, SaveValue
 
@@ -15,8 +15,20 @@ if TYPE_CHECKING:
     from clusterboot.errors import Problem
     from clusterboot.events import Reporter
     from clusterboot.nodes.borrowed import Settings
-    from clusterboot.topology import Topology
+    from clusterboot.topology import Node, Topology
     from clusterboot.wire.ask import Asker
+
+
+class StopCommand(NamedTuple):
+    """The user's command that stops a retired server.
+
+    `argv` returns its words for a node, and `shown` the same as a line without passwords. `run` runs such
+    words for at most the given seconds, and returns the exit status, or None if the time ran out.
+    """
+
+    argv: Callable[[Node], Sequence[str]]
+    shown: Callable[[Node], str]
+    run: Callable[[Sequence[str], float], Awaitable[int | None]]
 
 
 @dataclass(frozen=True)
@@ -49,3 +61,4 @@ class UpRequest:
     record_added: RecordAddedKeys | None = None
     recorded_settings: Mapping[str, Settings] = field(default_factory=dict)
     lock: Lock | None = None
+    stop: StopCommand | None = None

@@ -61,7 +61,9 @@ from clusterboot.rebalance.permissions import needed_permissions
 from clusterboot.rebalance.remaining_work import describe_stage, slot_count, unfinished_problem
 from clusterboot.rebalance.retire import retire
 from clusterboot.rebalance.role_changes import fail_over, move_replicas
+from clusterboot.rebalance.stop_servers import RetiredServers
 from clusterboot.rebalance.take_over import TakeoverStage
+from clusterboot.results import StopReport
 from clusterboot.safety import preflight
 from clusterboot.safety.preflight import away_node_ids, know_only_members
 from clusterboot.wire.replies import Command
@@ -88,6 +90,7 @@ class Rebalance(NoRebalance):
         self._mover = Mover(run.fleet, self._report, run.request.save_value, run.request.record_added)
         self._failed_stages = 0
         self._disk_update = DiskUpdate(run)
+        self._retired_servers = RetiredServers(run)
         # Both have each node's count of keys that clients cannot reach. `_unserved` is set if the keys were
         # counted at the first look. `_unserved_task` is set while they are counted in the background.
         self._unserved: Mapping[str, int] | None = None
@@ -139,6 +142,7 @@ class Rebalance(NoRebalance):
         keys. If a killed run was detaching a replica, that step is finished before any node joins.
         """
         self._disk_update.note_keys(goal.views)
+        self._retired_servers.check_command()
         if _takeover_steps(goal):
             return self._take_over
         if self._begun and any(was_interrupted(step, goal.views) for step in _detach_steps(*goal.stages[:1])):
@@ -179,6 +183,7 @@ class Rebalance(NoRebalance):
     async def measure(self, goal: Goal) -> Goal:
         """Work out which slots move and how, and return the updated goal. Raises if a move is not allowed."""
         run = self._run
+        self._retired_servers.check_command()
         if _takeover_steps(goal):
             return goal  # the next stages are not known yet
         if run.dry_run:
@@ -272,7 +277,11 @@ class Rebalance(NoRebalance):
             raise error_from(dict.fromkeys(stuck.values()))
         if self._disk_update.due and not _move_steps(chain(*goal.stages)):
             return self._disk_update
-        return self._run_stage if goal.stages else None
+        return self._run_stage if goal.stages else self._retired_servers.next_work()
+
+    def stops(self) -> StopReport:
+        """Return the state of the retired nodes' servers."""
+        return self._retired_servers.report()
 
     async def _run_stage(self, goal: Goal) -> Goal:
         """Run the next stage of `goal`, and return the goal after a new look at all nodes.
@@ -334,8 +343,7 @@ class Rebalance(NoRebalance):
         elif isinstance(first, MoveSlots):
             await self._move(_move_steps(stage), views)
         else:
-            staying = run.members.listed.names
-            names = await retire(run.fleet, run.actor, staying, run.members.leaving.leavers, run.warn)
+            names = await retire(run, self._retired_servers)
             self.retired += tuple(name for name in names if name not in self.retired)
 
     def _report_waiting(self, reason: str) -> None:
