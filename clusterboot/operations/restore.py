@@ -2,7 +2,7 @@
 
     look     at the target cluster: all slots must be served, none may be moving, and its server versions
              must be able to read the sources' data
-    check    the sources: first the file checksums, then the keys. A local server loads one file at a time
+    check    the sources: first the file checksums, then the keys. Local servers load the files
     refuse   anything that would stop the restore halfway, before making any change
     copy     the functions to all primaries, and each key to its slot's owner with DUMP and RESTORE
     confirm  that no primary has failed over, restarted or evicted keys, and that the replicas have caught up
@@ -32,8 +32,9 @@ from clusterboot.transfer.key_writer import KeyWriter
 from clusterboot.transfer.libraries import plan_libraries
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.live_source import live_source
+from clusterboot.transfer.local_memory import local_memory_refusal
 from clusterboot.transfer.rdb_files import RdbFile, verify_checksum, with_partial_hint
-from clusterboot.transfer.rdb_server import local_memory_refusal, rdb_server
+from clusterboot.transfer.rdb_server import rdb_servers
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import look_at_shards, refuse_moving_slots, replicas_of, slot_owners
 from clusterboot.transfer.source import FileSource, Source
@@ -103,6 +104,9 @@ class _Restore:
                 sources = [*live, *await self._file_sources(views, stack)]
                 inventory = await self._check_sources(sources, views)
                 views = await look_at_shards(session)  # reading the sources may have taken minutes
+                if not inventory.has_ample_memory(views):
+                    await inventory.measure_skipped_files()
+                    views = await look_at_shards(session)
                 await self._check_target(views)
                 raise_problems(inventory.memory_refusals(views))
                 functions = await plan_libraries(session, views, inventory.libraries, request.existing)
@@ -115,7 +119,7 @@ class _Restore:
                 session.begin_phase("copy", f"into {targets}", "loading the functions")
                 for name, commands in functions.items():
                     await ask_or_raise(session.fleet, name, *commands)
-                for source in reversed(sources):  # the local server still has the last file loaded
+                for source in reversed(sources):  # the file that was checked last is still loaded
                     session.activity = f"restoring {source.name}"
                     await writer.copy(source)
                 writer.report()
@@ -151,14 +155,16 @@ class _Restore:
         return sources, all_origins
 
     async def _file_sources(self, views: Views, stack: AsyncExitStack) -> list[Source]:
-        """Verify the files and return them as sources. Closing `stack` stops the server that loads them."""
+        """Verify the files and return them as sources. Closing `stack` stops the servers that load them."""
         session, files = self._session, self._request.files
         if not files:
             return []
         binary = target_checks.choose_server(self._request.binaries, files, views)
         raise_problems(map(local_memory_refusal, files))
-        server = await stack.enter_async_context(rdb_server(binary, self._request.on_exchange))
-        session.begin_phase("check", count_of(len(files), "checksum"), "reading the files")
+        servers = await stack.enter_async_context(
+            rdb_servers(binary, session.deadline, self._request.on_exchange)
+        )
+        session.begin_phase("check", count_of(len(files), "file"), "reading the files")
         for file in files:
             try:
                 for _ in verify_checksum(file):
@@ -167,7 +173,8 @@ class _Restore:
             except Refused as damaged:
                 others = [other for other in files if other != file]
                 raise Refused(with_partial_hint(damaged.problems[0], others)) from None
-        return [FileSource(session, file, server) for file in files]
+        await servers.preload(files)
+        return [FileSource(session, file, servers) for file in files]
 
     async def _check_sources(self, sources: Sequence[Source], views: Views) -> Inventory:
         session, request = self._session, self._request

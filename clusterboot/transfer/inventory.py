@@ -5,8 +5,10 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from math import ceil
+from typing import NamedTuple
 
 from clusterboot.base.command_lines import config_set_lines
+from clusterboot.base.slots import Slots
 from clusterboot.base.wording import megabytes, truncate_with_note
 from clusterboot.errors import NodeFailed, Problem, Refused, raise_problems, refusal, warning
 from clusterboot.keys.big_keys import MAX_SECONDS_PER_BYTE, current_timeout, measure_key
@@ -36,6 +38,15 @@ _HEADROOM_FACTOR = 1.1
 _BIG_KEY_BYTES = 2**20
 
 
+class _SkippedFile(NamedTuple):
+    """A file whose `keys` were not measured. They need at most `max_bytes` on the owners of its `slots`."""
+
+    slots: Slots
+    keys: int
+    max_bytes: int
+    max_key_bytes: int
+
+
 class Inventory:
     """The totals of all sources added so far.
 
@@ -50,8 +61,8 @@ class Inventory:
         self._views = views
         self._policy = policy
         self._dry_run = dry_run
-        self._measures_keys = dry_run or any(memory_and_limit(view)[1] for view in slot_owners(views))
-        self._asks_target = self._measures_keys and any(view.key_count for view in slot_owners(views))
+        needs_growth = dry_run or any(memory_and_limit(view)[1] for view in slot_owners(views))
+        self._asks_target = needs_growth and any(view.key_count for view in slot_owners(views))
         self._limits = limits
         self._max_value_bytes = min(min(limits[view.name].values()) for view in slot_owners(views))
         self.shards = self.keys = self.outdated = self.expired = self.existing = 0
@@ -60,6 +71,7 @@ class Inventory:
         self._sent_bytes: Counter[str] = Counter()
         self._largest_key: Counter[str] = Counter()
         self._key_hashes: dict[Source, set[int]] = {}
+        self._skipped: dict[Source, _SkippedFile] = {}
 
     async def add(self, source: Source, later: Sequence[Source], *, may_overlap: bool) -> None:
         """Add a source. Raises if anything forbids restoring it.
@@ -72,20 +84,47 @@ class Inventory:
         for origin in origins:
             await self._add_libraries(origin)
         lacking = target_checks.lacking_modules(views, origins)
-        size = sum(data_size(origin.view.info) for origin in origins)
-        if may_overlap or lacking or self._has_to_measure(source, size):
+        if self._dry_run or may_overlap or lacking or not await self._try_skipping(source, origins):
             await self._add_keys(source, origins, lacking, may_overlap=may_overlap)
         else:  # skip the scan, which takes a third of the run
             self.keys += sum(origin.view.key_count for origin in origins)
 
-    def _has_to_measure(self, source: Source, size: int) -> bool:
-        """Return whether individual keys have to be measured, for a source with `size` bytes of data."""
+    async def _try_skipping(self, source: Source, origins: Sequence[Origin]) -> bool:
+        """Return whether a source's keys need not be measured. A skipped file is recorded."""
         targets = slot_owners(self._views)
-        if isinstance(source, FileSource):
-            blocks_at = min(view.node_timeout for view in targets) / 2 / MAX_SECONDS_PER_BYTE
-            return self._measures_keys or size > min(blocks_at, self._max_value_bytes)
-        # Measuring means reading a live source twice, so skip it if all keys would easily fit on any primary.
-        return self._dry_run or any(free_memory(view) - backlog_headroom(view) < 2 * size for view in targets)
+        size = sum(data_size(origin.view.info) for origin in origins)
+        if not isinstance(source, FileSource):
+            # Measuring means reading a live source twice, so skip it if its keys easily fit on any primary.
+            return all(free_memory(view) - backlog_headroom(view) >= 2 * size for view in targets)
+        [origin], largest = origins, (await source.load()).max_key_bytes
+        blocks_at = min(view.node_timeout for view in targets) / 2 / MAX_SECONDS_PER_BYTE
+        if largest > min(blocks_at, self._max_value_bytes):
+            return False
+        keys = origin.view.key_count
+        self._skipped[source] = _SkippedFile(
+            origin.slots, keys, 2 * (size + keys * _SLOT_INDEX_BYTES), largest
+        )
+        if not self.has_ample_memory(self._views):
+            del self._skipped[source]
+        return source in self._skipped
+
+    def has_ample_memory(self, views: Views) -> bool:
+        """Return whether the skipped files fit, however unevenly their keys are spread over their slots."""
+        for view in slot_owners(views):
+            limit = memory_and_limit(view)[1]
+            if limit and (files := [file for file in self._skipped.values() if file.slots & view.me.slots]):
+                unmeasured = sum(file.max_bytes for file in files) + max(file.max_key_bytes for file in files)
+                if self.peak_memory(view) + backlog_headroom(view) + unmeasured > limit:
+                    return False
+        return True
+
+    async def measure_skipped_files(self) -> None:
+        """Measure the skipped files after all, because later files or clients have used up the margin."""
+        while self._skipped:
+            source, file = self._skipped.popitem()
+            self._session.begin_phase("check", source.name, f"reading {source.name}")
+            self.keys -= file.keys
+            await self._add_keys(source, await source.origins(), {}, may_overlap=False)
 
     async def _add_keys(
         self, source: Source, origins: Sequence[Origin], lacking: Mapping[str, str], *, may_overlap: bool

@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
+import re
 import shlex
 import stat
 from collections.abc import Iterator, Sequence
@@ -23,6 +24,9 @@ _MAX_MANIFEST_BYTES = 16 * 2**20
 _CHUNK_BYTES = 4 * 2**20
 # An RDB file ends with this byte, followed by an 8-byte checksum.
 _EOF_OPCODE, _TRAILER_BYTES = b"\xff", 9
+# The field "used-mem" is within the first _FIELDS_BYTES. It is a 32-bit integer, or a length and digits.
+_USED_MEMORY = re.compile(rb"\xfa\x08used-mem(?:\xc2(.{4})|[\x01-\x14](\d+))", re.DOTALL)
+_FIELDS_BYTES = 256
 RECOPY_HINT = "copy the backup here again, or use another backup"
 
 
@@ -176,6 +180,15 @@ def verify_checksum(file: RdbFile) -> Iterator[int]:
             yield len(chunk)
     if sha256.hexdigest() != file.shard.sha256:
         raise Refused(damage_refusal(file.path, "its SHA-256 checksum does not match the manifest"))
+
+
+def memory_when_saved(file: RdbFile) -> int | None:
+    """Return how many bytes of memory the server used when it wrote a file, if the file says so."""
+    with _open_regular_file(file.path) as stream:
+        field = _USED_MEMORY.search(stream.read(_FIELDS_BYTES))
+    if field is None:
+        return None
+    return int.from_bytes(field[1], "little") if field[1] else int(field[2])
 
 
 def damage_refusal(path: Path, reason: str) -> Problem:

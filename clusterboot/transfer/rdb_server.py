@@ -1,6 +1,6 @@
-"""A standalone server that loads RDB files, one at a time, so that their keys can be read with DUMP.
+"""Standalone servers that each load one RDB file, so that its keys can be read with DUMP.
 
-It listens only on a Unix socket in a private directory, and never saves. The guardian stops it and removes
+They listen only on Unix sockets in a private directory, and never save. The guardian stops them and removes
 that directory, no matter how clusterboot exits.
 """
 
@@ -9,13 +9,15 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
-from clusterboot.base.wording import megabytes, os_error_text
-from clusterboot.errors import ClusterbootError, Exit, NodeFailed, Problem, Refused, UsageError, refusal
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.wording import os_error_text
+from clusterboot.errors import ClusterbootError, Exit, NodeFailed, Problem, Refused, UsageError
 from clusterboot.local.binary import Binary
 from clusterboot.local.guardian_client import GuardianClient
 from clusterboot.local.launch import last_lines
@@ -23,8 +25,10 @@ from clusterboot.local.server import CONFIG, LOG
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, to_int
 from clusterboot.topology import Node, Topology
-from clusterboot.transfer.rdb_files import RdbFile, damage_refusal
-from clusterboot.wire.ask import INFO_PERSISTENCE, Asker, poll_while
+from clusterboot.transfer.local_memory import spare_memory
+from clusterboot.transfer.rdb_files import RdbFile, damage_refusal, memory_when_saved
+from clusterboot.transfer.session import run_all
+from clusterboot.wire.ask import Asker, poll_while
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.traffic import OnExchange
 
@@ -39,7 +43,8 @@ databases 1024
 """
 # A socket path is limited to 103 bytes on macOS, and to 107 on Linux.
 _MAX_PATH_BYTES = 103
-_POLL_SECONDS, _MAX_POLL_SECONDS = 0.01, 0.5
+# The more often a loading server is polled, the closer `max_key_bytes` is to the truth.
+_POLL_SECONDS = 0.01
 # Seconds to wait for the guardian to report that a server has exited.
 _EXIT_SECONDS = 1.0
 # Matches the counts in log lines such as "… keys loaded: 7, keys expired: 2, all fields expired hashes: 1."
@@ -50,57 +55,74 @@ _LOG_DAMAGE = re.compile(
     r"(?i)short read|checksum|CRC error|corrupt|RDB (reading|error)|unknown RDB|signature"
 )
 _LOG_NO_MODULE = re.compile(r"(?i)The RDB file contains .*module.*")
-# Once loaded, the keys use at least this many times the size of the RDB file in memory.
-_MEMORY_PER_FILE_BYTE = 1.5
+# Files stay loaded together only within this share of the free memory. The rest is left to other processes,
+# which may include the target's primaries and replicas.
+_MEMORY_SHARE = 0.2
+# Max servers that run, and that load, at one time; and the memory that a server needs besides `used_memory`.
+_MAX_SERVERS, _MAX_LOADING, _PROCESS_BYTES = 32, 4, 8 * 2**20
 
 
 class LoadedFile(NamedTuple):
     """A loaded RDB file. `fleet` queries its server. `keys` counts all keys in the file, even if expired."""
 
-    file: RdbFile
     fleet: Asker
     view: View
     keys: int
+    max_key_bytes: int
+
+
+def max_key_bytes(samples: Iterable[tuple[int, int]]) -> int:
+    """Return a size that no key exceeds, given a server's key count and data bytes while it loaded a file.
+
+    The last sample is from after the load. Keys load one by one, so the key after the first N is built
+    between the last sample with fewer than N keys and the first with more. It cannot be larger than the
+    growth between the two. Fewer samples only make the result larger.
+    """
+    growth = start = last_keys = last_size = 0
+    for keys, size in samples:
+        growth, start = max(growth, size - start), min(start, size)
+        if keys > last_keys:
+            growth, start = max(growth, size - last_size), min(last_size, size)
+        last_keys, last_size = keys, size
+    # A sample may include a buffer or an expired key, which hides that much growth once it is freed.
+    return 2 * growth
 
 
 class RdbServer:
-    """Runs `binary` on one RDB file after another."""
+    """Runs `binary` on one RDB file. `number` identifies the server to the guardian, in place of a port."""
 
-    def __init__(
-        self, binary: Binary, guardian: GuardianClient, on_exchange: OnExchange | None, stack: ExitStack
-    ) -> None:
+    def __init__(self, file: RdbFile, number: int, binary: Binary, guardian: GuardianClient) -> None:
+        self._file = file
+        self._number = number
         self._binary = binary
         self._guardian = guardian
-        self._on_exchange = on_exchange
-        self._stack = stack
-        self._server_number = 0  # also identifies the current server to the guardian, in place of a port
-        self._loaded: LoadedFile | None = None
+        self._directory = guardian.directory / str(number)
         self._fleet: Fleet | None = None
-        self._path = Path()
-        self.name = ""
+        self.name = f"the server for {file.path}"
+        self.loaded: LoadedFile | None = None
+        self.used_memory = 0
 
-    @property
-    def _directory(self) -> Path:
-        return self._guardian.directory / str(self._server_number)
-
-    async def load(self, file: RdbFile, progress: Callable[[int], object]) -> LoadedFile:
-        """Load a file in place of the previous one. `progress` is called with the bytes read so far."""
-        if self._loaded is not None and self._loaded.file == file:
-            return self._loaded
-        await self.stop()
-        self._path, self.name = file.path, f"the server for {file.path}"
-        topology = Topology((Node(self.name, self._start(), 0),))  # it needs no user or password
-        fleet = self._fleet = Fleet(topology, lambda node: (None, None), on_exchange=self._on_exchange)
+    async def load(
+        self, stack: ExitStack, on_exchange: OnExchange | None, progress: Callable[[int], object]
+    ) -> LoadedFile:
+        """Start the server and wait for its keys. `progress` is called with the bytes read so far."""
+        file = self._file
+        topology = Topology((Node(self.name, self._start(stack), 0),))  # it needs no user or password
+        fleet = self._fleet = Fleet(topology, lambda node: (None, None), on_exchange=on_exchange)
         fields: dict[str, str] = {}
-        pause = _POLL_SECONDS
+        samples = []
         while fields.get("loading") != "0":
-            await asyncio.sleep(pause := min(1.2 * pause, _MAX_POLL_SECONDS))
+            await asyncio.sleep(_POLL_SECONDS)
             if not await self._is_running():
                 raise self.exit_error()
             with suppress(NodeFailed):  # it is not listening yet, or is busy with a big key
-                fields = parse_fields(*await fleet.ask(self.name, INFO_PERSISTENCE))
+                [reply] = await fleet.ask(self.name, ("INFO",))
+                fields, (info, databases) = parse_fields(reply), parse_info(reply)
+                self.used_memory = to_int(fields.get("used_memory", ""))
+                # The overhead has the table of all keys, which is allocated in one piece, like a big key.
+                size = self.used_memory - to_int(fields.get("used_memory_overhead", ""))
+                samples.append((sum(databases.values()), size))
                 progress(to_int(fields.get("loading_loaded_bytes", "")))
-        info, databases = parse_info(*await fleet.ask(self.name, ("INFO",)))
         view = View(self.name, "", (), info, databases=databases)
         log = self._read_log()
         if not file.is_unchanged:
@@ -110,36 +132,35 @@ class RdbServer:
             hint += "'appendonly'"
             raise self._load_error("it started without loading the file", hint)
         in_file = sum(map(int, _LOG_KEY_COUNTS.findall(log)))
-        self._loaded = LoadedFile(file, fleet, view, max(view.key_count, in_file))
-        return self._loaded
+        self.loaded = LoadedFile(fleet, view, max(view.key_count, in_file), max_key_bytes(samples))
+        return self.loaded
 
-    def _start(self) -> str:
+    def _start(self, stack: ExitStack) -> str:
         """Start a server with the file, and return the path of its socket."""
-        self._server_number += 1
         with _explain_tmpdir_errors():
             self._directory.mkdir(0o700)
             (self._directory / CONFIG).write_text(_CONFIGURATION)
-            (self._directory / _RDB).symlink_to(self._path.absolute())
-        self._guardian.send("start", self._server_number)
+            (self._directory / _RDB).symlink_to(self._file.path.absolute())
+        self._guardian.send("start", self._number)
         if len(os.fsencode(path := self._directory / _SOCKET)) <= _MAX_PATH_BYTES:
             return str(path)
         descriptor = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
-        self._stack.callback(os.close, descriptor)
+        stack.callback(os.close, descriptor)
         return f"/proc/self/fd/{descriptor}/{_SOCKET}"
 
     async def _is_running(self) -> bool:
         self._guardian.poll()
-        if pid := self._guardian.pids.get(self._server_number):
+        if pid := self._guardian.pids.get(self._number):
             _raise_oom_score(pid)
-        return self._server_number not in self._guardian.server_exits
+        return self._number not in self._guardian.server_exits
 
     async def stop(self) -> None:
         """Stop the server, and wait until its memory is free."""
         if self._fleet is not None:
             await self._fleet.close()
-            self._guardian.send("stop", self._server_number)
+            self._guardian.send("stop", self._number)
             await poll_while(self._is_running, pause=_POLL_SECONDS)
-        self._fleet = self._loaded = None
+        self._fleet = self.loaded = None
 
     async def has_exited(self) -> bool:
         """Return whether the server has exited. Call this after it has failed to answer."""
@@ -147,13 +168,13 @@ class RdbServer:
 
     def exit_error(self) -> ClusterbootError:
         """Return an error that explains why the server exited."""
-        status, log, path = self._guardian.server_exits[self._server_number], self._read_log(), self._path
+        status, log, path = self._guardian.server_exits[self._number], self._read_log(), self._file.path
         reason = last_lines(log) or f"it exited with status {status}"
         hint = "choose another server with --server"
         if module := _LOG_NO_MODULE.search(log):
             reason = last_lines(module[0])
             hint = "set --server to a script that starts the server with that module"
-        elif self._loaded is None and (damage := next(filter(_LOG_DAMAGE.search, log.splitlines()), None)):
+        elif self.loaded is None and (damage := next(filter(_LOG_DAMAGE.search, log.splitlines()), None)):
             return Refused(damage_refusal(path, f'{self._binary.title} reports "{last_lines(damage)}"'))
         elif status < 0:
             reason = f"it was killed by signal {-status}"
@@ -161,13 +182,71 @@ class RdbServer:
         return self._load_error(reason, hint)
 
     def _load_error(self, reason: str, hint: str) -> UsageError:
-        message = f"{self._binary.title} cannot read {self._path}: {reason}."
+        message = f"{self._binary.title} cannot read {self._file.path}: {reason}."
         return UsageError(Problem("backup-not-loaded", message, hint=hint, exit=Exit.USAGE))
 
     def _read_log(self) -> str:
         with suppress(OSError):
             return (self._directory / LOG).read_text(errors="replace")
         return ""
+
+
+class RdbServers:
+    """The `running` servers: one for each file if memory is ample, otherwise one at a time."""
+
+    def __init__(
+        self, binary: Binary, deadline: Deadline, on_exchange: OnExchange | None, stack: ExitStack
+    ) -> None:
+        with _explain_tmpdir_errors():
+            self._guardian = GuardianClient(binary.path)
+        stack.callback(self._guardian.close)
+        self._binary = binary
+        self._deadline = deadline
+        self._on_exchange = on_exchange
+        self._stack = stack
+        self._started = 0
+        self.running: dict[RdbFile, RdbServer] = {}
+
+    async def preload(self, files: Sequence[RdbFile]) -> None:
+        """Load all files in parallel if they easily fit in memory, so that none has to be loaded twice."""
+        budget = _MEMORY_SHARE * spare_memory() - len(files) * _PROCESS_BYTES
+        expected = sum(memory_when_saved(file) or inf for file in files)
+        if expected > budget or not 1 < len(files) <= _MAX_SERVERS:
+            return
+        waiting = iter(dict.fromkeys(files))
+
+        async def worker() -> None:
+            for file in waiting:
+                await self._load(file, budget)
+
+        try:
+            await run_all(worker() for _ in range(_MAX_LOADING))
+        except (MemoryError, UsageError):
+            await self.stop()  # one server at a time may still work, and reports its error if not
+
+    async def load(self, file: RdbFile) -> LoadedFile:
+        """Return a loaded file. If it is not loaded yet, it takes the place of the previous one."""
+        if (server := self.running.get(file)) and server.loaded:
+            return server.loaded
+        await self.stop()
+        return await self._load(file, inf)
+
+    async def _load(self, file: RdbFile, budget: float) -> LoadedFile:
+        self._started += 1
+        server = self.running[file] = RdbServer(file, self._started, self._binary, self._guardian)
+
+        def progress(size: int) -> None:
+            self._deadline.note_progress(size, key=server)
+            # Keys may need more memory here than where they were saved, because settings decide the encoding.
+            if sum(other.used_memory for other in self.running.values()) > budget:
+                raise MemoryError
+
+        return await server.load(self._stack, self._on_exchange, progress)
+
+    async def stop(self) -> None:
+        """Stop all servers, and wait until their memory is free."""
+        await run_all(server.stop() for server in self.running.values())
+        self.running.clear()
 
 
 def _raise_oom_score(pid: int) -> None:
@@ -177,32 +256,20 @@ def _raise_oom_score(pid: int) -> None:
 
 
 @asynccontextmanager
-async def rdb_server(binary: Binary, on_exchange: OnExchange | None) -> AsyncIterator[RdbServer]:
-    """Yield a server with no file loaded. If the block fails because the server exited, explain the exit."""
+async def rdb_servers(
+    binary: Binary, deadline: Deadline, on_exchange: OnExchange | None
+) -> AsyncIterator[RdbServers]:
+    """Yield the servers, with no file loaded. If the block fails because one has exited, explain the exit."""
     with ExitStack() as stack:
-        with _explain_tmpdir_errors():
-            guardian = GuardianClient(binary.path)
-        stack.callback(guardian.close)
-        server = RdbServer(binary, guardian, on_exchange, stack)
+        servers = RdbServers(binary, deadline, on_exchange, stack)
         try:
-            yield server
+            yield servers
         except NodeFailed as failed:
-            if failed.problems[0].node == server.name and await server.has_exited():
-                raise server.exit_error() from failed
+            for server in servers.running.values():
+                if failed.problems[0].node == server.name and await server.has_exited():
+                    raise server.exit_error() from failed
             raise
-        await server.stop()
-
-
-def local_memory_refusal(file: RdbFile) -> Problem | None:
-    """Return a refusal if this machine clearly has too little free memory to load a file (Linux only)."""
-    with suppress(OSError):
-        fields = parse_fields(Path("/proc/meminfo").read_text())
-        available = 1024 * to_int(fields.get("MemAvailable", "").strip(" kB"))
-        if 0 < available < (needed := _MEMORY_PER_FILE_BYTE * file.size):
-            message = f"reading {file.path} needs at least {megabytes(needed)} of memory on this machine, "
-            message += f"but only {megabytes(available)} is free."
-            return refusal("too-little-memory", message, hint="run the command on a machine with more memory")
-    return None
+        await servers.stop()
 
 
 @contextmanager

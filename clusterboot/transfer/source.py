@@ -7,7 +7,7 @@ from typing import NamedTuple, Protocol
 from clusterboot.nodes.views import Views
 from clusterboot.transfer.batches import BatchHandler, Origin, Scan
 from clusterboot.transfer.rdb_files import RdbFile
-from clusterboot.transfer.rdb_server import LoadedFile, RdbServer
+from clusterboot.transfer.rdb_server import LoadedFile, RdbServers
 from clusterboot.transfer.session import Session
 
 
@@ -37,24 +37,23 @@ class Source(Protocol):
 class FileSource:
     """An RDB file, which a local server loads on demand."""
 
-    def __init__(self, session: Session, file: RdbFile, server: RdbServer) -> None:
+    def __init__(self, session: Session, file: RdbFile, servers: RdbServers) -> None:
         self.name = str(file.path)
         self._session = session
         self._file = file
-        self._server = server
+        self._servers = servers
 
     async def origins(self) -> list[Origin]:
         """Return the local server, with the file loaded."""
-        loaded = await self._load()
+        loaded = await self.load()
         return [Origin(self.name, loaded.fleet, loaded.view, self._file.slots)]
 
     async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
         """Call `handle` for each batch of keys in the file's slots."""
         scan = Scan(*await self.origins())
         await scan.run(self._session, target, handle)
-        return KeyTotals((await self._load()).keys - scan.skipped, scan.skipped)
+        return KeyTotals((await self.load()).keys - scan.skipped, scan.skipped)
 
-    async def _load(self) -> LoadedFile:
-        attempt = object()  # each load counts its bytes from zero
-        deadline = self._session.deadline
-        return await self._server.load(self._file, lambda size: deadline.note_progress(size, key=attempt))
+    async def load(self) -> LoadedFile:
+        """Load the file, unless it is still loaded."""
+        return await self._servers.load(self._file)

@@ -15,6 +15,7 @@ from clusterboot.transfer import rdb_server
 from clusterboot.wire.client import Fleet
 from tests.models.world import slots
 from tests.transfer.model import (
+    HIGH,
     HIGH_KEYS,
     KEYS,
     LOW_KEY,
@@ -24,6 +25,7 @@ from tests.transfer.model import (
     KeyWorld,
     Value,
     code_of,
+    error_of,
     keys_in,
     rdb_with,
     warning_codes,
@@ -45,12 +47,19 @@ class FakeGuardian(GuardianClient):
         self.server_exit: int | None = None
         self.after_load: Callable[[], object] = lambda: None
         self._world = world
-        world.add(KeyServer("local", port=0))
+        self.verbs: list[str] = []
+        self.errors: dict[str, str] = {}
+        self.saved_memory: int | None = None
+        self.spare_memory = 0
 
     def send(self, verb: str, number: int) -> None:
+        self.verbs.append(verb)
         if verb == "start":
             directory = self.directory / str(number)
-            self._world["local"].databases[0] = keys_in(directory / "dump.rdb")
+            # All have port 0, which the model's fleet resolves to the newest server.
+            self._world.add(server := KeyServer(f"local{number}", port=0, errors=self.errors))
+            server.info["used_memory_overhead"] = str(server.used_memory())
+            server.store(keys_in(directory / "dump.rdb"))
             (directory / LOG).write_text(self.server_log)
             self.after_load()
         if verb == "stop" or self.server_exit is not None:
@@ -72,6 +81,8 @@ def guardian(world: KeyWorld, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -
     guardian = FakeGuardian(world, tmp_path)
     monkeypatch.setattr(rdb_server, GuardianClient.__name__, lambda path: guardian)
     monkeypatch.setattr(rdb_server, Fleet.__name__, connect)
+    monkeypatch.setattr(rdb_server, "memory_when_saved", lambda file: guardian.saved_memory)
+    monkeypatch.setattr(rdb_server, "spare_memory", lambda: guardian.spare_memory)
     return guardian
 
 
@@ -158,3 +169,96 @@ async def test_the_check_warns_about_a_value_that_may_cause_a_failover(world: Ke
     write_dump({LOW_KEY: Value("x" * 1_100_000)})
     world["a"].config["cluster-node-timeout"] = "10"
     assert warning_codes(await world.restore(DUMP, dry_run=True)) == ["key-too-big"]
+
+
+async def test_that_warning_comes_before_the_first_write(world: KeyWorld, guardian: FakeGuardian) -> None:
+    write_dump({LOW_KEY: Value("x" * 1_100_000)})
+    world["a"].config["cluster-node-timeout"] = "10"
+    guardian.errors["DUMP"] = "ERR stop before the first key"
+    assert warning_codes((await error_of(world.restore(DUMP))).partial_result) == ["key-too-big"]
+
+
+async def back_up_thousands(world: KeyWorld) -> dict[str, Value]:
+    """Back up two shards with about 20,000 bytes each, and return their keys."""
+    for name in "xy":
+        world[name].store(dict.fromkeys(world[name].data, Value("x" * 1000)))
+    await world.back_up(BACKUP, "x y")
+    return world["x"].data | world["y"].data
+
+
+async def test_keys_are_not_measured_if_each_primary_has_ample_memory_for_its_files(
+    world: KeyWorld, guardian: FakeGuardian
+) -> None:
+    keys = await back_up_thousands(world)
+    for name in "ab":
+        world[name].limit_memory(free=100_000)
+    guardian.errors["MEMORY"] = "ERR a key was measured"
+    await world.restore(BACKUP)
+    assert world.cluster_keys() == keys
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+async def test_files_that_fit_only_one_by_one_are_refused(world: KeyWorld, dry_run: bool) -> None:
+    world["x"].store({LOW_KEY: Value("x" * 20_000)})
+    world["y"].store({min(HIGH_KEYS): Value("x" * 80_000)})
+    await world.back_up(BACKUP, "x y")
+    world.move("b", "a", HIGH)
+    world["a"].limit_memory(free=100_000)
+    assert await code_of(world.restore(BACKUP, dry_run=dry_run)) == "too-little-memory"
+    assert not world.written_to()
+
+
+@pytest.mark.parametrize("fits", [False, True])
+async def test_keys_are_measured_if_memory_gets_tight_during_the_check(
+    world: KeyWorld, guardian: FakeGuardian, fits: bool
+) -> None:
+    keys = await back_up_thousands(world)
+    guardian.after_load = lambda: world["a"].limit_memory(free=70_000 if fits else 10_000)
+    if fits:
+        assert (await world.restore(BACKUP)).keys == len(keys)
+    else:
+        assert await code_of(world.restore(BACKUP)) == "too-little-memory"
+        assert not world.written_to()
+
+
+async def test_a_value_that_is_too_big_is_refused_before_any_file_is_restored(world: KeyWorld) -> None:
+    world["x"].store({LOW_KEY: Value("x" * 1_100_000)})
+    await world.back_up(BACKUP, "x y")
+    world["a"].config["proto-max-bulk-len"] = "1048576"
+    assert await code_of(world.restore(BACKUP)) == "key-too-big"
+    assert not world.written_to()
+
+
+@pytest.mark.parametrize(
+    ("saved", "spare", "verbs"),
+    [
+        pytest.param(10**6, 10**9, "start start stop stop", id="ample memory"),
+        pytest.param(10**8, 10**9, "start stop " * 3, id="large files"),
+        pytest.param(None, 10**9, "start stop " * 3, id="unknown size"),
+        pytest.param(10**6, 0, "start stop " * 3, id="unknown memory"),
+        pytest.param(1, 9 * 10**7, "start start stop stop " + "start stop " * 3, id="larger than expected"),
+    ],
+)
+async def test_files_stay_loaded_only_if_this_machine_has_ample_memory(
+    world: KeyWorld, guardian: FakeGuardian, saved: int | None, spare: int, verbs: str
+) -> None:
+    guardian.saved_memory, guardian.spare_memory = saved, spare
+    await world.back_up(BACKUP, "x y")
+    await world.restore(BACKUP)
+    assert (guardian.verbs, world.cluster_keys()) == (verbs.split(), KEYS)
+
+
+async def test_a_server_that_cannot_run_twice_loads_one_file_at_a_time(
+    world: KeyWorld, guardian: FakeGuardian
+) -> None:
+    guardian.saved_memory, guardian.spare_memory = 10**6, 10**9
+    guardian.server_exits[2] = 1
+    await world.back_up(BACKUP, "x y")
+    await world.restore(BACKUP)
+    assert world.cluster_keys() == KEYS
+
+
+async def test_a_file_that_is_emptied_before_its_second_load_is_refused(world: KeyWorld) -> None:
+    await world.back_up(BACKUP, "x y")
+    world["b"].before("RESTORE", lambda: (BACKUP / "1.rdb").write_bytes(rdb_with({})))
+    assert await code_of(world.restore(BACKUP)) == "backup-damaged"

@@ -300,3 +300,16 @@ def test_a_file_that_this_machine_cannot_load_is_refused(cluster, tmp_path):
     [problem] = problems(nodes.restore(file, exit=3))
     file.unlink()
     assert (problem["code"], "on this machine" in problem["message"]) == ("too-little-memory", True)
+
+
+def test_only_a_file_with_a_big_key_is_measured_however_well_it_compresses(cluster, tmp_path):
+    nodes, data, folder = cluster(2).form(), Data(2000), tmp_path / "backup"
+    data.fill(nodes.address)
+    nodes.on_key("w:{b}", "SETRANGE", "w:{b}", 110_000_000, "x")
+    nodes.backup()
+    nodes.on_primaries("FLUSHALL")
+    nodes.configure({"maxmemory": "4gb", "cluster-node-timeout": "2000"})
+    outcome = nodes.restore(folder, "--verbose")
+    assert outcome.codes("warnings") == ["key-too-big"]
+    assert {*re.findall(r"(\d\.rdb).*MEMORY USAGE", outcome.err)} == {"1.rdb"}
+    assert data.compare(nodes.address) == []

@@ -1,0 +1,58 @@
+"""How much memory this machine has for loading RDB files. Only Linux reports it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from clusterboot.base.wording import megabytes
+from clusterboot.errors import Problem, refusal
+from clusterboot.nodes.parsing import parse_fields
+from clusterboot.nodes.views import to_int
+from clusterboot.transfer.rdb_files import RdbFile
+
+_ROOT = Path("/")
+# Once loaded, the keys use at least this many times the size of the RDB file in memory.
+_MEMORY_PER_FILE_BYTE = 1.5
+# The files with a limit and with the usage that counts toward it, in cgroup v2 and v1.
+_CGROUP_FILES = (
+    ("memory.max", "memory.current"),
+    ("memory.high", "memory.current"),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes"),
+)
+
+
+def local_memory_refusal(file: RdbFile) -> Problem | None:
+    """Return a refusal if this machine clearly has too little free memory to load a file."""
+    if 0 < (available := _available()) < (needed := _MEMORY_PER_FILE_BYTE * file.size):
+        message = f"reading {file.path} needs at least {megabytes(needed)} of memory on this machine, "
+        message += f"but only {megabytes(available)} is free."
+        return refusal("too-little-memory", message, hint="run the command on a machine with more memory")
+    return None
+
+
+def spare_memory() -> int:
+    """Return the bytes that are free, both on this machine and in our container or service; 0 if unknown."""
+    return min([_available(), *_free_in_cgroups()])
+
+
+def _available() -> int:
+    return 1024 * to_int(parse_fields(_read(_ROOT / "proc/meminfo")).get("MemAvailable", "").strip(" kB"))
+
+
+def _free_in_cgroups() -> Iterator[int]:
+    for line in _read(_ROOT / "proc/self/cgroup").splitlines():
+        controller, _, path = line.partition(":")[2].partition(":/")
+        # The limits of all parents apply too, and a container may see its own group as the root.
+        for group in (Path(path), *Path(path).parents):
+            directory = _ROOT / "sys/fs/cgroup" / controller / group
+            for limit_file, usage_file in _CGROUP_FILES:
+                if (limit := _read(directory / limit_file)).isdecimal():
+                    yield max(0, int(limit) - to_int(_read(directory / usage_file)))
+
+
+def _read(path: Path) -> str:
+    with suppress(OSError):
+        return path.read_text(errors="surrogateescape").strip()
+    return ""
