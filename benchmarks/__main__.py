@@ -120,7 +120,7 @@ def _balance(given: argparse.Namespace) -> Iterable[balancing.Balanced]:
 
 
 def _restore(given: argparse.Namespace) -> Iterable[restoring.Restored]:
-    return restoring.measure(_kinds(given, ("redis70", "redis810", "valkey91")), given.restored)
+    return restoring.measure(_kinds(given, ("redis70", "redis810", "valkey91")), given.restored, given.runs)
 
 
 def _import(given: argparse.Namespace) -> Iterable[importing.Imported]:
