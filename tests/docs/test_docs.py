@@ -19,7 +19,7 @@ import pytest
 import yaml
 from typer.main import get_command
 
-from benchmarks import importing, millions
+from benchmarks import importing, millions, restoring
 from clusterboot.cli.flags import app
 from clusterboot.pytest_plugin import _OPTIONS
 from clusterboot.topology import load
@@ -129,6 +129,7 @@ def test_the_speed_of_a_restore_is_that_of_the_benchmark() -> None:
         seconds = [f"{row[command]:.1f}" for command in ("backup", "dry_run", "restore")]
         calls = [f"{ms:.1f}" for ms in (row["idle"][2], *row["restoring"][2:])]
         assert " | ".join([*seconds, f"{row['keys_per_second']:,}", *calls]) in table
+        assert " | ".join(restoring.Restored(**row).comparison) in PAGES["compare"]
 
 
 def test_the_speed_of_a_live_copy_is_that_of_the_benchmark() -> None:
