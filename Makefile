@@ -2,6 +2,7 @@
 #   make demo   environment, embedded server, six local nodes, one cluster, and nothing left running
 #   make test   environment, servers, lint, types, the fast tests, and each command on real servers
 # make test-all also runs the slow tests, which make test-slow runs alone.
+# make clients changes clusters while ioredis, node-redis and GLIDE use them. It needs Node.js and npm.
 # The rest: make redis-py (the client with the oldest redis-py), make containers (Docker Compose and the image),
 # make soak (the long tests, more kinds of servers, and make mutants), make bench (the benchmarks), make pictures
 # (for the docs), make package (the package, and every way to install it), make format, make clean.
@@ -16,7 +17,7 @@ OLDEST_REDIS_PY := 6.2
 # If it is set, every process that the tests start recompiles all modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-slow test-all check redis-py containers soak mutants bench pictures package format schema clean
+.PHONY: demo test test-slow test-all check redis-py clients containers soak mutants bench pictures package format schema clean
 
 demo: $(VENV)/.installed
 	@sh examples/demo.sh $(BIN)/clusterboot topologies/local.yaml
@@ -39,6 +40,9 @@ check: $(VENV)/.developing
 redis-py: $(VENV)/.redis-py $(VENV)/.servers
 	PYTHONPATH=$(CURDIR)/$(VENV)/redis-py CLUSTERBOOT_REDIS_PY=$(OLDEST_REDIS_PY). $(PYTEST) -m "not soak" -n 3 \
 		tests/wire tests/servers/up/test_ready.py tests/servers/all_commands/test_secrets.py
+
+clients: $(VENV)/.clients $(VENV)/.servers
+	$(PYTEST) --tb=short tests/libraries/checks.py
 
 # On Docker, or else on podman.
 containers: $(VENV)/.containers $(VENV)/.servers
@@ -103,6 +107,15 @@ $(VENV)/.all-servers: tests/harness/fetch.py $(VENV)/.developing
 
 $(VENV)/.redis-py: $(VENV)/.developing Makefile
 	$(BIN)/python -m pip install --quiet --no-deps --upgrade --target $(VENV)/redis-py 'redis==$(OLDEST_REDIS_PY).*'
+	@touch $@
+
+# GLIDE gets a separate directory, because one of its dependencies would add a plugin to every pytest run.
+$(VENV)/.clients: $(VENV)/.developing pyproject.toml $(wildcard tests/libraries/package*.json)
+	@command -v npm >/dev/null || { echo 'make clients needs Node.js and npm' >&2; exit 1; }
+	rm -rf $(VENV)/clients
+	$(BIN)/python -m pip install --quiet --target $(VENV)/clients/python --group clients
+	cp tests/libraries/package*.json $(VENV)/clients
+	cd $(VENV)/clients && npm ci --ignore-scripts --no-audit --no-fund --no-update-notifier
 	@touch $@
 
 $(VENV)/.containers: $(VENV)/.developing pyproject.toml

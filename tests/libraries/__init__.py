@@ -1,0 +1,1 @@
+"""Tests with ioredis, node-redis and GLIDE while a cluster changes: `make clients`."""
