@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Literal, Protocol
 
 from clusterboot.base.deadline import Deadline
 from clusterboot.events import Looked, Phase, PhaseName
 from clusterboot.forming.extra_meets import joining_nodes, new_address_meets, newcomer_meets
 from clusterboot.forming.meets import BACKOFF_SECONDS
-from clusterboot.forming.new_primaries import NewPrimaries
 from clusterboot.forming.nudges import Nudges
 from clusterboot.forming.run import Run
 from clusterboot.forming.slow_syncs import SlowSyncs
@@ -36,17 +35,18 @@ StopReason = Literal["ready", "stuck", "changed"]
 
 
 async def follow_plan(
-    run: Run, goal: Goal, max_idle: float, new_primaries: NewPrimaries, standstill: Standstill
+    run: Run, goal: Goal, max_idle: float, run_hooks: Iterable[LookHook], standstill: Standstill
 ) -> StopReason:
     """Poll until a look shows a Ready cluster. After each look, let each `LookHook` act.
 
     Returns early if nothing has changed for `max_idle` seconds, if a node that was away is back, or if a live
-    node takes an unplanned role. `run.views` and `run.verdict` come from the last look.
+    node takes an unplanned role. `run.views` and `run.verdict` come from the last look. `run_hooks` are the
+    hooks that keep their state from one plan to the next.
     """
     watch = Watch(run.fleet, goal.views, goal.judge)
     was_replica = _is_replica_by_node(watch)
     attacher = ReplicaAttacher(run, goal)
-    hooks: list[LookHook] = [attacher, new_primaries, SlowSyncs(run)]
+    hooks: list[LookHook] = [attacher, *run_hooks, SlowSyncs(run)]
     # Fresh nodes have no old addresses, and no existing cluster for newcomers to join.
     if run.topology.extra_meets and not goal.views.fresh:
         hooks.append(ExtraMeets(run, attacher, watch))

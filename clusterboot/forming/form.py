@@ -12,6 +12,7 @@ from clusterboot.errors import error_from
 from clusterboot.events import Phase
 from clusterboot.forming.follow import follow_plan
 from clusterboot.forming.new_primaries import NewPrimaries
+from clusterboot.forming.replica_listing import ReplicaListing
 from clusterboot.forming.run import Run, poll_goal
 from clusterboot.forming.standstill import Standstill
 from clusterboot.goal.examine import Goal, mid_run_problems
@@ -33,7 +34,7 @@ async def form(run: Run, goal: Goal) -> Goal:
     else:
         wait = handshake_seconds(await boost.skip(skip_reason, goal.views))
     members = [name for name, view in goal.views.items() if len(view.peers) > 1]
-    new_primaries = NewPrimaries(run, goal)
+    new_primaries, listing = NewPrimaries(run, goal), ReplicaListing(run, goal)
     await new_primaries.lower_timers()
     again, stuck = False, True
     standstill = Standstill(run, wait)
@@ -46,13 +47,13 @@ async def form(run: Run, goal: Goal) -> Goal:
             run.report(Phase("meet", _describe(meets)))
             await run.actor.send(meets, views, again=again)
         # Sends REPLICATE to each replica as soon as it knows its primary.
-        stop_reason = await follow_plan(run, goal, wait, new_primaries, standstill)
+        stop_reason = await follow_plan(run, goal, wait, (new_primaries, listing), standstill)
         # A clone may have appeared since the first look. Check only the nodes that were already members: new
         # nodes have no clones, and their new links would look suspicious.
         check_clones = members and stop_reason != "changed"
         if check_clones and (clones := await find_clones(run.fleet, run.topology, run.views.only(members))):
             raise error_from(mid_run_problems({}, views, clones, acted=bool(run.actor.done)))
-        if stop_reason == "ready":
+        if stop_reason == "ready" and await listing.wait(boosted=boost.report().used and skip_reason is None):
             run.set_goal(goal._replace(views=run.views))
             return goal._replace(views=run.views, plan=Plan((), goal.plan.groups))
         # "stuck" means that steps were lost: they had no effect within a handshake's lifetime. "changed"

@@ -25,6 +25,7 @@ class UpRequest:
 
     `wait`: max seconds to wait for nodes that are not usable yet. The wait never extends past `deadline`.
     `helper`: the process that reverts settings if this run is killed. Without it, the next run does.
+    `local`: clusterboot runs the servers, and waits longer for them to list their replicas for clients.
     `take_over`: the nodes that the user declared permanently lost.
     `warnings`: warnings to report before anything else.
     `save_value`: saves a key's conflicting value to a file before the value is deleted.
@@ -42,6 +43,7 @@ class UpRequest:
     wait: float = 0.0
     mesh_only: bool = False
     boost: bool = True
+    local: bool = False
     rebalance: bool = False
     take_over: tuple[str, ...] = ()
     warnings: tuple[Problem, ...] = ()

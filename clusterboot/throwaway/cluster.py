@@ -226,7 +226,9 @@ class ThrowawayCluster:
             # `up` needs no helper process to revert lowered settings. If this process is killed, the
             # guardian stops the servers anyway.
             self._deadline.seconds = timeout
-            request = UpRequest(topology, fleet, lambda _: None, self._deadline, boost=topology.boost)
+            request = UpRequest(
+                topology, fleet, lambda _: None, self._deadline, boost=topology.boost, local=True
+            )
             self.result = await up(request)
         finally:
             await fleet.close()

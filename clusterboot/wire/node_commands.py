@@ -39,7 +39,7 @@ _TABLE = {
     "PING, INFO, ROLE, DBSIZE, SELECT, FLUSHALL, SAVE, BGREWRITEAOF, CLIENT GETNAME, CLIENT KILL": _PUBLIC,
     "ASKING, READONLY, MULTI, CLUSTER MYID, CLUSTER GETSLOTMIGRATIONS": Spec("all", ""),
     "EXEC": Spec("command", ""),
-    "CLUSTER INFO, CLUSTER NODES, CLUSTER LINKS, CLUSTER COUNTKEYSINSLOT": _PUBLIC,
+    "CLUSTER INFO, CLUSTER NODES, CLUSTER LINKS, CLUSTER SLOTS, CLUSTER COUNTKEYSINSLOT, WAIT": _PUBLIC,
     "CLUSTER MEET": Spec("all", "x 0"),
     "CLUSTER FORGET, CLUSTER REPLICATE, CLUSTER FAILOVER, CLUSTER RESET": _PUBLIC,
     "CLUSTER CANCELSLOTMIGRATIONS": _PUBLIC,
@@ -86,6 +86,11 @@ _READ_ONLY_COMMANDS = {
 def is_read_only(command: Sequence[str]) -> bool:
     """Return whether a command is known to change nothing."""
     return any(" ".join(command[:words]).upper() in _READ_ONLY_COMMANDS for words in (1, 2))
+
+
+def is_own_command(name: str) -> bool:
+    """Return whether the table lists a command as one that clusterboot sends."""
+    return name in _SPECS
 
 
 def command_name(command: Sequence[str]) -> str:

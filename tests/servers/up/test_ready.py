@@ -6,7 +6,7 @@ import pytest
 from redis.cluster import RedisCluster
 
 from tests.clients.writer import Verifier, writing
-from tests.servers.conftest import Take
+from tests.servers.conftest import Start, Take
 from tests.servers.pool import TIMERS, Nodes
 from tests.servers.trio import layout
 
@@ -122,3 +122,13 @@ def test_a_new_replica_gets_its_first_sync_where_only_clients_use_tls(nodes: Tak
     four.configure({"cluster-node-timeout": "1000"})
     four.up(layout(four, *_SIX[:3]))
     four.ready_up(layout(four, *_SIX[:4]))
+
+
+@pytest.mark.parametrize("kind", ["redis70", "valkey91"])
+def test_every_node_lists_the_replicas_for_clients_when_up_ends(start: Start, kind: str) -> None:
+    six = start(6, kind=kind, extra=["--repl-ping-replica-period", "50"])
+    six.ready_up(six.file(replicas=1))
+    for index in range(6):
+        assert [len(entry[3:]) for entry in six.ok(index, "CLUSTER", "SLOTS")] == [1, 1, 1]
+        assert "loading" not in str(six.ok(index, "CLUSTER", "SHARDS"))
+        assert six.ok(index, "DBSIZE") == 0
