@@ -23,6 +23,10 @@ _NOT_DATA = {
     *("acl", "client", "cluster", "command", "config", "debug", "function", "module", "pubsub", "script"),
     *("replconf", "psync", "sync", "save", "bgsave", "bgrewriteaof"),
 }
+# What client libraries send on connecting. Redis 7.0 shows NULL after CLIENT SETINFO, which it lacks.
+_HANDSHAKE = {"null", "auth", "hello", "readonly", "client|setinfo", "cluster|slots", "cluster|shards"}
+# Connections that have moved keys stay open for a while.
+_MOVING_KEYS = {"migrate", "restore-asking"}
 # Long enough for the pooled connections of a quiet application, but not for a forgotten redis-cli.
 _MAX_IDLE_SECONDS = 300
 
@@ -65,13 +69,32 @@ def _comparable_rules(rules: Sequence[str]) -> frozenset[object]:
     return frozenset((*rules, *((old, new) for old, new in pairs if new[1:2] == "@" and old[0] != new[0])))
 
 
+def is_data_command(command: str) -> bool:
+    """Return whether a command, as CLIENT LIST and INFO name it, works with keys or messages."""
+    return command.lower().partition("|")[0] not in _NOT_DATA
+
+
+def _parse_client(line: str) -> dict[str, str]:
+    return dict(field.partition("=")[::2] for field in line.split(" "))
+
+
+def is_from_application(line: str) -> bool:
+    """Return whether a line of CLIENT LIST looks like an application's connection, however long idle."""
+    client = _parse_client(line)
+    flags, command = {*client.get("flags", "")}, client.get("cmd", "null").lower()
+    if flags & {*"MSO"} or command in _MOVING_KEYS:  # a primary, a replica, or MONITOR
+        return False
+    kept_alive = command == "ping" and bool(client.get("lib-name"))
+    return "P" in flags or kept_alive or command in _HANDSHAKE or is_data_command(command)
+
+
 def active_users(client_list: str) -> set[str]:
     """Return the users who are running data commands, according to a reply to CLIENT LIST."""
     active = set()
     for line in client_list.splitlines():
-        client = dict(field.partition("=")[::2] for field in line.split(" "))
+        client = _parse_client(line)
         flags = {*client.get("flags", "")}
-        has_data_command = client.get("cmd", "null").lower().partition("|")[0] not in _NOT_DATA
+        has_data_command = is_data_command(client.get("cmd", "null"))
         recent = "b" in flags or to_int(client.get("idle", "")) <= _MAX_IDLE_SECONDS  # b: blocked
         # P is a subscriber, and M the stream of writes from a primary.
         if "P" in flags or (has_data_command and recent and "M" not in flags):

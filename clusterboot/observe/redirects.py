@@ -1,29 +1,57 @@
 """Waits while nodes that have lost their slots redirect clients to the new owners.
 
-A client learns the new owner from MOVED. Once the node is reset or stopped, that client gets an error instead.
+A client learns the new owner from MOVED. Once the node is reset or stopped, it gets an error instead.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
+from clusterboot.application.users import is_data_command, is_from_application
+from clusterboot.base.wording import duration, join_few
 from clusterboot.errors import NodeFailed
+from clusterboot.events import Note, Reporter
 from clusterboot.nodes.parsing import parse_fields
-from clusterboot.wire.ask import POLL_SECONDS, Asker, as_text, now
-from clusterboot.wire.replies import Command, FilteredCommand, Rejected, Reply
+from clusterboot.nodes.views import to_int
+from clusterboot.wire.ask import COMMAND_STATS, POLL_SECONDS, Asker, as_text, now
+from clusterboot.wire.node_commands import is_own_command
+from clusterboot.wire.replies import Command, Rejected, Reply
 
 _ERRORSTATS: Command = ("INFO", "errorstats")  # since 6.2
-_ACTIVE = " idle=0 "
-_LIST_ACTIVE_CLIENTS = FilteredCommand(("CLIENT", "LIST", "TYPE", "normal"), _ACTIVE)
+# Only an application opens more connections than this, and listing them would block the node.
+_MAX_LISTED_CLIENTS = 1000
+
+Usage = Mapping[str, Mapping[str, str]]
+"""By node, the statistics of the commands that only applications send."""
+
+
+async def read_usage(fleet: Asker, names: Iterable[str]) -> Usage:
+    """Return the nodes' usage so far. A change reveals clients that connect for each request."""
+
+    def counts(field: str) -> bool:
+        command = field.removeprefix("cmdstat_")
+        return is_data_command(command) and not is_own_command(command.upper())
+
+    async def read(name: str) -> tuple[str, dict[str, str]]:
+        fields = parse_fields(await _ask_or_none(fleet, name, COMMAND_STATS))
+        return name, {field: value for field, value in fields.items() if counts(field)}
+
+    return dict(await asyncio.gather(*map(read, names)))
 
 
 async def wait_until_unused(
-    fleet: Asker, names: Iterable[str], *, quiet_seconds: float, max_seconds: float
+    fleet: Asker,
+    names: Iterable[str],
+    *,
+    quiet_seconds: float,
+    max_seconds: float,
+    earlier: Usage | None = None,
+    report: Reporter = lambda event: None,
 ) -> bool:
-    """Wait until clients stop asking these nodes for their former slots, and return whether any did ask.
+    """Wait until these nodes have redirected no client for `quiet_seconds`; return whether they had clients.
 
-    The nodes count as unused once they have redirected no client for `quiet_seconds`.
+    There is no wait unless a client is connected, is being redirected, or has used a node since `earlier`.
     """
     names, start = tuple(names), now()
 
@@ -32,25 +60,29 @@ async def wait_until_unused(
         return [parse_fields(reply).get("errorstat_MOVED", "") for reply in replies]
 
     counts = await redirections()
-    clients = await asyncio.gather(*(_ask_or_none(fleet, name, _LIST_ACTIVE_CLIENTS) for name in names))
-    in_use = any(map(_may_have_clients, clients))
-    since, end = start, start + max_seconds
-    # A client that reconnects for each request shows up only in the redirect count.
-    while now() - since < (quiet_seconds if in_use else 2 * POLL_SECONDS) and now() < end:
+    if not any(await asyncio.gather(*(_may_have_clients(fleet, name) for name in names))):
+        await asyncio.sleep(2 * POLL_SECONDS)
+        used = earlier and await read_usage(fleet, names) != {name: earlier[name] for name in names}
+        if not used and await redirections() == counts:
+            return False
+    report(Note(f"waiting up to {duration(max_seconds)} for clients to leave {join_few(names)}"))
+    since = start
+    while now() < min(since + quiet_seconds, start + max_seconds):
         await asyncio.sleep(POLL_SECONDS)
         if (latest := await redirections()) != counts:
-            counts, since, in_use = latest, now(), True
-    return in_use
+            counts, since = latest, now()
+    return True
 
 
-def _may_have_clients(reply: Reply) -> bool:
-    """Return whether a client may have used a node within the last second.
-
-    Also returns True if there is no client list, because the user may not see it or it is too long.
-    """
+async def _may_have_clients(fleet: Asker, name: str) -> bool:
+    """Return whether an application is connected to a node, or True if the node does not say."""
+    fields = parse_fields(await _ask_or_none(fleet, name, ("INFO", "clients")))
+    if to_int(fields.get("connected_clients", "")) > _MAX_LISTED_CLIENTS:
+        return True
+    reply = await _ask_or_none(fleet, name, ("CLIENT", "LIST"))
     if reply is None or isinstance(reply, Rejected):
         return True
-    return any(_ACTIVE in client and " cmd=client" not in client for client in as_text(reply).splitlines())
+    return any(map(is_from_application, as_text(reply).splitlines()))
 
 
 async def _ask_or_none(fleet: Asker, name: str, command: Command) -> Reply:

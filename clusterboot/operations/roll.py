@@ -2,7 +2,7 @@
 
     look       the cluster must be Ready, and no other run may be active
     save       keys that a node holds in slots that it does not serve, because a restart would delete them
-    step       fail over, or restart a node with the user's command
+    step       fail over, or restart a node with the user's command; a former primary first redirects clients
     wait       until the server is a new process and has loaded its data, and the cluster is Ready again
     compare    the node's users and settings with those from before its restart
 
@@ -34,6 +34,7 @@ from clusterboot.nodes.replication_history import started_without_aof
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.observe.handover import check_users
 from clusterboot.observe.look import look_at, restarted_since
+from clusterboot.observe.redirects import Usage, read_usage, wait_until_unused
 from clusterboot.observe.restart_log import RestartLog
 from clusterboot.observe.restarted_node import failed_command_problem, restart_problems, wait_until_back
 from clusterboot.operations import up
@@ -47,6 +48,8 @@ from clusterboot.wire.ask import Asker, now
 from clusterboot.wire.permissions import missing_permissions
 
 _QUICK_LOOK_SECONDS = 2.0
+# A former primary restarts once it has redirected no client for _QUIET_SECONDS, or after the maximum.
+_QUIET_SECONDS, _MAX_REDIRECT_SECONDS = 5.0, 10.0
 
 
 @dataclass(frozen=True)
@@ -92,16 +95,17 @@ async def roll(request: RollRequest) -> RollResult:
         warnings = tuple(dict.fromkeys((*log.warnings, *so_far.warnings)))
         return so_far._replace(seconds=now() - start, changes=tuple(log.changes), warnings=warnings)
 
+    def record(step: Restart | Failover) -> None:
+        nonlocal result
+        result = result._replace(steps=(*result.steps, step))
+
     def add_outcome(error: errors.ClusterbootError) -> None:
         unfinished = error.partial_result
         so_far = _with_up_result(result, unfinished) if isinstance(unfinished, UpResult) else result
         error.partial_result = finish(so_far)
 
     with on_early_exit(add_outcome):
-        request.report(Phase("look", count_of(len(request.topology.nodes), "node")))
-        await _refuse_other_run(request)
-        first = await _wait_until_ready(request)
-        log.warnings.add(problem for problem in first.warnings if problem.kind is Kind.NOT_PERMITTED)
+        first = await _first_look(request, log)
         request = replace(request, topology=request.topology._replace(barred=first.topology.barred))
         result = _with_up_result(result, first)
         views = await _current_views(request)
@@ -110,6 +114,7 @@ async def roll(request: RollRequest) -> RollResult:
         skipped = finished | {*names}.difference(request.nodes or names)
         result = result._replace(left=tuple(name for name in names if name in skipped))
         steps = restart_order.plan_restarts(request.topology, views, skipped)
+        usage = await read_usage(request.fleet, (view.name for view in views.primaries if view.me.slots))
         await _check_steps(request, steps, views, log)
         result = await _save_unserved(request, result, views, dry_run=True)
         if request.dry_run:
@@ -124,16 +129,32 @@ async def roll(request: RollRequest) -> RollResult:
             while steps := restart_order.plan_restarts(request.topology, views, skipped | finished):
                 step = steps[0]
                 request.report(Phase("roll", restart_order.describe_step(step)))
-                if (up_result := await _run_step(request, step, views, finished, log)) is not None:
+                if isinstance(step, Failover):
+                    usage = await _fail_over(request, step, views, log, usage)
+                    record(step)
+                else:
+                    drained, views = await _drain(request, step, views, usage)
+                    up_result = await _run_restart(drained, step, views, finished, log, record)
                     result, finished = _with_up_result(result, up_result), finished | {step.node}
-                result = result._replace(steps=(*result.steps, step))
                 await log.check_losses(names)
                 views = await _current_views(request)
             if any(isinstance(step, Restart) and step.emptied for step in result.steps):
-                request.report(Phase("move", "move slots back to match the topology"))
-                topology = restart_order.with_emptied_primary(request.topology, views, None)
-                result = _with_up_result(result, await _up(request, topology, rebalance=True))
+                result = _with_up_result(result, await _move_slots_back(request, views))
     return finish(result)
+
+
+async def _first_look(request: RollRequest, log: RestartLog) -> UpResult:
+    request.report(Phase("look", count_of(len(request.topology.nodes), "node")))
+    await _refuse_other_run(request)
+    first = await _wait_until_ready(request)
+    log.warnings.add(problem for problem in first.warnings if problem.kind is Kind.NOT_PERMITTED)
+    return first
+
+
+async def _move_slots_back(request: RollRequest, views: Views) -> UpResult:
+    request.report(Phase("move", "move slots back to match the topology"))
+    topology = restart_order.with_emptied_primary(request.topology, views, None)
+    return await _up(request, topology, rebalance=True)
 
 
 def _report_forecast(
@@ -207,27 +228,70 @@ async def _check_steps(
         await _up(request, topology, rebalance=True, dry_run=True)
 
 
-async def _run_step(
-    request: RollRequest, step: Restart | Failover, views: Views, finished: Collection[str], log: RestartLog
-) -> UpResult | None:
-    """Perform one step. Returns the cluster's state after a restart, and None after a failover."""
-    if isinstance(step, Failover):
-        await check_users(request.fleet, request.topology, views, [step], log.warnings.add, acted=True)
-        log.warnings.add(restart_order.barred_warnings([step], views))
-        actor = Actor(request.fleet, lambda event: None)
-        await fail_over(request.fleet, actor, step, views, lambda why: request.report(Note(why)))
-        return None
-    topology = request.topology
+async def _fail_over(
+    request: RollRequest, step: Failover, views: Views, log: RestartLog, usage: Usage
+) -> Usage:
+    """Fail over, and return `usage` with an entry for the former primary."""
+    if step.peer not in usage:  # it has become a primary since the run began
+        usage = {**usage, **await read_usage(request.fleet, [step.peer])}
+    await check_users(request.fleet, request.topology, views, [step], log.warnings.add, acted=True)
+    log.warnings.add(restart_order.barred_warnings([step], views))
+    actor = Actor(request.fleet, lambda event: None)
+    await fail_over(request.fleet, actor, step, views, lambda why: request.report(Note(why)))
+    return usage
+
+
+async def _drain(
+    request: RollRequest, step: Restart, views: Views, usage: Usage
+) -> tuple[RollRequest, Views]:
+    """Move slots and clients off a node, and return the request and the views for its restart.
+
+    `usage` has the nodes that clients may still take for primaries.
+    """
     if step.emptied:
+        # Read this again, because slots that the node has imported since count as usage.
+        usage = await read_usage(request.fleet, [step.node])
         # This topology is also used after the restart. If the file calls for fewer primaries, `up` with the
         # file's topology would turn the empty node into a replica.
-        topology = restart_order.with_emptied_primary(topology, views, step.node)
+        topology = restart_order.with_emptied_primary(request.topology, views, step.node)
+        request = replace(request, topology=topology)
         await _up(request, topology, rebalance=True)
-    setup = await log.before(views[step.node])
-    restarted = await _restart(request, step.node, views, finished)
+    if step.node in usage and await wait_until_unused(
+        request.fleet,
+        [step.node],
+        quiet_seconds=_QUIET_SECONDS,
+        max_seconds=_MAX_REDIRECT_SECONDS,
+        earlier=usage,
+        report=request.report,
+    ):
+        # If the new primary has failed during the wait, this node may have the last copy of its keys.
+        await _up(request, request.topology)
+        views = await _current_views(request)
+    return request, views
+
+
+async def _run_restart(
+    request: RollRequest,
+    step: Restart,
+    views: Views,
+    finished: Collection[str],
+    log: RestartLog,
+    record: Callable[[Restart], None],
+) -> UpResult:
+    """Restart a node, `record` that once it is back, and return the cluster's state once it is Ready.
+
+    The node must come back with its old ID, and with the version of `finished`.
+    """
+    before = views[step.node]
+    setup = await log.before(before)
+    await _restart(request, before)
+    record(step)
+    restarted = (await look_at(request.fleet, [step.node])).all_views[step.node]
+    if concern := next(restart_problems(before, restarted, [views[other] for other in finished]), None):
+        raise NodeFailed(concern)
     await log.after(setup, restarted)
     await wait_for_resync(request.fleet, views[step.node], views)
-    up_result = await _up(request, topology)
+    up_result = await _up(request, request.topology)
     if others := restarted_since(views, await _current_views(request)).keys() - {step.node}:
         message = f"{join_few(sorted(others))} {inflect('was', others)} restarted along with {step.node}."
         hint = "make the command restart only one server by including {port} in it"
@@ -303,9 +367,9 @@ async def _current_views(request: RollRequest) -> Views:
     return (await look_at(request.fleet, request.topology.names)).all_views
 
 
-async def _restart(request: RollRequest, name: str, views: Views, finished: Iterable[str]) -> View:
-    """Restart a node and return its new view. It must have its old ID, and the version of `finished`."""
-    before = views[name]
+async def _restart(request: RollRequest, before: View) -> None:
+    """Restart a node, unless it owns slots, and wait until it is back."""
+    name = before.name
     if request.lock is not None:
         await request.lock.renew()
     if (await look_at(request.fleet, [name])).all_views[name].me.slots:
@@ -317,7 +381,3 @@ async def _restart(request: RollRequest, name: str, views: Views, finished: Iter
     if status := await request.restart(node, request.lock.descriptors() if request.lock is not None else ()):
         raise NodeFailed(await failed_command_problem(request.fleet, before, status))
     await wait_until_back(request.fleet, before, request.seconds, request.report)
-    after = (await look_at(request.fleet, [name])).all_views[name]
-    if concern := next(restart_problems(before, after, [views[other] for other in finished]), None):
-        raise NodeFailed(concern)
-    return after

@@ -182,12 +182,11 @@ def client(idle: int, command: str = "get") -> str:
 @pytest.mark.parametrize(
     ("clients", "active"),
     [
-        (client(5) + client(0, "client|list"), False),
-        (client(5) * 100_000 + client(0, "client|list"), False),
-        (client(5) * 100_000 + client(0) + client(5) * 100_000, True),
+        (client(5, "info") + client(0, "client|list"), False),
+        (client(5) + client(0, "client|list"), True),
         (client(0) * 100_000, True),
     ],
-    ids=["idle", "many, and all are idle", "many, and one is active", "too many active ones to read"],
+    ids=["monitoring", "idle", "too many to read"],
 )
 def test_a_node_does_not_leave_while_clients_use_it(clients: str, active: bool) -> None:
     with Fake({("CLIENT", "LIST"): bulk(clients)}) as fake:

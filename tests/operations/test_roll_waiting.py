@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
 from clusterboot.commands import roll as command
-from clusterboot.errors import Exit, NodeFailed, Problem, UsageError
+from clusterboot.errors import Exit, Interrupted, NodeFailed, Problem, UsageError
 from clusterboot.events import Event, Note
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
 from clusterboot.observe.restarted_node import failed_command_problem, wait_until_back
+from clusterboot.operations import roll
+from clusterboot.plan.restart_order import Restart
 from clusterboot.render.words import format_advice
 from clusterboot.results import RollResult
 from clusterboot.wire.replies import Command, Reply
@@ -105,3 +108,22 @@ def test_the_commands_own_braces_are_kept() -> None:
     assert (
         command._restart_commands(["echo", "{name}", own], (), topology("a", "b"))["a"] == f"echo a '{own}'"
     )
+
+
+def test_the_cluster_must_still_be_ready_after_the_wait_for_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(roll, "wait_until_unused", AsyncMock(return_value=True))
+    monkeypatch.setattr(roll, "_up", AsyncMock(side_effect=NodeFailed.of("connection-lost", "It fails.")))
+    monkeypatch.setattr(roll, "_current_views", AsyncMock())
+    with pytest.raises(NodeFailed):
+        virtual_clock.run(roll._drain(Mock(), Restart("a"), {}, {"a": {}}))
+
+
+def test_a_node_counts_as_restarted_as_soon_as_it_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(roll, "_restart", AsyncMock())
+    monkeypatch.setattr(roll, "look_at", AsyncMock(side_effect=Interrupted()))
+    steps: list[Restart] = []
+    with pytest.raises(Interrupted):
+        virtual_clock.run(
+            roll._run_restart(Mock(), Restart("a"), {"a": BEFORE}, (), AsyncMock(), steps.append)
+        )
+    assert steps == [Restart("a")]
