@@ -26,8 +26,10 @@ from clusterboot.wire.replies import Command, Rejected, Reply
 _WAIT: Command = ("WAIT", "9999", "1")
 _CLUSTER_SLOTS: Command = ("CLUSTER", "SLOTS")
 _POLL_SECONDS = 0.02
-# With lowered timers, this many nodes ping each other every 0.2 s, but an offset can be a second late.
+# With lowered timers, this many nodes ping each other every 0.2 s, unless they are busy.
 _FEW_NODES, _BOOSTED_SECONDS = 16, 1.5
+# On Redis 7.0, the offset is often a second late (see `_advance`), which is not worth the wait.
+_OLD_REDIS_SECONDS = 0.15
 # With default timers, nodes ping each other about every 7.5 s.
 _LOCAL_SECONDS = 10.0
 
@@ -88,7 +90,10 @@ class ReplicaListing:
         count = len(self._run.views)
         if self._run.request.local and not high_timeout(count):  # with a high timeout, pings take minutes
             return _LOCAL_SECONDS
-        return _BOOSTED_SECONDS if boosted and count <= _FEW_NODES else 0.0
+        if not boosted or count > _FEW_NODES:
+            return 0.0
+        is_old = any(view.version < (7, 2) for view in self._run.views.primaries)
+        return _OLD_REDIS_SECONDS if is_old else _BOOSTED_SECONDS
 
 
 def _has_replica(view: View) -> bool:

@@ -18,7 +18,7 @@ from tests.models import virtual_clock
 A, B = "a" * 40, "b" * 40
 UNLISTED = [[0, 16383, ["", 1, A]]]
 LISTED = [[*UNLISTED[0], ["", 2, B]]]
-INFO = {"redis_version": "7.0.0", "role": "master", "master_repl_offset": "0", "connected_slaves": "1"}
+INFO = {"redis_version": "7.4.0", "role": "master", "master_repl_offset": "0", "connected_slaves": "1"}
 
 
 async def wait(*, slots=UNLISTED, acks=1, info=(), local=False, boosted=True, remaining=60):
@@ -43,7 +43,7 @@ async def wait(*, slots=UNLISTED, acks=1, info=(), local=False, boosted=True, re
     listing, start = ReplicaListing(run, SimpleNamespace(plan=Plan((), 1))), now()
     answered = await listing.wait(boosted=boosted)
     assert await listing.wait(boosted=boosted), "there is no second attempt"
-    return round(now() - start, 1), sent.count("WAIT"), answered
+    return round(now() - start, 2), sent.count("WAIT"), answered
 
 
 @pytest.mark.parametrize(
@@ -53,6 +53,7 @@ async def wait(*, slots=UNLISTED, acks=1, info=(), local=False, boosted=True, re
         ({}, (1.5, 1, True)),
         ({"boosted": False}, (0, 1, True)),
         ({"boosted": False, "local": True}, (10, 1, True)),
+        ({"info": {"redis_version": "7.0.15"}}, (0.15, 1, True)),
         ({"remaining": 1}, (0.5, 1, True)),
         ({"acks": Rejected("NOPERM")}, (0, 1, True)),
         ({"slots": Rejected("NOPERM")}, (0, 1, True)),

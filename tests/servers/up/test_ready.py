@@ -124,7 +124,7 @@ def test_a_new_replica_gets_its_first_sync_where_only_clients_use_tls(nodes: Tak
     four.ready_up(layout(four, *_SIX[:4]))
 
 
-@pytest.mark.parametrize("kind", ["redis70", "valkey91"])
+@pytest.mark.parametrize("kind", ["redis810", "valkey91"])
 def test_every_node_lists_the_replicas_for_clients_when_up_ends(start: Start, kind: str) -> None:
     six = start(6, kind=kind, extra=["--repl-ping-replica-period", "50"])
     six.ready_up(six.file(replicas=1))
