@@ -83,6 +83,7 @@ def up(
         wait=options.wait,
         mesh_only=mesh_only,
         boost=boost,
+        local=spawn,
         rebalance=rebalance,
         take_over=tuple(map(client_address, take_over)),
         warnings=warnings,
