@@ -40,7 +40,7 @@ _QUIET_SECONDS = 1.0
 # A retiring node counts as unused once it has redirected no client for _IDLE_SECONDS. If its server is not
 # stopped, a client that stays behind keeps failing, so the wait is longer. Clients get _MAX_DRAIN_SECONDS to
 # leave: redis-py refreshes its slot map only on every fifth MOVED.
-_IDLE_SECONDS, _IDLE_SECONDS_WITHOUT_STOP, _MAX_DRAIN_SECONDS = 1.0, 5.0, 10.0
+_IDLE_SECONDS, _IDLE_SECONDS_WITHOUT_STOP, _MAX_DRAIN_SECONDS = 3.0, 5.0, 10.0
 # Max seconds for removing all retiring nodes. This fits within the 60 s ban.
 _RETIRE_SECONDS = 50.0
 # A retiring primary's replicas are reset first. The primary's own reset waits at most this many seconds.
@@ -70,7 +70,7 @@ async def retire(run: Run, servers: RetiredServers) -> tuple[str, ...]:
     idle = _IDLE_SECONDS if run.request.stop else _IDLE_SECONDS_WITHOUT_STOP
     # Waiting for clients must not use up a short --timeout.
     limit = min(_MAX_DRAIN_SECONDS + idle, run.deadline.remaining() / 2)
-    if await wait_until_unused(fleet, ids, quiet_seconds=idle, max_seconds=limit) or saving:
+    if await wait_until_unused(fleet, ids, quiet_seconds=idle, max_seconds=limit, report=run.report) or saving:
         # A retiring replica may have been promoted during the wait, so check again.
         look = await _look_and_check(fleet, staying, leavers)
     quiet_seconds = _QUIET_SECONDS if any(view.kind == "valkey" for view in look.views.values()) else 0.0
