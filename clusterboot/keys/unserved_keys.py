@@ -45,10 +45,12 @@ async def count_unserved_keys(fleet: Asker, views: Iterable[View]) -> dict[str, 
 
 async def _count_on_node(fleet: Asker, view: View) -> int:
     least, (used, limit) = view.key_count, memory_and_limit(view)
-    if used and limit and used + _TRANSACTION_BYTES > limit and not view.hides_unowned_keys:
-        # The node is nearly full, so the transaction in `_count_once` would make it evict keys. First count
-        # without a transaction, which is slower, and run `_count_once` only if that finds any keys.
-        least = sum(await node_keys.visible_counts(fleet, view, ALL_SLOTS - view.accessible_slots))
+    nearly_full = used and limit and used + _TRANSACTION_BYTES > limit
+    others = ALL_SLOTS - view.accessible_slots
+    if (nearly_full or len(others) < len(view.accessible_slots)) and not view.hides_unowned_keys:
+        # The transaction in `_count_once` would make this node evict keys, or block it for milliseconds. So
+        # count the other slots without a transaction, and run `_count_once` only if they have any keys.
+        least = sum(await node_keys.visible_counts(fleet, view, others))
     for _ in range(_COUNT_ROUNDS):
         if least:
             least = min(least, await _count_once(fleet, view))

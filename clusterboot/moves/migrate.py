@@ -158,8 +158,9 @@ class KeySender:
         if database:
             # An error would stop the sending, and leave the shared connection in this database.
             calls, pacing = calls[:depth], None
-        # Every call in flight may time out, so each gets only a share of the timeout.
-        commands = [self._migrate_command(database, keys, self._migrate_timeout / depth) for keys in calls]
+        # Every call in flight may time out, so each gets only a share of the timeout. A retry gets it all.
+        seconds = self._migrate_timeout / max(2, depth)
+        commands = [self._migrate_command(database, keys, seconds) for keys in calls]
         try:
             return await self._ask(database, *commands, pacing=pacing)
         except NodeFailed as error:

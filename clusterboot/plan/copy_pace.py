@@ -90,9 +90,12 @@ class CopyPace:
         return ceil(keys / ceil(self.work(slot, keys) / self._CALL_WORK))
 
     def depth(self, call_work: float, timeout: float) -> int:
-        """Return how many calls of up to `call_work` may be in flight, if they share `timeout` seconds."""
-        useful, allowed = self.round_trip / self._CALL_WORK, self._FLIGHT_WORK / call_work
-        return max(2, round(min(useful, allowed, timeout // self._MIN_TIMEOUT_SECONDS)))
+        """Return how many calls of up to `call_work` may be in flight, if they share `timeout` seconds.
+
+        A nearby source gets one at a time. That is no slower, and leaves it a pause for its clients.
+        """
+        allowed = max(2, min(self._FLIGHT_WORK / call_work, timeout // self._MIN_TIMEOUT_SECONDS))
+        return round(min(1 + self.round_trip / self._CALL_WORK, allowed))
 
     def record_copy(self, work: float, seconds: float) -> None:
         """Adjust the window size after one pipeline of MIGRATEs has taken `seconds`."""
