@@ -51,6 +51,7 @@ CAUSE_BY_CODE = {
     "max-clients": Cause.TOO_MANY_CLIENTS,
     "busy": Cause.BUSY,
     "loading": Cause.LOADING,
+    "syncing": Cause.LOADING,  # from its primary
     "cluster-disabled": Cause.CLUSTER_DISABLED,
     "not-redis": Cause.NOT_REDIS,
     "auth-required": Cause.WRONG_LOGIN,

@@ -138,6 +138,7 @@ class Boost:
                 self._reason = f"{view.name} has {key} {value}, which a run cannot restore"
                 return view.node_timeout
             self._last_timeout[view.name] = wanted[NODE_TIMEOUT]
+            wanted = borrowed.pins_to_revert(current) | wanted
             refused = await self._override(originals, view.name, original, wanted)
         except NodeFailed as error:
             self._reason = error.problems[0].message
@@ -194,7 +195,7 @@ class Boost:
         Returns the resulting node timeout in seconds, or None if no timeout was low.
         """
         current_ms = int(self._low_values.get(NODE_TIMEOUT, "0"))
-        timeout = borrowed.relaxed_timeout(current_ms)
+        timeout = timeouts.relaxed_timeout(current_ms)
         lowered = {} if self.high_timeout_ms else self._lowered
         low = [name for name, original in lowered.items() if to_int(original[NODE_TIMEOUT]) > current_ms]
         in_effect = await self._set_timeouts(low, timeout)
@@ -286,14 +287,15 @@ class Boost:
         migration: bool = False,
         slot_stats: str = "",
         job_log: bool = False,
+        stale_reads: bool = False,
+        sync_delay: bool = False,
     ) -> None:
-        """Temporarily turn off elections or replica migration on live nodes (`nodes.borrowed` explains why).
+        """Turn off elections, replica migration, stale reads or the sync delay (`nodes.borrowed` says why).
 
         `slot_stats` ("yes" or "cpu") turns on per-slot CPU statistics. `job_log` shortens the migration log.
 
         `revert_borrowed` or `revert` undoes this. Nodes that lack the setting or already have it off are
-        skipped. If a setting cannot be changed, `warnings` says why. Raises NodeFailed if a node does not
-        answer.
+        skipped. If a setting cannot be changed, `warnings` says why. Raises NodeFailed for a silent node.
         """
         names = tuple(names)
         if not names:
@@ -301,6 +303,7 @@ class Boost:
         if reason := await self._start_helper():
             self.warnings.append(no_helper_warning(reason))
         options = {"elections": elections, "migration": migration, "job_log": job_log}
+        options |= {"stale_reads": stale_reads, "sync_delay": sync_delay}
         await asyncio.gather(*(self._borrow(name, slot_stats, options) for name in names))
 
     async def _borrow(self, name: str, slot_stats: str, options: Mapping[str, bool]) -> None:
@@ -318,16 +321,16 @@ class Boost:
             refused = await self._override(self._borrowed, name, original, wanted)
             if refused is not None and before is not None and name in self._borrowed:
                 self._borrowed[name] = before
-        if refused is not None:
+        if refused is not None and not options["sync_delay"]:  # the delay only costs time
             self.warnings.append(not_borrowed_warning(name, refused, slot_stats, options))
 
-    async def revert_borrowed(self, names: Iterable[str]) -> None:
-        """Undo `borrow` on the nodes in `names`. A node's elections are turned back on once it is in sync.
+    async def revert_borrowed(self, names: Iterable[str], *, after_sync: bool = True) -> None:
+        """Undo `borrow` on the nodes in `names`. For `after_sync`, see `Reverter`.
 
         Raises NodeFailed if a node does not accept its original values.
         """
         if originals := {name: self._borrowed[name] for name in names if name in self._borrowed}:
-            await self._revert(Reverter(self._fleet, originals, originals))
+            await self._revert(Reverter(self._fleet, originals, originals, after_sync=after_sync))
 
     async def revert(self) -> bool:
         """Revert everything, waiting for nodes that do not answer. The caller sets the time limit.

@@ -7,7 +7,8 @@ from collections.abc import Mapping, Sequence
 from clusterboot.base.command_lines import STATUS, UP
 from clusterboot.base.wording import count_of, join_few
 from clusterboot.errors import Kind, Problem, node_problem, warning
-from clusterboot.nodes.borrowed import JOB_LOG, NODE_TIMEOUT, Settings, describe_borrowed
+from clusterboot.nodes.borrowed import JOB_LOG, NODE_TIMEOUT, SERVE_STALE, Settings
+from clusterboot.nodes.leftover_settings import describe_borrowed
 
 
 def no_helper_warning(reason: str) -> Problem:
@@ -22,6 +23,9 @@ def not_borrowed_warning(name: str, reason: str, slot_stats: str, options: Mappi
     what = f"lower {JOB_LOG}" if options["job_log"] else f"turn off {what}"
     what = "track load" if slot_stats else what
     hint = f"after this run, check the cluster with '{STATUS}'"
+    if options["stale_reads"]:
+        what = f"turn off {'elections and ' if options['elections'] else ''}{SERVE_STALE}"
+        hint = f"until it has synced, it tells READONLY clients that keys are missing; {hint}"
     return warning("not-held", f"could not temporarily {what} on {name}: {reason}.", name, hint=hint)
 
 

@@ -10,7 +10,8 @@ merely slow. So there are three steps:
 3. Revert each node's other settings in one command. A replica waits until no node reports its primary as
    failing, but only for twice the timeout. A primary that is still failing then is dead and should fail over.
 
-If a run turned off a live node's elections, step 3 also waits for that node's sync, up to the same limit.
+If a run turned off a live node's elections or stale reads, step 3 also waits for that node's sync: up to the
+same limit for it to start, and then while the data arrives.
 """
 
 from __future__ import annotations
@@ -108,6 +109,8 @@ _ANSWER_SECONDS, _SILENT_SECONDS = 1.0, 0.3
 # The reply timeout and the pause between rounds grow with the cluster. A busy machine gets about
 # _ANSWERS_PER_SECOND replies per second, and the pause is one second for every _NODES_PER_PAUSE nodes.
 _ANSWERS_PER_SECOND, _NODES_PER_PAUSE = 200, 500
+# Max seconds to wait for a sync that has started.
+_MAX_SYNC_SECONDS = 3600.0
 _FAIL_FLAGS = frozenset({"fail", "fail?"})
 
 
@@ -115,11 +118,12 @@ class _NodeState(NamedTuple):
     """A node's reply: its settings, whether it sees no failing slots (`stable`), and its peers if requested.
 
     `synced` is true if the node's link to its primary is up. It is also true for a primary, and for a node
-    that does not report the link.
+    that does not report the link. `receiving` means that its full sync has started.
     """
 
     settings: Settings
     synced: bool
+    receiving: bool
     stable: bool
     peers: tuple[Peer, ...]
 
@@ -141,9 +145,18 @@ class Reverter:
     """
 
     def __init__(
-        self, fleet: Asker, names: Iterable[str], lowered: Mapping[str, Settings] | None = None
+        self,
+        fleet: Asker,
+        names: Iterable[str],
+        lowered: Mapping[str, Settings] | None = None,
+        *,
+        after_sync: bool = True,
     ) -> None:
-        """`lowered` has the original values of the nodes that this run lowered, in case a mark is lost."""
+        """`lowered` has the original values of the nodes that this run lowered, in case a mark is lost.
+
+        Without `after_sync`, no node waits for its sync.
+        """
+        self._after_sync = after_sync
         self._lowered = dict(lowered or {})
         self._config = Configurator(fleet)
         self.names = tuple(names)
@@ -184,8 +197,13 @@ class Reverter:
             if self._pending():
                 await self._poll(self.names, with_peers=not self._is_stable())
             safe = self.names if now() >= dead_at else self._safe_nodes()
-            await self._revert(safe, borrowed.values_to_revert)
-            if now() >= dead_at and not (self._unreachable and now() < start + retry_seconds):
+            receiving = self._receiving_nodes() if now() < start + _MAX_SYNC_SECONDS else set()
+            await self._revert((name for name in safe if name not in receiving), borrowed.values_to_revert)
+            if (
+                now() >= dead_at
+                and not receiving
+                and not (self._unreachable and now() < start + retry_seconds)
+            ):
                 return
             if self._pending() or self._unreachable:
                 self.waited = True
@@ -226,9 +244,12 @@ class Reverter:
         ]
 
     def _unsynced_nodes(self) -> set[str]:
-        """The nodes whose elections a run has turned off, and that do not have their shard's data yet."""
-        syncing = (name for name, state in self._states.items() if not state.synced)
+        """The nodes that are pinned until they have their shard's data, and do not have it yet."""
+        syncing = (name for name, state in self._states.items() if self._after_sync and not state.synced)
         return {name for name in syncing if borrowed.is_pinned_until_synced(self._states[name].settings)}
+
+    def _receiving_nodes(self) -> set[str]:
+        return {name for name in self._unsynced_nodes() if self._states[name].receiving}
 
     async def _poll(self, names: Iterable[str], *, with_peers: bool = False) -> None:
         """Query the nodes' settings and whether anything is failing; `with_peers` adds CLUSTER NODES."""
@@ -286,9 +307,10 @@ def _parse_state(settings: Settings, replication: Reply, cluster: Reply, nodes: 
     """Return a node's state from its replies. An unknown cluster state does not count as stable."""
     fields = parse_fields(replication, cluster)
     synced = fields.get("master_link_status", "up") == "up"
+    receiving = fields.get("master_sync_in_progress") == "1"
     failing = any(fields.get(f"cluster_slots_{what}", "0") != "0" for what in ("pfail", "fail"))
     stable = "cluster_state" in fields and not failing
     try:
-        return _NodeState(settings, synced, stable, parse_nodes(as_text(nodes)))
+        return _NodeState(settings, synced, receiving, stable, parse_nodes(as_text(nodes)))
     except ValueError:
-        return _NodeState(settings, synced, stable, ())
+        return _NodeState(settings, synced, receiving, stable, ())

@@ -11,9 +11,12 @@ replica loads from the socket (repl-diskless-load). Elections are off while time
 that stalls briefly would count as failed.
 
 In a live cluster, only a new primary has low timers, and only while it joins (`forming/new_primaries`).
-But four other settings may be pinned to another value for a while:
+But these settings may be pinned to another value for a while:
     elections off    on a replica that moves to another shard, until its sync is done, because until then it
                      has the old shard's data (cluster-replica-no-failover, since Redis 5.0)
+    stale reads off  on a replica that lacks its shard's data, until its sync is done, because it would tell
+                     READONLY clients that keys do not exist (replica-serve-stale-data)
+    no sync delay    on that replica's primary, but only if the delay is the server default
     migration off    on a primary that loses its last slot, and on its replicas: otherwise each would start a
                      full sync from the slot's new owner (cluster-allow-replica-migration, since Redis 6.2)
     CPU statistics   on all primaries with slots, for a minute, to measure each slot's load
@@ -39,8 +42,11 @@ BARRIER = "cluster-migration-barrier"
 ALLOW_MIGRATION = "cluster-allow-replica-migration"
 SLOT_STATS = "cluster-slot-stats-enabled"
 JOB_LOG = "cluster-slot-migration-log-max-len"
+SERVE_STALE = "replica-serve-stale-data"
 
-_PINNED_ONLY = (JOB_LOG, SLOT_STATS, ALLOW_MIGRATION)
+_PINNED_ONLY = (SERVE_STALE, JOB_LOG, SLOT_STATS, ALLOW_MIGRATION)
+_PINS = {"elections": NO_FAILOVER, "migration": ALLOW_MIGRATION, "slot_stats": SLOT_STATS, "job_log": JOB_LOG}
+_PINS |= {"stale_reads": SERVE_STALE, "sync_delay": SYNC_DELAY}
 # Older servers accept only one setting per command. They get the settings in this order, and are reverted in
 # reverse. That way, whenever a node's timeout is low, its mark is set and its elections are off.
 SETTINGS = (BARRIER, *_PINNED_ONLY, NO_FAILOVER, SYNC_DELAY, DISKLESS_LOAD, NODE_TIMEOUT)
@@ -57,7 +63,7 @@ Settings = Mapping[str, str]
 
 # The values that a run sets, in the order of `SETTINGS`. The remaining settings' values depend on the node.
 _BOOST_VALUES = {NO_FAILOVER: "yes", SYNC_DELAY: "0", DISKLESS_LOAD: "on-empty-db"}
-_RUN_VALUES = {JOB_LOG: "10", ALLOW_MIGRATION: "no", **_BOOST_VALUES}
+_RUN_VALUES = {SERVE_STALE: "no", JOB_LOG: "10", ALLOW_MIGRATION: "no", **_BOOST_VALUES}
 
 # Values of cluster-slot-stats-enabled without CPU statistics, and what CONFIG GET returns once those are
 # added. Memory statistics must be kept, because they cannot be turned on again without a restart.
@@ -89,10 +95,14 @@ _PINNED_MARK: dict[str, _Values] = {
     NO_FAILOVER: (None, "no"),
 }
 _JOB_LOG_MARK: dict[str, _Values] = {JOB_LOG: ("1000",), **_PINNED_MARK}
+_SYNC_MARK = {SYNC_DELAY: (None, "5"), SERVE_STALE: (None, "yes"), JOB_LOG: (None, "1000"), **_PINNED_MARK}
 # The lowest mark of each kind is far above any barrier that has an effect. No range includes a number that
 # users choose to mean 'never', such as 99,999,999 or 1,000,000,000.
 _LOWERED_MARK_BASE = 1_100_000_000
-_MARK_KINDS = ((_LOWERED_MARK_BASE, _LOWERED_MARK), (60_000_000, _PINNED_MARK), (620_000_000, _JOB_LOG_MARK))
+_MARK_KINDS = (
+    *((_LOWERED_MARK_BASE, _LOWERED_MARK), (60_000_000, _PINNED_MARK), (620_000_000, _JOB_LOG_MARK)),
+    (710_000_000, _SYNC_MARK),
+)
 
 
 def _position(value: str | None, values: _Values) -> int | None:
@@ -104,9 +114,12 @@ def _position(value: str | None, values: _Values) -> int | None:
 
 def encode_mark(original: Settings) -> str | None:
     """Pack the `original` values into a mark; return None if a value is missing or does not fit."""
-    base, fields = _MARK_KINDS[0 if NODE_TIMEOUT in original else 2 if JOB_LOG in original else 1]
-    # The 0 is a placeholder: a run never changes a delay that the node does not report.
-    original = {SYNC_DELAY: "0", **original}
+    if NODE_TIMEOUT in original:
+        # The 0 is a placeholder: a run never changes a delay that the node does not report.
+        kind, original = 0, {SYNC_DELAY: "0", **original}
+    else:
+        kind = 3 if original.keys() & {SYNC_DELAY, SERVE_STALE} else 2 if JOB_LOG in original else 1
+    base, fields = _MARK_KINDS[kind]
     packed = 0
     for setting, values in fields.items():
         position = _position(original.get(setting), values)
@@ -171,11 +184,6 @@ def boost_settings(node_count: int) -> dict[str, str]:
     return {**_BOOST_VALUES, NODE_TIMEOUT: str(timeout)}
 
 
-def relaxed_timeout(timeout: int) -> int:
-    """Return four times `timeout` (in ms), for nodes that are too busy for `timeout`."""
-    return timeout // 100 * 400 + TIMEOUT_SUFFIX
-
-
 def handshake_seconds(node_timeout: float) -> float:
     """Return the seconds after which a handshake has expired, given cluster-node-timeout in seconds.
 
@@ -200,19 +208,17 @@ def original_timers(view: View, config: Settings) -> dict[str, str]:
     return {name: config[name] for name in (BARRIER, SYNC_DELAY, NODE_TIMEOUT, *switches) if name in config}
 
 
-def originals_to_pin(
-    config: Settings, *, elections: bool, migration: bool, slot_stats: bool, job_log: bool = False
-) -> dict[str, str]:
+def originals_to_pin(config: Settings, **wanted: bool) -> dict[str, str]:
     """Return a node's original values for the barrier and the settings to override; empty if there are none.
 
-    Settings that another run has overridden are included, so that this run reverts them. Settings that the
-    user has turned off or changed, or that the server does not have, are omitted.
+    `wanted` has the options of `Boost.borrow`. Settings that another run has overridden are included, so that
+    this run reverts them. Settings that the user has changed, or that the server does not have, are omitted.
     """
     reverted = original_settings(config)
     pinned = decode_mark(config) or {}
-    asked = {NO_FAILOVER: elections, ALLOW_MIGRATION: migration, SLOT_STATS: slot_stats, JOB_LOG: job_log}
-    settings = [setting for setting in asked if setting in reverted and (asked[setting] or setting in pinned)]
-    original = {name: reverted[name] for name in settings if reverted[name] in _JOB_LOG_MARK[name]}
+    kept = pinned.keys() - ({SYNC_DELAY} if NODE_TIMEOUT in pinned else set())  # a boost's delay is reverted
+    settings = [name for pin, name in _PINS.items() if name in reverted and (wanted.get(pin) or name in kept)]
+    original = {name: reverted[name] for name in settings if reverted[name] in _SYNC_MARK[name]}
     return {**original, BARRIER: reverted[BARRIER]} if original and BARRIER in reverted else {}
 
 
@@ -262,13 +268,9 @@ def pinned_values(original: Settings, config: Settings, cpu_value: str) -> dict[
     return {setting: values[setting] for setting in SETTINGS if setting in values}
 
 
-def describe_borrowed(original: Settings) -> str:
-    """Return a phrase for the most important change that a run has made, given the `original` values."""
-    if NODE_TIMEOUT in original:
-        return "lowered settings, with elections off"
-    if original.keys() & {NO_FAILOVER, ALLOW_MIGRATION}:
-        return "elections or replica migration turned off"
-    return "per-slot load statistics turned on" if SLOT_STATS in original else f"a lowered {JOB_LOG}"
+def pins_to_revert(config: Settings) -> dict[str, str]:
+    """Return the pinned settings to revert before a node is lowered, because its new mark omits them."""
+    return {setting: value for setting, value in values_to_revert(config).items() if setting in _PINNED_ONLY}
 
 
 def is_lowered_without_mark(config: Settings) -> bool:
@@ -372,9 +374,9 @@ def with_marks(views: Views, recorded: Mapping[str, Settings]) -> Views:
 
 
 def is_pinned_until_synced(config: Settings) -> bool:
-    """Whether a run has turned off this node's elections until it has synced its new shard's data."""
+    """Whether a run has turned off this node's elections or stale reads until it has its shard's data."""
     original = decode_mark(config) or {}
-    return NO_FAILOVER in original and NODE_TIMEOUT not in original
+    return bool(original.keys() & {NO_FAILOVER, SERVE_STALE}) and NODE_TIMEOUT not in original
 
 
 def lowered_nodes(views: Views) -> list[str]:

@@ -25,10 +25,25 @@ def barred_promotion_warning(name: str) -> Problem:
     return warning("barred-promoted", message, name)
 
 
+def describe_borrowed(original: borrowed.Settings) -> str:
+    """Return a phrase for the most important change that a run has made, given the `original` values."""
+    if NODE_TIMEOUT in original:
+        return "lowered settings, with elections off"
+    if borrowed.SERVE_STALE in original:
+        return f"{borrowed.SERVE_STALE} no{' and elections off' if NO_FAILOVER in original else ''}"
+    if borrowed.SYNC_DELAY in original:
+        return f"{borrowed.SYNC_DELAY} 0"
+    if original.keys() & {NO_FAILOVER, borrowed.ALLOW_MIGRATION}:
+        return "elections or replica migration turned off"
+    if borrowed.SLOT_STATS in original:
+        return "per-slot load statistics turned on"
+    return f"a lowered {borrowed.JOB_LOG}"
+
+
 def borrowed_setting_warnings(views: Views) -> Iterator[Problem]:
     """Yield a warning if nodes have settings that another run lowered."""
     marks = ((name, decode_mark(view.config)) for name, view in views.items())
-    changes = group_pairs((borrowed.describe_borrowed(mark), name) for name, mark in marks if mark)
+    changes = group_pairs((describe_borrowed(mark), name) for name, mark in marks if mark)
     for change, names in changes.items():
         yield warning(
             "lowered-timers-found",

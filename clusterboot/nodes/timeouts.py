@@ -44,3 +44,8 @@ def expected_answer_seconds(node_count: int, lowering_seconds: float) -> float:
 
 def _clamp(timeout: int) -> int:
     return min(max(timeout, _MIN_TIMEOUT_MS), _MAX_TIMEOUT_MS) // 1000 * 1000 + TIMEOUT_SUFFIX
+
+
+def relaxed_timeout(timeout: int) -> int:
+    """Return four times `timeout` (in ms), for nodes that are too busy for `timeout`."""
+    return timeout // 100 * 400 + TIMEOUT_SUFFIX

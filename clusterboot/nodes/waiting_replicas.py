@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from math import inf
 
 from clusterboot.nodes import replication_history as history
-from clusterboot.nodes.borrowed import SYNC_DELAY
+from clusterboot.nodes.borrowed import SERVE_STALE, SYNC_DELAY
 from clusterboot.nodes.lost_primaries import link_down_seconds
 from clusterboot.nodes.ports import is_dialing
 from clusterboot.nodes.replication_history import bytes_ahead
@@ -27,6 +27,11 @@ def has_syncs_on_hold(view: View) -> bool:
     """Whether a node's full syncs are effectively on hold."""
     unlimited = view.config.get(SYNC_MAX_REPLICAS, "0") == "0"
     return has_hold_delay(view) and view.config.get(DISKLESS_SYNC) == "yes" and unlimited
+
+
+def rejects_reads(view: View) -> bool:
+    """Whether a node is known to answer MASTERDOWN to everything that reads its keys or functions."""
+    return view.me.is_replica and not view.in_sync and view.config.get(SERVE_STALE) == "no"
 
 
 def waiting_replicas(views: Views) -> Mapping[str, list[View]]:

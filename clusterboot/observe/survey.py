@@ -23,8 +23,9 @@ from clusterboot.wire.replies import ENABLE_CLUSTER, Command, Rejected, Reply, e
 # one tick of the servers' 100 ms cron, and the screen can show every link as it is established.
 SMALL_CLUSTER = 64
 # Each pattern costs one CONFIG GET per node and look, because only Redis 7.0 and later accept several.
+# The second matches repl-diskless-* and replica-serve-stale-data.
 # The last matches tls-port, tls-cluster and tls-replication; tls-* would also return key file passwords.
-_CONFIG_PATTERNS = ("cluster-*", "repl-diskless-*", "master*", "requirepass", "tls-[cpr][leo][upr]*")
+_CONFIG_PATTERNS = ("cluster-*", "repl*-d[ia][st]*", "master*", "requirepass", "tls-[cpr][leo][upr]*")
 # The settings to keep from the replies: those that rules read, and those that a run changes temporarily.
 _KEPT_SETTINGS = {
     *SETTINGS,
@@ -117,8 +118,8 @@ def _info_from_role(
     name: str, refused: Rejected, role: Reply, keys: Reply
 ) -> tuple[dict[str, str], dict[int, int]]:
     """Return the main INFO fields and key count from ROLE and DBSIZE. Raises NodeFailed if those fail too."""
-    if isinstance(keys, Rejected) and keys.startswith("LOADING"):
-        raise NodeFailed(replies.loading_problem(name))
+    if isinstance(keys, Rejected) and keys.startswith(("LOADING", "MASTERDOWN")):
+        raise NodeFailed(explain_reply(keys, name))
     if isinstance(role, Rejected) or isinstance(keys, Rejected):
         raise NodeFailed(explain_reply(refused, name))
     return role_fields(role), {0: keys} if isinstance(keys, int) else {}

@@ -45,7 +45,7 @@ def _rejection_problems(nodes: Sequence[str], command: Command, reply: Rejected)
         return explained
     reason = replies.sanitize_error(reply)
     message = f"{join_few(nodes)} {inflect('rejects', nodes)} {command_name(command)}: {reason}"
-    remedy = explained[0].remedy if explained[0].cause is Cause.BUSY else {}
+    remedy = explained[0].remedy if explained[0].cause in Cause.BUSY | Cause.LOADING else {}
     return [node_problem("call-refused", message, nodes[0], **remedy)]
 
 

@@ -60,7 +60,7 @@ from clusterboot.rebalance.new_owners import check_new_owners
 from clusterboot.rebalance.permissions import needed_permissions
 from clusterboot.rebalance.remaining_work import describe_stage, slot_count, unfinished_problem
 from clusterboot.rebalance.retire import retire
-from clusterboot.rebalance.role_changes import fail_over, move_replicas
+from clusterboot.rebalance.role_changes import fail_over, move_replicas, needs_sync_first
 from clusterboot.rebalance.take_over import TakeoverStage
 from clusterboot.safety import preflight
 from clusterboot.safety.preflight import away_node_ids, know_only_members
@@ -147,7 +147,7 @@ class Rebalance(NoRebalance):
             return None
         loaded = open_slots.lone_nodes_with_keys(goal.views)
         self._mover.merge.nodes |= loaded
-        return None if loaded else self.begin
+        return None if loaded or needs_sync_first(goal) else self.begin
 
     async def count_unserved(self, goal: Goal) -> Mapping[str, int]:
         """Count the keys that clients cannot reach, by node.
@@ -330,7 +330,8 @@ class Rebalance(NoRebalance):
             await detach(run.fleet, run.actor, _detach_steps(stage), views, run.warn)
         elif isinstance(first, Replicate):
             steps = [step for step in stage if isinstance(step, Replicate)]
-            await move_replicas(run.fleet, run.actor, run.boost, steps, views, run.deadline.note_progress)
+            progress, boosted = run.deadline.note_progress, run.request.boost and run.topology.boost
+            await move_replicas(run.fleet, run.actor, run.boost, steps, views, progress, skip_delay=boosted)
         elif isinstance(first, MoveSlots):
             await self._move(_move_steps(stage), views)
         else:

@@ -2,8 +2,8 @@
 
 Both steps wait for replication. A replica that is in sync takes over within milliseconds, without losing a
 write. A replica that has changed shards keeps the old shard's data until its sync is done, so its elections
-are turned off until then (`Boost.borrow`). An OK reply does not mean that the change has happened, so a step
-is done only when all nodes agree.
+and stale reads are turned off until then (`Boost.borrow`). An OK reply does not mean that the change has
+happened, so a step is done only when all nodes agree.
 """
 
 from __future__ import annotations
@@ -17,15 +17,19 @@ from clusterboot.base.command_lines import STATUS
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import duration
 from clusterboot.control.act import Actor
-from clusterboot.control.boost import Boost
+from clusterboot.control.boost import Boost, Helper
+from clusterboot.control.grace import revert_on_failure
 from clusterboot.errors import NodeFailed, Problem, not_ready
+from clusterboot.goal.examine import Goal
 from clusterboot.moves.slot_owners import read_replication
-from clusterboot.nodes.borrowed import SYNC_DELAY
+from clusterboot.nodes.borrowed import DEFAULTS, SYNC_DELAY
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.saves import save_progress
 from clusterboot.nodes.views import View, Views, group_pairs, to_int
+from clusterboot.nodes.waiting_replicas import rejects_reads
 from clusterboot.observe.look import look_at
-from clusterboot.plan.steps import CommandStep, Failover, Replicate
+from clusterboot.plan.open_slots import needs_settling
+from clusterboot.plan.steps import CommandStep, Failover, MoveSlots, Replicate
 from clusterboot.wire import ask
 from clusterboot.wire.ask import POLL_SECONDS, Asker, as_text, now, poll_while
 from clusterboot.wire.replies import Command
@@ -167,20 +171,67 @@ async def _disagreement(fleet: Asker, views: Views, step: Failover) -> str | Non
 
 
 async def move_replicas(
-    fleet: Asker, actor: Actor, boost: Boost, steps: Sequence[Replicate], views: Views, progress: OnProgress
+    fleet: Asker,
+    actor: Actor,
+    boost: Boost,
+    steps: Sequence[Replicate],
+    views: Views,
+    progress: OnProgress,
+    *,
+    skip_delay: bool = False,
 ) -> None:
-    """Move replicas of live shards to other primaries, one primary at a time.
+    """Move replicas of live shards, or drained primaries, to other primaries, one primary at a time.
 
     Each primary's new replicas must have its data before the next primary gets any. Until a replica has that
-    data, its elections are turned off. `progress` is called whenever more data has arrived. Raises NodeFailed
-    if a node rejects the command or a sync makes no progress.
+    data, it rejects reads and its elections are turned off. `skip_delay` shortens that time, and is only for
+    a Ready cluster. Nodes that could change shards on their own stay pinned until the caller reverts them.
+
+    `progress` is called whenever more data has arrived. Raises NodeFailed if a node rejects the command or a
+    sync makes no progress.
     """
+    migrants, moved = _possible_migrants(steps, views), set[str]()
+    await boost.borrow(migrants, migration=True)
     for primary, group in group_pairs((step.primary, step) for step in steps).items():
         names = [step.node for step in group]
-        await boost.borrow(names, elections=True)
+        moved.update(names)
+        # A drained primary takes its remaining replicas along.
+        ids = {views[name].id for name in names}
+        followers = [name for name, view in views.items() if view.me.primary_id in ids and name not in moved]
+        await boost.borrow([*names, *followers], elections=True, stale_reads=True)
+        # Several replicas need the delay to share one snapshot.
+        if (
+            skip_delay
+            and len(names + followers) == 1
+            and views[primary].config.get(SYNC_DELAY) == DEFAULTS[SYNC_DELAY]
+        ):
+            # The second setting keeps the mark valid if the user changes the delay to put syncs on hold.
+            await boost.borrow([primary], sync_delay=True, migration=True)
         await send_or_fail(actor, group, views)
         await asyncio.gather(*(_wait_for_sync(fleet, step, views[primary], progress) for step in group))
-        await boost.revert_borrowed(names)
+        await boost.revert_borrowed([*names, primary])
+        await boost.borrow([name for name in names if name in migrants], migration=True)
+
+
+def _possible_migrants(steps: Sequence[Replicate], views: Views) -> list[str]:
+    """Return the replicas that the servers might move to a primary whose own replicas all leave.
+
+    Only a shard with several replicas gives one up (clusterHandleSlaveMigration).
+    """
+    moving, targets = {step.node for step in steps}, {views[step.primary].id for step in steps}
+    shards = group_pairs((view.me.primary_id, name) for name, view in views.items() if view.me.is_replica)
+    if not any(
+        view.me.slots and view.id in shards and moving >= {*shards[view.id]} for view in views.values()
+    ):
+        return []
+    crowded = {name for id_, names in shards.items() if len(names) > 1 or id_ in targets for name in names}
+    return [name for name, view in views.items() if view.config and name in crowded | moving]
+
+
+def needs_sync_first(goal: Goal) -> bool:
+    """Whether a move cannot be checked yet, because one of its nodes is a replica that answers MASTERDOWN."""
+    moves = (step for stage in goal.stages for step in stage if isinstance(step, MoveSlots))
+    views = (goal.views[name] for step in moves for name in (step.node, step.peer))
+    return any(map(rejects_reads, views)) and not needs_settling(goal.views)
 
 
 async def send_or_fail(
@@ -226,11 +277,12 @@ async def _wait_for_sync(fleet: Asker, step: Replicate, primary: View, progress:
         await asyncio.sleep(POLL_SECONDS)
 
 
-async def wait_for_resync(fleet: Asker, replica: View, views: Views) -> None:
+async def wait_for_resync(fleet: Asker, replica: View, views: Views, helper: Helper | None = None) -> None:
     """Wait while a restarted replica syncs from its unchanged primary. `views` are from before the restart.
 
     Until then, the replica has keys that clients have deleted, which a look could take for the primary's
     loss. If the primary changes or the sync stalls, this returns, so that the next look finds out why.
+    The replica rejects reads while this waits, because it may have restarted empty or from an old file.
     """
     primary = views.get(views.name_by_id.get(replica.me.primary_id or "", ""))
     if primary is None or not replica.key_count:
@@ -245,8 +297,19 @@ async def wait_for_resync(fleet: Asker, replica: View, views: Views) -> None:
         history = (await read_replication(fleet, primary.name)).get("master_replid")
         return reason is not None and history == primary.info.get("master_replid") and not deadline.expired
 
-    with suppress(NodeFailed):
-        await poll_while(is_syncing)
+    async def same_error(error: BaseException) -> BaseException:
+        return error
+
+    boost = Boost(fleet, [replica.name], helper)
+    async with revert_on_failure(boost, same_error):
+        with suppress(NodeFailed):
+            if await is_syncing():
+                await boost.borrow([replica.name], stale_reads=True)
+                await poll_while(is_syncing)
+        with suppress(NodeFailed):  # the caller's `up` finds the mark
+            # If the replica has not synced, the next look has to read its keys.
+            await boost.revert_borrowed([replica.name], after_sync=False)
+    boost.stop_idle_helper()
 
 
 async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str | None, str, list[int]]:

@@ -249,7 +249,7 @@ class TakeoverStage:
                 run.actor.done.append(StepDone(step))
         back = self._move_back_steps(empty_replicas)
         await move_replicas(run.fleet, run.actor, run.boost, back, members, run.deadline.note_progress)
-        await run.boost.revert_borrowed(empty_replicas)
+        await run.boost.revert_borrowed({*empty_replicas, *members})
         await self._look()  # also confirms that the original settings are back
         self._publish_goal()
         run.rebalance.taken_over = result_so_far(run)

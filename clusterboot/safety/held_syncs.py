@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from clusterboot.base.command_lines import RERUN_STATUS, call_line, call_lines, config_set_lines
 from clusterboot.base.wording import inflect, it_or_them, join_few, join_words, with_verb
 from clusterboot.errors import Exit, Kind, Problem, Remedy, Urgency, join_steps, warning
-from clusterboot.nodes.borrowed import DEFAULTS, SYNC_DELAY
+from clusterboot.nodes.borrowed import DEFAULTS, SYNC_DELAY, original_settings
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.nodes.waiting_replicas import (
     DISKLESS_SYNC,
@@ -61,7 +61,7 @@ def old_settings_note(views: Iterable[View]) -> str:
     names: dict[str, list[str]] = {}
     for view in views:
         changed = (key for key, held in _HOLD_SETTINGS.items() if view.config.get(key, held) != held)
-        old = [f"{key} {view.config[key]}" for key in changed]
+        old = [f"{key} {original_settings(view.config)[key]}" for key in changed]
         names.setdefault(join_words(old), []).append(view.name)
     same = len(names) == 1
     settings = [f"{old}{'' if same else f' on {join_words(nodes)}'}" for old, nodes in names.items() if old]

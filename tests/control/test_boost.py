@@ -395,6 +395,16 @@ async def test_a_reply_with_an_odd_number_of_words_loses_the_last_setting() -> N
     assert await Configurator(fleet).read("a") == ({NODE_TIMEOUT: "5000"}, [])
 
 
+async def test_lowering_a_node_reverts_what_another_run_left_pinned() -> None:
+    fleet = Fleet("abc")
+    own = DEFAULT_SETTINGS | {"replica-serve-stale-data": "yes"}
+    fleet.nodes["a"].config = dict(own)
+    await (await new_boost(fleet))[0].borrow("a", stale_reads=True)
+    assert fleet.nodes["a"].config != own
+    await (await boosted(fleet)).revert()
+    assert fleet.nodes["a"].config == own
+
+
 OWN = {**DEFAULT_SETTINGS, ALLOW_MIGRATION: "yes"}
 
 

@@ -75,6 +75,8 @@ class Cluster(Fleet):
             what = "pfail" if self.flag == "fail?" else "fail"
             return f"cluster_state:ok\r\ncluster_slots_{what}:{5461 * trouble}\r\n"
         reply = super()._do(name, command)
+        if self._is("receiving", name) and command[0] == "INFO":
+            reply += "\r\nmaster_sync_in_progress:1\r\n"
         return (
             reply.replace("status:up", "status:down")
             if self._is("syncing", name) and command[0] == "INFO"
@@ -328,6 +330,12 @@ def test_held_elections_wait_for_a_sync_no_longer_than_for_a_failing_primary() -
     assert 2 * 5 + 1 <= fleet.when("d", NO_FAILOVER) < 2 * 5 + 1.3
     reasons = restore(holding("d", syncing={"d": ALWAYS}), within=2.0).not_reverted
     assert reasons == {"d": "d has not finished its sync"}
+
+
+def test_a_sync_that_has_started_may_take_longer() -> None:
+    fleet = holding("df", syncing={"d": (0.0, 30.0), "f": ALWAYS}, receiving={"d": (5.0, 30.0)})
+    restore(fleet)
+    assert fleet.when("f", NO_FAILOVER) < 12 < 30 <= fleet.when("d", NO_FAILOVER) < 30.3
 
 
 def test_restoring_does_not_wait_for_the_sync_of_a_lowered_replica() -> None:

@@ -23,6 +23,7 @@ from clusterboot.nodes.borrowed import (
     SYNC_DELAY,
 )
 from clusterboot.nodes.parsing import parse_nodes
+from clusterboot.nodes.timeouts import relaxed_timeout
 from clusterboot.nodes.views import View, Views
 from tests.harness.problem_cases import sections, shown
 from tests.models.world import topology
@@ -83,7 +84,7 @@ def test_settings_are_lowered_by_the_number_of_nodes() -> None:
     counts = (16, 17, 80, 81, 2000)
     timeouts = ["337", "937", "937", "14037", "60037"]
     assert [borrowed.boost_settings(count)[NODE_TIMEOUT] for count in counts] == timeouts
-    assert [borrowed.relaxed_timeout(timeout) for timeout in (337, 2037, 14037)] == [1237, 8037, 56037]
+    assert [relaxed_timeout(timeout) for timeout in (337, 2037, 14037)] == [1237, 8037, 56037]
 
 
 ELECTIONS, LOADING, MIGRATING = {NO_FAILOVER: "no"}, {DISKLESS_LOAD: "disabled"}, {ALLOW_MIGRATION: "yes"}
@@ -472,3 +473,20 @@ def test_own_values_that_fit_into_no_mark_are_restored_at_once() -> None:
     assert borrowed.mark_from_record(node(EARLY), own) == own
     assert borrowed.with_marks({"a": node(EARLY)}, {"a": own}) == {"a": node(EARLY)}
     assert borrowed.mark_from_record(node({}), own) is None, "the settings of the node are unknown"
+
+
+@pytest.mark.parametrize("stale", ["yes", "no"])
+@pytest.mark.parametrize(
+    ("delay", "borrowed_delay"), [("5", "0"), ("0", "0"), ("20", "20"), ("3600", "3600")]
+)
+def test_stale_reads_and_only_the_default_delay_are_borrowed(
+    stale: str, delay: str, borrowed_delay: str
+) -> None:
+    config = {**SERVING, borrowed.SERVE_STALE: stale, SYNC_DELAY: delay}
+    original = borrowed.originals_to_pin(config, stale_reads=True, sync_delay=True, migration=True)
+    pinned = config | (borrowed.pinned_values(original, config, "") or {})
+    assert (pinned[borrowed.SERVE_STALE], pinned[SYNC_DELAY]) == ("no", borrowed_delay)
+    assert borrowed.is_pinned_until_synced(pinned) == (stale == "yes")
+    assert borrowed.original_settings(pinned) == config
+    hold = {SYNC_DELAY: "3600"}
+    assert borrowed.original_settings(pinned | hold) == config | hold

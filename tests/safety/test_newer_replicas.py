@@ -149,3 +149,9 @@ def test_a_restart_with_an_rdb_file_is_not_a_promotion() -> None:
     """Its old values would be mistaken for those of an unfinished move to it."""
     assert not was_promoted(waiting(None)["a"])
     assert was_promoted(waiting(None, {"total_net_repl_input_bytes": "70"})["a"])
+
+
+def test_a_replica_that_rejects_reads_is_neither_released_nor_merged_unseen() -> None:
+    views = held(waiting(KeyDifference(error="A rejects EXISTS"), WRITTEN))
+    views["A"] = replace(views["A"], config={**views["A"].config, "replica-serve-stale-data": "no"})
+    assert next_step(views) == (on("A", "CONFIG SET replica-serve-stale-data yes"),)
