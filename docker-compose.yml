@@ -40,7 +40,8 @@ services:
     <<: *node
     command: --port 7001 --cluster-enabled yes --cluster-announce-ip 127.0.0.1 --protected-mode no --appendonly yes
     healthcheck: &health
-      test: [CMD-SHELL, "(redis-cli -p 7001 ping || valkey-cli -p 7001 ping) | grep -q PONG"]
+      # A replica may answer MASTERDOWN while it syncs.
+      test: [CMD-SHELL, "(redis-cli -p 7001 ping || valkey-cli -p 7001 ping) | grep -qE 'PONG|MASTERDOWN'"]
       interval: 1s
       timeout: 2s
       retries: 30
@@ -49,31 +50,31 @@ services:
     command: --port 7002 --cluster-enabled yes --cluster-announce-ip 127.0.0.1 --protected-mode no --appendonly yes
     healthcheck:
       <<: *health
-      test: [CMD-SHELL, "(redis-cli -p 7002 ping || valkey-cli -p 7002 ping) | grep -q PONG"]
+      test: [CMD-SHELL, "(redis-cli -p 7002 ping || valkey-cli -p 7002 ping) | grep -qE 'PONG|MASTERDOWN'"]
   redis-3:
     <<: *node
     command: --port 7003 --cluster-enabled yes --cluster-announce-ip 127.0.0.1 --protected-mode no --appendonly yes
     healthcheck:
       <<: *health
-      test: [CMD-SHELL, "(redis-cli -p 7003 ping || valkey-cli -p 7003 ping) | grep -q PONG"]
+      test: [CMD-SHELL, "(redis-cli -p 7003 ping || valkey-cli -p 7003 ping) | grep -qE 'PONG|MASTERDOWN'"]
   redis-4:
     <<: *node
     command: --port 7004 --cluster-enabled yes --cluster-announce-ip 127.0.0.1 --protected-mode no --appendonly yes
     healthcheck:
       <<: *health
-      test: [CMD-SHELL, "(redis-cli -p 7004 ping || valkey-cli -p 7004 ping) | grep -q PONG"]
+      test: [CMD-SHELL, "(redis-cli -p 7004 ping || valkey-cli -p 7004 ping) | grep -qE 'PONG|MASTERDOWN'"]
   redis-5:
     <<: *node
     command: --port 7005 --cluster-enabled yes --cluster-announce-ip 127.0.0.1 --protected-mode no --appendonly yes
     healthcheck:
       <<: *health
-      test: [CMD-SHELL, "(redis-cli -p 7005 ping || valkey-cli -p 7005 ping) | grep -q PONG"]
+      test: [CMD-SHELL, "(redis-cli -p 7005 ping || valkey-cli -p 7005 ping) | grep -qE 'PONG|MASTERDOWN'"]
   redis-6:
     <<: *node
     command: --port 7006 --cluster-enabled yes --cluster-announce-ip 127.0.0.1 --protected-mode no --appendonly yes
     healthcheck:
       <<: *health
-      test: [CMD-SHELL, "(redis-cli -p 7006 ping || valkey-cli -p 7006 ping) | grep -q PONG"]
+      test: [CMD-SHELL, "(redis-cli -p 7006 ping || valkey-cli -p 7006 ping) | grep -qE 'PONG|MASTERDOWN'"]
 
   clusterboot:
     build: .

@@ -42,7 +42,7 @@ def test_the_services_are_the_nodes_of_the_topology_in_one_network() -> None:
     for (name, service), node, port in zip(SERVICES.items(), NODES, range(7001, 7007), strict=True):
         assert (node.name, node.host, node.port, node.bus_port) == (name, "127.0.0.1", port, None)
         options = f"--port {port} --cluster-enabled yes --cluster-announce-ip 127.0.0.1 --protected-mode no"
-        check = f"(redis-cli -p {port} ping || valkey-cli -p {port} ping) | grep -q PONG"
+        check = f"(redis-cli -p {port} ping || valkey-cli -p {port} ping) | grep -qE 'PONG|MASTERDOWN'"
         assert service["command"] == f"{options} --appendonly yes"
         assert service["healthcheck"]["test"][1] == check
         entrypoint = {"entrypoint": SERVICES["redis-1"]["entrypoint"]}
