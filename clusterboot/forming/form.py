@@ -12,6 +12,7 @@ from clusterboot.errors import error_from
 from clusterboot.events import Phase
 from clusterboot.forming.follow import follow_plan
 from clusterboot.forming.new_primaries import NewPrimaries
+from clusterboot.forming.new_replicas import pin_new_replicas
 from clusterboot.forming.run import Run, poll_goal
 from clusterboot.forming.standstill import Standstill
 from clusterboot.goal.examine import Goal, mid_run_problems
@@ -39,6 +40,8 @@ async def form(run: Run, goal: Goal) -> Goal:
     standstill = Standstill(run, wait)
     while True:
         views = goal.views
+        if skip_reason is not None:
+            await pin_new_replicas(run, goal)
         local_steps = [step for step in goal.plan.steps if not isinstance(step, Meet | Replicate | MoveSlots)]
         await run.actor.send(local_steps, views)
         min_age = 0.0 if stuck else boost.handshake_seconds(wait)

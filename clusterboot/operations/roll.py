@@ -226,7 +226,7 @@ async def _run_step(
     setup = await log.before(views[step.node])
     restarted = await _restart(request, step.node, views, finished)
     await log.after(setup, restarted)
-    await wait_for_resync(request.fleet, views[step.node], views)
+    await wait_for_resync(request.fleet, views[step.node], views, request.helper)
     up_result = await _up(request, topology)
     if others := restarted_since(views, await _current_views(request)).keys() - {step.node}:
         message = f"{join_few(sorted(others))} {inflect('was', others)} restarted along with {step.node}."

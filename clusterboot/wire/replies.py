@@ -65,6 +65,11 @@ _KNOWN_ERRORS = {
         "close some client connections, or raise maxclients on the node",
     ),
     "loading": (r"LOADING\b", "{node} is still loading its data.", "wait until it has finished"),
+    "syncing": (
+        r"MASTERDOWN\b",
+        "{node} rejects {command} until it has synced with its primary.",
+        "wait until it has synced; if it does not, check its primary",
+    ),
     "cluster-disabled": (
         r"ERR .*cluster support disabled",
         "{node} is not a cluster node, because cluster support is disabled.",

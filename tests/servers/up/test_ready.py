@@ -99,7 +99,9 @@ def test_only_the_added_node_joins_while_a_client_writes(
         document = seven.ready_up(grown, "-o", "json").json()
     assert (writers.problems(), refused(seven)) == ([], {})
     # The timers of a live cluster, and of nodes that join it, are never changed.
-    assert (seven.sent("CONFIG"), document["boost"]["used"]) == ([], False)
+    assert (six.sent("CONFIG"), document["boost"]["used"]) == ([], False)
+    borrowed = {setting for command in seven.sent("CONFIG") for setting in command[2::2]}
+    assert borrowed <= {"replica-serve-stale-data", "cluster-migration-barrier"}
     steps = [(step["kind"], step["extra"]) for step in document["steps"]]
     assert steps[0] == ("meet", False)
     assert [kind for kind, extra in steps if not extra] == planned
