@@ -290,7 +290,7 @@ async def _run_restart(
     if concern := next(restart_problems(before, restarted, [views[other] for other in finished]), None):
         raise NodeFailed(concern)
     await log.after(setup, restarted)
-    await wait_for_resync(request.fleet, views[step.node], views)
+    await wait_for_resync(request.fleet, views[step.node], views, request.helper)
     up_result = await _up(request, request.topology)
     if others := restarted_since(views, await _current_views(request)).keys() - {step.node}:
         message = f"{join_few(sorted(others))} {inflect('was', others)} restarted along with {step.node}."
