@@ -46,7 +46,7 @@ class CopyPace:
     # The calls in flight share one timeout. More than two are allowed only if each still gets this long.
     _MIN_TIMEOUT_SECONDS = 0.5
     # Copying a window's keys should take this many seconds, plus this many round trips.
-    _WINDOW_SECONDS, _WINDOW_ROUND_TRIPS = 0.025, 8
+    _WINDOW_SECONDS, _WINDOW_ROUND_TRIPS = 0.05, 8
     # However slow the copying is, a window has this much work. Otherwise its fixed cost would dominate.
     _MIN_WINDOW_WORK = 0.008
     # The maximum number of slots in a window. The target receives all of them together.

@@ -70,10 +70,8 @@ async def retire(run: Run, servers: RetiredServers) -> tuple[str, ...]:
     idle = _IDLE_SECONDS if run.request.stop else _IDLE_SECONDS_WITHOUT_STOP
     # Waiting for clients must not use up a short --timeout.
     limit = min(_MAX_DRAIN_SECONDS + idle, run.deadline.remaining() / 2)
-    if (
-        await wait_until_unused(fleet, ids, quiet_seconds=idle, max_seconds=limit, report=run.report)
-        or saving
-    ):
+    waited = await wait_until_unused(fleet, ids, quiet_seconds=idle, max_seconds=limit, report=run.report)
+    if waited or saving:
         # A retiring replica may have been promoted during the wait, so check again.
         look = await _look_and_check(fleet, staying, leavers)
     quiet_seconds = _QUIET_SECONDS if any(view.kind == "valkey" for view in look.views.values()) else 0.0

@@ -21,7 +21,7 @@ def test_windows_are_cut_from_the_front_and_stay_small(slots: list[int], keys: d
         taken = pace.next_window(left, keys, 16384)
         windows.append(list(taken))
         assert 1 <= len(taken) <= 64
-        assert len(taken) == 1 or sum(keys.get(slot, 0) for slot in taken) <= 4200
+        assert len(taken) == 1 or sum(keys.get(slot, 0) for slot in taken) <= 8400
         left = left[len(taken) :]
     assert [slot for taken in windows for slot in taken] == slots
 
@@ -72,7 +72,7 @@ def test_only_distance_puts_more_calls_in_flight(
 
 
 def test_windows_are_smaller_while_replicas_lag() -> None:
-    pace, keys = CopyPace({}), dict.fromkeys(range(64), 40)
+    pace, keys = CopyPace({}), dict.fromkeys(range(64), 80)
     assert len(pace.next_window(range(64), keys, 16384)) == 64
     pace.record_lag(1.0)
     assert 32 < len(pace.next_window(range(64), keys, 16384)) < 64
