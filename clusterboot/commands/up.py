@@ -54,10 +54,9 @@ def up(
     """Make a topology's nodes into a Ready cluster."""
     if exit_code and not dry_run:
         raise usage_error("--exit-code needs --dry-run.", "add --dry-run, or omit --exit-code")
-    _check_options(take_over, spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only)
-    if stop_command and not rebalance:
-        message = "the command after '--' stops retired servers, so it needs --rebalance."
-        raise usage_error(message, "add --rebalance before '--', or omit the command")
+    _check_options(
+        take_over, stop_command, spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only
+    )
     check = partial(_check_rebalance, stop_command) if rebalance else lambda topology: None
     access = load_access(file, options, strategy, check)
     stop = _stop_command(stop_command, access) if stop_command else None
@@ -111,7 +110,9 @@ def _prepare_rebalance(shell: Shell, file: Path, access: Access, options: Connec
         limit_only_stalls(access.deadline)
 
 
-def _check_options(take_over: Sized, *, spawn: bool, dry_run: bool, rebalance: bool, mesh_only: bool) -> None:
+def _check_options(
+    take_over: Sized, stop_command: Sized, *, spawn: bool, dry_run: bool, rebalance: bool, mesh_only: bool
+) -> None:
     """Raise UsageError for options that conflict or that need another option."""
     if spawn and dry_run:
         message = "--dry-run changes nothing, so it cannot be combined with --spawn, which starts servers."
@@ -122,6 +123,9 @@ def _check_options(take_over: Sized, *, spawn: bool, dry_run: bool, rebalance: b
         raise usage_error(message, "use only one of them")
     if take_over and not rebalance:
         raise usage_error("--take-over needs --rebalance.", "add --rebalance, or omit --take-over")
+    if stop_command and not rebalance:
+        message = "the command after '--' stops retired servers, so it needs --rebalance."
+        raise usage_error(message, "add --rebalance before '--', or omit the command")
 
 
 def _check_rebalance(stop_command: Sequence[str], topology: Topology) -> None:
