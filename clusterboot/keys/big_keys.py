@@ -117,7 +117,7 @@ async def measure_keys(
                         biggest = max(biggest, cost, key=lambda cost: cost.seconds)
                         note_progress()
     except NodeFailed as failed:
-        if dataset >= safe_bytes or failed.problems[0].cause not in Cause.FORBIDDEN:
+        if dataset >= safe_bytes or failed.problems[0].cause not in Cause.FORBIDDEN | Cause.CLUSTER_DOWN:
             raise
         # No key of so small a dataset can be too big, and the pace can do with an estimate.
         return KeySizes(dict.fromkeys(keys, dataset / source.key_count))

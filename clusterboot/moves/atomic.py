@@ -139,7 +139,7 @@ class JobMover:
         should_copy = not (full or (divisible and keys > _MAX_COPIED_KEYS))
         sizes = await measure_copy(self.fleet, source, target, slots) if should_copy else KeySizes()
         if should_copy and not sizes.refusals:
-            await self._copy(source, target, slots, state, CopyPace(sizes.key_bytes))
+            await self._copy(source, target, slots, state, CopyPace(sizes.key_bytes, counted))
         elif divisible:
             # Fewer slots get fewer writes, so a smaller job is more likely to find a break in the writes.
             self.pace.record_starvation(len(slots))

@@ -146,7 +146,7 @@ class WindowCopy:
         return listed
 
     def _is_truncated(self, listed: Mapping[int, Sequence[str]]) -> bool:
-        return any(len(keys) == self._pace.keys_per_listing(slot) for slot, keys in listed.items())
+        return any(len(keys) >= self._pace.keys_per_listing(slot) for slot, keys in listed.items())
 
     def _never_empty_problem(self, slot: int) -> Problem:
         source, target = self._source.name, self._target.name

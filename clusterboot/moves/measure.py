@@ -109,19 +109,18 @@ async def measure_moves(
         problems += chain(*await asyncio.gather(*(module_refusals(fleet, *move) for move in moving)))
         problems += await function_copy_problems(fleet, pairs)
         timeout = min(view.node_timeout for view in views.values())
-        for index, move in enumerate(measured):
-            if move.method == "copy":
-                owner, slots = owners[move.step.node], move.step.slots
-                key_bytes, too_big = await measure_keys(fleet, owner, slots, move.keys_by_slot, timeout)
-                measured[index] = move._replace(key_bytes=key_bytes)
-                problems += too_big
+        key_bytes: dict[int, float] = {}
+        for name in dict.fromkeys(planned.step.node for planned in measured if planned.method == "copy"):
+            sizes = await measure_keys(fleet, owners[name], outgoing[name], keys[name], timeout)
+            key_bytes |= sizes.key_bytes
+            problems += sizes.refusals
     except NodeFailed as failed:
         # A failed check must not hide the other checks' results. Report a missing permission only once.
         others = (problem for problem in failed.problems if not (denied and problem.cause in Cause.FORBIDDEN))
         raise error_from((*problems, *denied, *others)) from failed
     if problems or denied:
         raise error_from((*problems, *denied))
-    return tuple(measured)
+    return tuple(move._replace(key_bytes=key_bytes) for move in measured)
 
 
 def _method(copy_reason: str) -> MoveMethod:

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import chain
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import note_progress
@@ -18,8 +19,8 @@ from clusterboot.keys.compare_values import has_same_value
 from clusterboot.keys.node_keys import (
     ASKING,
     ask_in_db,
-    ask_per_key,
     batches,
+    in_database,
     unwatch_on_exit,
 )
 from clusterboot.moves.conflicting_values import ConflictingValues
@@ -124,12 +125,18 @@ class KeySender:
         return 2 * self._migrate_timeout + _REPLY_MARGIN_SECONDS
 
     async def send(self, database: int, listed: Mapping[int, Sequence[str]]) -> None:
-        """Move the keys that are `listed` by slot. One MIGRATE takes only keys of the same slot."""
+        """Move the keys that are `listed` by slot, or only some if they turn out to be large."""
         pace = self.pace
+        grown = {slot: keys for slot, keys in listed.items() if pace.may_have_grown(slot, len(keys))}
+        sizes = await self._sizes(database, [*chain(*grown.values())])
+        for slot, keys in grown.items():
+            average = sum(sizes.get(key, 0) for key in keys) / len(keys)
+            pace.key_bytes[slot] = max(average, pace.key_bytes.get(slot, 0))
+        # One MIGRATE takes only keys of the same slot.
         todo = [
             (batch, pace.work(slot, len(batch)))
             for slot, keys in listed.items()
-            for batch in batches(keys, pace.keys_per_call(slot, len(keys)))
+            for batch in batches(keys[: pace.keys_per_listing(slot)], pace.keys_per_call(slot, len(keys)))
         ]
         while todo:
             depth = pace.depth(max(work for _, work in todo), self._migrate_timeout)
@@ -138,7 +145,7 @@ class KeySender:
             answers = zip(replies, calls, strict=False)
             failed = [(reply, keys) for reply, keys in answers if isinstance(reply, Rejected)]
             done, todo = todo[: len(replies)], todo[len(replies) :]
-            pace.record_copy(sum(work for _, work in done), now() - start)
+            pace.record_copy(len(done), sum(work for _, work in done), now() - start)
             if "OK" in replies:
                 note_progress()  # the reported total does not show it if a failed job has come further
             self.state.keys += sum(len(keys) for keys, _ in done) - sum(len(keys) for _, keys in failed)
@@ -172,9 +179,15 @@ class KeySender:
     async def _harmless_keys(self, database: int, keys: Sequence[str]) -> set[str]:
         """After a timeout, return the keys that are too small to have caused it."""
         await self._wait_for_target()
-        sizes = await ask_per_key(self.fleet, self.source.name, database, "MEMORY USAGE", keys, asking=False)
-        pairs = zip(keys, sizes, strict=True)
-        return {key for key, size in pairs if isinstance(size, int) and size < _HARMLESS_BYTES}
+        return {key for key, size in (await self._sizes(database, keys)).items() if size < _HARMLESS_BYTES}
+
+    async def _sizes(self, database: int, keys: Sequence[str]) -> dict[str, int]:
+        """Return the sizes of those keys that the source still has and is willing to measure."""
+        if not keys:
+            return {}
+        commands = in_database(database, *(("MEMORY", "USAGE", key) for key in keys))
+        pairs = zip(commands, await self.fleet.ask(self.source.name, *commands), strict=True)
+        return {command[-1]: size for command, size in pairs if isinstance(size, int)}
 
     async def _wait_for_target(self) -> None:
         # Two PINGs: by its second reply, the target has processed everything that it had received before.

@@ -167,7 +167,7 @@ class Mover:
         """Return the mover for a move's windows. `job_pace` is the source's pace for migration jobs."""
         step, shared = move.step, (self._fleet, self.conflicts, self._report_progress)
         if move.method == "copy":
-            return CopyMover(*shared, CopyPace(move.key_bytes))
+            return CopyMover(*shared, CopyPace(move.key_bytes, move.keys_by_slot))
         return JobMover(*shared, job_pace, partial(self._schedule.reserve_target, step.peer))
 
     async def _run_move(self, move: PlannedMove, mover: CopyMover | JobMover) -> bool:

@@ -29,8 +29,8 @@ def leading_slots(slots: Sequence[int], keys: Mapping[int, float], limit: float)
 class CopyPace:
     """How fast one source copies its keys. "Work" is the estimated seconds for which they block the source.
 
-    `key_bytes` has the average size of a key, for the slots whose keys are not all small. `round_trip` is the
-    seconds between clusterboot and the source, or 0 until it is known.
+    `key_bytes` has the average size of a key in each slot whose keys are not all small, and `key_counts` how
+    many keys were measured. `round_trip` is the seconds between clusterboot and the source, or 0 if unknown.
 
     `JobPace`, the counterpart for atomic slot migration, also has `exclusive` and `next_window`.
     """
@@ -43,8 +43,11 @@ class CopyPace:
     # The most work in one MIGRATE; in all calls in flight, which a source that has stalled runs in one go;
     # and in one listing of a slot.
     _CALL_WORK, _FLIGHT_WORK, _LISTING_WORK = 0.001, 0.006, 0.025
-    # The calls in flight share one timeout. More than two are allowed only if each still gets this long.
-    _MIN_TIMEOUT_SECONDS = 0.5
+    # The calls in flight share one timeout. More than two are allowed only if each still gets this long,
+    # because a timeout can bring back a deleted key (see `moves/resurrected_keys`).
+    _MIN_TIMEOUT_SECONDS = 1.25
+    # Keys are measured again if their slot has so many new keys, or the last calls took so much longer each.
+    _MAX_NEW_KEYS, _MAX_EXCESS_SECONDS = 16, 0.02
     # Copying a window's keys should take this many seconds, plus this many round trips.
     _WINDOW_SECONDS, _WINDOW_ROUND_TRIPS = 0.05, 8
     # However slow the copying is, a window has this much work. Otherwise its fixed cost would dominate.
@@ -58,7 +61,8 @@ class CopyPace:
     # for each slot in a window.
     _SERVED_PER_SLOT = 20
 
-    def __init__(self, key_bytes: Mapping[int, float]) -> None:
+    def __init__(self, key_bytes: Mapping[int, float], key_counts: Mapping[int, int]) -> None:
+        self._key_counts, self._were_calls_slow = key_counts, False
         self.key_bytes = dict(key_bytes)
         self.round_trip = 0.0
         self._slowness = 1.0  # seconds that a second of work really takes
@@ -77,6 +81,10 @@ class CopyPace:
         seconds = self._WINDOW_SECONDS + self._WINDOW_ROUND_TRIPS * self.round_trip
         limit = self._share * max(self._MIN_WINDOW_WORK, seconds / self._slowness)
         return leading_slots(slots, {slot: self.work(slot, keys.get(slot, 0)) for slot in slots}, limit)
+
+    def may_have_grown(self, slot: int, keys: int) -> bool:
+        """Return whether a slot that now has so many `keys` may be much larger than when it was measured."""
+        return self._were_calls_slow or keys > self._key_counts.get(slot, 0) + self._MAX_NEW_KEYS
 
     def keys_per_listing(self, slot: int) -> int:
         """Return how many keys of a slot to list and move before looking again."""
@@ -97,8 +105,9 @@ class CopyPace:
         allowed = max(2, min(self._FLIGHT_WORK / call_work, timeout // self._MIN_TIMEOUT_SECONDS))
         return round(min(1 + self.round_trip / self._CALL_WORK, allowed))
 
-    def record_copy(self, work: float, seconds: float) -> None:
+    def record_copy(self, calls: int, work: float, seconds: float) -> None:
         """Adjust the window size after one pipeline of MIGRATEs has taken `seconds`."""
+        self._were_calls_slow = (seconds - work) / calls > self.round_trip + self._MAX_EXCESS_SECONDS
         self._slowness += (max(1.0, (seconds - self.round_trip) / work) - self._slowness) / 4
 
     def record_lag(self, seconds: float) -> None:

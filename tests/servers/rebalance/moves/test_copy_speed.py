@@ -16,7 +16,7 @@ from clusterboot.plan.steps import MoveSlots
 from tests.harness.asking import with_views
 from tests.harness.distance import Distance
 from tests.harness.resp import Connection
-from tests.servers.trio import keys_in, marks
+from tests.servers.trio import keys_in, layout, marks
 
 pytestmark = pytest.mark.parametrize("server_kind", ["redis70"], indirect=True)
 
@@ -28,9 +28,10 @@ def write(nodes, keys, size=1):
     nodes.ok(0, "CONFIG", "RESETSTAT")
 
 
-def move(addresses, slots, config=None, **login):
+def move(addresses, slots, config=None, after_measuring=lambda: None, **login):
     async def run(fleet, views):
         moves = await measure_moves(fleet, [MoveSlots(*addresses[:2], Slots.parse(slots))], views)
+        after_measuring()
         views = {name: replace(view, config=view.config | (config or {})) for name, view in views.items()}
         await Mover(fleet, lambda event: None).run(moves, Views(views))
 
@@ -49,6 +50,19 @@ def test_small_keys_move_together_and_large_ones_alone(trio):
     move(trio.addresses, "0")
     assert migrates(trio) < 20 + 150
     assert trio.ok(1, "DBSIZE") == 20_020
+
+
+def test_large_keys_that_appear_after_the_check_move_alone(trio):
+    move(trio.addresses, "0", after_measuring=lambda: write(trio, keys_in(range(1), 40), 300_000))
+    assert (migrates(trio), trio.ok(1, "DBSIZE")) == (40, 40)
+
+
+def test_a_cluster_that_is_down_is_repaired_although_its_keys_cannot_be_measured(trio):
+    write(trio, keys_in(range(1), 20), 300_000)
+    for index in range(3):
+        trio.ok(index, "CLUSTER", "DELSLOTS", 5000)
+    trio.up(layout(trio, "1-8191", "0,8192-16383", "none"), "--rebalance")
+    assert trio.ok(1, "DBSIZE") == 20
 
 
 def test_a_small_dataset_moves_even_if_its_keys_cannot_be_measured(trio):
@@ -82,6 +96,6 @@ def test_no_key_is_lost_if_all_calls_in_flight_time_out(trio, monkeypatch):
 
     monkeypatch.setattr(KeySender, "_send_calls", stall_once)
     with Distance(trio.addresses, 0.01) as far:
-        move(far.addresses, "0-9", {"cluster-node-timeout": "4000"})
-    assert [reply[:5] for reply in timeouts] == ["IOERR"] * 4
+        move(far.addresses, "0-9", {"cluster-node-timeout": "7500"})
+    assert [reply[:5] for reply in timeouts] == ["IOERR"] * 3
     assert (trio.ok(0, "DBSIZE"), trio.ok(1, "DBSIZE"), marks(trio, range(3))) == (0, 50, 0)

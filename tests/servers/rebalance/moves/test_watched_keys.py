@@ -73,9 +73,9 @@ def test_a_copy_that_cannot_be_withdrawn_is_unwatched(
         _, source, target = views.values()
         state, doubles = WindowState(), ConflictingValues(fleet, None)
         with pytest.raises(type(error)):
-            await KeySender(fleet, source, target, ("", 0), CopyPace({}), state, doubles)._delete_target_copy(
-                0, KEY
-            )
+            await KeySender(
+                fleet, source, target, ("", 0), CopyPace({}, {}), state, doubles
+            )._delete_target_copy(0, KEY)
         await assert_unwatched(importing, fleet)
 
     with_views(importing.addresses, withdraw, **OPS)
