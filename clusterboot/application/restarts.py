@@ -61,7 +61,7 @@ def _setting_changes(before: Mapping[str, str], after: Mapping[str, str]) -> Ite
     changed = {name for name in before.keys() & after.keys() if before[name] != after[name]}
     for name in sorted(changed.difference(_ROLE_SETTINGS)):
         usual_name = re.sub("|".join(_ALIASES), lambda match: _ALIASES[match[0]], name)
-        if usual_name != name and usual_name in changed:
+        if usual_name != name and usual_name in before and usual_name in after:
             continue
         # A name with a dot belongs to a module, which may keep any kind of secret there.
         if may_be_secret(name) or re.search(r"\.|secret|token|seed", name):

@@ -17,7 +17,6 @@ from typing import NamedTuple
 
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.nodes.ports import peer_port, redis_cli_line
-from clusterboot.nodes.replication_history import was_promoted
 from clusterboot.nodes.views import View, to_int
 from clusterboot.topology import Tls
 
@@ -77,7 +76,8 @@ class Persistence(NamedTuple):
     @property
     def commands_after_earlier_reset(self) -> tuple[str, ...]:
         """The same for a node that an earlier run has reset, so that it is unknown whether it had keys."""
-        if self.has_executed("flushall", "flushdb") and not was_promoted(self.view):  # a reset promotes
+        # If it had keys, that run has at least tried SAVE. Otherwise its files may have the flushed keys.
+        if self.has_executed("flushall", "flushdb") and "cmdstat_save" not in self.info:
             return self.commands_after_reset
         return (REWRITE_AOF,) if self.has_aof else (SAVE,)
 

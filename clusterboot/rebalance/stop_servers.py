@@ -4,7 +4,7 @@ A reset server answers CLUSTERDOWN, and many clients look for another node only 
 to be empty first, or it would claim the slots of its old keys at its next start.
 
 A reset changes a node's ID. So a later run recognizes a retired server by its address under `retire`, and by
-having no keys, slots or peers.
+having no keys, slots or peers, although it has had peers since it started.
 """
 
 from __future__ import annotations
@@ -34,6 +34,7 @@ from clusterboot.wire.ask import POLL_SECONDS, Asker, now
 _EXIT_SECONDS = 10.0
 # A server has to stay down this long. By default, systemd and Docker restart one after 0.1 s.
 _DOWN_SECONDS = 2.0
+_RESTARTED = "was started again"
 
 
 class RetiredServers:
@@ -175,7 +176,7 @@ async def _why_not_stopped(fleet: Asker, before: View, until: float) -> str | No
         try:
             fields = parse_fields(*await fleet.ask(before.name, ("INFO", "server")))
             if fields.get("run_id", before.run_id) != before.run_id:
-                return "was started again"
+                return _RESTARTED
             down = False
         except NodeFailed as failed:
             down = failed.problems[0].cause in Cause.UNREACHABLE
@@ -194,7 +195,9 @@ def _stop_problem(name: str, state: str | None, status: int | None, seconds: flo
     link = "and" if state and status != 0 else "but"
     message = f"the stop command for {name} {outcome}, {link} the server {state or 'has stopped'}."
     hint = f"stop the server now, because its clients get CLUSTERDOWN. Or {fix}, and rerun"
-    if state is None:
+    if state == _RESTARTED:  # a rerun would take it for another server
+        hint = "stop its service or container now, because its clients get CLUSTERDOWN"
+    elif state is None:
         hint = "see the command's output, and finish any other work of it by hand"
     return node_problem("stop-failed", message, name, hint=hint)
 
@@ -205,6 +208,6 @@ def _in_use_problem(name: str) -> Problem:
 
 
 def _occupied_warning(name: str) -> Problem:
-    message = f"the stop command does not run for {name}: the server there is in use, or cannot be checked."
+    message = f"the stop command does not run for {name}: the server there may not be the retired one."
     hint = "if it is the retired server, stop it yourself. Then delete its entry under 'retire'"
     return warning("stop-skipped", message, name, hint=hint)

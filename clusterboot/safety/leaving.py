@@ -18,7 +18,7 @@ from clusterboot.nodes.addressing import possible_addresses
 from clusterboot.nodes.lost_primaries import LOST_FLAGS, is_lost_to_all, successor_of
 from clusterboot.nodes.replication_history import was_promoted
 from clusterboot.nodes.versions import can_replicate
-from clusterboot.nodes.views import Peer, View, Views
+from clusterboot.nodes.views import Peer, View, Views, to_int
 from clusterboot.safety.rescue import give_up_keys_remedy
 from clusterboot.safety.unlisted_nodes import FROM_BACKUP_STEP, nodes_from_backups
 from clusterboot.topology import Node, RetireEntry, Topology
@@ -44,7 +44,7 @@ class Leaving(NamedTuple):
     `refusals` block every run. The problems in `removal_refusals` block only runs that remove members.
 
     Two fields name entries with a server that is not a member. Those in `empty` are as a reset leaves them,
-    with a new ID. Those in `occupied` are in use, or cannot be checked.
+    with a new ID. Those in `occupied` may be other servers.
     """
 
     leavers: tuple[Leaver, ...] = ()
@@ -108,7 +108,7 @@ def find_leaving(
         # The member itself did not answer. If a server did answer at its address, it may be a replacement.
         by_id = _lines_by_id(entry, members, addresses.get(entry.name) if view is None else view.ip)
         failure = away.get(entry.name)
-        if not by_id and failure is not None and failure.cause in Cause.MAYBE_DEAD:
+        if not by_id and failure is not None and _may_be_mistyped(failure, members):
             warnings.append(_unknown_entry_warning(entry))
         for node_id, lines in by_id.items():
             name_taken = any(leaver.name == entry.name for leaver in leavers)
@@ -119,12 +119,16 @@ def find_leaving(
     flagged = tuple(_flag_orphans(leavers, views, retiring))
     known = {leaver.name for leaver in leavers if leaver.node}
     others = [name for name in retiring if name not in known]
-    empty = tuple(
-        name for name in others if retiring.only([name]).fresh and retiring[name].id not in views.name_by_id
-    )
+    empty = tuple(name for name in others if _was_reset(retiring[name], views))
     others += [name for name, problem in away.items() if problem.cause not in Cause.UNREACHABLE]
     occupied = tuple(name for name in others if name not in empty)
     return Leaving(flagged, tuple(refusals), tuple(maybe_alive), tuple(warnings), empty, occupied)
+
+
+def _was_reset(view: View, staying: Views) -> bool:
+    """Whether a server is empty and alone, but has had peers since it started, unlike a replacement."""
+    had_peers = to_int(view.cluster.get("cluster_stats_messages_pong_received", "")) > 0
+    return had_peers and Views({view.name: view}).fresh and view.id not in staying.name_by_id
 
 
 def addressed_entries(topology: Topology) -> list[Node]:
@@ -226,6 +230,12 @@ def _both_lists_refusal(entry: RetireEntry, name: str) -> Problem:
     message = f"{entry.name} under 'retire' is the same node as {name} under 'nodes'."
     hint = "remove it from one of the two lists"
     return refusal("retire-listed", message, name, hint=hint, exit=Exit.USAGE)
+
+
+def _may_be_mistyped(failure: Problem, members: Views) -> bool:
+    """Whether a silent entry needs a warning. A stopped server does not, if all members are accounted for."""
+    stopped = failure.cause is Cause.NOT_LISTENING and not members.outside_lines
+    return failure.cause in Cause.MAYBE_DEAD and not stopped
 
 
 def _unknown_entry_warning(entry: RetireEntry) -> Problem:

@@ -12,10 +12,10 @@ from functools import partial
 from math import inf
 from typing import NamedTuple
 
-from clusterboot.base.command_lines import RERUN_STATUS, STATUS, TAKEOVER, call_line
+from clusterboot.base.command_lines import RERUN_STATUS, STATUS, TAKEOVER, call_line, config_set_lines
 from clusterboot.base.wording import count_of, duration, inflect, it_or_them, join_few, join_words, with_verb
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, refusal
-from clusterboot.nodes.borrowed import SERVE_STALE, SYNC_DELAY
+from clusterboot.nodes.borrowed import BARRIER, SERVE_STALE, SYNC_DELAY, values_to_revert
 from clusterboot.nodes.lost_primaries import link_down_seconds, successor_of
 from clusterboot.nodes.replication_history import bytes_ahead, was_promoted
 from clusterboot.nodes.views import KeyDifference, View, Views, to_int
@@ -86,7 +86,7 @@ def newer_replica_problems(views: Views) -> Iterator[Problem]:
         yield _emptied_problem(emptied, views)
     elif promotable := [shard for shard in shards if shard.promotable]:
         yield _newer_data_problem(promotable, _promote_best_remedy(promotable))
-    elif unread := [view.name for shard in shards for view in shard.at_risk if rejects_reads(view)]:
+    elif unread := [view for shard in shards for view in shard.at_risk if rejects_reads(view)]:
         yield _newer_data_problem(shards, _allow_reads_remedy(unread))
     elif unfinished := [shard for shard in shards if all(map(_comparison_timed_out, shard.at_risk))]:
         hint, longer = "allow more time to compare all keys:", f"{STATUS} --timeout 3000"
@@ -95,10 +95,15 @@ def newer_replica_problems(views: Views) -> Iterator[Problem]:
         yield _newer_data_problem(shards, held_syncs.detach_remedy(names, views))
 
 
-def _allow_reads_remedy(names: Sequence[str]) -> Remedy:
-    hint = "allow stale reads, which clients also get, so that the keys can be compared. Set this back to no "
-    hint += f"after the recovery. Run this, then {RERUN_STATUS}:"
-    return {"hint": hint, "commands": (call_line(names, f"CONFIG SET {SERVE_STALE} yes"),)}
+def _allow_reads_remedy(replicas: Sequence[View]) -> Remedy:
+    def settings(view: View) -> dict[str, str]:
+        # A mark that stores nothing else goes too, because no run would recognize it any more.
+        originals = values_to_revert(view.config)
+        return originals if originals.keys() == {SERVE_STALE, BARRIER} else {SERVE_STALE: "yes"}
+
+    hint = "allow stale reads, which clients also get, so that the keys can be compared. If you had turned "
+    hint += f"them off, do that again after the recovery. Run this, then {RERUN_STATUS}:"
+    return {"hint": hint, "commands": config_set_lines({view.name: settings(view) for view in replicas})}
 
 
 def _is_at_risk(replica: View, source: View) -> bool:

@@ -198,7 +198,7 @@ def test_a_forgotten_member_that_still_serves_takes_part_until_it_is_drained() -
     assert not leaver.alive
     assert leaver.node is not None
     world["x"].knows = set()
-    assert leaving_of(world, at(), "x") == Leaving(empty=("old",))
+    assert leaving_of(world, at(), "x") == Leaving(occupied=("old",))
 
 
 def test_a_member_without_slots_that_some_have_forgotten_is_only_forgotten() -> None:
@@ -252,3 +252,13 @@ def test_an_entry_that_serves_in_another_cluster_stays_there_with_a_warning(keys
     assert unknown.code == "retire-unknown"
     # Only nodes without keys should be reset.
     assert ("--reset" in str(unknown.hint)) == (not keys)
+
+
+@pytest.mark.parametrize(("members", "codes"), [("a", []), ("ax", ["retire-unknown"])])
+def test_a_stopped_entry_gets_a_warning_only_if_a_member_is_unaccounted_for(members, codes):
+    world = World(Server("a", port=7001, slots=ALL_SLOTS), Server("x", port=7009))
+    world.join(*members)
+    top = topology(node("a", port=7001), retire=(at(),))
+    away = {"old": node_problem("connection-refused", "nothing is listening.", "old")}
+    leaving = find_leaving(top, world.views("a"), Views({}), {}, away)
+    assert [problem.code for problem in leaving.warnings] == codes

@@ -8,6 +8,7 @@ import pytest
 
 from clusterboot.diagnosis.priority import prioritize
 from clusterboot.errors import node_problem
+from clusterboot.nodes.borrowed import encode_mark
 from clusterboot.nodes.replication_history import was_promoted
 from clusterboot.nodes.views import KeyDifference
 from clusterboot.nodes.waiting_replicas import may_be_newer
@@ -155,3 +156,6 @@ def test_a_replica_that_rejects_reads_is_neither_released_nor_merged_unseen() ->
     views = held(waiting(KeyDifference(error="A rejects EXISTS"), WRITTEN))
     views["A"] = replace(views["A"], config={**views["A"].config, "replica-serve-stale-data": "no"})
     assert next_step(views) == (on("A", "CONFIG SET replica-serve-stale-data yes"),)
+    mark = encode_mark({"replica-serve-stale-data": "yes", "cluster-migration-barrier": "1"})
+    views["A"] = replace(views["A"], config={**views["A"].config, "cluster-migration-barrier": mark})
+    assert on("A", "CONFIG SET cluster-migration-barrier 1") in next_step(views)

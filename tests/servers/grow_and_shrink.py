@@ -145,4 +145,4 @@ class FilledCluster:
         assert writers.problems() == [], writers.reports
         # This is a bug in the client libraries (see the writer). It is rare because only a few slots move at
         # first.
-        assert sum(report.lost for report in writers.reports) <= _MAX_LOST, writers.reports
+        assert sum(len(report.given_up) for report in writers.reports) <= _MAX_LOST, writers.reports

@@ -36,8 +36,12 @@ def test_a_stopped_server_restarts_empty_and_alone(
         [],
         True,
     )
-    assert not nodes.up(file, *JSON, "--", "false", "{port}").json()["changed"]
+    again = nodes.up(file, *JSON, "--", "false", "{port}").json()
+    assert (again["changed"], again["warnings"]) == (False, [])
     nodes.servers.restart(1)
+    # A new process may be somebody else's server.
+    spared = nodes.up(file, *JSON, *kill(nodes)).json()
+    assert ([warning["code"] for warning in spared["warnings"]], spared["stopped"]) == (["stop-skipped"], [])
     assert (contents(nodes, 1), len(nodes.ok(1, "CLUSTER", "NODES").splitlines())) == ((0, 0), 1)
 
 
