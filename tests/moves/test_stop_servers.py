@@ -22,7 +22,8 @@ from tests.models.world import Server, World, node, topology
     ("state", "separate", "shared"),
     [
         ("member", "xy", "xy"),
-        ("empty", "xy", "xy"),
+        ("reset", "xy", "xy"),
+        ("replacement", "x", ""),
         ("connection-refused", "x", "x"),
         *((state, "x", "") for state in ("keys", "slots", "peers", "wrong-password", "not-answering")),
     ],
@@ -36,6 +37,9 @@ def test_the_command_spares_a_server_that_may_be_in_use(state: str, separate: st
     world.join(*("yz" if state == "peers" else ""))
     away = {"y": Problem(state, "")} if "-" in state else {}
     retiring = world.views("x" if away else "xy")
+    if not away and state != "replacement":
+        had_peers = {**retiring["y"].cluster, "cluster_stats_messages_pong_received": "9"}
+        retiring = retiring.with_views({"y": replace(retiring["y"], cluster=had_peers)})
     if state == "keys":
         retiring = retiring.with_views({"y": replace(retiring["y"], databases={0: 1})})
     top = topology(

@@ -217,7 +217,7 @@ def test_another_node_at_the_address_of_a_lost_member_does_not_leave() -> None:
     world = gone(slots=NO_SLOTS)
     world.add(Server("y", port=7004))
     leaving = leaving_of(world, at(), "y")
-    assert leaving == Leaving((Leaver("old", world["x"].id, None, alive=False),), empty=("old",))
+    assert leaving == Leaving((Leaver("old", world["x"].id, None, alive=False),), occupied=("old",))
     # The ID identifies the node.
     leaving = leaving_of(world, at(node_id=world["x"].id), "y")
     assert [leaver.id for leaver in leaving.leavers] == [world["x"].id]

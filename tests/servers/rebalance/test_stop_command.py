@@ -17,6 +17,10 @@ def kill(nodes: Nodes) -> tuple[str, ...]:
     return "--", "sh", "-c", f"echo {{port}}; kill -9 {nodes.servers.processes[1].pid}"
 
 
+def warnings(result: dict) -> set[str]:
+    return {warning["code"] for warning in result["warnings"]} - {"few-primaries"}
+
+
 @pytest.mark.parametrize("options", [AOF, ()], ids=["AOF", "only a dump.rdb"])
 @pytest.mark.parametrize("resumed", [False, True], ids=["in one run", "after a bare reset"])
 @pytest.mark.about("leaving")
@@ -37,11 +41,11 @@ def test_a_stopped_server_restarts_empty_and_alone(
         True,
     )
     again = nodes.up(file, *JSON, "--", "false", "{port}").json()
-    assert (again["changed"], again["warnings"]) == (False, [])
+    assert (again["changed"], warnings(again)) == (False, set())
     nodes.servers.restart(1)
     # A new process may be somebody else's server.
     spared = nodes.up(file, *JSON, *kill(nodes)).json()
-    assert ([warning["code"] for warning in spared["warnings"]], spared["stopped"]) == (["stop-skipped"], [])
+    assert (warnings(spared), spared["stopped"]) == ({"stop-skipped"}, [])
     assert (contents(nodes, 1), len(nodes.ok(1, "CLUSTER", "NODES").splitlines())) == ((0, 0), 1)
 
 
