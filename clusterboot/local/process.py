@@ -123,7 +123,9 @@ def _start_time_linux(pid: int) -> str | None:
     with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
         # The command, field 2, is in parentheses and may contain any character.
         fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
-        return None if fields[0] in ("Z", "X") else fields[19]
+        # The state is that of the main thread. The ports stay open until the last thread has exited.
+        state, threads = fields[0], int(fields[17])
+        return None if state in ("Z", "X") and threads <= 1 else fields[19]
     return None
 
 

@@ -99,7 +99,7 @@ def node_id(node: Node) -> str:
 
 def kill(node: SpawnedNode) -> None:
     os.kill(node.process.pid, signal.SIGKILL)
-    wait_until(lambda: not node.running, "the server is gone")
+    wait_until(lambda: not process._exists(node.process), "the server is gone")
 
 
 def put(file: Path, /, *processes: Process | None, **change: Any) -> None:

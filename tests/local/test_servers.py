@@ -238,6 +238,17 @@ def test_a_process_is_identified_by_its_start_and_a_zombie_does_not_count() -> N
     assert process.identify(child.pid, folder) is None
 
 
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_a_process_exists_until_its_last_thread_has_exited() -> None:
+    code = "import ctypes, os, threading; threading.Thread(target=os.read, args=(0, 1)).start(); "
+    code += "ctypes.CDLL(None).pthread_exit(0)"
+    with subprocess.Popen([sys.executable, "-c", code], stdin=subprocess.PIPE) as child:
+        wait_until(lambda: ") Z " in Path(f"/proc/{child.pid}/stat").read_text(), "the main thread exits")
+        identity = process.identify(child.pid, Path.cwd())
+        child.kill()
+    assert identity is not None
+
+
 _ADVICE = f"WARNING Memory overcommit must be enabled! {'See below. ' * 30}"
 
 
