@@ -19,7 +19,7 @@ import pytest
 import yaml
 from typer.main import get_command
 
-from benchmarks import importing, millions, restoring
+from benchmarks import copying, importing, millions, restoring
 from clusterboot.cli.flags import app
 from clusterboot.pytest_plugin import _OPTIONS
 from clusterboot.topology import load
@@ -135,6 +135,12 @@ def test_the_speed_of_a_restore_is_that_of_the_benchmark() -> None:
 def test_the_speed_of_a_live_copy_is_that_of_the_benchmark() -> None:
     runs = json.loads((ROOT / "benchmarks/results/importing.json").read_text())["importing"]
     for _, *figures in importing.rows(importing.Imported(**run) for run in runs):
+        assert " | ".join(map(str, figures)) in PAGES["compare"]
+
+
+def test_the_figures_for_bad_conditions_are_those_of_the_benchmark() -> None:
+    runs = json.loads((ROOT / "benchmarks/results/copying.json").read_text())["copying"]
+    for figures in copying.rows([copying.Copied(**run) for run in runs]):
         assert " | ".join(map(str, figures)) in PAGES["compare"]
 
 
