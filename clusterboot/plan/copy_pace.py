@@ -100,10 +100,12 @@ class CopyPace:
     def depth(self, call_work: float, timeout: float) -> int:
         """Return how many calls of up to `call_work` may be in flight, if they share `timeout` seconds.
 
-        A nearby source gets one at a time. That is no slower, and leaves it a pause for its clients.
+        A nearby source gets one full call at a time, which leaves it a pause for its clients. It gets two
+        small ones, or the pauses would take longer than the calls.
         """
         allowed = max(2, min(self._FLIGHT_WORK / call_work, timeout // self._MIN_TIMEOUT_SECONDS))
-        return round(min(1 + self.round_trip / self._CALL_WORK, allowed))
+        nearby = 2 if 2 * call_work <= self._CALL_WORK else 1
+        return round(min(nearby + self.round_trip / self._CALL_WORK, allowed))
 
     def record_copy(self, calls: int, work: float, seconds: float) -> None:
         """Adjust the window size after one pipeline of MIGRATEs has taken `seconds`."""

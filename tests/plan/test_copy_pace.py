@@ -68,10 +68,16 @@ def test_a_busy_machine_gets_smaller_windows_but_the_same_calls() -> None:
 
 @pytest.mark.parametrize(
     ("round_trip", "work", "timeout", "depth"),
-    [(0.0002, 0.0001, 7.5, 1), (0.03, 0.001, 7.5, 6), (0.03, 0.0001, 2.5, 2), (0.03, 0.5, 7.5, 2)],
-    ids=["nearby", "far", "short timeout", "a big key"],
+    [
+        (0.0002, 0.001, 7.5, 1),
+        (0.0002, 0.0001, 7.5, 2),
+        (0.03, 0.001, 7.5, 6),
+        (0.03, 0.0001, 2.5, 2),
+        (0.03, 0.5, 7.5, 2),
+    ],
+    ids=["nearby", "small calls", "far", "short timeout", "a big key"],
 )
-def test_only_distance_puts_more_calls_in_flight(
+def test_only_distance_or_small_calls_put_more_calls_in_flight(
     round_trip: float, work: float, timeout: float, depth: int
 ) -> None:
     pace = CopyPace({}, {})
