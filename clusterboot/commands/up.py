@@ -91,6 +91,19 @@ def up(
         record_added=record_added,
         stop=stop,
     )
+    return _run_and_print(shell, access, request, spawned, stop, dry_run=dry_run, exit_code=exit_code)
+
+
+def _run_and_print(
+    shell: Shell,
+    access: Access,
+    request: partial[UpRequest],
+    spawned: SpawnResult | None,
+    stop: StopCommand | None,
+    *,
+    dry_run: bool,
+    exit_code: bool,
+) -> Exit:
     # Print nothing until the screen is cleared and the event loop has stopped.
     try:
         result = run_async(_connect_and_run(shell, access, request, dry_run=dry_run, live=stop is None))
