@@ -16,12 +16,11 @@ if TYPE_CHECKING:
     from clusterboot.base.manifest import Shard
     from clusterboot.diagnosis.verdict import Verdict
     from clusterboot.events import StepDone
-    from clusterboot.nodes.views import Views
     from clusterboot.plan.contents import BalanceTotals
     from clusterboot.plan.placement import Placement, Places
     from clusterboot.plan.restart_order import Restart
     from clusterboot.plan.steps import Failover, MoveSlots, Plan, Step
-    from clusterboot.topology import Node, Role, Topology
+    from clusterboot.topology import Role, Topology
 
 
 class NodeRow(NamedTuple):
@@ -222,41 +221,6 @@ class StandaloneResult(NamedTuple):
     nodes: tuple[NodeRow]
     reasons: tuple[Problem, ...]
     warnings: tuple[Problem, ...] = ()
-
-
-def node_rows(
-    topology: Topology, views: Views, verdict: Verdict, ids: Mapping[str, str]
-) -> tuple[NodeRow, ...]:
-    """Return a row for each node in the topology, based on what the nodes report about themselves."""
-    from clusterboot.nodes.memory import memory_and_limit
-    from clusterboot.nodes.views import group_pairs
-
-    names = {node_id: name for name, node_id in ids.items()}
-    unseen_by = group_pairs((peer, name) for name, health in verdict.nodes.items() for peer in health.unseen)
-
-    def row(node: Node) -> NodeRow:
-        view = views.get(node.name)
-        if view is None:
-            return NodeRow(node.name, node.address, None, None, None, Slots(), state="away")
-        me, (used, limit) = view.me, memory_and_limit(view)
-        return NodeRow(
-            name=node.name,
-            address=node.address,
-            id=view.id,
-            role="replica" if me.is_replica else "primary",
-            primary=names.get(me.primary_id, me.primary_id) if me.primary_id else None,
-            slots=me.slots,
-            version=f"{view.kind} {view.version}",
-            state="ok" if view.state_ok else "fail",
-            unseen=verdict.nodes[node.name].unseen if node.name in verdict.nodes else (),
-            unseen_by=tuple(unseen_by.get(node.name, ())),
-            ip=view.ip or None,
-            keys=None if view.hides_info else view.key_count,
-            memory=used,
-            maxmemory=limit,
-        )
-
-    return tuple(map(row, topology.nodes))
 
 
 class ValidateResult(NamedTuple):

@@ -19,6 +19,7 @@ from clusterboot.forming.extra_meets import one_sided_meets
 from clusterboot.forming.meets import SentMeets
 from clusterboot.forming.request import UpRequest
 from clusterboot.goal.examine import Goal, examine, mid_run_problems
+from clusterboot.goal.node_rows import node_rows
 from clusterboot.keys.unserved_keys import count_unserved_keys
 from clusterboot.nodes.borrowed import lowered_nodes
 from clusterboot.nodes.leftover_settings import unmarked_setting_warnings
@@ -28,7 +29,7 @@ from clusterboot.observe.look import look_at
 from clusterboot.observe.members import Members, find_members
 from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.steps import Plan
-from clusterboot.results import Forecast, MoveReport, PlannedMove, StopReport, UpResult, node_rows
+from clusterboot.results import Forecast, MoveReport, PlannedMove, StopReport, UpResult
 from clusterboot.safety import preflight
 from clusterboot.topology import Topology
 from clusterboot.wire.replies import Command

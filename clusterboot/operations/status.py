@@ -21,6 +21,7 @@ from clusterboot.diagnosis.wait_times import seconds_to_confirm_any
 from clusterboot.errors import ClusterbootError, Exit, Kind, NodeFailed, Problem, Urgency
 from clusterboot.events import Note, Phase, Reporter
 from clusterboot.goal.examine import Goal, examine
+from clusterboot.goal.node_rows import node_rows
 from clusterboot.keys import unserved_keys
 from clusterboot.keys.compare_replicas import with_replica_diffs
 from clusterboot.nodes.borrowed import Settings, with_marks
@@ -39,7 +40,7 @@ from clusterboot.observe.watch import LONG_PAUSE_SECONDS
 from clusterboot.plan.open_slots import confirmed_stale_slots, stale_open_slots
 from clusterboot.plan.placement import place_nodes
 from clusterboot.plan.steps import AddSlots
-from clusterboot.results import NodeRow, StatusResult, node_rows
+from clusterboot.results import NodeRow, StatusResult
 from clusterboot.safety import preflight
 from clusterboot.safety.absent_nodes import with_start_advice
 from clusterboot.safety.held_syncs import blocking_hold_problems
