@@ -44,8 +44,9 @@ ROOMS: dict[str, str] = {
     "forming": f"{PURE_ROOMS} application wire keys observe control",
     "rebalance": f"{PURE_ROOMS} wire keys observe control moves forming",
     "transfer": f"{PURE_ROOMS} wire disk local keys observe moves",
+    "restoring": f"{PURE_ROOMS} wire local keys transfer",
     "operations": f"{PURE_ROOMS} wire disk local keys observe control moves forming rebalance transfer "
-    "application",
+    "restoring application",
     "throwaway": f"{PURE_ROOMS} wire disk local operations",
     "pytest_plugin": "errors throwaway",
     "render": PURE_ROOMS,

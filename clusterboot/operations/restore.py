@@ -24,12 +24,13 @@ from clusterboot.control.grace import on_early_exit
 from clusterboot.errors import ClusterbootError, Refused, node_problem, raise_problems, warning
 from clusterboot.local.binary import Binary
 from clusterboot.nodes.views import Views
+from clusterboot.restoring import target_checks
+from clusterboot.restoring.inventory import Inventory
+from clusterboot.restoring.key_writer import KeyWriter
+from clusterboot.restoring.libraries import plan_libraries
 from clusterboot.results import OnExisting, RestoreResult
-from clusterboot.transfer import shards, target_checks
+from clusterboot.transfer import shards
 from clusterboot.transfer.batches import Origin
-from clusterboot.transfer.inventory import Inventory
-from clusterboot.transfer.key_writer import KeyWriter
-from clusterboot.transfer.libraries import plan_libraries
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.live_source import live_source
 from clusterboot.transfer.local_memory import local_memory_refusal

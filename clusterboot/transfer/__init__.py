@@ -1,1 +1,1 @@
-"""The building blocks of `backup` and `restore`: getting keys out of a cluster and into one."""
+"""Gets keys out of servers and files: the snapshots of `backup`, and the sources of `restore`."""

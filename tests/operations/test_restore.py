@@ -8,7 +8,7 @@ from types import SimpleNamespace
 import pytest
 
 from clusterboot.errors import Interrupted
-from clusterboot.transfer.target_checks import existing_keys_refusals
+from clusterboot.restoring.target_checks import existing_keys_refusals
 from tests.goal.live_clusters import running
 from tests.transfer.model import (
     DENIED,

@@ -17,14 +17,14 @@ from clusterboot.keys.modules import first_module_type
 from clusterboot.nodes import memory
 from clusterboot.nodes.memory import backlog_headroom, data_size, free_memory, memory_and_limit
 from clusterboot.nodes.views import View, Views, to_int
+from clusterboot.restoring import target_checks
+from clusterboot.restoring.libraries import conflicting_library
+from clusterboot.restoring.target_checks import SizeLimits
 from clusterboot.results import OnExisting
-from clusterboot.transfer import target_checks
 from clusterboot.transfer.batches import Batch, Origin, Values
-from clusterboot.transfer.libraries import conflicting_library
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import slot_owners
 from clusterboot.transfer.source import FileSource, Source
-from clusterboot.transfer.target_checks import SizeLimits
 from clusterboot.wire.raw import encode_per_key
 from clusterboot.wire.replies import Rejected, permission_problem, raise_errors
 

@@ -12,9 +12,9 @@ from clusterboot.events import CopyProgress
 from clusterboot.nodes.memory import memory_and_limit
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import Views, to_int
+from clusterboot.restoring.inventory import Inventory
 from clusterboot.results import OnExisting
 from clusterboot.transfer.batches import Batch, Values
-from clusterboot.transfer.inventory import Inventory
 from clusterboot.transfer.router import Router
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.source import Source
