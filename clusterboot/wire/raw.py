@@ -6,12 +6,16 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
+import sys
+import termios
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager
-from itertools import chain, repeat
+from contextlib import asynccontextmanager, contextmanager, suppress
+from io import BytesIO
+from itertools import chain, groupby, repeat
 from math import inf
 from operator import add
-from typing import TypeAlias
+from typing import TypeAlias, cast
 
 from clusterboot.base.deadline import progress_counter
 from clusterboot.base.wording import count_of
@@ -20,7 +24,12 @@ from clusterboot.wire.replies import Rejected, raise_errors
 from clusterboot.wire.traffic import Exchange, OnExchange
 
 RawReply: TypeAlias = bytes | int | Rejected | None
+# A command with a big value stays in pieces, because joining them would copy the value.
+Pieces: TypeAlias = tuple[bytes | memoryview, ...]
+# Called with the index and the size of a reply of more than a MiB, before it is read.
+OnBigReply: TypeAlias = Callable[[int, int], Awaitable[None]]
 
+_SEND_POLL_SECONDS = 0.5
 _CHUNK_BYTES = 2**20
 _MAX_LINE_BYTES = 2**16
 _CACHED_SIZES = 1000
@@ -56,12 +65,25 @@ def encode_per_key(names: Iterable[str], keys: Sequence[bytes]) -> list[bytes]:
     return [*map(bytes.join, map(add, bulk_headers(keys), keys), repeat(parts))]
 
 
+def pipeline(commands: Iterable[bytes | Pieces]) -> Pieces:
+    """Return encoded commands as few pieces to send."""
+    pieces: list[bytes | memoryview] = []
+    for kind, group in groupby(commands, type):
+        if kind is bytes:
+            pieces.append(b"".join(cast("Iterable[bytes]", group)))
+        else:
+            pieces += chain.from_iterable(cast("Iterable[Pieces]", group))
+    return tuple(pieces)
+
+
 def any_rejected(replies: Iterable[RawReply]) -> bool:
     """Return whether any of the replies is an error."""
     return Rejected in {*map(type, replies)}
 
 
-async def write_chunks(writer: asyncio.StreamWriter, data: bytes, on_progress: Callable[[], object]) -> None:
+async def write_chunks(
+    writer: asyncio.StreamWriter, data: bytes | memoryview, on_progress: Callable[[], object]
+) -> None:
     """Write `data`, and call `on_progress` after each MiB, because a big value can outlast any timeout."""
     start = 0
     while len(data) - start > _CHUNK_BYTES:
@@ -106,7 +128,14 @@ class RawConnection:
         """Whether the node has closed the connection."""
         return self._reader.at_eof()
 
-    async def ask(self, label: str, commands: bytes, count: int, max_bytes: float = inf) -> list[RawReply]:
+    async def ask(
+        self,
+        label: str,
+        commands: bytes | Pieces,
+        count: int,
+        max_bytes: float = inf,
+        on_big_reply: OnBigReply | None = None,
+    ) -> list[RawReply]:
         """Send `commands`, which encodes `count` commands that are all called `label`. Return the replies.
 
         Only SCAN may reply with a list, which is flattened into the cursor and the keys. Error replies are
@@ -114,17 +143,50 @@ class RawConnection:
         progress, because a single key can take minutes on a slow network.
         """
         start = asyncio.get_running_loop().time()
+        pieces = (commands,) if isinstance(commands, bytes) else commands
+        size = sum(map(len, pieces))
+        # Repeating a request is not progress. Its size and its start tell it from the others.
+        request = (self.node, size, *(bytes(piece[:256]) for piece in pieces[:3]))
+        sending, receiving = progress_counter("send", *request), progress_counter("receive", *request)
         async with self._translate_errors():
-            await write_chunks(self._writer, commands, progress_counter("send", self.node, label))
-            replies = await self._read_replies(label, count, max_bytes)
+            with self._watch_send_queue(sending):
+                for piece in pieces:
+                    await write_chunks(self._writer, piece, sending)
+                replies = await self._read_replies(label, count, max_bytes, receiving, on_big_reply)
         if self._on_exchange is not None:
             # Show only the error codes, because the rest of an error may contain a key name.
             errors = [reply.partition(" ")[0] for reply in replies if isinstance(reply, Rejected)]
             answer = f"({count_of(len(errors), 'error')}: {', '.join(sorted({*errors}))})" if errors else "OK"
-            sent = f"{label} ({count_of(count, 'command')}, {len(commands):,} bytes)"
+            sent = f"{label} ({count_of(count, 'command')}, {size:,} bytes)"
             seconds = asyncio.get_running_loop().time() - start
             self._on_exchange(Exchange(self.node, sent, answer, bool(errors), seconds))
         return replies
+
+    @contextmanager
+    def _watch_send_queue(self, on_progress: Callable[[], object]) -> Iterator[None]:
+        """Call `on_progress` while written bytes leave this machine, whose buffers hold megabytes."""
+        loop = asyncio.get_running_loop()
+        timer: asyncio.TimerHandle
+
+        def poll(previous: int) -> None:
+            nonlocal timer
+            if (unsent := self._unsent_bytes()) != previous:
+                on_progress()
+            timer = loop.call_later(_SEND_POLL_SECONDS, poll, unsent)
+
+        timer = loop.call_later(_SEND_POLL_SECONDS, poll, 0)
+        try:
+            yield
+        finally:
+            timer.cancel()
+
+    def _unsent_bytes(self) -> int:
+        if self._writer.is_closing():
+            return 0
+        queued = bytes(4)
+        with suppress(OSError, ValueError):  # only Linux reports the kernel's queue
+            queued = fcntl.ioctl(self._writer.get_extra_info("socket"), termios.TIOCOUTQ, queued)
+        return self._writer.transport.get_write_buffer_size() + int.from_bytes(queued, sys.byteorder)
 
     async def select(self, database: int) -> None:
         """Select a database on a new connection."""
@@ -132,12 +194,26 @@ class RawConnection:
             command = encode_command(b"SELECT", b"%d" % database)
             raise_errors(self.node, *await self.ask("SELECT", command, 1, _MAX_LINE_BYTES))
 
-    async def _read_replies(self, name: str, count: int, max_bytes: float) -> list[RawReply]:
+    async def _read_replies(
+        self,
+        name: str,
+        count: int,
+        max_bytes: float,
+        on_progress: Callable[[int], object],
+        on_big_reply: OnBigReply | None,
+    ) -> list[RawReply]:
         replies: list[RawReply] = []
-        rest, missing, expected, on_progress = b"", 1, count, progress_counter("receive", self.node, name)
+        rest, missing, expected = b"", 1, count
         while len(replies) < expected:
             if not 0 < missing <= max_bytes:
                 raise ValueError("reply is too long")
+            if missing > _CHUNK_BYTES:
+                start = rest.partition(b"\r\n")[2]
+                if on_big_reply:
+                    await on_big_reply(len(replies), len(start) + missing - 2)
+                replies.append(await self._read_big_string(start, missing, on_progress))
+                rest, missing, max_bytes = b"", 1, max_bytes - missing
+                continue
             data = await self._read_more(rest, missing, on_progress)
             max_bytes -= len(data) - len(rest)
             rest, missing, extra_replies = self._parse(name, data, replies)
@@ -145,6 +221,23 @@ class RawConnection:
         if not count <= len(replies) == expected:
             raise ValueError("number of replies does not match number of commands")
         return replies
+
+    async def _read_big_string(
+        self, start: bytes, missing: int, on_progress: Callable[[int], object]
+    ) -> bytes:
+        """Return a string whose `missing` bytes include the line end. BytesIO avoids copying it."""
+        value = BytesIO()
+        value.write(start)
+        while missing:
+            if not (size := value.write(await self._reader.read(min(missing, _CHUNK_BYTES)))):
+                raise ConnectionResetError("the stream ended in the middle of a reply")
+            missing -= size
+            on_progress(size)
+        end = value.seek(value.tell() - 2)
+        if value.read() != b"\r\n":
+            raise ValueError("string is longer than its declared length")
+        value.truncate(end)
+        return value.getvalue()
 
     def _parse(self, name: str, data: bytes, replies: list[RawReply]) -> tuple[bytes, int, int]:
         """Add the complete replies in `data` to `replies`.

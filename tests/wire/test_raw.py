@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from unittest.mock import Mock
+import tracemalloc
+from contextlib import suppress
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from clusterboot.base.deadline import Deadline
 from clusterboot.errors import NodeFailed, node_problem
 from clusterboot.wire.raw import RawConnection, encode_command
 
@@ -96,3 +99,45 @@ def test_strings_that_look_like_replies_stay_strings(strings, size):
 def test_only_scan_may_answer_with_a_list():
     with pytest.raises(NodeFailed):
         received(encode_command(b"a", b"b"), 100, lambda connection: connection.ask("DUMP", b"", 1))
+
+
+def test_a_big_value_is_in_memory_only_once():
+    value = b"line\r\n" * 4_000_000
+    data, announced = b":1\r\n$%d\r\n%b\r\n:2\r\n" % (len(value), value), AsyncMock()
+
+    async def read(connection):
+        tracemalloc.start()
+        try:
+            replies = await connection.ask("DUMP", b"", 3, on_big_reply=announced)
+            return replies, tracemalloc.get_traced_memory()[1]
+        finally:
+            tracemalloc.stop()
+
+    replies, peak = received(data, 2**16, read)
+    assert replies == [1, value, 2]
+    assert peak < 1.5 * len(value)
+    announced.assert_awaited_once_with(1, len(value))
+
+
+@pytest.mark.parametrize("ending", [b"", b"xx"])
+def test_a_big_value_with_the_wrong_length_is_an_error(ending):
+    with pytest.raises(NodeFailed):
+        received(
+            b"$2000000\r\n" + bytes(2_000_000) + ending,
+            2**16,
+            lambda connection: connection.ask("DUMP", b"", 1),
+        )
+
+
+@pytest.mark.parametrize("bytes_per_second", [0, 1])
+async def test_bytes_that_leave_the_send_buffer_count_as_progress(bytes_per_second):
+    loop, reader = asyncio.get_running_loop(), asyncio.StreamReader()
+    writer, start = Mock(is_closing=lambda: False, get_extra_info=lambda name: -1), loop.time()
+    writer.transport.get_write_buffer_size = lambda: 100 - int(bytes_per_second * (loop.time() - start))
+    connection, replies = RawConnection((reader, writer), "a", "default", AsyncMock(), None), []
+    with suppress(TimeoutError):
+        async with Deadline(3, bounded=False).enforced():
+            for command in (b"RESTORE", b"RESTORE REPLACE"):
+                loop.call_later(20, reader.feed_data, b"+OK\r\n")
+                replies += await connection.ask("RESTORE", command, 1)
+    assert len(replies) == 2 * bytes_per_second
