@@ -69,7 +69,7 @@ PACKAGES = {
 }
 # No I/O, no clock, no asyncio, no random numbers.
 PURE = {*PURE_ROOMS.split(), "application"}
-PURE |= {"wire/node_commands", "wire/replies", "wire/traffic", "forming/extra_meets"}
+PURE |= {"wire/node_commands", "wire/replies", "wire/traffic", "forming/extra_meets", "restoring/dumps"}
 # These use the clock or start processes, so pure modules must not import them either.
 IMPURE = {"base/background", "base/deadline"}
 WORLD = {

@@ -14,6 +14,7 @@ VERSION = 1
 # The first bytes of an RDB file contain its format version.
 RDB_HEADER_BYTES = 9
 _RDB_HEADER = re.compile(rb"(?:REDIS|VALKEY)(\d{3,4})")
+GZIP_MAGIC = b"\x1f\x8b"
 _FILE_NAME = re.compile(r"\w[\w.-]*")
 
 
@@ -67,7 +68,8 @@ def _parse_shard(entry: Any) -> Shard:
     if not _FILE_NAME.fullmatch(file):
         raise ValueError("'file' does not name a file in the same directory")
     rdb, size = (_require(entry, name, int) for name in ("rdb", "bytes"))
-    return Shard(file, Slots.parse(slots), node, server, rdb, size, _require(entry, "sha256", str))
+    keys = entry["keys"] if type(entry.get("keys")) is int else 0
+    return Shard(file, Slots.parse(slots), node, server, rdb, size, _require(entry, "sha256", str), keys)
 
 
 def _require(mapping: Any, name: str, kind: type) -> Any:

@@ -36,6 +36,11 @@ def truncate_with_note(text: str, length: int) -> str:
     return f"{text[:length]}… ({more:,} more characters)" if more > 0 else text
 
 
+def quoted_key(key: bytes) -> str:
+    """Return a key's name in quotes, cut short if it is long."""
+    return repr(truncate_with_note(key.decode(errors="surrogateescape"), 100))
+
+
 def escape_ci_commands(json: str) -> str:
     """Return equivalent JSON with "##[" and "##name[" escaped, because CI runners treat them as commands."""
     return re.sub(r"(##\w*)\[", r"\1\\u005b", json)

@@ -189,10 +189,14 @@ class Command(ConvertingCommand):
         """Check the number of arguments, run the command, and exit with its status."""
         if missing := [param for param in self.params if param.required and not ctx.params[param.name]]:
             from clusterboot.commands.argument_order import is_topology, missing_topology_error
+            from clusterboot.commands.sources import parse_selection
 
             # The parser takes a single path for the topology, whatever it is.
             if (path := ctx.params.get("topology")) and not is_topology(path):
-                raise missing_topology_error(ctx.info_name, path)
+                flags = parse_selection(ctx.params.get("database"), ctx.params.get("match")).flags
+                raise missing_topology_error(
+                    ctx.info_name, path, flags + " --dry-run" * ctx.params.get("dry_run", False)
+                )
             raise usage_error(f"Missing argument '{missing[0].metavar}'.", _ARGUMENT_HINTS[ctx.info_name])
         if ctx.args:
             # Show only the first word. The rest may contain a password, as in CONFIG SET requirepass x.

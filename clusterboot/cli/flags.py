@@ -249,6 +249,10 @@ def restore(
         "--existing",
         "Allow a target cluster that has keys. If a key exists in both, keep or replace the target's key.",
     ),
+    database: list[int] | None = option(
+        "--database", "Copy only database N, into database 0.", "N", minimum=0
+    ),
+    match: list[str] | None = option("--match", "Copy only matching keys, and no functions.", "PATTERN"),
     server: str | None = option("--server", "The server binary that loads the RDB files.", "PATH"),
     dry_run: bool = flag("--dry-run", "Print what would be restored and whether it fits; change nothing."),
     timeout: float | None = parameters.PROGRESS_TIMEOUT,
@@ -259,9 +263,10 @@ def restore(
     """Copy keys from a backup or a live server into a cluster."""
     from clusterboot.commands import restore
     from clusterboot.commands.node_arguments import Login
+    from clusterboot.commands.sources import parse_selection
 
-    login = Login(username, password_env)
-    arguments = restore.RestoreArguments(sources, topology, existing, server, dry_run, login)
+    login, selection = Login(username, password_env), parse_selection(database, match)
+    arguments = restore.RestoreArguments(sources, topology, existing, server, dry_run, login, selection)
     return restore.restore(shell, arguments, ConnectOptions(timeout, ask_pass))
 
 

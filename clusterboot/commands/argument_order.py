@@ -24,11 +24,13 @@ def is_topology(path: Path) -> bool:
     return str(path) == "-" or (path.suffix.lower() in _TOPOLOGY_SUFFIXES and path.name != MANIFEST_FILE)
 
 
-def missing_topology_error(command: str, path: Path) -> UsageError:
+def missing_topology_error(command: str, path: Path, flags: str) -> UsageError:
     """Return the error for a `backup` or `restore` that was given only its other argument."""
     if command == "restore":
         hint = "add the topology file of the cluster to write to:"
-        return _error("the target is missing.", hint, f"clusterboot restore {_quoted(path)} TARGET.yaml")
+        return _error(
+            "the target is missing.", hint, f"clusterboot restore {_quoted(path)} TARGET.yaml{flags}"
+        )
     if is_node_address(path):
         return _backup_of_address_error(path, Path("DIR"))
     hint = "name the cluster to back up first:"
@@ -63,7 +65,7 @@ def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None
         # Either side could be the intended target, so the command for the other direction must not write.
         hint += f". To write to {_quoted(*topologies)} instead, swap the arguments:"
         raise _error(message, hint, f"{swapped.removesuffix(' --dry-run')} --dry-run")
-    if not (os.path.isdir(file) or file.suffix == ".rdb" or file.name == MANIFEST_FILE):
+    if not (os.path.isdir(file) or file.name.endswith((".rdb", ".rdb.gz")) or file.name == MANIFEST_FILE):
         return
     if len(topologies) == 1 and (not os.path.isdir(file) or os.path.lexists(file / MANIFEST_FILE)):
         message = f"{_SWAPPED}: the source comes first, and the target last."

@@ -8,6 +8,7 @@ import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack, suppress
+from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
@@ -32,6 +33,7 @@ from clusterboot.results import OnExisting, RestoreResult
 from clusterboot.topology import Topology
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.rdb_files import backup_senders, rdb_files
+from clusterboot.transfer.selection import Selection
 from clusterboot.transfer.session import Session
 
 _HINTS = {Cause.OUT_OF_MEMORY: "raise the node's maxmemory", Cause.REFUSED: "correct this on the node"}
@@ -46,6 +48,7 @@ class RestoreArguments(NamedTuple):
     server: str | None
     dry_run: bool
     login: Login
+    selection: Selection
 
     def flags(self, options: ConnectOptions) -> str:
         """Return the options that a corrected command must repeat, each preceded by a space."""
@@ -53,6 +56,7 @@ class RestoreArguments(NamedTuple):
         flags = self.login.flags() if (self.login.password_env or "") in os.environ else ""
         given = {"--existing": self.existing, "--server": self.server}
         flags += "".join(f" {name} {shlex.quote(value)}" for name, value in given.items() if value)
+        flags += self.selection.flags
         # The correction is a guess, and --existing turns off the check that protects a target with keys.
         dry_run = self.dry_run or self.existing is not None
         return flags + " --ask-pass" * options.ask_pass + " --dry-run" * dry_run
@@ -60,16 +64,16 @@ class RestoreArguments(NamedTuple):
 
 def restore(shell: Shell, arguments: RestoreArguments, options: ConnectOptions) -> Exit:
     """Restore all sources into a topology's cluster, and print what was restored."""
-    sources, file, existing, _, dry_run, login = arguments
+    sources, file, existing, _, dry_run, login, selection = arguments
     check_restore_order(sources, file, arguments.flags(options))
     check_arguments(sources, file, login)
-    direction = f"{join_few([*map(display_name, sources)])} into {display_name(file)}"
+    direction = f"{selection.describe(join_few([*map(display_name, sources)]))} into {display_name(file)}"
     names, resume = [str(source) for source in sources], _resume_command(sys.argv[1:], existing)
     try:
         result = _run(shell, arguments, options, resume)
     except ClusterbootError as error:
-        partial = error.partial_result
-        outcome = partial if isinstance(partial, RestoreResult) else RestoreResult(dry_run=dry_run)
+        so_far = error.partial_result
+        outcome = so_far if isinstance(so_far, RestoreResult) else RestoreResult(dry_run=dry_run)
         # Drop --timeout: the next run starts at the first key again, so it would time out too.
         if isinstance(error, OutOfTime):
             resume = _resume_command(without_option(sys.argv[1:], "--timeout"), existing)
@@ -88,7 +92,7 @@ def restore(shell: Shell, arguments: RestoreArguments, options: ConnectOptions) 
 
 
 def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, resume: str) -> RestoreResult:
-    sources, file, existing, server, dry_run, login = arguments
+    sources, file, existing, server, dry_run, login, selection = arguments
     live = [*live_sources(sources, options, login)]
     access = load_access(file, options)  # read last, so that hints name this file and its deadline applies
     if options.timeout is None:
@@ -97,7 +101,7 @@ def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, res
     # The server binary is looked up lazily in both cases, because a live source needs none.
     installed = installed_servers(topology.servers.command, "--server PATH")
     binaries = map(find_server, [server]) if server else installed
-    console = shell.console(stderr=True)
+    console, command_with = shell.console(stderr=True), partial(_command_with, sys.argv[1:])
     # Each `Fleet` raises the open-file limit only enough for its own connections, and a live source adds one.
     if live:
         with suppress(OSError, ValueError):
@@ -116,7 +120,7 @@ def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, res
                 open_fleet(access, None, on_exchange=shell.on_exchange) as fleet,
                 AsyncExitStack() as stack,
             ):
-                session = Session(topology, fleet, report, access.deadline)
+                session = Session(topology, fleet, report, access.deadline, selection)
                 session.warn((*access.warnings, *_spawned_warnings(file, topology)))
                 session.warn(_origin_warnings(file, topology))
                 sessions = []
@@ -135,7 +139,14 @@ def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, res
                     source.warn(source_access.warnings)
                     sessions.append(source)
                 request = operation.RestoreRequest(
-                    sessions, files, binaries, existing, dry_run, on_first_write, shell.on_exchange
+                    sessions,
+                    files,
+                    binaries,
+                    existing,
+                    dry_run,
+                    on_first_write,
+                    shell.on_exchange,
+                    command_with,
                 )
                 return await operation.restore(session, request)
 
@@ -174,9 +185,12 @@ def _resume_command(arguments: Sequence[str], existing: OnExisting | None) -> st
 
     '--existing replace' is left as it is, because the remaining keys must be replaced too.
     """
+    return _command_with(arguments, *(() if existing else ("--existing", "keep")))
+
+
+def _command_with(arguments: Sequence[str], *options: str) -> str:
     index = arguments.index("--") if "--" in arguments else len(arguments)
-    option = [] if existing else ["--existing", "keep"]
-    return shlex.join(["clusterboot", *arguments[:index], *option, *arguments[index:]])
+    return shlex.join(["clusterboot", *arguments[:index], *options, *arguments[index:]])
 
 
 def _origin_warnings(file: Path, topology: Topology) -> Iterator[Problem]:

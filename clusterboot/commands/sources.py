@@ -17,6 +17,7 @@ from clusterboot.disk.topology_file import STDIN, read_passwords
 from clusterboot.errors import UsageError, usage_error
 from clusterboot.topology import MAX_NODES, Auth, Node, Topology
 from clusterboot.topology.address import AddressError, parse
+from clusterboot.transfer.selection import Selection
 
 
 class SourceAccess(NamedTuple):
@@ -51,6 +52,16 @@ def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
             message = f"{source} is part of a backup, but using it as a source would read the live cluster."
             hint = f"to restore the backup, name {source.parent}; to read the live cluster, use another file"
             raise usage_error(message, hint)
+
+
+def parse_selection(databases: Sequence[int] | None, patterns: Sequence[str] | None) -> Selection:
+    """Return the keys that --database and --match select. Raises UsageError."""
+    for name, values in (("--database", databases), ("--match", patterns)):
+        if values and values[1:]:
+            raise usage_error(f"{name} can be given only once.", "run one restore for each value")
+    if patterns and not patterns[0]:
+        raise usage_error("the pattern for --match is empty.", "give a pattern, as in --match 'tenant:42:*'")
+    return Selection(databases[0] if databases else None, patterns[0] if patterns else None)
 
 
 def live_sources(sources: Sequence[Path], options: ConnectOptions, login: Login) -> Iterator[SourceAccess]:

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from clusterboot.base.background import call_with_timeout
+from clusterboot.base.manifest import GZIP_MAGIC, rdb_format
 from clusterboot.base.wording import os_error_text
 from clusterboot.errors import Exit, Location, OutOfTime, Problem, TopologyError, UsageError, warning
 from clusterboot.topology import Auth, Credential, Tls, Topology
@@ -93,6 +94,11 @@ def _read_stdin() -> bytes:
         raise _read_error(display_name(STDIN), os_error_text(error)) from None
     if data is None:  # a non-blocking stream
         raise _read_error(display_name(STDIN), "it is non-blocking, and there is nothing to read yet")
+    if rdb_format(data) or data.startswith(GZIP_MAGIC):
+        message = (
+            f"cannot read {display_name(STDIN)}: it has RDB or gzip data, but '-' stands for a topology."
+        )
+        raise UsageError.of("backup-unreadable", message, hint="save the data to a file, and name that file")
     return data
 
 

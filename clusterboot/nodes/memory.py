@@ -41,6 +41,11 @@ def free_memory(view: View) -> float:
     return limit - (used or 0) if limit else inf
 
 
+def write_margin(view: View) -> float:
+    """Return the bytes below its maxmemory that a node needs for a client's buffers and one write."""
+    return min(_WRITE_BYTES, _WRITE_FRACTION * (memory_and_limit(view)[1] or 0))
+
+
 def is_full(view: View) -> bool:
     """Return whether a primary rejects writes (OOM) because it is over maxmemory and has nothing to evict.
 
@@ -48,7 +53,7 @@ def is_full(view: View) -> bool:
     """
     used, limit = memory_and_limit(view)
     # Once a rejected client disconnects and its buffers are freed, the node is just below its limit.
-    margin = min(_WRITE_BYTES, _WRITE_FRACTION * (limit or 0)) if "errorstat_OOM" in view.info else 0
+    margin = write_margin(view) if "errorstat_OOM" in view.info else 0
     if not (used and limit and used > limit - margin and view.me.slots):
         return False
     # After slots have moved away, Redis deletes their keys in the background, in one of two ways.

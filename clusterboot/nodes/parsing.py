@@ -36,6 +36,8 @@ _INFO_FIELDS = {
     *("master_repl_offset", "connected_slaves", "server_time_usec", "instantaneous_ops_per_sec"),
     *("rdb_changes_since_last_save", "rdb_last_save_time", "total_net_repl_input_bytes", "process_id"),
     *("repl_backlog_active", "repl_backlog_size", "cluster_enabled", "number_of_libraries", "sync_full"),
+    *("expired_keys", "expired_subkeys", "expired_fields", "unexpected_error_replies"),
+    "current_save_keys_total",
 }
 
 # A cache of lines, keyed by all fields except the ping and pong times, which differ in every reply.

@@ -33,7 +33,7 @@ _VALKEY_FORMATS = {(10, 0): 82, (9, 2): 81, (9, 0): 80, (7, 2): 11}
 # Redis changes its format in nearly every version, so each later version counts as a newer format.
 _LAST_KNOWN_REDIS = (8, 12)
 # The last format that Redis and Valkey share, and the formats that only Valkey uses.
-_COMMON_FORMAT, _VALKEY_ONLY = 11, range(80, 100)
+COMMON_FORMAT, _VALKEY_ONLY = 11, range(80, 100)
 # From this version on, Valkey sends the common format to replicas that cannot read its own, as long as no
 # hash field has a TTL (replicaRdbVersion in replication.c).
 _FALLS_BACK_SINCE = (9, 1)
@@ -77,8 +77,13 @@ def rdb_readable(sent: RdbFormat, reader: RdbFormat) -> bool:
     """Return whether a server whose own format is `reader` can read the format `sent`; True if unknown."""
     if sent is None or reader is None:
         return True
-    foreign = sent > _COMMON_FORMAT and (sent in _VALKEY_ONLY) != (reader in _VALKEY_ONLY)
+    foreign = sent > COMMON_FORMAT and (sent in _VALKEY_ONLY) != (reader in _VALKEY_ONLY)
     return sent <= reader and not foreign
+
+
+def readable_if_relaxed(sent: RdbFormat, reader: View) -> bool:
+    """Return whether `sent` is a format of Redis that `reader` accepts with 'rdb-version-check relaxed'."""
+    return sent not in _VALKEY_ONLY and rdb_format_of(reader) in _VALKEY_ONLY
 
 
 def server_title(view: View) -> str:
@@ -94,7 +99,7 @@ def can_replicate(primary: View, replica: View) -> bool:
 def can_replicate_for_now(primary: View, replica: View) -> bool:
     """Return whether an incompatible replica can still replicate as long as no hash field has a TTL."""
     falls_back = primary.kind == "valkey" and primary.version[:2] >= _FALLS_BACK_SINCE
-    return falls_back and (rdb_format_of(replica) or 0) >= _COMMON_FORMAT
+    return falls_back and (rdb_format_of(replica) or 0) >= COMMON_FORMAT
 
 
 def mixed_formats(views: Views) -> dict[str, RdbFormat]:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import AbstractAsyncContextManager
 from dataclasses import replace
 
-from clusterboot.base.addresses import BUS_PROTECTED_MODE
+from clusterboot.base.addresses import BUS_PROTECTED_MODE, Endpoint
 from clusterboot.base.causes import Cause
 from clusterboot.base.wording import count_of, join_words
-from clusterboot.errors import NodeFailed, Problem
+from clusterboot.errors import NodeFailed, Problem, node_problem, raise_problems
 from clusterboot.nodes import parsing
 from clusterboot.nodes.borrowed import SETTINGS
 from clusterboot.nodes.replication_history import AOF_PREAMBLE, started_without_aof, was_promoted
@@ -56,6 +57,7 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     """
     info_reply, cluster = await fleet.ask(name, *ask.FIRST_QUERIES)
     if isinstance(cluster, Rejected):
+        raise_problems([sentinel_problem(name, info_reply)])
         raise NodeFailed(await _cluster_info_problem(fleet, name, info_reply, cluster))
     if isinstance(info_reply, Rejected):
         info, keys = _info_from_role(name, info_reply, *await fleet.ask(name, ask.ROLE, ask.DBSIZE))
@@ -84,6 +86,21 @@ async def _with_history(fleet: Asker, view: View) -> View:
     stats, *config = await fleet.ask(view.name, ask.COMMAND_STATS, *reads)
     facts = {fact: "1" for fact, command in _HISTORY_COMMANDS.items() if command in as_text(stats)}
     return replace(view, info={**view.info, **facts}, config={**view.config, **parse_config(*config)})
+
+
+def sentinel_problem(name: str, info: Reply) -> Problem | None:
+    """Return a problem if `info`, a reply to INFO, comes from a Sentinel."""
+    if "sentinel" not in map(parsing.parse_fields(info).get, ("redis_mode", "server_mode")):
+        return None
+    monitored = re.findall(
+        r"(?m)^master\d+:name=(\S+),status=\w+,address=([^,\s]+):(\d{1,5}),", as_text(info)
+    )
+    primaries = [f"{Endpoint(host, int(port))} ({service})" for service, host, port in monitored]
+    hint = (
+        f"use {'one of its primaries' if primaries[1:] else 'its primary'} instead: {join_words(primaries)}"
+    )
+    hint = hint if primaries else "use the address of a server with the keys; this Sentinel monitors none"
+    return node_problem("is-sentinel", f"{name} is a Sentinel, which has no keys.", name, hint=hint)
 
 
 async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: Rejected) -> Problem:

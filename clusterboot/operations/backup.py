@@ -1,7 +1,7 @@
 """An overview of `backup`.
 
     look     at all nodes: every slot must have one owner that answers, and no slot may be moving
-    choose   a replica that has caught up for each shard, or its primary if there is none
+    choose   a replica that has caught up and has all keys for each shard, or its primary if there is none
     receive  all shards' RDB files in parallel; once every chosen node has forked, check the slots again
     finish   add the topology and the manifest, and give the files their final names
 

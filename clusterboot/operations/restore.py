@@ -5,7 +5,7 @@
     check    the sources: first the file checksums, then the keys. Local servers load the files
     refuse   anything that would stop the restore halfway, before making any change
     copy     the functions to all primaries, and each key to its slot's owner with DUMP and RESTORE
-    confirm  that no primary has failed over, restarted or evicted keys, and that the replicas have caught up
+    confirm  that the primaries have gained as many keys as were written, and that the replicas have them too
 
 The target receives only ordinary client commands, and a live source is only read. So a killed run leaves
 nothing behind but keys, which the next run can skip.
@@ -18,18 +18,19 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from typing import NamedTuple
 
-from clusterboot.base.command_lines import STATUS
-from clusterboot.base.wording import count_of, with_verb
+from clusterboot.base.wording import count_of
 from clusterboot.control.grace import on_early_exit
-from clusterboot.errors import ClusterbootError, Refused, node_problem, raise_problems, warning
+from clusterboot.errors import ClusterbootError, Refused, raise_problems
 from clusterboot.local.binary import Binary
 from clusterboot.nodes.views import Views
-from clusterboot.restoring import target_checks
-from clusterboot.restoring.inventory import Inventory
+from clusterboot.restoring import formats, target_checks
+from clusterboot.restoring.encodings import read_encodings
+from clusterboot.restoring.inventory import Inventory, Options
+from clusterboot.restoring.key_checks import KeyChecks
 from clusterboot.restoring.key_writer import KeyWriter
 from clusterboot.restoring.libraries import plan_libraries
+from clusterboot.restoring.losses import confirm_keys, count_flushes, with_evictions
 from clusterboot.results import OnExisting, RestoreResult
-from clusterboot.transfer import shards
 from clusterboot.transfer.batches import Origin
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.live_source import live_source
@@ -37,21 +38,19 @@ from clusterboot.transfer.local_memory import local_memory_refusal
 from clusterboot.transfer.rdb_files import RdbFile, verify_checksum, with_partial_hint
 from clusterboot.transfer.rdb_server import rdb_servers
 from clusterboot.transfer.session import Session
-from clusterboot.transfer.shards import look_at_shards, refuse_moving_slots, replicas_of, slot_owners
-from clusterboot.transfer.source import FileSource, Source
+from clusterboot.transfer.shards import look_at_shards, refuse_moving_slots, slot_owners
+from clusterboot.transfer.source import FileSource, Source, empty_slot_warnings
 from clusterboot.wire.ask import ask_or_raise
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import Command
 from clusterboot.wire.traffic import OnExchange
-
-# How many seconds the replicas get to catch up at the end.
-_CATCH_UP_SECONDS = 10.0
 
 
 class RestoreRequest(NamedTuple):
     """What to restore.
 
     `binaries` are the servers that may load the RDB files. `before_write` is called before the first write.
+    `command_with` returns the user's command line with more words, for hints.
     """
 
     live_sources: Sequence[LiveSession]
@@ -61,6 +60,9 @@ class RestoreRequest(NamedTuple):
     dry_run: bool
     before_write: Callable[[], None]
     on_exchange: OnExchange | None = None
+    command_with: target_checks.CommandWith = lambda *words: " ".join(
+        ("clusterboot restore SOURCE TOPOLOGY", *words)
+    )
 
 
 async def restore(session: Session, request: RestoreRequest) -> RestoreResult:
@@ -70,8 +72,13 @@ async def restore(session: Session, request: RestoreRequest) -> RestoreResult:
     def add_outcome(error: ClusterbootError) -> None:
         error.partial_result = run.result
 
-    with on_early_exit(add_outcome):
-        await run.run()
+    try:
+        with on_early_exit(add_outcome):
+            await run.run()
+    except ClusterbootError as error:
+        if run.writer:
+            error.problems = await with_evictions(session.fleet, run.writer.views, error.problems)
+        raise
     return run.result
 
 
@@ -80,14 +87,14 @@ class _Restore:
         self._session = session
         self._request = request
         self._planned = RestoreResult(live=bool(request.live_sources), dry_run=request.dry_run)
-        self._writer: KeyWriter | None = None
+        self.writer: KeyWriter | None = None
 
     @property
     def result(self) -> RestoreResult:
         """What has been restored so far, even after an error, or what a dry run would restore."""
         session = self._session
         result = self._planned._replace(seconds=session.deadline.elapsed, warnings=tuple(session.warnings))
-        if (done := self._writer) is None:
+        if (done := self.writer) is None:
             return result
         counts = ("keys", "size", "expired", "outdated", "kept", "replaced")
         return result._replace(**{name: getattr(done, name) for name in counts})
@@ -101,9 +108,10 @@ class _Restore:
             # Look at live sources first, so that no hint offers --existing if the arguments are wrong.
             live, origins = await self._live_sources(views)
             await self._check_target(views, origins)
+            encodings = await read_encodings(session.fleet, slot_owners(views))
             async with AsyncExitStack() as stack:
-                sources = [*live, *await self._file_sources(views, stack)]
-                inventory = await self._check_sources(sources, views)
+                sources = [*live, *await self._file_sources(views, encodings, stack)]
+                inventory = await self._check_sources(sources, views, encodings)
                 views = await look_at_shards(session)  # reading the sources may have taken minutes
                 if not inventory.has_ample_memory(views):
                     await inventory.measure_skipped_files()
@@ -113,9 +121,11 @@ class _Restore:
                 functions = await plan_libraries(session, views, inventory.libraries, request.existing)
                 self._set_plan(inventory, views, functions)
                 if request.dry_run:
+                    session.warn(empty_slot_warnings(sources))
                     return
+                flushes = await count_flushes(session.fleet, views)
                 request.before_write()
-                writer = self._writer = KeyWriter(session, views, request.existing, inventory)
+                writer = self.writer = KeyWriter(session, views, request.existing, inventory)
                 targets = count_of(len(slot_owners(views)), "shard")
                 session.begin_phase("copy", f"into {targets}", "loading the functions")
                 for name, commands in functions.items():
@@ -124,7 +134,8 @@ class _Restore:
                     session.activity = f"restoring {source.name}"
                     await writer.copy(source)
                 writer.report()
-            await self._confirm(views, writer)
+                session.warn(empty_slot_warnings(sources))
+            await confirm_keys(session, writer, flushes)
 
     async def _check_target(self, views: Views, live: Sequence[Origin] = ()) -> None:
         """Raise any problem of the target that forbids a restore. `live` are the live sources' servers."""
@@ -132,9 +143,14 @@ class _Restore:
         only_source = live if len(request.live_sources) == 1 and not request.files else ()
         await refuse_moving_slots(session.fleet, views)
         restores = [(view.name, ("RESTORE",)) for view in slot_owners(views)]
+        files = {file.format: file for file in reversed(request.files)}.values()  # the first of each format
         problems = (
-            *target_checks.file_format_refusals(request.files, views),
-            *(() if request.existing else target_checks.existing_keys_refusals(views, only_source)),
+            *[await formats.file_format_refusal(session.fleet, file, views) for file in files],
+            *(
+                ()
+                if request.existing
+                else target_checks.existing_keys_refusals(views, only_source, session.selection)
+            ),
             *target_checks.unwritable_problems(views),
             *await missing_permissions(session.fleet, restores),
         )
@@ -150,20 +166,22 @@ class _Restore:
             origins = await sources[-1].origins()
             for origin in origins:
                 raise_problems([target_checks.same_server_refusal(origin, servers)])
-                raise_problems([target_checks.dump_format_refusal(origin, views)])
+                raise_problems([await formats.dump_format_refusal(self._session.fleet, origin, views)])
             servers[session.name] = [origin.view for origin in origins]
             all_origins += origins
         return sources, all_origins
 
-    async def _file_sources(self, views: Views, stack: AsyncExitStack) -> list[Source]:
+    async def _file_sources(
+        self, views: Views, encodings: Mapping[str, int], stack: AsyncExitStack
+    ) -> list[Source]:
         """Verify the files and return them as sources. Closing `stack` stops the servers that load them."""
         session, files = self._session, self._request.files
         if not files:
             return []
-        binary = target_checks.choose_server(self._request.binaries, files, views)
+        loader = formats.choose_loader(self._request.binaries, files, views, encodings)
         raise_problems(map(local_memory_refusal, files))
         servers = await stack.enter_async_context(
-            rdb_servers(binary, session.deadline, self._request.on_exchange)
+            rdb_servers(loader, session.deadline, self._request.on_exchange)
         )
         session.begin_phase("check", count_of(len(files), "file"), "reading the files")
         for file in files:
@@ -177,15 +195,22 @@ class _Restore:
         await servers.preload(files)
         return [FileSource(session, file, servers) for file in files]
 
-    async def _check_sources(self, sources: Sequence[Source], views: Views) -> Inventory:
+    async def _check_sources(
+        self, sources: Sequence[Source], views: Views, encodings: Mapping[str, int]
+    ) -> Inventory:
         session, request = self._session, self._request
         limits = await target_checks.size_limits(session.fleet, views)
-        inventory = Inventory(session, views, request.existing, limits, dry_run=request.dry_run)
+        options = Options(request.existing, request.dry_run, request.command_with)
+        inventory = Inventory(session, views, options, KeyChecks(session, views, limits), encodings)
         # The files of one backup never share slots.
         may_overlap = len(sources) > max(1, sum(file.shard is not None for file in request.files))
         for added, source in enumerate(sources, 1):
             session.begin_phase("check", source.name, f"reading {source.name}")
             await inventory.add(source, sources[added:], may_overlap=may_overlap)
+        if session.selection.is_partial and not inventory.keys:
+            raise Refused(
+                target_checks.nothing_selected_refusal(session.selection, inventory.source_databases)
+            )
         return inventory
 
     def _set_plan(self, inventory: Inventory, views: Views, functions: Mapping[str, list[Command]]) -> None:
@@ -206,24 +231,3 @@ class _Restore:
             memory=inventory.needed_bytes.total(),
             fullest_percent=inventory.peak_memory_percent(views),
         )
-
-    async def _confirm(self, before: Views, writer: KeyWriter) -> None:
-        """Raise NodeFailed if the cluster may have lost keys that it had accepted."""
-        session = self._session
-        session.activity = "waiting for the replicas"
-        after = await look_at_shards(session)
-        for name in sorted(writer.receivers):
-            later = after.get(name)
-            if later is None or later.me.is_replica or later.run_id != before[name].run_id:
-                message = f"{name} failed over or restarted during the restore, so keys may be missing."
-                raise_problems([node_problem("primary-changed", message, name)])
-        await writer.check_evictions()
-        pairs = [(owner, replica) for owner in slot_owners(after) for replica in replicas_of(owner, after)]
-        with session.deadline.extended(_CATCH_UP_SECONDS):
-            waits = (shards.wait_caught_up(session.fleet, *pair, _CATCH_UP_SECONDS) for pair in pairs)
-            done = await asyncio.gather(*waits)
-        if behind := [replica.name for (_, replica), has_all in zip(pairs, done, strict=True) if not has_all]:
-            subject = with_verb(behind, "has")
-            message = f"{subject} not caught up yet. A failover now would lose restored keys."
-            hint = f"keep the source until '{STATUS}' reports Ready"
-            session.warn([warning("replica-behind", message, behind[0], hint=hint)])

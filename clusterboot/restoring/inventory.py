@@ -4,24 +4,28 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from math import ceil
+from math import ceil, inf
 from typing import NamedTuple
 
-from clusterboot.base.command_lines import config_set_lines
 from clusterboot.base.slots import Slots
-from clusterboot.base.wording import megabytes, truncate_with_note
-from clusterboot.errors import NodeFailed, Problem, Refused, raise_problems, refusal, warning
-from clusterboot.keys.big_keys import MAX_SECONDS_PER_BYTE, current_timeout, measure_key
+from clusterboot.base.wording import megabytes, quoted_key
+from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.keys.functions import Library, read_libraries
-from clusterboot.keys.modules import first_module_type
+from clusterboot.keys.node_keys import used_databases
 from clusterboot.nodes import memory
 from clusterboot.nodes.memory import backlog_headroom, data_size, free_memory, memory_and_limit
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.restoring import target_checks
+from clusterboot.restoring.clocks import clock_warning, compare_clocks
+from clusterboot.restoring.encodings import lower_limits, read_encodings, sizes_on_target
+from clusterboot.restoring.key_checks import KeyChecks
 from clusterboot.restoring.libraries import conflicting_library
-from clusterboot.restoring.target_checks import SizeLimits
+from clusterboot.restoring.module_data import search_index_warnings
 from clusterboot.results import OnExisting
-from clusterboot.transfer.batches import Batch, Origin, Values
+from clusterboot.safety.preflight import databases_needed
+from clusterboot.transfer.batches import Batch, Origin
+from clusterboot.transfer.counts import expiring_keys
+from clusterboot.transfer.rdb_files import memory_when_saved
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import slot_owners
 from clusterboot.transfer.source import FileSource, Source
@@ -30,12 +34,20 @@ from clusterboot.wire.replies import Rejected, permission_problem, raise_errors
 
 # Extra bytes per key on a cluster node, for its slot index.
 _SLOT_INDEX_BYTES = 16
+# Bytes per key in a server's tables, which MEMORY USAGE omits.
+_TABLE_BYTES = 24
 # Max bytes by which a RESTORE command exceeds its key's size in memory.
 _COMMAND_OVERHEAD_BYTES = 64
 # Allows for hash tables that grow in steps and for clients that keep writing.
 _HEADROOM_FACTOR = 1.1
-# Keys up to this size are not checked, because they are never too big to restore and never block a server.
-_BIG_KEY_BYTES = 2**20
+
+
+class Options(NamedTuple):
+    """The user's choices. `command_with` returns their command line with more words, for hints."""
+
+    existing: OnExisting | None
+    dry_run: bool
+    command_with: target_checks.CommandWith
 
 
 class _SkippedFile(NamedTuple):
@@ -55,41 +67,95 @@ class Inventory:
     """
 
     def __init__(
-        self, session: Session, views: Views, policy: OnExisting | None, limits: SizeLimits, *, dry_run: bool
+        self,
+        session: Session,
+        views: Views,
+        options: Options,
+        checks: KeyChecks,
+        encodings: Mapping[str, int],
     ) -> None:
         self._session = session
         self._views = views
-        self._policy = policy
-        self._dry_run = dry_run
-        needs_growth = dry_run or any(memory_and_limit(view)[1] for view in slot_owners(views))
-        self._asks_target = needs_growth and any(view.key_count for view in slot_owners(views))
-        self._limits = limits
-        self._max_value_bytes = min(min(limits[view.name].values()) for view in slot_owners(views))
+        self._policy, self._dry_run, self._command_with = options
+        self._needs_growth = self._dry_run or any(memory_and_limit(view)[1] for view in slot_owners(views))
+        self._asks_target = self._needs_growth and any(view.key_count for view in slot_owners(views))
+        self._encodings = encodings
+        self.checks = checks
         self.shards = self.keys = self.outdated = self.expired = self.existing = 0
         self.needed_bytes: Counter[str] = Counter()
         self.libraries: dict[str, Library] = {}
+        self.source_databases: set[int] = set()
         self._sent_bytes: Counter[str] = Counter()
-        self._largest_key: Counter[str] = Counter()
         self._key_hashes: dict[Source, set[int]] = {}
         self._skipped: dict[Source, _SkippedFile] = {}
+        self._warned_of_clocks = False
 
     async def add(self, source: Source, later: Sequence[Source], *, may_overlap: bool) -> None:
         """Add a source. Raises if anything forbids restoring it.
 
         The `later` sources will be added after it. `may_overlap` means that other sources may share its keys.
         """
-        session, views, origins = self._session, self._views, await source.origins()
+        session, origins = self._session, await source.origins()
         self.shards += len(origins)
-        raise_problems(await target_checks.database_refusals(session.fleet, views, origins, later))
+        counts = await self._count_keys(source, origins)
+        if session.selection.database is None:
+            await self._check_databases(origins, counts, later)
         for origin in origins:
-            await self._add_libraries(origin)
-        lacking = target_checks.lacking_modules(views, origins)
-        if self._dry_run or may_overlap or lacking or not await self._try_skipping(source, origins):
-            await self._add_keys(source, origins, lacking, may_overlap=may_overlap)
+            self.source_databases.update(used_databases(origin.view))
+            if session.selection.pattern is None:
+                await self._add_libraries(origin)
+            await self._check_clock(source, origin)
+            session.warn(await search_index_warnings(session.fleet, slot_owners(self._views)[0], origin))
+        limits, grows = await self._lower_limits(origins[0])
+        must_measure = self._dry_run or may_overlap or grows or any(map(self.checks.needs_types, origins))
+        if must_measure or not await self._try_skipping(source, origins, counts.total()):
+            await self._add_keys(source, origins, limits, may_overlap=may_overlap)
         else:  # skip the scan, which takes a third of the run
-            self.keys += sum(origin.view.key_count for origin in origins)
+            self.keys += counts.total()
 
-    async def _try_skipping(self, source: Source, origins: Sequence[Origin]) -> bool:
+    async def _count_keys(self, source: Source, origins: Sequence[Origin]) -> Counter[int]:
+        """Return the number of selected keys in each of a source's databases."""
+        selection, counts = self._session.selection, Counter[int]()
+        if selection.pattern is None:
+            return sum((Counter(selection.databases(origin.view)) for origin in origins), counts)
+
+        async def count(batch: Batch) -> None:
+            counts[batch.database] += len(batch.keys)
+
+        await source.for_each_batch(self._views, count)
+        return counts
+
+    async def _check_databases(
+        self, origins: Sequence[Origin], counts: Mapping[int, int], later: Sequence[Source]
+    ) -> None:
+        if lacking := await target_checks.missing_databases(self._session.fleet, self._views, counts):
+            node, databases = lacking
+            others = [origin for source in later for origin in await source.origins()]
+            needed = databases_needed(
+                [*self._views.values(), *(origin.view for origin in (*origins, *others))]
+            )
+            keys = {number: counts[number] for number in databases}
+            raise Refused(
+                target_checks.database_refusal(origins[0].source, keys, node, needed, self._command_with)
+            )
+
+    async def _check_clock(self, source: Source, origin: Origin) -> None:
+        dropped = isinstance(source, FileSource) and (await source.load()).keys > origin.view.key_count
+        if (dropped or expiring_keys(origin.view)) and not self._warned_of_clocks:
+            skews = (await compare_clocks(self._session.fleet, self._views, origin)).skews
+            self._warned_of_clocks = bool(skews)
+            self._session.warn([clock_warning(skews, origin)] if skews else [])
+
+    async def _lower_limits(self, origin: Origin) -> tuple[dict[str, int], bool]:
+        """Return the target's encoding limits that may be below a server's, and whether that is known."""
+        if not (origin.live and self._needs_growth and self._encodings):
+            return {}, False
+        with origin.rewording_errors():
+            own = await read_encodings(origin.fleet, [origin.view])
+        limits = lower_limits(self._encodings, own)
+        return limits, bool(own and limits)
+
+    async def _try_skipping(self, source: Source, origins: Sequence[Origin], keys: int) -> bool:
         """Return whether a source's keys need not be measured. A skipped file is recorded."""
         targets = slot_owners(self._views)
         size = sum(data_size(origin.view.info) for origin in origins)
@@ -97,10 +163,8 @@ class Inventory:
             # Measuring means reading a live source twice, so skip it if its keys easily fit on any primary.
             return all(free_memory(view) - backlog_headroom(view) >= 2 * size for view in targets)
         [origin], largest = origins, (await source.load()).max_key_bytes
-        blocks_at = min(view.node_timeout for view in targets) / 2 / MAX_SECONDS_PER_BYTE
-        if largest > min(blocks_at, self._max_value_bytes):
+        if largest > self.checks.max_harmless_bytes():
             return False
-        keys = origin.view.key_count
         self._skipped[source] = _SkippedFile(
             origin.slots, keys, 2 * (size + keys * _SLOT_INDEX_BYTES), largest
         )
@@ -127,7 +191,7 @@ class Inventory:
             await self._add_keys(source, await source.origins(), {}, may_overlap=False)
 
     async def _add_keys(
-        self, source: Source, origins: Sequence[Origin], lacking: Mapping[str, str], *, may_overlap: bool
+        self, source: Source, origins: Sequence[Origin], limits: Mapping[str, int], *, may_overlap: bool
     ) -> None:
         needed: Counter[str] = Counter()
         keys = measured = 0
@@ -136,13 +200,12 @@ class Inventory:
             nonlocal keys, measured
             if may_overlap:
                 self._refuse_overlap(source, batch)
-            if lacking and (kind := first_module_type(await batch.types())):
-                node, missing = next(iter(lacking.items()))
-                raise Refused(target_checks.missing_module_refusal(source.name, kind, node, missing))
+            await self.checks.check_types(batch)
             sizes = await batch.sizes()
             batch, sizes = batch.only([*map(bool, sizes)]), [*filter(None, sizes)]
-            await self._check_big_keys(batch, sizes)
-            for slot, size, growth in zip(batch.slots, sizes, await self._growth(batch, sizes), strict=True):
+            await self.checks.check_sizes(batch, sizes)
+            growths = await self._growth(batch, await sizes_on_target(batch, sizes, limits))
+            for slot, size, growth in zip(batch.slots, sizes, growths, strict=True):
                 owner = batch.target.owners[slot]
                 needed[owner] += growth
                 if growth or self._policy == "replace":
@@ -150,13 +213,19 @@ class Inventory:
             keys, measured = keys + len(sizes), measured + sum(sizes)
 
         totals = await source.for_each_batch(self._views, add_batch)
+        self.checks.refuse_unreadable()
         self.keys += keys
         self.outdated += totals.outdated
         self.expired += max(0, totals.keys - keys)
         # MEMORY USAGE omits the server's tables and only samples big values, so take the total from INFO.
         size = sum(data_size(origin.view.info) for origin in origins)
-        average = size / max(1, keys + totals.outdated) + _SLOT_INDEX_BYTES
-        correction = max(1.0, keys * average / max(1, measured))
+        total = keys * size / max(1, keys + totals.outdated)
+        if self._session.selection.is_partial:  # INFO also counts the other keys
+            total = measured + keys * _TABLE_BYTES
+        correction = max(1.0, (total + keys * _SLOT_INDEX_BYTES) / max(1, measured))
+        if isinstance(source, FileSource) and not self._encodings:
+            # The target's settings are unknown, so assume those of the server that saved the file.
+            correction *= min(1.0, (memory_when_saved(source.file) or inf) / max(1, size))
         self.needed_bytes.update({name: int(size * correction) for name, size in needed.items()})
 
     async def _add_libraries(self, origin: Origin) -> None:
@@ -183,7 +252,7 @@ class Inventory:
         hashes = {hash((batch.database, key)): key for key in batch.keys}
         for other, seen in self._key_hashes.items():
             if other is not source and (both := seen.intersection(hashes)):
-                key = _format_key(hashes[both.pop()])
+                key = quoted_key(hashes[both.pop()])
                 message = f"{other.name} and {source.name} both have the key {key}."
                 hint = "restore the newer source first, and then the older one with --existing keep"
                 raise Refused(refusal("backup-overlaps", message, hint=hint))
@@ -206,36 +275,15 @@ class Inventory:
             return [max(0, size - old) if isinstance(old, int) else size for size, old in pairs]
         return [size if old is None else 0 for size, old in pairs]
 
-    async def _check_big_keys(self, batch: Batch, sizes: list[int]) -> None:
-        """Refuse keys too big for their owner to accept, and warn about keys that would block it too long."""
-        for key, slot, size in zip(batch.keys, batch.slots, sizes, strict=True):
-            if size <= _BIG_KEY_BYTES:
-                continue
-            owner, origin = self._views[batch.target.owners[slot]], batch.scan.origin
-            self._largest_key[owner.name] = max(size, self._largest_key[owner.name])
-            if size > self._max_value_bytes:
-                values = await batch._replace(keys=[key], slots=[slot]).values()
-                self.check_value_sizes(values)
-            if size * MAX_SECONDS_PER_BYTE > owner.node_timeout / 2:
-                name = key.decode(errors="surrogateescape")
-                with origin.rewording_errors():
-                    cost = await measure_key(origin.fleet, origin.view.name, batch.database, name)
-                if cost.seconds > owner.node_timeout / 2:
-                    self._session.warn([_slow_key_warning(key, cost.seconds, owner)])
-
-    def check_value_sizes(self, values: Values) -> None:
-        """Raise Refused if a value is larger than the target accepts in one command."""
-        if (size := max(map(len, values.dumps), default=0)) >= self._max_value_bytes:
-            key = values.keys[[*map(len, values.dumps)].index(size)]
-            raise_problems([_big_key_refusal(key, size, self._limits)])
-
     def peak_memory(self, view: View) -> int:
         """Estimate a primary's peak memory use during the restore, in bytes, including a reserve."""
         name = view.name
         backlog = min(self._sent_bytes[name], backlog_headroom(view)) if memory.has_backlog(view) else 0
         used = memory_and_limit(view)[0] or 0
         # A big key is in memory twice while it arrives.
-        return int(used + _HEADROOM_FACTOR * self.needed_bytes[name] + backlog + self._largest_key[name])
+        return int(
+            used + _HEADROOM_FACTOR * self.needed_bytes[name] + backlog + self.checks.largest_key[name]
+        )
 
     def peak_memory_percent(self, views: Views) -> int | None:
         """Return the highest percentage of maxmemory that any primary reaches, or None if none has one."""
@@ -252,32 +300,3 @@ class Inventory:
                 message += f"{megabytes(1e6 * ceil(peak / 1e6))} for the restore."
                 hint = "raise maxmemory on it and its replicas, or restore into a cluster with more primaries"
                 yield refusal("too-little-memory", message, view.name, hint=hint)
-
-
-def _big_key_refusal(key: bytes, size: int, limits: SizeLimits) -> Problem:
-    message = f"the key {_format_key(key)} is {megabytes(size)}, more than the nodes accept in one command."
-    # Larger keys may follow, so a limit is raised to at least its default.
-    needed = {
-        setting: max(size * 5 // 4, default) for setting, default in target_checks.SIZE_DEFAULTS.items()
-    }
-    too_low = {
-        name: {setting: value for setting, value in values.items() if value < needed[setting]}
-        for name, values in limits.items()
-    }
-    lines = config_set_lines(
-        {name: {setting: needed[setting] for setting in too_low[name]} for name in too_low}
-    )
-    shown = (*lines, "after the restore, set them back:", *config_set_lines(too_low))
-    return refusal("key-too-big", message).with_hint("raise their limits:", commands=lines, extra_lines=shown)
-
-
-def _slow_key_warning(key: bytes, seconds: float, owner: View) -> Problem:
-    message = f"restoring the key {_format_key(key)} may block {owner.name} for about {seconds:.1f} s, "
-    message += f"and a node that is silent for {owner.node_timeout:g} s is failed over."
-    hint = f"set cluster-node-timeout to {1000 * ceil(2 * seconds + 1)} on all nodes for the restore, "
-    hint += f"and back to {current_timeout(owner)} afterward"
-    return warning("key-too-big", message, owner.name, hint=hint)
-
-
-def _format_key(key: bytes) -> str:
-    return repr(truncate_with_note(key.decode(errors="surrogateescape"), 100))

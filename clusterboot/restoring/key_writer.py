@@ -1,44 +1,59 @@
-"""Writes keys into a cluster with RESTORE, counts them, and stops before a primary has to evict any."""
+"""Writes keys into a cluster with RESTORE, and counts them."""
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Mapping
-from dataclasses import replace
+import time
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from functools import partial
 from itertools import repeat
+from operator import add
 
-from clusterboot.errors import NodeFailed, node_problem
+from clusterboot.base.causes import Cause
+from clusterboot.base.wording import quoted_key
+from clusterboot.errors import NodeFailed, Problem
 from clusterboot.events import CopyProgress
-from clusterboot.nodes.memory import memory_and_limit
-from clusterboot.nodes.parsing import parse_info
-from clusterboot.nodes.views import Views, to_int
+from clusterboot.nodes.views import Views
+from clusterboot.restoring.clocks import Clocks, compare_clocks
+from clusterboot.restoring.dumps import FOOTER_BYTES, common_footer
 from clusterboot.restoring.inventory import Inventory
+from clusterboot.restoring.memory_guard import MemoryGuard
 from clusterboot.results import OnExisting
-from clusterboot.transfer.batches import Batch, Values
-from clusterboot.transfer.router import Router
+from clusterboot.transfer.batches import Batch, Scan, Values
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.source import Source
-from clusterboot.wire.ask import ask_all, ask_or_raise, now
-from clusterboot.wire.raw import bulk_headers, encode_command
+from clusterboot.wire.ask import now
+from clusterboot.wire.raw import Pieces, bulk_headers, encode_command
 from clusterboot.wire.replies import Rejected, explain_reply
 
 _NOT_OK = Rejected("its reply is not OK", command="RESTORE")
 _PROGRESS_SECONDS = 0.1
-# _COMMAND_OVERHEAD_BYTES: the size of a RESTORE command in bytes, not counting its value.
-# _MAX_BACKLOG_BYTES: the most bytes that one command adds to the replication backlog.
-_COMMAND_OVERHEAD_BYTES, _MAX_BACKLOG_BYTES = 150, 2**20
+# A dump above this size is sent as it is, instead of being copied into its command.
+_BIG_DUMP_BYTES = 2**20
+# Allows for errors in reading a clock.
+_CLOCK_MARGIN_MS = 1000
+_LAST_EXPIRY = 2**63 - 1
+_SAMPLES_PER_BATCH = 200
 
 
-def _restore_commands(values: Values, *options: bytes) -> list[bytes]:
-    """Return a RESP-encoded RESTORE command for each value."""
+def _restore_commands(values: Values, *options: bytes, foreign: bool = False) -> Sequence[bytes | Pieces]:
+    """Return a RESP-encoded RESTORE command for each value. `foreign` values go from Redis to Valkey."""
     start, end = encode_command(b"RESTORE", b"", b"", b"", b"ABSTTL", *options).split(b"$0\r\n\r\n" * 3)
     ttls = [
         b"\r\n$1\r\n0\r\n" if at == -1 else b"\r\n$%d\r\n%d\r\n" % (len(str(at)), at) for at in values.expiry
     ]
     keys, dumps = values.keys, values.dumps
-    starts, ends = repeat(start), repeat(b"\r\n" + end)
-    parts = zip(starts, bulk_headers(keys), keys, ttls, bulk_headers(dumps), dumps, ends, strict=False)
-    return [*map(b"".join, parts)]
+    bodies: Iterable[bytes | memoryview] = dumps
+    ends: Iterable[bytes] = repeat(b"\r\n" + end)
+    if foreign:
+        bodies = (memoryview(dump)[:-FOOTER_BYTES] for dump in dumps)
+        ends = map(add, map(common_footer, dumps), ends)
+    parts = zip(
+        repeat(start), bulk_headers(keys), keys, ttls, bulk_headers(dumps), bodies, ends, strict=False
+    )
+    if max(map(len, dumps), default=0) <= _BIG_DUMP_BYTES:
+        return [*map(b"".join, parts)]
+    return [pieces if len(pieces[-2]) > _BIG_DUMP_BYTES else b"".join(pieces) for pieces in parts]
 
 
 class KeyWriter:
@@ -47,15 +62,20 @@ class KeyWriter:
     `keys` and `size` are the keys and bytes written, and `replaced` is how many existing keys were
     overwritten. Skipped keys are counted as `expired`, as `outdated` (in a file whose shard did not own the
     slot), or as `kept` (the target keeps its existing value). `receivers` are the nodes written to.
+
+    For the final count, `views` shows the target before the first write, `short_lived` counts the keys that
+    may have expired on arrival, and `samples` has some keys without a TTL, by database and slot.
     """
 
     def __init__(
         self, session: Session, views: Views, policy: OnExisting | None, inventory: Inventory
     ) -> None:
         self._session = session
-        self._views = views
-        self._with_maxmemory = {name for name, view in views.items() if memory_and_limit(view)[1]}
-        self._in_flight: Counter[str] = Counter()  # bytes in flight per node, across all batches
+        self.views = views
+        self._guard = MemoryGuard(session.fleet, views)
+        self._clocks: dict[str, Clocks] = {}
+        self.samples: defaultdict[int, dict[int, bytes]] = defaultdict(dict)
+        self.short_lived = 0
         self.receivers: set[str] = set()
         self._policy = policy
         self._inventory = inventory
@@ -65,7 +85,7 @@ class KeyWriter:
     async def copy(self, source: Source) -> None:
         """Write all of a source's keys. Raises NodeFailed at the first key that a node rejects."""
         done = self.keys + self.kept
-        totals = await source.for_each_batch(self._views, self._write)
+        totals = await source.for_each_batch(self.views, self._write)
         self.outdated += totals.outdated
         self.expired += max(0, totals.keys - (self.keys + self.kept - done))
 
@@ -80,38 +100,41 @@ class KeyWriter:
             await self._write_part(part)
 
     async def _write_part(self, batch: Batch) -> None:
-        target, values = batch.target, await batch.values()
-        self._inventory.check_value_sizes(values)
-        incoming = self._memory_for(batch, values) if self._with_maxmemory else Counter()
-        self._in_flight += incoming
-        try:
-            await self._check_memory({name: self._in_flight[name] for name in incoming})
-            # Try without REPLACE first, in order to count the keys that already exist.
-            existing = await self._restore(target, values)
-            if self._policy == "replace":
-                await self._restore(target, existing, b"REPLACE")
-                self.replaced += len(existing.keys)
-            else:
-                self.kept += len(existing.keys)
-        finally:
-            self._in_flight -= incoming
+        values = await batch.values()
+        await self._inventory.checks.check_values(batch, values)
+        clocks = await self._clocks_for(batch.scan) if max(values.expiry, default=-1) != -1 else None
+        if clocks and clocks.skews:
+            values = _with_target_times(batch, values, clocks)
+        await self._guard.write(batch, values, partial(self._send, batch))
+        first = zip(values.slots[:_SAMPLES_PER_BATCH], values.keys, values.expiry, strict=False)
+        self.samples[batch.target.database] |= {slot: key for slot, key, at in first if at == -1}
+        if clocks:
+            # A node replies OK to a key that expired on its way, and may not count it as expired.
+            due = clocks.latest.now() + _CLOCK_MARGIN_MS
+            self.short_lived += len([at for at in values.expiry if -1 < at < due])
         if now() - self._reported_at >= _PROGRESS_SECONDS:
             self.report(self._inventory.keys)
 
-    def _memory_for(self, batch: Batch, values: Values) -> Counter[str]:
-        """Estimate how many bytes a batch needs on each primary that has a maxmemory."""
-        sizes: Counter[str] = Counter()
-        average = batch.scan.origin.average_size
-        for slot, dump in zip(values.slots, values.dumps, strict=True):
-            if (owner := batch.target.owners[slot]) in self._with_maxmemory:
-                # The node holds the command, the decoded value, and a copy in its replication backlog.
-                command = len(dump) + _COMMAND_OVERHEAD_BYTES
-                sizes[owner] += command + max(len(dump), average) + min(command, _MAX_BACKLOG_BYTES)
-        return sizes
+    async def _clocks_for(self, scan: Scan) -> Clocks:
+        if (name := scan.origin.view.name) not in self._clocks:
+            self._clocks[name] = await compare_clocks(self._session.fleet, self.views, scan.origin)
+        return self._clocks[name]
 
-    async def _restore(self, target: Router, values: Values, *options: bytes) -> Values:
+    async def _send(self, batch: Batch, values: Values) -> None:
+        # Try without REPLACE first, in order to count the keys that already exist.
+        existing = await self._restore(batch, values)
+        if self._policy == "replace":
+            await self._restore(batch, existing, b"REPLACE")
+            self.replaced += len(existing.keys)
+        else:
+            self.kept += len(existing.keys)
+
+    async def _restore(self, batch: Batch, values: Values, *options: bytes) -> Values:
         """Send RESTORE for each value, and return the values whose keys already exist."""
-        replies = await target.ask("RESTORE", values.slots, _restore_commands(values, *options))
+        target, foreign = batch.target, self._inventory.checks.is_foreign(batch.scan.origin)
+        replies = await target.ask(
+            "RESTORE", values.slots, _restore_commands(values, *options, foreign=foreign)
+        )
         self.receivers |= target.asked_nodes
         written = replies.count(b"OK")
         self.keys += written
@@ -121,33 +144,30 @@ class KeyWriter:
         self.size += sum(map(len, values.only([reply == b"OK" for reply in replies]).dumps))
         exists = [isinstance(reply, Rejected) and reply.startswith("BUSYKEY") for reply in replies]
         problems = {}
-        for slot, reply, busy in zip(values.slots, replies, exists, strict=True):
+        for key, slot, reply, busy in zip(values.keys, values.slots, replies, exists, strict=True):
             if not busy and reply != b"OK" and (node := target.owners[slot]) not in problems:
-                problems[node] = explain_reply(reply if isinstance(reply, Rejected) else _NOT_OK, node)
+                problems[node] = _rejected_key_problem(
+                    key, reply if isinstance(reply, Rejected) else _NOT_OK, node
+                )
         if problems:
             raise NodeFailed(*problems.values())
         return values.only(exists)
 
-    async def check_evictions(self) -> None:
-        """Raise NodeFailed if one of the `receivers` has evicted keys."""
-        await self._check_memory(dict.fromkeys(self.receivers, 0))
 
-    async def _check_memory(self, incoming: Mapping[str, int]) -> None:
-        """Raise NodeFailed if a node has evicted keys, or if its `incoming` bytes would not fit.
+def _with_target_times(batch: Batch, values: Values, clocks: Clocks) -> Values:
+    """Return the values for a target whose clocks differ from the source's."""
+    skews = (clocks.skews.get(batch.target.owners[slot], 0) for slot in values.slots)
+    pairs = zip(values.expiry, skews, strict=True)
+    if batch.scan.origin.live:
+        return values._replace(
+            expiry=[at if at == -1 else min(at + skew, _LAST_EXPIRY) for at, skew in pairs]
+        )
+    # This machine's clock may be the wrong one, so shifting a file's times could bring back expired keys.
+    local_time = 1000 * time.time()
+    return values.only([at == -1 or at > local_time + skew for at, skew in pairs])
 
-        A node that evicts keys replies OK to every write, so only INFO shows the loss.
-        """
 
-        async def check(name: str) -> None:
-            replies = await ask_or_raise(self._session.fleet, name, ("INFO", "memory"), ("INFO", "stats"))
-            before = self._views[name]
-            view = replace(before, info=parse_info(*replies)[0])
-            evicted = to_int(view.info.get("evicted_keys", "")) - to_int(before.info.get("evicted_keys", ""))
-            used, limit = memory_and_limit(view)
-            if evicted > 0 or (incoming[name] and used and limit and used + incoming[name] > limit):
-                lost = f" and evicted {evicted:,} keys" if evicted > 0 else ""
-                message = f"{name} reached its maxmemory{lost} during the restore."
-                raise NodeFailed(node_problem("too-little-memory", message, name, hint="raise its maxmemory"))
-
-        if problems := (await ask_all(incoming, check))[1]:
-            raise NodeFailed(*problems.values())
+def _rejected_key_problem(key: bytes, reply: Rejected, node: str) -> Problem:
+    if explain_reply(reply, node).cause is Cause.REFUSED:  # other errors have nothing to do with the key
+        reply = Rejected(reply, reply.user, f"RESTORE of the key {quoted_key(key)}")
+    return explain_reply(reply, node)

@@ -5,13 +5,15 @@ from __future__ import annotations
 from shlex import quote
 
 from clusterboot.base.command_lines import call_line
-from clusterboot.errors import Problem, raise_problems, refusal, warning
+from clusterboot.errors import Problem, Refused, raise_problems, refusal, warning
 from clusterboot.keys.functions import Libraries, Library, read_libraries, taken_functions
-from clusterboot.nodes.views import Views
+from clusterboot.nodes.views import View, Views
 from clusterboot.results import OnExisting
 from clusterboot.transfer.session import Session
 from clusterboot.wire.permissions import missing_permissions
-from clusterboot.wire.replies import Command
+from clusterboot.wire.replies import MAX_SHOWN_LENGTH, Command, Rejected, raise_errors
+
+_UNDEFINED = "clusterboot_end_of_library"
 
 
 def conflicting_library(name: str, library: Library, present: Libraries) -> str | None:
@@ -40,6 +42,7 @@ async def plan_libraries(
             if other and (other, policy) != (name, "replace"):
                 blocked.setdefault((name, other), []).append(view.name)
             elif present.get(name) != library:
+                await _try_loading(session, view, name, library)
                 commands.setdefault(view.name, []).append(("FUNCTION", "LOAD", "REPLACE", library.script))
     if policy != "keep":
         raise_problems(_conflict_refusal(name, other, nodes) for (name, other), nodes in blocked.items())
@@ -49,6 +52,22 @@ async def plan_libraries(
         hint = "check that its functions work with the restored keys"
         session.warn([warning("functions-differ", message, nodes[0], hint=hint)])
     return commands
+
+
+async def _try_loading(session: Session, view: View, name: str, library: Library) -> None:
+    """Raise Refused if a primary cannot load a Lua library, without loading it.
+
+    The library runs under another name and then fails on purpose, so the node discards it.
+    """
+    header, _, code = library.script.partition("\n")
+    if header.lower().startswith("#!lua "):
+        script = f"#!lua name=clusterboot_probe\n(function(...) {code}\nend)() {_UNDEFINED}()"
+        [reply] = await session.fleet.ask(view.name, ("FUNCTION", "LOAD", script))
+        if isinstance(reply, Rejected) and _UNDEFINED not in reply:
+            raise_errors(view.name, reply, ignore="^ERR ")
+            message = f"{view.name} cannot load the library {name}: {reply[:MAX_SHOWN_LENGTH]}"
+            hint = "load an adapted library of that name on all primaries, and use '--existing keep'"
+            raise Refused(refusal("functions-differ", message, view.name, hint=hint))
 
 
 def _conflict_refusal(name: str, other: str, nodes: list[str]) -> Problem:

@@ -20,12 +20,13 @@ from clusterboot.errors import (
     raise_problems,
     warning,
 )
-from clusterboot.keys.node_keys import used_databases
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View, Views, to_int
+from clusterboot.observe.survey import sentinel_problem
 from clusterboot.safety.absent_nodes import with_status_first_hint
 from clusterboot.topology import Topology
 from clusterboot.transfer.batches import BatchHandler, Origin, Scan, restart_problem
+from clusterboot.transfer.counts import EXPIRY_COUNTERS, expiring_keys, increase, is_wide_gap
 from clusterboot.transfer.session import Session
 from clusterboot.wire.ask import Asker, ask_or_raise
 from clusterboot.wire.permissions import missing_permissions
@@ -49,7 +50,7 @@ class LiveSession(Session):
     def __init__(
         self, run: Session, name: str, topology: Topology, fleet: Asker, *, has_file: bool, login: str = ""
     ) -> None:
-        super().__init__(topology, fleet, run.report, run.deadline)
+        super().__init__(topology, fleet, run.report, run.deadline, run.selection)
         self.warnings = run.warnings
         self.run = run
         self.name = name
@@ -124,7 +125,9 @@ class LiveSession(Session):
 
     async def with_info(self, view: View) -> View:
         """Return the view with fresh INFO. Raises if the server has restarted since the first query."""
-        info, databases = parse_info(*await ask_or_raise(self.fleet, view.name, ("INFO",)))
+        [reply] = await ask_or_raise(self.fleet, view.name, ("INFO",))
+        raise_problems([sentinel_problem(view.name, reply)])
+        info, databases = parse_info(reply)
         view = replace(view, info=info, databases=databases)
         raise_problems([loading_problem(view.name)] if info.get("loading") == "1" else [])
         if self._run_ids.setdefault(view.name, view.run_id) != view.run_id:
@@ -135,18 +138,33 @@ class LiveSession(Session):
         """Return the Origin for the source server that holds these slots. Its INFO must be fresh."""
         microseconds = to_int(view.info.get("server_time_usec", ""))
         clock_offset = microseconds / 1e6 - time.time() if microseconds else 0.0
-        return Origin(self.name, self.fleet, view, slots, self.rewording_errors, clock_offset)
+        return Origin(self.name, self.fleet, view, slots, self.rewording_errors, clock_offset, live=True)
 
-    async def read(self, scan: Scan, target: Views, handle: BatchHandler) -> None:
-        """Run a scan, and warn if the server evicted keys during it."""
+    async def read(self, scan: Scan, target: Views, handle: BatchHandler) -> View:
+        """Run a scan, and warn if the server evicted keys during it. Return the server's view afterward."""
         await scan.run(self.run, target, handle)
         before = scan.origin.view
         with self.rewording_errors():
             after = await self.with_info(before)
-        if to_int(after.info.get("evicted_keys", "")) > to_int(before.info.get("evicted_keys", "")):
+        if increase(before, after, "evicted_keys"):
             message = f"{before.name} evicted keys while it was being read, so the copy may lack them."
             hint = "this is normal for a cache; otherwise, raise its maxmemory"
             self.warn([warning("source-evicts", message, before.name, hint=hint)])
+        return after
+
+    def check_count(self, before: View, scan: Scan, after: View) -> None:
+        """Warn if a complete scan listed far fewer keys than the server had when the copy began."""
+        had, has = (sum(self.selection.databases(view).values()) for view in (before, after))
+        # With a pattern, a scan says nothing about the other keys, so only a flush can be noticed.
+        listed = scan.keys + scan.skipped if self.selection.pattern is None else has and had
+        # A replica counts no expired keys, because its primary deletes them.
+        uncounted = expiring_keys(before) if before.info.get("role") == "slave" else 0
+        if is_wide_gap(
+            had - listed - uncounted - increase(before, after, *EXPIRY_COUNTERS, "evicted_keys"), had
+        ):
+            message = f"{before.name} had {had:,} keys when the copy began, but only {listed:,} were found."
+            hint = "check whether clients deleted the others on purpose"
+            self.warn([warning("keys-missing", message, before.name, hint=hint)])
 
     async def refuse_unreadable(self, origins: Iterable[Origin]) -> None:
         """Raise NodeFailed unless the user may read all keys on these servers."""
@@ -154,6 +172,6 @@ class LiveSession(Session):
         for origin in origins:
             name = origin.view.name
             needed += [(name, (command,)) for command in ("SCAN", "DUMP", origin.expiry_command)]
-            if others := [database for database in used_databases(origin.view) if database]:
+            if others := [database for database in self.selection.databases(origin.view) if database]:
                 selects += [(name, ("SELECT", str(database))) for database in (*others, 0)]
         raise_problems(await missing_permissions(self.fleet, needed, selects))

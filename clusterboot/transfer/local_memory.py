@@ -1,12 +1,13 @@
-"""How much memory this machine has for loading RDB files. Only Linux reports it."""
+"""How much memory this machine has for RDB files and big keys. Only Linux reports it."""
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from clusterboot.base.wording import megabytes
+from clusterboot.base.wording import megabytes, quoted_key
 from clusterboot.errors import Problem, refusal
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import to_int
@@ -15,6 +16,10 @@ from clusterboot.transfer.rdb_files import RdbFile
 _ROOT = Path("/")
 # Once loaded, the keys use at least this many times the size of the RDB file in memory.
 _MEMORY_PER_FILE_BYTE = 1.5
+# A key needs this many times the size of its dump: once in clusterboot, and once in a local server's reply.
+MEMORY_PER_DUMP_BYTE = 2
+# A cgroup's usage includes cached files, which the kernel drops when it needs the memory.
+_CACHED_FILES = re.compile(r"^(?:in)?active_file (\d+)", re.MULTILINE)
 # The files with a limit and with the usage that counts toward it, in cgroup v2 and v1.
 _CGROUP_FILES = (
     ("memory.max", "memory.current"),
@@ -25,8 +30,17 @@ _CGROUP_FILES = (
 
 def local_memory_refusal(file: RdbFile) -> Problem | None:
     """Return a refusal if this machine clearly has too little free memory to load a file."""
-    if 0 < (available := _available()) < (needed := _MEMORY_PER_FILE_BYTE * file.size):
-        message = f"reading {file.path} needs at least {megabytes(needed)} of memory on this machine, "
+    return _refusal(str(file.path), _MEMORY_PER_FILE_BYTE * file.size, _available())
+
+
+def big_key_refusal(key: bytes, dump_size: int) -> Problem | None:
+    """Return a refusal if this machine has too little free memory to copy a key."""
+    return _refusal(f"the key {quoted_key(key)}", MEMORY_PER_DUMP_BYTE * dump_size, spare_memory())
+
+
+def _refusal(subject: str, needed: float, available: int) -> Problem | None:
+    if 0 < available < needed:
+        message = f"reading {subject} needs at least {megabytes(needed)} of memory on this machine, "
         message += f"but only {megabytes(available)} is free."
         return refusal("too-little-memory", message, hint="run the command on a machine with more memory")
     return None
@@ -49,7 +63,8 @@ def _free_in_cgroups() -> Iterator[int]:
             directory = _ROOT / "sys/fs/cgroup" / controller / group
             for limit_file, usage_file in _CGROUP_FILES:
                 if (limit := _read(directory / limit_file)).isdecimal():
-                    yield max(0, int(limit) - to_int(_read(directory / usage_file)))
+                    cached = sum(map(int, _CACHED_FILES.findall(_read(directory / "memory.stat"))))
+                    yield max(0, int(limit) - to_int(_read(directory / usage_file)) + cached)
 
 
 def _read(path: Path) -> str:

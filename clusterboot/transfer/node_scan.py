@@ -43,6 +43,7 @@ class NodeScan(Scan):
         super().__init__(origin)
         self._read_keys = read_keys
         self._own_line = b""
+        self._finished_batches = 0  # with --match, most batches have no keys
         self._redirected: set[tuple[int, int]] = set()
         # The slot and hash of each finished key, by database. This needs ten bytes per key.
         self._done = defaultdict[int, "tuple[array[int], array[int]]"](lambda: (array("H"), array("q")))
@@ -78,7 +79,7 @@ class NodeScan(Scan):
         A cluster node lists keys slot by slot, so such a batch may consist entirely of big keys.
         """
         if b"{" not in b"".join(batch.keys):
-            return [batch]
+            return await super().split_batch(batch)
         with self.origin.rewording_errors():
             commands = b"".join(encode_per_key(["MEMORY USAGE"], batch.keys))
             replies = await batch.source.ask("MEMORY USAGE", commands, len(batch.keys))
@@ -91,7 +92,8 @@ class NodeScan(Scan):
         # Count only keys beyond what earlier scans of the same slots reached. Otherwise slots that keep
         # moving back and forth would keep the run from ever timing out.
         this_pass = (self._read_keys, self.origin.view.name, self.origin.slots)
-        session.deadline.note_progress(self.keys + self.skipped, key=this_pass)
+        self._finished_batches += 1
+        session.deadline.note_progress(self.keys + self.skipped, self._finished_batches, key=this_pass)
 
     def _handle_rejections(self, batch: Batch, replies: list[RawReply]) -> None:
         per_key = len(replies) // len(batch.keys)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import gzip
 import hashlib
 import json
 import os
 import re
 import shlex
 import stat
+import zlib
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import combinations
@@ -18,26 +20,33 @@ from clusterboot.base import manifest
 from clusterboot.base.manifest import MANIFEST_FILE, Shard
 from clusterboot.base.slots import ALL_SLOTS, Slots, union
 from clusterboot.base.wording import count_of, os_error_text
-from clusterboot.errors import Problem, Refused, UsageError, refusal
+from clusterboot.errors import Problem, Refused, UsageError, raise_problems, refusal
+from clusterboot.transfer import file_formats
 
 _MAX_MANIFEST_BYTES = 16 * 2**20
 _CHUNK_BYTES = 4 * 2**20
-# An RDB file ends with this byte, followed by an 8-byte checksum.
-_EOF_OPCODE, _TRAILER_BYTES = b"\xff", 9
-# The field "used-mem" is within the first _FIELDS_BYTES. It is a 32-bit integer, or a length and digits.
+# An RDB file ends with this byte and, since format 5, a checksum. 'redis-cli --rdb -' cannot truncate a pipe,
+# so it leaves the end mark of a diskless sync there too. Servers ignore that, as they do an added newline.
+_ENDING = re.compile(rb"\xff.{8}(?:[0-9a-f]{40})?\n?\Z", re.DOTALL)
+_CHECKSUM_SINCE, _TAIL_BYTES = 5, 64
+# The field "used-mem" is a 32-bit integer, or a length and digits.
 _USED_MEMORY = re.compile(rb"\xfa\x08used-mem(?:\xc2(.{4})|[\x01-\x14](\d+))", re.DOTALL)
-_FIELDS_BYTES = 256
 RECOPY_HINT = "copy the backup here again, or use another backup"
 
 
 class RdbFile(NamedTuple):
-    """An RDB file. `format` is its RDB version, and `shard` is its manifest entry, if it has one."""
+    """An RDB file. `format` is its RDB version, and `shard` is its manifest entry, if it has one.
+
+    `head` has the first bytes of its RDB data. `size` is its size on disk, even if it is `gzipped`.
+    """
 
     path: Path
     format: int
     size: int
     mtime_ns: int
     shard: Shard | None
+    head: bytes = b""
+    gzipped: bool = False
 
     @property
     def is_unchanged(self) -> bool:
@@ -83,6 +92,7 @@ def _backup_files(directory: Path) -> list[RdbFile]:
                 else f"name {newest} as the source"
             )
             raise Refused(refusal("backup-incomplete", message, hint=hint))
+        raise_problems([file_formats.aof_directory_refusal(directory)])
         message = f"{directory} is not a complete backup: it has no {MANIFEST_FILE}, which is written last."
         hint = "use another backup; to restore RDB files from elsewhere, pass the files, not the directory"
         raise Refused(refusal("backup-incomplete", message, hint=hint))
@@ -127,7 +137,7 @@ def _manifest_entry(path: Path) -> Shard | None:
     """Return the manifest entry for a file that was passed on its own, if a manifest next to it lists it."""
     listing = path.parent / MANIFEST_FILE
     shards = _read_manifest(listing) if os.path.isfile(listing) else []  # noqa: PTH113 - as in `rdb_files`
-    return next((shard for shard in shards if shard.file == path.name), None)
+    return next((shard for shard in shards if path.name in (shard.file, f"{shard.file}.gz")), None)
 
 
 def _read_manifest(path: Path) -> list[Shard]:
@@ -145,48 +155,68 @@ def _read_manifest(path: Path) -> list[Shard]:
 
 def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
     if shard and not os.path.lexists(path):
+        if os.path.lexists(gzipped := Path(f"{path}.gz")):
+            return _rdb_file(gzipped, shard)
         message = f"{path} is missing. It holds the keys in {shard.slots.phrase}."
         raise Refused(refusal("backup-incomplete", message, hint=RECOPY_HINT))
-    with _open_regular_file(path) as stream:
-        version = manifest.rdb_format(stream.read(manifest.RDB_HEADER_BYTES))
-        status = os.fstat(stream.fileno())
-        stream.seek(max(0, status.st_size - _TRAILER_BYTES))
-        complete = stream.read(1) == _EOF_OPCODE
-    if shard and status.st_size != shard.bytes:
+    with _open_unpacked(path) as stream:
+        head, status = stream.read(file_formats.HEAD_BYTES), os.fstat(stream.fileno())
+        tail = os.pread(stream.fileno(), _TAIL_BYTES, max(0, status.st_size - _TAIL_BYTES))
+    version, packed = manifest.rdb_format(head), isinstance(stream, gzip.GzipFile)
+    if version is None:
+        raise_problems([file_formats.other_format_problem(path, head, gzipped=packed)])
+    if shard and not packed and status.st_size != shard.bytes:
         reason = f"it is {status.st_size:,} bytes, but the manifest says {shard.bytes:,}"
         raise Refused(damage_refusal(path, reason))
     if version is None:
         if shard or path.suffix == ".rdb":
             raise Refused(damage_refusal(path, "it has no RDB header"))
         raise _unreadable_error(path, "it is not a backup directory, an RDB file or a topology (.yaml)")
-    if not (shard or complete):
-        # An AOF can also start with an RDB header. A server would load only that part, and miss the commands
-        # that follow it.
-        raise Refused(damage_refusal(path, "it is truncated, or it is an AOF and not an RDB file"))
-    return RdbFile(path, max(version, shard.rdb if shard else 0), status.st_size, status.st_mtime_ns, shard)
+    version = max(version, shard.rdb if shard else 0)
+    file = RdbFile(path, version, status.st_size, status.st_mtime_ns, shard, head, packed)
+    raise_problems([file_formats.aof_base_refusal(path, head)])
+    if not (shard or packed):
+        _check_ending(file, tail)
+    return file
+
+
+def _check_ending(file: RdbFile, tail: bytes) -> None:
+    """Raise Refused unless a file, whose last bytes are `tail`, ends where its RDB data ends."""
+    complete = _ENDING.search(tail) or (file.format < _CHECKSUM_SINCE and tail.endswith(b"\xff"))
+    # A server would load only the RDB part of an AOF, and miss the commands that follow it.
+    signs_of_aof = (file_formats.AOF_PREAMBLE in file.head, not complete, tail.endswith(b"\r\n"))
+    if sum(signs_of_aof) > 1:
+        problem = refusal("backup-damaged", f"cannot read {file.path}: it is an AOF.")
+        raise Refused(file_formats.with_aof_hint(problem, file.path, gzipped=file.gzipped))
+    if not complete:
+        raise Refused(damage_refusal(file.path, "it is truncated, or has other data at its end"))
+
+
+def read_verified(file: RdbFile) -> Iterator[bytes]:
+    """Yield a file's RDB data in chunks. Raises Refused at the end if it is truncated or was changed."""
+    sha256, tail = hashlib.sha256(), b""
+    with _open_unpacked(file.path) as stream:
+        while chunk := stream.read(_CHUNK_BYTES):
+            sha256.update(chunk)
+            tail = tail[-_TAIL_BYTES:] + chunk[-_TAIL_BYTES:]
+            yield chunk
+    if file.shard is None:
+        _check_ending(file, tail)
+    elif sha256.hexdigest() != file.shard.sha256:
+        raise Refused(damage_refusal(file.path, "its SHA-256 checksum does not match the manifest"))
 
 
 def verify_checksum(file: RdbFile) -> Iterator[int]:
     """Compare a file with the checksum in its manifest, yielding the size of each chunk as it is read.
 
-    Raises Refused if they differ.
+    Raises Refused if they differ. Without a manifest, only the server checks the checksum inside the file.
     """
-    if file.shard is None:
-        return  # without a manifest, rely on the server, which checks the checksum inside the file
-    sha256 = hashlib.sha256()
-    with _open_regular_file(file.path) as stream:
-        while chunk := stream.read(_CHUNK_BYTES):
-            sha256.update(chunk)
-            yield len(chunk)
-    if sha256.hexdigest() != file.shard.sha256:
-        raise Refused(damage_refusal(file.path, "its SHA-256 checksum does not match the manifest"))
+    return map(len, read_verified(file) if file.shard else ())
 
 
 def memory_when_saved(file: RdbFile) -> int | None:
     """Return how many bytes of memory the server used when it wrote a file, if the file says so."""
-    with _open_regular_file(file.path) as stream:
-        field = _USED_MEMORY.search(stream.read(_FIELDS_BYTES))
-    if field is None:
+    if (field := _USED_MEMORY.search(file.head)) is None:
         return None
     return int.from_bytes(field[1], "little") if field[1] else int(field[2])
 
@@ -197,11 +227,24 @@ def damage_refusal(path: Path, reason: str) -> Problem:
 
 
 @contextmanager
+def _open_unpacked(path: Path) -> Iterator[BinaryIO | gzip.GzipFile]:
+    with _open_regular_file(path) as stream:
+        gzipped = os.pread(stream.fileno(), len(manifest.GZIP_MAGIC), 0) == manifest.GZIP_MAGIC
+        try:
+            yield gzip.GzipFile(fileobj=stream) if gzipped else stream
+        except (gzip.BadGzipFile, EOFError, zlib.error):
+            raise Refused(damage_refusal(path, "its gzip data is truncated or corrupt")) from None
+
+
+@contextmanager
 def _open_regular_file(path: Path) -> Iterator[BinaryIO]:
     # Without O_NONBLOCK, opening a FIFO that has no writer would block.
     flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY
     with _explain_read_errors(path), os.fdopen(os.open(path, flags), "rb") as stream:
-        if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
+        mode = os.fstat(stream.fileno()).st_mode
+        if stat.S_ISFIFO(mode):
+            raise UsageError(file_formats.pipe_problem(path))
+        if not stat.S_ISREG(mode):
             raise _unreadable_error(path, "it is not a regular file")
         yield stream
 

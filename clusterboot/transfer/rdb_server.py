@@ -9,15 +9,15 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
 from math import inf
 from pathlib import Path
 from typing import NamedTuple
 
-from clusterboot.base.deadline import Deadline
+from clusterboot.base.deadline import Deadline, note_progress
 from clusterboot.base.wording import os_error_text
-from clusterboot.errors import ClusterbootError, Exit, NodeFailed, Problem, Refused, UsageError
+from clusterboot.errors import ClusterbootError, Exit, NodeFailed, Problem, Refused, UsageError, refusal
 from clusterboot.local.binary import Binary
 from clusterboot.local.guardian_client import GuardianClient
 from clusterboot.local.launch import last_lines
@@ -26,12 +26,14 @@ from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, to_int
 from clusterboot.topology import Node, Topology
 from clusterboot.transfer.local_memory import spare_memory
-from clusterboot.transfer.rdb_files import RdbFile, damage_refusal, memory_when_saved
+from clusterboot.transfer.rdb_files import RdbFile, damage_refusal, memory_when_saved, read_verified
 from clusterboot.transfer.session import run_all
 from clusterboot.wire.ask import Asker, poll_while
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.traffic import OnExchange
 
+# With "relaxed", Valkey 9 and later read the RDB formats of Redis.
+VERSION_CHECK = "rdb-version-check"
 _SOCKET, _RDB = "socket", "dump.rdb"
 # Use 1,024 databases, because a server rejects a file that uses a database it does not have.
 _CONFIGURATION = f"""port 0
@@ -54,12 +56,20 @@ _LOG_LOADED = "DB loaded from disk"
 _LOG_DAMAGE = re.compile(
     r"(?i)short read|checksum|CRC error|corrupt|RDB (reading|error)|unknown RDB|signature"
 )
+_LOG_FOREIGN_TYPE = re.compile(r"(?i)foreign type|unknown (RDB encoding )?type")
 _LOG_NO_MODULE = re.compile(r"(?i)The RDB file contains .*module.*")
 # Files stay loaded together only within this share of the free memory. The rest is left to other processes,
 # which may include the target's primaries and replicas.
 _MEMORY_SHARE = 0.2
 # Max servers that run, and that load, at one time; and the memory that a server needs besides `used_memory`.
 _MAX_SERVERS, _MAX_LOADING, _PROCESS_BYTES = 32, 4, 8 * 2**20
+
+
+class Loader(NamedTuple):
+    """The server that loads the files, and the settings that it gets."""
+
+    binary: Binary
+    settings: Mapping[str, int | str]
 
 
 class LoadedFile(NamedTuple):
@@ -89,12 +99,12 @@ def max_key_bytes(samples: Iterable[tuple[int, int]]) -> int:
 
 
 class RdbServer:
-    """Runs `binary` on one RDB file. `number` identifies the server to the guardian, in place of a port."""
+    """Runs a server on one RDB file. `number` identifies the server to the guardian, in place of a port."""
 
-    def __init__(self, file: RdbFile, number: int, binary: Binary, guardian: GuardianClient) -> None:
+    def __init__(self, file: RdbFile, number: int, loader: Loader, guardian: GuardianClient) -> None:
         self._file = file
         self._number = number
-        self._binary = binary
+        self._binary, self._settings = loader
         self._guardian = guardian
         self._directory = guardian.directory / str(number)
         self._fleet: Fleet | None = None
@@ -107,6 +117,7 @@ class RdbServer:
     ) -> LoadedFile:
         """Start the server and wait for its keys. `progress` is called with the bytes read so far."""
         file = self._file
+        await self._prepare_directory()
         topology = Topology((Node(self.name, self._start(stack), 0),))  # it needs no user or password
         fleet = self._fleet = Fleet(topology, lambda node: (None, None), on_exchange=on_exchange)
         fields: dict[str, str] = {}
@@ -125,22 +136,36 @@ class RdbServer:
                 progress(to_int(fields.get("loading_loaded_bytes", "")))
         view = View(self.name, "", (), info, databases=databases)
         log = self._read_log()
+        (self._directory / _RDB).unlink(missing_ok=True)
         if not file.is_unchanged:
             raise Refused(damage_refusal(file.path, "it was changed or removed during this run"))
         if _LOG_LOADED not in log:
             hint = "make sure that your --server script does not change the server's files, log or "
             hint += "'appendonly'"
             raise self._load_error("it started without loading the file", hint)
+        if to_int(info.get("maxmemory", "")) and info.get("maxmemory_policy") != "noeviction":
+            raise self._load_error("it may evict keys", "remove 'maxmemory' from your --server script")
         in_file = sum(map(int, _LOG_KEY_COUNTS.findall(log)))
         self.loaded = LoadedFile(fleet, view, max(view.key_count, in_file), max_key_bytes(samples))
         return self.loaded
 
-    def _start(self, stack: ExitStack) -> str:
-        """Start a server with the file, and return the path of its socket."""
+    async def _prepare_directory(self) -> None:
+        settings = "".join(f"{name} {value}\n" for name, value in self._settings.items())
         with _explain_tmpdir_errors():
             self._directory.mkdir(0o700)
-            (self._directory / CONFIG).write_text(_CONFIGURATION)
-            (self._directory / _RDB).symlink_to(self._file.path.absolute())
+            (self._directory / CONFIG).write_text(_CONFIGURATION + settings)
+            if not self._file.gzipped:
+                # Resolve the path, because /dev/stdin means another file to the server.
+                (self._directory / _RDB).symlink_to(self._file.path.resolve())
+                return
+            with (self._directory / _RDB).open("wb") as unpacked:
+                for chunk in read_verified(self._file):
+                    unpacked.write(chunk)
+                    note_progress()
+                    await asyncio.sleep(0)  # let signals and the deadline interrupt
+
+    def _start(self, stack: ExitStack) -> str:
+        """Start a server with the file, and return the path of its socket."""
         self._guardian.send("start", self._number)
         if len(os.fsencode(path := self._directory / _SOCKET)) <= _MAX_PATH_BYTES:
             return str(path)
@@ -171,6 +196,10 @@ class RdbServer:
         status, log, path = self._guardian.server_exits[self._number], self._read_log(), self._file.path
         reason = last_lines(log) or f"it exited with status {status}"
         hint = "choose another server with --server"
+        if VERSION_CHECK in self._settings and _LOG_FOREIGN_TYPE.search(log):
+            message = f"{path} has data that Valkey cannot read, such as hashes with field TTLs."
+            hint = "to see which keys, set --server to the Redis version that wrote the file"
+            return Refused(refusal("versions-cannot-load", message, hint=hint))
         if module := _LOG_NO_MODULE.search(log):
             reason = last_lines(module[0])
             hint = "set --server to a script that starts the server with that module"
@@ -195,12 +224,12 @@ class RdbServers:
     """The `running` servers: one for each file if memory is ample, otherwise one at a time."""
 
     def __init__(
-        self, binary: Binary, deadline: Deadline, on_exchange: OnExchange | None, stack: ExitStack
+        self, loader: Loader, deadline: Deadline, on_exchange: OnExchange | None, stack: ExitStack
     ) -> None:
         with _explain_tmpdir_errors():
-            self._guardian = GuardianClient(binary.path)
+            self._guardian = GuardianClient(loader.binary.path)
         stack.callback(self._guardian.close)
-        self._binary = binary
+        self._loader = loader
         self._deadline = deadline
         self._on_exchange = on_exchange
         self._stack = stack
@@ -233,7 +262,7 @@ class RdbServers:
 
     async def _load(self, file: RdbFile, budget: float) -> LoadedFile:
         self._started += 1
-        server = self.running[file] = RdbServer(file, self._started, self._binary, self._guardian)
+        server = self.running[file] = RdbServer(file, self._started, self._loader, self._guardian)
 
         def progress(size: int) -> None:
             self._deadline.note_progress(size, key=server)
@@ -257,11 +286,11 @@ def _raise_oom_score(pid: int) -> None:
 
 @asynccontextmanager
 async def rdb_servers(
-    binary: Binary, deadline: Deadline, on_exchange: OnExchange | None
+    loader: Loader, deadline: Deadline, on_exchange: OnExchange | None
 ) -> AsyncIterator[RdbServers]:
     """Yield the servers, with no file loaded. If the block fails because one has exited, explain the exit."""
     with ExitStack() as stack:
-        servers = RdbServers(binary, deadline, on_exchange, stack)
+        servers = RdbServers(loader, deadline, on_exchange, stack)
         try:
             yield servers
         except NodeFailed as failed:

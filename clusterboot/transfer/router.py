@@ -16,7 +16,7 @@ from clusterboot.nodes.views import Views
 from clusterboot.observe.look import look_at
 from clusterboot.transfer.session import Session
 from clusterboot.wire.ask import POLL_SECONDS, ask_all
-from clusterboot.wire.raw import RawConnection, RawReply, any_rejected
+from clusterboot.wire.raw import Pieces, RawConnection, RawReply, any_rejected, pipeline
 from clusterboot.wire.replies import Rejected
 
 # These replies mean that the command did not run. It is retried once an owner serves its slot.
@@ -38,7 +38,7 @@ class Router:
     def __init__(self, session: Session, views: Views, database: int, stack: AsyncExitStack) -> None:
         self._session = session
         self._names = [*views]
-        self._database = database
+        self.database = database
         self._stack = stack
         self._connections: dict[str, RawConnection] = {}
         self.owners = [""] * SLOT_COUNT
@@ -51,7 +51,9 @@ class Router:
             for low, high in view.me.slots.ranges:
                 self.owners[low : high + 1] = [view.name] * (high + 1 - low)
 
-    async def ask(self, name: str, slots: Sequence[int], commands: Sequence[bytes]) -> list[RawReply]:
+    async def ask(
+        self, name: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]
+    ) -> list[RawReply]:
         """Send each command to its slot's owner, and return the replies in order.
 
         `name` is the name that all of `commands` share, such as RESTORE.
@@ -68,9 +70,11 @@ class Router:
             self._session.report(Note(""))
         return replies
 
-    async def _ask_owners(self, name: str, slots: Sequence[int], commands: Sequence[bytes]) -> list[RawReply]:
+    async def _ask_owners(
+        self, name: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]
+    ) -> list[RawReply]:
         nodes = [*map(self.owners.__getitem__, slots)]
-        sent: defaultdict[str, list[bytes]] = defaultdict(list)
+        sent: defaultdict[str, list[bytes | Pieces]] = defaultdict(list)
         for node, command in zip(nodes, commands, strict=True):
             sent[node].append(command)
         self.asked_nodes |= sent.keys()
@@ -80,15 +84,15 @@ class Router:
         unread = {node: iter(replies) for node, replies in answers.items()}
         return [*map(next, map(unread.__getitem__, nodes))]
 
-    async def _send(self, name: str, commands: dict[str, list[bytes]], node: str) -> list[RawReply]:
+    async def _send(self, name: str, commands: dict[str, list[bytes | Pieces]], node: str) -> list[RawReply]:
         connection = self._connections.get(node)
         # A server closes idle connections after its `timeout`.
         if connection is None or connection.closed:
             connection = await self._stack.enter_async_context(self._session.fleet.raw(node))
             self._connections[node] = connection
-            await connection.select(self._database)
+            await connection.select(self.database)
         total = len(commands[node])
-        return await connection.ask(name, b"".join(commands[node]), total, total * _MAX_REPLY_BYTES)
+        return await connection.ask(name, pipeline(commands[node]), total, total * _MAX_REPLY_BYTES)
 
     async def _wait_for(self, slots: Slots, reply: RawReply) -> None:
         """Pause briefly, then refresh the slot owners."""

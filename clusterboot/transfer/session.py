@@ -15,6 +15,7 @@ from clusterboot.nodes.views import Views
 from clusterboot.observe.investigate import find_away
 from clusterboot.safety.absent_nodes import with_status_first_hint
 from clusterboot.topology import Topology
+from clusterboot.transfer.selection import ALL_KEYS, Selection
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.pauses import call_after_pauses
 
@@ -26,7 +27,15 @@ class Session:
     also names the nodes that do not answer, both in this cluster and in the live `sources`.
     """
 
-    def __init__(self, topology: Topology, fleet: Asker, report: Reporter, deadline: Deadline) -> None:
+    def __init__(
+        self,
+        topology: Topology,
+        fleet: Asker,
+        report: Reporter,
+        deadline: Deadline,
+        selection: Selection = ALL_KEYS,
+    ) -> None:
+        self.selection = selection
         self.topology = topology
         self.fleet = fleet
         self.report = report

@@ -18,9 +18,10 @@ from clusterboot.events import CopyProgress, Note
 from clusterboot.nodes.memory import backlog_headroom, has_backlog, memory_and_limit
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.saves import is_saving, save_progress
-from clusterboot.nodes.versions import server_title
+from clusterboot.nodes.versions import missing_modules, server_title
 from clusterboot.nodes.views import View, to_int
 from clusterboot.nodes.waiting_replicas import HOLD_MIN_SECONDS
+from clusterboot.transfer.counts import DRIFT_COUNTERS, check_replica_keys, increase, with_fresh_info
 from clusterboot.transfer.new_backup import PartialFile
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import wait_caught_up
@@ -33,6 +34,8 @@ _CATCH_UP_SECONDS = 2.0
 # Flush the file to disk after this many bytes, so that no single flush takes long enough to look like a hang.
 _FSYNC_BYTES = 64 * 2**20
 _PROGRESS_SECONDS = 0.25
+# A node announces its file before it forks, and answers nothing until the fork is done.
+_FORK_SECONDS = 60.0
 # Max attempts to get a recent enough file from a node.
 _MAX_ATTEMPTS = 3
 
@@ -66,13 +69,12 @@ class Snapshot:
         return to_int(self.sender.config.get("repl-diskless-sync-delay", "")) if diskless else 0
 
     async def receive(self) -> None:
-        """Get the file from a replica that has caught up or, failing that, from the primary.
+        """Get the file from a replica that has all keys or, failing that, from the primary.
 
         Raises NodeFailed, or UsageError if the file cannot be written.
         """
-        fleet = self._session.fleet
         for replica in self._replicas:
-            if replica.in_sync and await wait_caught_up(fleet, self._primary, replica, _CATCH_UP_SECONDS):
+            if await self._has_all_keys(replica):
                 try:
                     return await self._receive_from(replica)
                 except NodeFailed as failed:
@@ -82,6 +84,25 @@ class Snapshot:
         _check_backlog(self._session, self._primary)
         return await self._receive_from(self._primary)
 
+    async def _has_all_keys(self, replica: View) -> bool:
+        session, primary = self._session, self._primary
+        if replica.in_sync and await wait_caught_up(session.fleet, primary, replica, _CATCH_UP_SECONDS):
+            # A replica only logs a command that it cannot run, so values may differ although counts do not.
+            skipped_writes = to_int(replica.info.get("unexpected_error_replies", ""))
+            same_count = await check_replica_keys(session, primary, replica)
+            return same_count and not skipped_writes and not missing_modules(replica, [primary])
+        return False
+
+    async def _count_saved_keys(self) -> None:
+        """Record how many keys the sender is saving. Raises NodeFailed if it has just lost some."""
+        sender = self.sender
+        forked = await with_fresh_info(self._session.fleet, sender, _FORK_SECONDS)
+        if forked.run_id != sender.run_id or (
+            sender.me.is_replica and increase(sender, forked, *DRIFT_COUNTERS)
+        ):
+            raise _outdated_data_error(sender)
+        self.all_keys = to_int(forked.info.get("current_save_keys_total", "")) or forked.key_count
+
     async def _receive_from(self, sender: View) -> None:
         self.sender, self.requested = sender, True
         for _ in range(_MAX_ATTEMPTS):
@@ -89,13 +110,12 @@ class Snapshot:
                 await _send_replconf(connection, sender)
                 self._waiting_since = now()
                 if await connection.psync() >= to_int(self._primary.info["master_repl_offset"]):
+                    await self._count_saved_keys()
                     return await self._save(connection)
             # The offered file lacks the latest writes. Without repl-diskless-sync, a node offers a file that
             # it is already writing for another reader, so wait for that save to finish and try again.
             await poll_while(self._writes_older_file, pause=_PROGRESS_SECONDS)
-        message = f"{sender.name} offers only data from before the backup started. It may have restarted."
-        hint = f"run '{STATUS}' and follow its advice"
-        raise NodeFailed.of("primary-changed", message, node=sender.name, hint=hint)
+        raise _outdated_data_error(sender)
 
     async def _writes_older_file(self) -> bool:
         return (await self._read_persistence()).get("rdb_bgsave_in_progress") == "1"
@@ -148,9 +168,15 @@ class Snapshot:
         return Shard(file.path.name, slots, sender.name, server, rdb, file.size, digest, self.all_keys)
 
 
+def _outdated_data_error(sender: View) -> NodeFailed:
+    message = f"{sender.name} offers only data from before the backup started. It may have restarted."
+    hint = f"run '{STATUS}' and follow its advice"
+    return NodeFailed.of("primary-changed", message, node=sender.name, hint=hint)
+
+
 async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> None:
     """Report the senders' progress to the user and to the deadline, until all files are complete."""
-    start, all_keys = now(), sum(snapshot.all_keys for snapshot in snapshots)
+    start = now()
     while running := [snapshot for snapshot in snapshots if not snapshot.done]:
         waiting = [snapshot for snapshot in running if not snapshot.forked.is_set()]
         session.activity = _describe_activity(waiting, running)
@@ -162,6 +188,7 @@ async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> No
         await asyncio.gather(*(snapshot.check_progress() for snapshot in running if snapshot.requested))
         if size := sum(snapshot.size for snapshot in snapshots):
             keys = sum(snapshot.keys for snapshot in snapshots)
+            all_keys = sum(snapshot.all_keys for snapshot in snapshots)
             session.report(CopyProgress(keys, all_keys, size, now() - start))
 
 

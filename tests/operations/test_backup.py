@@ -21,11 +21,9 @@ from tests.transfer.model import (
     Change,
     KeyWorld,
     after,
-    code_of,
-    error_of,
     keys_in,
-    warning_codes,
 )
+from tests.transfer.outcomes import code_of, error_of, warning_codes
 
 BACKUP = Path("backup")
 
@@ -78,6 +76,13 @@ UNFIT_REPLICAS: dict[str, Change] = {
     "behind": lambda world: world["c"].info.update(slave_repl_offset="99"),
     "another history": lambda world: world["c"].info.update(master_replid="other"),
     "link down": lambda world: world["c"].info.update(master_link_status="down"),
+    "fewer keys": lambda world: world["c"].info.update(db0="keys=1,"),
+    "deleted keys": lambda world: world["c"].info.update(db0="keys=99,"),
+    "no module": lambda world: world["a"].info.update(module="name=ReJSON,ver=1,"),
+    "rejected a write": lambda world: world["c"].info.update(unexpected_error_replies="1"),
+    "evicts before its fork": lambda world: world["c"].before(
+        "PSYNC", lambda: world["c"].info.update(evicted_keys="1")
+    ),
     "refuses to sync": lambda world: world["c"].errors.update(PSYNC="NOMASTERLINK Can't SYNC"),
 }
 
@@ -88,6 +93,26 @@ async def test_the_primary_sends_the_file_if_its_replica_may_lack_writes(
 ) -> None:
     change(world)
     assert (await world.back_up(BACKUP)).shards[0].node == "a"
+
+
+async def test_a_replica_that_lacks_keys_causes_a_warning(world: KeyWorld) -> None:
+    world["c"].info["db0"] = "keys=1,"
+    [problem] = (await world.back_up(BACKUP)).warnings
+    assert problem.message == "the replica c has only 1 of the 20 keys on a, so a failover would lose keys."
+
+
+@pytest.mark.parametrize(
+    ("info", "sender"), [({}, "c"), ({"db0": "keys=1,"}, "a"), ({"evicted_keys": "1"}, "a")]
+)
+async def test_counts_at_different_offsets_choose_the_sender_but_prove_nothing(world, info, sender) -> None:
+    world["c"].info |= {"slave_repl_offset": "101", **info}
+    result = await world.back_up(BACKUP)
+    assert (result.shards[0].node, result.warnings) == (sender, ())
+
+
+async def test_the_manifest_has_the_count_at_the_fork(world: KeyWorld) -> None:
+    world["b"].before("PSYNC", world["b"].data.popitem)
+    assert (await world.back_up(BACKUP)).shards[1].keys == len(keys_in(BACKUP / "2.rdb")) == 19
 
 
 async def test_a_dead_replica_only_causes_a_warning(world: KeyWorld) -> None:

@@ -10,20 +10,8 @@ import pytest
 from clusterboot.errors import Interrupted
 from clusterboot.restoring.target_checks import existing_keys_refusals
 from tests.goal.live_clusters import running
-from tests.transfer.model import (
-    DENIED,
-    HIGH_KEYS,
-    KEYS,
-    LOW_KEY,
-    LOW_KEYS,
-    Change,
-    KeyWorld,
-    Value,
-    after,
-    code_of,
-    error_of,
-    warning_codes,
-)
+from tests.transfer.model import DENIED, HIGH_KEYS, KEYS, LOW_KEY, LOW_KEYS, Change, KeyWorld, Value, after
+from tests.transfer.outcomes import code_of, error_of, warning_codes
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import json
 from collections import defaultdict
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from fnmatch import fnmatch
@@ -22,11 +22,9 @@ from types import SimpleNamespace
 from typing import Any, NamedTuple
 from zlib import crc32
 
-import pytest
-
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.slots import Slots, slot_of
-from clusterboot.errors import ClusterbootError, NodeFailed, Problem, node_problem
+from clusterboot.errors import NodeFailed, Problem, node_problem
 from clusterboot.local.binary import Binary
 from clusterboot.operations.backup import backup
 from clusterboot.operations.restore import RestoreRequest, restore
@@ -36,6 +34,7 @@ from clusterboot.topology import Node, Topology
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.new_backup import NewBackup
 from clusterboot.transfer.rdb_files import rdb_files
+from clusterboot.transfer.selection import Selection
 from clusterboot.transfer.session import Session
 from clusterboot.wire.raw import RawConnection
 from clusterboot.wire.replies import Command, Rejected, Reply, with_command
@@ -72,6 +71,8 @@ class KeyServer(Server):
     libraries: dict[str, str] = field(default_factory=dict)
     config: dict[str, str] = field(default_factory=lambda: {"cluster-node-timeout": "15000"})
     errors: dict[str, str] = field(default_factory=dict)  # the error reply, by the command's first words
+    replies: dict[str, Callable[..., Reply]] = field(default_factory=dict)  # further commands, by name
+    expansion: int = 1  # bytes of memory per byte of a dump
     migrating: dict[int, str] = field(default_factory=dict)  # the importing node, by slot
     running: bool = True
     offset: int = 100
@@ -103,7 +104,7 @@ class KeyServer(Server):
         self.info["maxmemory"] = str(self.used_memory() + free)
 
     def used_memory(self) -> int:
-        return _EMPTY_MEMORY + sum(len(value.dump) for value in self.data.values())
+        return _EMPTY_MEMORY + self.expansion * sum(len(value.dump) for value in self.data.values())
 
 
 class KeyWorld(World):
@@ -160,10 +161,16 @@ class KeyWorld(World):
             return await backup(self.session(names), new_backup)
 
     async def restore(
-        self, *sources: str | Path, existing: OnExisting | None = None, dry_run: bool = False, login: str = ""
+        self,
+        *sources: str | Path,
+        existing: OnExisting | None = None,
+        dry_run: bool = False,
+        login: str = "",
+        **selection: Any,
     ) -> RestoreResult:
         """Restore into a, b and c. A source is a path, or the names of live servers, such as "x y"."""
         session = self.session()
+        session.selection = Selection(**selection)
         live = [
             LiveSession(session, names, self.topology_of(names), self.fleet, has_file=not login, login=login)
             for names in sources
@@ -206,7 +213,7 @@ class KeyFleet:
             return node_problem("connection-lost", f"{name} is away: {error}.", name)
 
         connection = await self._connect(name)
-        streams = (connection.reader, SimpleNamespace(write=connection.receive))
+        streams = (connection.reader, SimpleNamespace(write=connection.receive, is_closing=lambda: True))
         yield RawConnection(streams, name, "default", explain, None)
 
     async def _connect(self, name: str) -> _Connection:
@@ -256,6 +263,8 @@ class _Connection:
         server = self._server
         if error := server.errors.get(command[0]) or server.errors.get(" ".join(command[:2])):
             return Rejected(error)
+        if command[0] in server.replies:
+            return server.replies[command[0]](*command[1:])
         match command:
             case ("SCAN" | "SELECT", "x") | ("FUNCTION", "LOAD", "x") | ("RESTORE", _, "x", "x"):
                 return Rejected("ERR syntax error")  # these only test a permission
@@ -263,8 +272,8 @@ class _Connection:
                 return self._redirect(key) or self._read(command[0], key)
             case ("RESTORE", key, *_):
                 return self._redirect(key) or self._restore(command)
-            case ("SCAN", cursor, *_):
-                return self._scan(int(cursor))
+            case ("SCAN", cursor, *options):
+                return self._scan(int(cursor), options[-1] if "MATCH" in options else "*")
             case ("SELECT", database):
                 if server.knows and int(database) >= server.database_count:
                     return Rejected("ERR DB index is out of range")
@@ -317,6 +326,9 @@ class _Connection:
         _, key, ttl, dump, *options = command
         if key in self._keys and "REPLACE" not in options:
             return Rejected("BUSYKEY Target key name already exists.")
+        if "ABSTTL" not in options and (dump == "x" or key.startswith("clusterboot-probe")):
+            relaxed = dump != "x" and self._server.config.get("rdb-version-check") == "relaxed"
+            return Rejected("ERR Bad data format" if relaxed else "ERR DUMP payload version is wrong")
         if int(ttl) < 0:
             return Rejected("ERR Invalid TTL value, must be >= 0")
         self._server.writes.append(command)
@@ -324,12 +336,15 @@ class _Connection:
         self._keys[key] = Value(dump, expiry if int(ttl) else -1)
         return "OK"
 
-    def _scan(self, cursor: int) -> Reply:
+    def _scan(self, cursor: int, pattern: str) -> Reply:
         # The cursor is a hash, so that removing keys makes the scan miss no others.
         by_hash = {crc32(key.encode(errors="surrogateescape")): key for key in self._keys}
         unlisted = sorted(key_hash for key_hash in by_hash if key_hash >= cursor)
         listed, rest = unlisted[:_KEYS_PER_SCAN], unlisted[_KEYS_PER_SCAN:]
-        return [str(min(rest, default=0)), [by_hash[key_hash] for key_hash in listed]]
+        return [
+            str(min(rest, default=0)),
+            [by_hash[key_hash] for key_hash in listed if fnmatch(by_hash[key_hash], pattern)],
+        ]
 
     def _info(self) -> str:
         server = self._server
@@ -383,18 +398,3 @@ def keys_in(path: Path) -> dict[str, Value]:
 
 def after(seconds: float, action: Callable[[], object]) -> None:
     asyncio.get_running_loop().call_later(seconds, action)
-
-
-async def error_of(operation: Awaitable[object]) -> ClusterbootError:
-    with pytest.raises(ClusterbootError) as raised:
-        await operation
-    return raised.value
-
-
-async def code_of(operation: Awaitable[object]) -> str:
-    """Return the code of the first problem with which an operation fails."""
-    return (await error_of(operation)).problems[0].code
-
-
-def warning_codes(result: BackupResult | RestoreResult) -> list[str]:
-    return [problem.code for problem in result.warnings]

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import gzip
+import time
 from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
+from clusterboot.base.slots import slot_of
 from clusterboot.local.binary import Binary
 from clusterboot.local.guardian_client import GuardianClient
-from clusterboot.local.server import LOG
+from clusterboot.local.server import CONFIG, LOG
 from clusterboot.topology import Topology
 from clusterboot.transfer import rdb_server
 from clusterboot.wire.client import Fleet
@@ -20,16 +23,15 @@ from tests.transfer.model import (
     KEYS,
     LOW_KEY,
     RDB_HEADER,
+    SERVER_TIME,
     KeyFleet,
     KeyServer,
     KeyWorld,
     Value,
-    code_of,
-    error_of,
     keys_in,
     rdb_with,
-    warning_codes,
 )
+from tests.transfer.outcomes import code_of, error_of, warning_codes
 
 BACKUP, DUMP = Path("backup"), Path("dump.rdb")
 
@@ -262,3 +264,70 @@ async def test_a_file_that_is_emptied_before_its_second_load_is_refused(world: K
     await world.back_up(BACKUP, "x y")
     world["b"].before("RESTORE", lambda: (BACKUP / "1.rdb").write_bytes(rdb_with({})))
     assert await code_of(world.restore(BACKUP)) == "backup-damaged"
+
+
+async def test_a_file_with_fewer_keys_than_its_manifest_causes_a_warning(world: KeyWorld) -> None:
+    world["y"].info["current_save_keys_total"] = "20000"
+    await world.back_up(BACKUP, "x y")
+    [problem] = (await world.restore(BACKUP, dry_run=True)).warnings
+    assert problem.message == "backup/2.rdb has only 20 of the 20,000 keys that its manifest lists."
+
+
+async def test_gzipped_files_of_a_backup_keep_their_slots_and_checksums(world, guardian) -> None:
+    world["y"].store({LOW_KEY: Value("stale")})
+    await world.back_up(BACKUP, "x y")
+    data, packed = (BACKUP / "2.rdb").read_bytes(), BACKUP / "2.rdb.gz"
+    (BACKUP / "2.rdb").unlink()
+    packed.write_bytes(gzip.compress(data.replace(b"stale", b"stalk")))
+    assert await code_of(world.restore(packed)) == "backup-damaged"
+    packed.write_bytes(gzip.compress(data))
+    await world.restore(BACKUP)
+    assert world.cluster_keys() == KEYS
+    assert not [*guardian.directory.glob("*/dump.rdb")]
+
+
+@pytest.mark.parametrize("dry_run", [False, True])
+@pytest.mark.parametrize(("last_slot", "codes"), [(16383, []), (10922, ["slots-without-keys"])])
+async def test_a_loose_file_that_leaves_out_a_shard_causes_a_warning(
+    world, dry_run, last_slot, codes
+) -> None:
+    write_dump({key: Value("v") for key in map(str, range(200)) if slot_of(key) <= last_slot})
+    assert warning_codes(await world.restore(DUMP, dry_run=dry_run)) == codes
+
+
+async def test_the_local_server_stores_keys_as_the_target_does(world, guardian) -> None:
+    write_dump(KEYS)
+    world["a"].config |= {"hash-max-ziplist-entries": "2000", "set-max-listpack-entries": "9"}
+    world["b"].config["hash-max-ziplist-entries"] = "1000"
+    await world.restore(DUMP)
+    assert (
+        (guardian.directory / "1" / CONFIG)
+        .read_text()
+        .endswith("databases 1024\nhash-max-ziplist-entries 1000\n")
+    )
+
+
+async def test_a_local_server_that_may_evict_is_not_used(world: KeyWorld, guardian: FakeGuardian) -> None:
+    write_dump(KEYS)
+    guardian.after_load = lambda: world["local1"].info.update(maxmemory="9", maxmemory_policy="allkeys-lru")
+    assert await code_of(world.restore(DUMP)) == "backup-not-loaded"
+
+
+async def test_other_keys_of_a_file_do_not_count_as_expired(world: KeyWorld) -> None:
+    write_dump(KEYS)
+    result = await world.restore(DUMP, pattern="key1?")
+    assert (result.keys, result.expired) == (10, 0)
+
+
+async def test_keys_that_a_fast_clock_would_drop_do_not_count_as_restored(
+    world, guardian, monkeypatch
+) -> None:
+    monkeypatch.setattr(time, "time", lambda: SERVER_TIME / 1000)
+    lasting = {"day": Value("v", SERVER_TIME + 86_400_000), "forever": Value("v")}
+    write_dump({"minute": Value("v", SERVER_TIME + 60_000), **lasting})
+    guardian.after_load = lambda: world["local1"].info.update(db0="keys=3,expires=2")
+    for name in "ab":
+        world[name].info["server_time_usec"] = str(1000 * (SERVER_TIME + 600_000))
+    result = await world.restore(DUMP)
+    assert (result.keys, result.expired, warning_codes(result)) == (2, 1, ["clocks-differ"])
+    assert world.cluster_keys() == lasting

@@ -19,10 +19,8 @@ from tests.transfer.model import (
     KeyWorld,
     Value,
     after,
-    code_of,
-    error_of,
-    warning_codes,
 )
+from tests.transfer.outcomes import code_of, error_of, warning_codes
 
 MOVED = slots("0-6000")
 
@@ -149,3 +147,13 @@ async def test_a_replica_out_of_sync_is_refused_if_empty_and_otherwise_causes_a_
 async def test_evictions_in_the_source_cause_a_warning(world: KeyWorld) -> None:
     world["old"].before("SCAN", lambda: world["old"].info.update(evicted_keys="1"))
     assert warning_codes(await world.restore("old")) == ["source-evicts"]
+
+
+@pytest.mark.parametrize("source", ["old", "old older"])
+@pytest.mark.parametrize("mode", ["redis_mode", "server_mode"])
+async def test_a_sentinel_names_its_primary(world: KeyWorld, mode: str, source: str) -> None:
+    for name in source.split():
+        world[name].info |= {mode: "sentinel", "master0": "name=shop,status=ok,address=::1:6379,slaves=0"}
+        world[name].errors["CLUSTER"] = "ERR unknown command"
+    problem = (await error_of(world.restore(source))).problems[0]
+    assert (problem.code, problem.advice) == ("is-sentinel", "use its primary instead: [::1]:6379 (shop)")

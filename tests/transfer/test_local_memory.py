@@ -19,6 +19,7 @@ from tests.transfer.model import RDB_END, RDB_HEADER
         ("", {}, 1024),
         ("0::/", {"memory.max": "max", "memory.current": "100"}, 1024),
         ("0::/", {"memory.max": "500", "memory.current": "100"}, 400),
+        ("0::/", {"memory.max": "500", "memory.current": "500", "memory.stat": "inactive_file 300"}, 300),
         ("0::/a/b", {"a/b/memory.max": "max", "a/memory.high": "500", "a/memory.current": "600"}, 0),
         ("4:memory:/a\n0::/", {"memory/memory.limit_in_bytes": "9", "memory/memory.usage_in_bytes": "2"}, 7),
     ],

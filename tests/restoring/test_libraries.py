@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from clusterboot.results import OnExisting
-from tests.transfer.model import DENIED, KeyWorld, code_of, warning_codes
+from tests.transfer.model import DENIED, KeyWorld
+from tests.transfer.outcomes import code_of, warning_codes
 
 SHOP, OTHER_CODE, SAME_FUNCTION = {"shop": "shop buy"}, {"shop": "shop buy twice"}, {"store": "store buy"}
 

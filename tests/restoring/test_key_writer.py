@@ -8,17 +8,8 @@ import pytest
 
 from clusterboot.base.slots import Slots, slot_of
 from clusterboot.results import OnExisting
-from tests.transfer.model import (
-    KEYS,
-    LOW_KEY,
-    LOW_KEYS,
-    SERVER_TIME,
-    KeyWorld,
-    Value,
-    after,
-    code_of,
-    error_of,
-)
+from tests.transfer.model import KEYS, LOW_KEY, LOW_KEYS, SERVER_TIME, KeyWorld, Value, after
+from tests.transfer.outcomes import code_of, error_of
 
 
 async def test_binary_names_and_values_and_expiry_times_arrive_unchanged(world: KeyWorld) -> None:

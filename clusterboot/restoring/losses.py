@@ -1,0 +1,159 @@
+"""Checks that the target still has the keys that it accepted.
+
+Clients may write during a restore, so only proof of a loss is an error. An unexplained gap is a warning.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Iterable, Iterator
+from contextlib import AsyncExitStack, suppress
+
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.slots import Slots, union
+from clusterboot.base.wording import with_verb
+from clusterboot.errors import Kind, NodeFailed, Problem, node_problem, raise_problems, warning
+from clusterboot.nodes.views import View, Views
+from clusterboot.restoring.key_writer import KeyWriter
+from clusterboot.restoring.memory_guard import full_problem
+from clusterboot.transfer.counts import (
+    DRIFT_COUNTERS,
+    EXPIRY_COUNTERS,
+    check_replica_keys,
+    drift_warning,
+    increase,
+    is_wide_gap,
+    with_fresh_info,
+)
+from clusterboot.transfer.router import Router
+from clusterboot.transfer.session import Session
+from clusterboot.transfer.shards import look_at_shards, replicas_of, slot_owners, wait_caught_up
+from clusterboot.wire.ask import COMMAND_STATS, Asker, as_text, ask_each
+from clusterboot.wire.raw import encode_command
+
+# How many seconds the replicas get to catch up at the end, and the nodes to answer after a failure.
+_CATCH_UP_SECONDS, _LAST_LOOK_SECONDS = 10.0, 1.0
+_FLUSH_CALLS = re.compile(r"cmdstat_(?:flushall|flushdb|sflush|cluster\|flushslot):calls=(\d{1,19})")
+_GAP_HINT = (
+    "check whether clients deleted them on purpose; a second run with '--existing keep' brings them back"
+)
+
+
+async def count_flushes(fleet: Asker, views: Views) -> dict[str, int]:
+    """Return how often each primary has been flushed. Raises NodeFailed."""
+    stats = await ask_each(fleet, (view.name for view in views.primaries), COMMAND_STATS)
+    return {name: sum(map(int, _FLUSH_CALLS.findall(as_text(text)))) for name, text in stats.items()}
+
+
+async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, int]) -> None:
+    """Raise NodeFailed if the cluster has lost keys, and warn if it may have. `flushes` is from the start."""
+    session.activity = "counting the keys"
+    before, after = writer.views, await look_at_shards(session)
+    gained = {view.name: view.me.slots - _shard_slots(view, before) for view in slot_owners(after)}
+    holders = sorted(writer.receivers | {name for name, slots in gained.items() if slots and name in before})
+    raise_problems(problem for name in holders for problem in _node_losses(before[name], after.get(name)))
+    missing, moved = _missing_keys(writer, after), union(gained.values())
+    flushes_now = await count_flushes(session.fleet, after)
+    if flushed := [name for name in holders if flushes_now[name] > flushes.get(name, flushes_now[name])]:
+        message = f"{with_verb(flushed, 'was')} flushed during the restore, so keys may be missing."
+        hint = "find out who sent FLUSHALL or FLUSHDB"
+        # Without a gap, the flush may have come before the first key, or hit another database.
+        raise_problems([node_problem("keys-missing", message, flushed[0], hint=hint)] if missing > 0 else [])
+        session.warn([warning("keys-missing", message, flushed[0], hint=hint)])
+    missing -= writer.short_lived
+    # Nodes are not counted at the same instant, so keys that move between them make the total inexact.
+    if is_wide_gap(missing, writer.keys) if moved else missing > 0:
+        message = f"the target's key count is {missing:,} lower than it should be after the restore."
+        session.warn([warning("keys-missing", message, hint=_GAP_HINT)])
+    elif moved and await _left_keys_behind(session, writer, after, moved):
+        message = f"restored keys are missing in {moved.phrase}, whose owner changed during the restore."
+        session.warn([warning("keys-missing", message, hint=f"run '{STATUS}' for the next step")])
+    await _confirm_replicas(session, before, after)
+
+
+def _shard_slots(view: View, before: Views) -> Slots:
+    """Return the slots that a node, or its primary at the time, had before the restore."""
+    shard = before[view.name].me.primary_id or view.id if view.name in before else view.id
+    return union(owner.me.slots for owner in before.primaries if owner.id == shard)
+
+
+def _node_losses(before: View, after: View | None) -> Iterator[Problem]:
+    if after is None or after.me.is_replica or after.run_id != before.run_id or _was_demoted(before, after):
+        message = f"{before.name} failed over or restarted during the restore, so keys may be missing."
+        yield node_problem("primary-changed", message, before.name)
+    elif evicted := increase(before, after, "evicted_keys"):
+        yield full_problem(before.name, evicted)
+
+
+def _was_demoted(before: View, after: View) -> bool:
+    """Return whether a primary has been a replica in between. Each promotion sets master_replid2."""
+    previous_id = after.info.get("master_replid2", "")
+    is_new = previous_id.strip("0") != "" and previous_id != before.info.get("master_replid2")
+    return is_new and not before.me.is_replica
+
+
+def _missing_keys(writer: KeyWriter, after: Views) -> int:
+    """Return how many fewer keys the cluster has than it had and received, apart from expired ones."""
+    before = writer.views
+    had, has = (sum(view.key_count for view in slot_owners(views)) for views in (before, after))
+    expired = sum(
+        increase(before[view.name], view, *EXPIRY_COUNTERS) for view in after.only(before).primaries
+    )
+    return had + writer.keys - writer.replaced - expired - has
+
+
+async def _left_keys_behind(session: Session, writer: KeyWriter, views: Views, moved: Slots) -> bool:
+    """Return whether slots changed owner without their keys, which the old owner may still be counting."""
+    missing = checked = 0
+    for database, samples in writer.samples.items():
+        slots = [slot for slot in moved if slot in samples]
+        # This needs no further permission: RESTORE looks for the key before it rejects the invalid dump.
+        commands = [encode_command(b"RESTORE", samples[slot], b"0", b"x") for slot in slots]
+        async with AsyncExitStack() as stack:
+            replies = await Router(session, views, database, stack).ask("RESTORE", slots, commands)
+        missing, checked = missing + sum("payload" in str(reply) for reply in replies), checked + len(slots)
+    return missing > checked / 2
+
+
+async def _confirm_replicas(session: Session, before: Views, after: Views) -> None:
+    session.activity = "waiting for the replicas"
+
+    async def catches_up(owner: View, replica: View) -> bool:
+        if not await wait_caught_up(session.fleet, owner, replica, _CATCH_UP_SECONDS):
+            return False
+        with suppress(NodeFailed):
+            latest = await with_fresh_info(session.fleet, replica)
+            if increase(before.get(replica.name, replica), latest, *DRIFT_COUNTERS):
+                finding = f"the replica {replica.name} rejected or evicted keys during the restore"
+                session.warn([drift_warning(finding, replica)])
+            else:
+                await check_replica_keys(session, owner, replica)
+            return True
+        return False
+
+    pairs = [(owner, replica) for owner in slot_owners(after) for replica in replicas_of(owner, after)]
+    with session.deadline.extended(_CATCH_UP_SECONDS):
+        done = await asyncio.gather(*(catches_up(*pair) for pair in pairs))
+    if behind := [replica.name for (_, replica), has_all in zip(pairs, done, strict=True) if not has_all]:
+        message = f"{with_verb(behind, 'has')} not caught up yet. A failover now would lose restored keys."
+        hint = f"keep the source until '{STATUS}' reports Ready"
+        session.warn([warning("replica-behind", message, behind[0], hint=hint)])
+
+
+async def with_evictions(fleet: Asker, before: Views, problems: Iterable[Problem]) -> tuple[Problem, ...]:
+    """Return the problems of a failed run, and its evictions, which the next run could not notice."""
+    evictions = {}
+
+    async def check(view: View) -> None:
+        with suppress(NodeFailed, TimeoutError):
+            latest = await asyncio.wait_for(with_fresh_info(fleet, view), _LAST_LOOK_SECONDS)
+            if evicted := increase(view, latest, "evicted_keys"):
+                evictions[view.name] = full_problem(view.name, evicted)
+
+    await asyncio.gather(*map(check, before.primaries))
+    updated = [
+        evictions.pop(problem.node or "", problem) if problem.kind is Kind.MEMORY_FULL else problem
+        for problem in problems
+    ]
+    return (*updated, *evictions.values())

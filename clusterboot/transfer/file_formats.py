@@ -1,0 +1,129 @@
+"""Recognizes what people have in place of an RDB file, such as an AOF or an archive, and shows the way."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+from shlex import quote
+
+from clusterboot.base.manifest import GZIP_MAGIC
+from clusterboot.errors import Exit, Problem, refusal, warning
+
+# A format's signature and the fields of an RDB header are within this many bytes.
+HEAD_BYTES = 512
+# By signature: what the file is, and the command that unpacks it.
+_PACKED = {
+    rb".{257}ustar": ("a tar archive", "tar -xvf {} -C unpacked"),
+    rb"PK\x03\x04": ("a zip archive", "unzip {} -d unpacked"),
+    rb"7z\xbc\xaf": ("a 7z archive", "7z x -ounpacked {}"),
+    rb"\xfd7zXZ": ("compressed with xz", "xz -dc {} > unpacked/dump.rdb"),
+    rb"\x28\xb5\x2f\xfd": ("compressed with zstd", "zstd -dc {} > unpacked/dump.rdb"),
+    rb"BZh[1-9]": ("compressed with bzip2", "bzip2 -dc {} > unpacked/dump.rdb"),
+    rb"\x04\x22\x4d\x18": ("compressed with lz4", "lz4 -dc {} > unpacked/dump.rdb"),
+    GZIP_MAGIC: ("compressed with gzip twice", "gzip -dc {} > unpacked/dump.rdb.gz"),
+}
+_TAR_SUFFIXES = {".tar", ".txz", ".tzst", ".tbz", ".tbz2"}
+_COMMANDS = re.compile(rb"(#TS:\d+\r\n)?\*\d+\r\n\$\d+\r\n")
+# Before Redis 7.0, an AOF is one file, which may begin with an RDB preamble. Since then it is a directory
+# with a base file, which has the keys as of the last rewrite, and files with the later writes.
+AOF_PREAMBLE, _AOF_BASE = b"\xfa\x0caof-preamble\xc0\x01", b"\xfa\x08aof-base\xc0\x01"
+_AOF_PART = re.compile(r"(.+)\.(?:\d+\.(?:base|incr)\.(?:rdb|aof)|manifest)")
+_DEFAULT_AOF, _DEFAULT_AOF_DIRECTORY = "appendonly.aof", "appendonlydir"
+# Files that were copied together differ in age by the time that the copy took.
+_COPY_SECONDS = 2
+
+
+def other_format_problem(path: Path, head: bytes, *, gzipped: bool) -> Problem | None:
+    """Return the problem for a file in a known format other than RDB. `head` has its first bytes."""
+    if _AOF_PART.fullmatch(path.name) and aof_name(path.parent):
+        return with_aof_hint(_unreadable(path, "part of an AOF"), path.parent)
+    if _COMMANDS.match(head):
+        return with_aof_hint(_unreadable(path, "an AOF"), path, gzipped=gzipped)
+    for signature, (kind, command) in _PACKED.items():
+        if re.match(signature, head, re.DOTALL):
+            is_tar = "-dc" in command and _TAR_SUFFIXES.intersection(path.suffixes)
+            unpack = command.partition(">")[0] + "| tar -xvf - -C unpacked" if is_tar else command
+            hint = "unpack it, and name the RDB files or the backup in 'unpacked' as the source:"
+            line = f"mkdir -m 700 unpacked && {unpack.format(quote(str(path)))}"
+            return _unreadable(path, kind).with_hint(hint, extra_lines=(line,))
+    return None
+
+
+def pipe_problem(path: Path) -> Problem:
+    """Return the problem for an RDB file that comes through a pipe, which can be read only once."""
+    return _unreadable(path, "a pipe").with_hint("save its data to a file, and name that file as the source")
+
+
+def _unreadable(path: Path, kind: str) -> Problem:
+    return Problem("backup-unreadable", f"cannot read {path}: it is {kind}.", exit=Exit.USAGE)
+
+
+def aof_name(directory: Path) -> str | None:
+    """Return the `appendfilename` of the AOF whose files are in a directory, or None if there is none."""
+    with suppress(OSError):
+        for path in sorted(directory.glob("*.incr.aof")):
+            if part := _AOF_PART.fullmatch(path.name):
+                return part[1]
+    return None
+
+
+def aof_directory_refusal(directory: Path) -> Problem | None:
+    """Return a refusal if a directory is an AOF, or is a server's data directory with one."""
+    for aof in (directory, directory / _DEFAULT_AOF_DIRECTORY):
+        if aof_name(aof):
+            return with_aof_hint(refusal("backup-incomplete", f"{aof} holds an AOF, not a backup."), aof)
+    return None
+
+
+def aof_base_refusal(path: Path, head: bytes) -> Problem | None:
+    """Return a refusal if an RDB file is the base of an AOF that has later writes."""
+    if _is_aof_base(path, head) and _last_write(path.parent, "*.incr.aof*") is not None:
+        message = f"{path} is only the base of an AOF, and lacks all writes since the last rewrite."
+        return with_aof_hint(refusal("backup-incomplete", message), path.parent)
+    return None
+
+
+def aof_warnings(path: Path, head: bytes, saved_at: float) -> Iterator[Problem]:
+    """Yield a warning if an AOF may have later writes than an RDB file. `saved_at` is the file's time."""
+    if _is_aof_base(path, head) and not aof_name(path.parent):
+        message = f"{path} is the base of an AOF, so it lacks any writes since the last rewrite."
+        yield warning("aof-is-newer", message, hint="if you have the AOF's directory, name it as the source")
+    for name, pattern in ((_DEFAULT_AOF_DIRECTORY, "/*"), (_DEFAULT_AOF, "")):
+        written = _last_write(path.parent, name + pattern) or 0
+        if path.name == "dump.rdb" and written > saved_at + _COPY_SECONDS:
+            message = f"{path} is older than the AOF next to it, so it may lack the latest writes."
+            yield with_aof_hint(warning("aof-is-newer", message), path.parent / name)
+
+
+def _is_aof_base(path: Path, head: bytes) -> bool:
+    return _AOF_BASE in head or _AOF_PART.fullmatch(path.name) is not None
+
+
+def _last_write(directory: Path, pattern: str) -> float | None:
+    """Return when the matching files were last written, or None if they are all empty."""
+    with suppress(OSError):
+        files = map(Path.stat, directory.glob(pattern))
+        return max((status.st_mtime for status in files if status.st_size), default=None)
+    return None
+
+
+def with_aof_hint(problem: Problem, aof: Path, *, gzipped: bool = False) -> Problem:
+    """Return the problem with the commands that turn an AOF, a file or a directory, into an RDB file."""
+    # The server gets a copy, because it may truncate or rewrite an AOF.
+    name, source = aof_name(aof), quote(str(aof))
+    copy = f"{'gzip -dc' if gzipped else 'cat'} {source} > aof/{_DEFAULT_AOF}"
+    if name:
+        files = quote(str(aof / name))
+        # Without its manifest, a server would ignore the other files and start empty.
+        if not (aof / f"{name}.manifest").exists():
+            return problem.with_hint(f"copy the whole AOF here, including {name}.manifest")
+        copy = f"mkdir aof/{_DEFAULT_AOF_DIRECTORY} && cp {files}.* aof/{_DEFAULT_AOF_DIRECTORY}"
+    elif aof.is_dir():
+        return problem.with_hint("unpack all files of the AOF, and name their directory as the source")
+    server = "redis-server --dir aof --appendonly yes --port 0 --unixsocket socket"
+    server += f" --appendfilename {quote(name)}" if name and name != _DEFAULT_AOF else ""
+    hint = "load a copy with redis-server or valkey-server, and press Ctrl-C once it is ready. "
+    hint += "Then name aof/dump.rdb as the source:"
+    return problem.with_hint(hint, extra_lines=(f"mkdir -m 700 aof && {copy} && {server}",))
