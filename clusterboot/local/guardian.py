@@ -142,7 +142,8 @@ class Guardian:
                 if pid == self._command_pid:
                     self._command_pid, self._exited_at = 0, time.monotonic()
                     self._send(f"over {pid} {code}")
-                for port in [port for port, server in self._server_pids.items() if server == pid]:
+                # Use a copy, because the handler for the next SIGCHLD can run in the middle of this one.
+                for port in [port for port, server in self._server_pids.copy().items() if server == pid]:
                     del self._server_pids[port]
                     self._send(f"ended {port} {code}")
 
