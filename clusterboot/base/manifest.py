@@ -68,7 +68,7 @@ def _parse_shard(entry: Any) -> Shard:
     if not _FILE_NAME.fullmatch(file):
         raise ValueError("'file' does not name a file in the same directory")
     rdb, size = (_require(entry, name, int) for name in ("rdb", "bytes"))
-    keys = entry["keys"] if type(entry.get("keys")) is int else 0
+    keys = entry["keys"] if type(entry.get("keys")) is int and 0 <= entry["keys"] < 2**63 else 0
     return Shard(file, Slots.parse(slots), node, server, rdb, size, _require(entry, "sha256", str), keys)
 
 

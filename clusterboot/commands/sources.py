@@ -61,6 +61,8 @@ def parse_selection(databases: Sequence[int] | None, patterns: Sequence[str] | N
             raise usage_error(f"{name} can be given only once.", "run one restore for each value")
     if patterns and not patterns[0]:
         raise usage_error("the pattern for --match is empty.", "give a pattern, as in --match 'tenant:42:*'")
+    if patterns and not patterns[0].isprintable():  # a printed command could not repeat it
+        raise usage_error("the pattern for --match has unprintable characters.", "use '?' for each such byte")
     return Selection(databases[0] if databases else None, patterns[0] if patterns else None)
 
 

@@ -29,9 +29,10 @@ from clusterboot.restoring.inventory import Inventory, Options
 from clusterboot.restoring.key_checks import KeyChecks
 from clusterboot.restoring.key_writer import KeyWriter
 from clusterboot.restoring.libraries import plan_libraries
-from clusterboot.restoring.losses import confirm_keys, count_flushes, with_evictions
+from clusterboot.restoring.losses import confirm_keys, with_evictions
 from clusterboot.results import OnExisting, RestoreResult
 from clusterboot.transfer.batches import Origin
+from clusterboot.transfer.counts import count_flushes
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.live_source import live_source
 from clusterboot.transfer.local_memory import local_memory_refusal
@@ -123,7 +124,7 @@ class _Restore:
                 if request.dry_run:
                     session.warn(empty_slot_warnings(sources))
                     return
-                flushes = await count_flushes(session.fleet, views)
+                flushes = await count_flushes(session.fleet, views.primaries)
                 request.before_write()
                 writer = self.writer = KeyWriter(session, views, request.existing, inventory)
                 targets = count_of(len(slot_owners(views)), "shard")

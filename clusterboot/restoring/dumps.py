@@ -6,6 +6,7 @@ A dump is a type byte (RDB_TYPE_* in rdb.h), the value, two bytes with the RDB f
 from __future__ import annotations
 
 from functools import cache
+from itertools import islice
 from string import ascii_lowercase, ascii_uppercase, digits
 
 from clusterboot.nodes.versions import COMMON_FORMAT
@@ -18,8 +19,15 @@ _REDIS_ONLY_TYPES = {
     **dict.fromkeys((26, 27), "streams from Redis 8.6 or later"),
     28: "arrays",
 }
-# Intsets, ziplists and listpacks, which a server expands if they exceed its limits.
-COMPACT_TYPES = frozenset({11, 12, 13, 16, 17, 20, 23, 25})
+# Intsets, ziplists and listpacks, which a server expands if they exceed its limits, and where their headers
+# count the entries. An expanded entry takes up to _ENTRY_BYTES more.
+_ENTRY_COUNTS = {
+    11: slice(4, 8),
+    **dict.fromkeys((12, 13), slice(8, 10)),
+    **dict.fromkeys((16, 17, 20), slice(4, 6)),
+}
+_ENTRY_BYTES, _UNKNOWN_COUNT = 64, 0xFFFF
+_LIST, _LISTS = 18, (14, 18)
 # A member takes two bytes or more in a dump, and about 80 in a hash table.
 _MAX_EXPANSION = 40
 # LZF stores at most 264 bytes in three.
@@ -43,11 +51,47 @@ def module_type(dump: bytes) -> str:
 
 
 def max_memory(dump: bytes) -> int:
-    """Return about how many bytes a value needs in memory with the least favorable settings."""
+    """Return quickly how many bytes a value may need in memory, whatever the server's settings."""
     if dump[0]:
-        return _MAX_EXPANSION * len(dump)
-    # A compressed string starts with its compressed length and its real one.
-    return _read_length(dump, _read_length(dump, 2)[1])[0] if dump[1] == _LZF else len(dump)
+        return (MAX_COMPRESSION if dump[0] in _LISTS else _MAX_EXPANSION) * len(dump)
+    return _read_string(dump, 1)[0] if dump[1] == _LZF else len(dump)
+
+
+def expanded_memory(dump: bytes, *, compresses_lists: bool) -> int:
+    """Return about how many bytes a value needs if the server unpacks it, or else the size of its dump."""
+    if dump[0] in _ENTRY_COUNTS:
+        size, start, _ = _read_string(dump, 1)
+        header = _unpack_start(dump[start : start + 64]) if dump[1] == _LZF else dump[start : start + 10]
+        entries = int.from_bytes(header[_ENTRY_COUNTS[dump[0]]], "little")
+        return size + _ENTRY_BYTES * min(size // 2, size if entries == _UNKNOWN_COUNT else entries)
+    if dump[0] in _LISTS and not compresses_lists:
+        total, position = 0, _read_length(dump, 1)[1]
+        while position < len(dump) - FOOTER_BYTES:
+            # Since Redis 7.0, each node starts with a byte for its kind.
+            size, _, position = _read_string(dump, position + (dump[0] == _LIST))
+            total += size
+        return total
+    return len(dump) if dump[0] else max_memory(dump)
+
+
+def _read_string(dump: bytes, position: int) -> tuple[int, int, int]:
+    """Return the real size of the string at `position`, and where its stored bytes start and end."""
+    compressed = dump[position] == _LZF
+    stored, start = _read_length(dump, position + compressed)
+    size, start = _read_length(dump, start) if compressed else (stored, start)
+    return size, start, start + stored
+
+
+def _unpack_start(data: bytes) -> bytes:
+    """Return the first ten or more bytes that LZF `data` stands for."""
+    output, stream = b"", iter(data)
+    while len(output) < 10 and (control := next(stream, None)) is not None:
+        if length := control >> 5:  # it repeats earlier output
+            length += 2 + (next(stream, 0) if length == 7 else 0)
+            output += (output[-1 - next(stream, 0) :] * length)[:length]
+        else:
+            output += bytes(islice(stream, control + 1))
+    return output
 
 
 def _read_length(dump: bytes, start: int) -> tuple[int, int]:

@@ -79,7 +79,7 @@ class Inventory:
         self._policy, self._dry_run, self._command_with = options
         self._needs_growth = self._dry_run or any(memory_and_limit(view)[1] for view in slot_owners(views))
         self._asks_target = self._needs_growth and any(view.key_count for view in slot_owners(views))
-        self._encodings = encodings
+        self.encodings = encodings
         self.checks = checks
         self.shards = self.keys = self.outdated = self.expired = self.existing = 0
         self.needed_bytes: Counter[str] = Counter()
@@ -148,11 +148,11 @@ class Inventory:
 
     async def _lower_limits(self, origin: Origin) -> tuple[dict[str, int], bool]:
         """Return the target's encoding limits that may be below a server's, and whether that is known."""
-        if not (origin.live and self._needs_growth and self._encodings):
+        if not (origin.live and self._needs_growth and self.encodings):
             return {}, False
         with origin.rewording_errors():
             own = await read_encodings(origin.fleet, [origin.view])
-        limits = lower_limits(self._encodings, own)
+        limits = lower_limits(self.encodings, own)
         return limits, bool(own and limits)
 
     async def _try_skipping(self, source: Source, origins: Sequence[Origin], keys: int) -> bool:
@@ -223,7 +223,7 @@ class Inventory:
         if self._session.selection.is_partial:  # INFO also counts the other keys
             total = measured + keys * _TABLE_BYTES
         correction = max(1.0, (total + keys * _SLOT_INDEX_BYTES) / max(1, measured))
-        if isinstance(source, FileSource) and not self._encodings:
+        if isinstance(source, FileSource) and not self.encodings:
             # The target's settings are unknown, so assume those of the server that saved the file.
             correction *= min(1.0, (memory_when_saved(source.file) or inf) / max(1, size))
         self.needed_bytes.update({name: int(size * correction) for name, size in needed.items()})

@@ -72,7 +72,7 @@ class KeyWriter:
     ) -> None:
         self._session = session
         self.views = views
-        self._guard = MemoryGuard(session.fleet, views)
+        self._guard = MemoryGuard(session.fleet, views, inventory.encodings, keeps=policy != "replace")
         self._clocks: dict[str, Clocks] = {}
         self.samples: defaultdict[int, dict[int, bytes]] = defaultdict(dict)
         self.short_lived = 0
@@ -80,7 +80,12 @@ class KeyWriter:
         self._policy = policy
         self._inventory = inventory
         self._start = self._reported_at = now()
-        self.keys = self.size = self.outdated = self.expired = self.kept = self.replaced = 0
+        self.keys = self.size = self.outdated = self.expired = self._existing = self.replaced = 0
+
+    @property
+    def kept(self) -> int:
+        """The number of keys whose value on the target was kept."""
+        return self._existing + self._guard.kept
 
     async def copy(self, source: Source) -> None:
         """Write all of a source's keys. Raises NodeFailed at the first key that a node rejects."""
@@ -127,7 +132,7 @@ class KeyWriter:
             await self._restore(batch, existing, b"REPLACE")
             self.replaced += len(existing.keys)
         else:
-            self.kept += len(existing.keys)
+            self._existing += len(existing.keys)
 
     async def _restore(self, batch: Batch, values: Values, *options: bytes) -> Values:
         """Send RESTORE for each value, and return the values whose keys already exist."""

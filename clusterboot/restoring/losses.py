@@ -6,14 +6,13 @@ Clients may write during a restore, so only proof of a loss is an error. An unex
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Iterable, Iterator
 from contextlib import AsyncExitStack, suppress
 
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.slots import Slots, union
 from clusterboot.base.wording import with_verb
-from clusterboot.errors import Kind, NodeFailed, Problem, node_problem, raise_problems, warning
+from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, warning
 from clusterboot.nodes.views import View, Views
 from clusterboot.restoring.key_writer import KeyWriter
 from clusterboot.restoring.memory_guard import full_problem
@@ -21,7 +20,9 @@ from clusterboot.transfer.counts import (
     DRIFT_COUNTERS,
     EXPIRY_COUNTERS,
     check_replica_keys,
+    count_flushes,
     drift_warning,
+    flush_problem,
     increase,
     is_wide_gap,
     with_fresh_info,
@@ -29,21 +30,13 @@ from clusterboot.transfer.counts import (
 from clusterboot.transfer.router import Router
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import look_at_shards, replicas_of, slot_owners, wait_caught_up
-from clusterboot.wire.ask import COMMAND_STATS, Asker, as_text, ask_each
-from clusterboot.wire.raw import encode_command
+from clusterboot.wire.ask import Asker
 
 # How many seconds the replicas get to catch up at the end, and the nodes to answer after a failure.
 _CATCH_UP_SECONDS, _LAST_LOOK_SECONDS = 10.0, 1.0
-_FLUSH_CALLS = re.compile(r"cmdstat_(?:flushall|flushdb|sflush|cluster\|flushslot):calls=(\d{1,19})")
 _GAP_HINT = (
     "check whether clients deleted them on purpose; a second run with '--existing keep' brings them back"
 )
-
-
-async def count_flushes(fleet: Asker, views: Views) -> dict[str, int]:
-    """Return how often each primary has been flushed. Raises NodeFailed."""
-    stats = await ask_each(fleet, (view.name for view in views.primaries), COMMAND_STATS)
-    return {name: sum(map(int, _FLUSH_CALLS.findall(as_text(text)))) for name, text in stats.items()}
 
 
 async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, int]) -> None:
@@ -54,13 +47,11 @@ async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, i
     holders = sorted(writer.receivers | {name for name, slots in gained.items() if slots and name in before})
     raise_problems(problem for name in holders for problem in _node_losses(before[name], after.get(name)))
     missing, moved = _missing_keys(writer, after), union(gained.values())
-    flushes_now = await count_flushes(session.fleet, after)
+    flushes_now = await count_flushes(session.fleet, after.primaries)
     if flushed := [name for name in holders if flushes_now[name] > flushes.get(name, flushes_now[name])]:
-        message = f"{with_verb(flushed, 'was')} flushed during the restore, so keys may be missing."
-        hint = "find out who sent FLUSHALL or FLUSHDB"
         # Without a gap, the flush may have come before the first key, or hit another database.
-        raise_problems([node_problem("keys-missing", message, flushed[0], hint=hint)] if missing > 0 else [])
-        session.warn([warning("keys-missing", message, flushed[0], hint=hint)])
+        raise_problems([flush_problem(flushed)] if missing > 0 else [])
+        session.warn([flush_problem(flushed)._replace(exit=Exit.DONE)])
     missing -= writer.short_lived
     # Nodes are not counted at the same instant, so keys that move between them make the total inexact.
     if is_wide_gap(missing, writer.keys) if moved else missing > 0:
@@ -108,11 +99,10 @@ async def _left_keys_behind(session: Session, writer: KeyWriter, views: Views, m
     missing = checked = 0
     for database, samples in writer.samples.items():
         slots = [slot for slot in moved if slot in samples]
-        # This needs no further permission: RESTORE looks for the key before it rejects the invalid dump.
-        commands = [encode_command(b"RESTORE", samples[slot], b"0", b"x") for slot in slots]
         async with AsyncExitStack() as stack:
-            replies = await Router(session, views, database, stack).ask("RESTORE", slots, commands)
-        missing, checked = missing + sum("payload" in str(reply) for reply in replies), checked + len(slots)
+            router = Router(session, views, database, stack)
+            missing += await router.count_missing(slots, [samples[slot] for slot in slots])
+        checked += len(slots)
     return missing > checked / 2
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 
 from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
@@ -30,7 +30,11 @@ _EASY_SHARE = 1 / 8
 class MemoryGuard:
     """Tracks the memory that the batches in flight may need on each primary that has a maxmemory."""
 
-    def __init__(self, fleet: Asker, views: Views) -> None:
+    def __init__(self, fleet: Asker, views: Views, encodings: Mapping[str, int], *, keeps: bool) -> None:
+        """Take the target's `encodings`, and whether it `keeps` the keys that it already has."""
+        self._compresses_lists = bool(encodings.get("list-compress-depth"))
+        self._keeps = keeps
+        self.kept = 0  # keys that were not sent, because the target has them
         self._fleet = fleet
         self._views = views
         self._limited = {name for name, view in views.items() if memory_and_limit(view)[1]}
@@ -55,11 +59,12 @@ class MemoryGuard:
             while self._in_flight:  # noqa: ASYNC110 - any of several batches may be the last
                 await asyncio.sleep(FAST_POLL_SECONDS)
             while values.keys:
-                count = self._count_fitting(
+                count = await self._count_fitting(
                     batch, values, await self._free_memory(self._worst_case(batch, values))
                 )
                 await send(values.only([True] * count))
-                values = values.only([index >= count for index in range(len(values.keys))])
+                self.kept += count == 0
+                values = values.only([index >= max(1, count) for index in range(len(values.keys))])
         return None
 
     def _rough_bound(self, batch: Batch, values: Values) -> Counter[str]:
@@ -81,19 +86,23 @@ class MemoryGuard:
             sizes[owners[slot]] += 3 * (len(key) + _OVERHEAD_BYTES) + 2 * len(dump) + dumps.max_memory(dump)
         return Counter({name: sizes[name] for name in self._limited if sizes[name]})
 
-    def _count_fitting(self, batch: Batch, values: Values, free: dict[str, float]) -> int:
-        """Return how many of the first values can be sent together. Raises NodeFailed if none can."""
+    async def _count_fitting(self, batch: Batch, values: Values, free: dict[str, float]) -> int:
+        """Return how many of the first values can be sent together, or 0 to keep the first key as it is.
+
+        Raises NodeFailed if the first value is needed and does not fit.
+        """
         count = len(values.keys)
         while count:
             needed = self._worst_case(batch, values.only([True] * count))
             if all(size <= free[name] for name, size in needed.items()):
                 return count
             count //= 2
-        # Only compact values grow, so it is enough if any other fits with the size that it probably has.
+        # Even one key may not fit, so take a closer look at it.
         name, dump = batch.target.owners[values.slots[0]], values.dumps[0]
-        is_known = dump[0] == 0 or dump[0] in dumps.COMPACT_TYPES
-        value = dumps.max_memory(dump) if is_known else max(len(dump), batch.scan.origin.average_size)
+        if self._keeps and not await batch.target.count_missing(values.slots[:1], values.keys[:1]):
+            return 0
         command = len(dump) + _OVERHEAD_BYTES
+        value = dumps.expanded_memory(dump, compresses_lists=self._compresses_lists)
         if command + value + min(command, _MAX_BACKLOG_BYTES) > free[name]:
             raise NodeFailed(full_problem(name))
         return 1

@@ -57,6 +57,9 @@ async def compaction_warning(origin: Origin, database: int, series: Sequence[byt
         for key, reply in zip(keys, replies[1:] if database else replies, strict=False):
             if _may_have_rules(reply):
                 message = f"compaction rules are not restored for time series such as {quoted_key(key)}."
+                if isinstance(reply, Rejected):
+                    message = "compaction rules of time series are not restored, and the source refuses "
+                    message += "TS.INFO, which would show whether it has any."
                 hint = "recreate them with TS.CREATERULE; TS.INFO on the source lists them"
                 return warning("module-data-skipped", message, hint=hint)
     return None

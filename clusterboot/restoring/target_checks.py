@@ -95,7 +95,7 @@ def database_refusal(
     message = f"{source} has {count_of(sum(keys.values()), 'key')} in {describe_databases([*keys])}, "
     message += f"which {node} does not have."
     hint = f"all databases fit only in Valkey 9 or later with 'cluster-databases {needed}'. "
-    hint += "To copy just one of them into database 0, name it:"
+    hint += "Or copy just one into database 0, with '--database 0' or:"
     line = command_with("--database", str(max(keys, key=keys.__getitem__)))
     return refusal("other-databases", message, node, hint=hint, extra_lines=(line,))
 

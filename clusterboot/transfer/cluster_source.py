@@ -80,7 +80,7 @@ class ClusterSource:
         self, view: View, slots: Slots, read_keys: ScanPass, target: Views, handle: BatchHandler
     ) -> NodeScan:
         """Read slots from a primary. The result's `slots` are the ones that were read completely."""
-        session, before = self._session, view
+        session = self._session
         scan = NodeScan(session.origin(view, slots), read_keys)
         try:
             with session.rewording_errors():
@@ -89,9 +89,7 @@ class ClusterSource:
                 view = await session.with_info(view)
                 view = with_peers(session.fleet, view, "", *await session.fleet.ask(view.name, CLUSTER_NODES))
             scan = NodeScan(session.origin(view, slots & stable_slots(view)), read_keys)
-            after = await session.read(scan, target, handle)
-            if len(scan.slots) == len(before.me.slots) and not _counts_other_slots(before):
-                session.check_count(before, scan, after)
+            await session.read(scan, target, handle)
         except NodeFailed as failed:
             if not failed.problems[0].source:
                 raise
@@ -131,12 +129,6 @@ class ClusterSource:
         nodes += [Node(view.name, *address) for address, view in reached.values()]
         session.topology = session.topology._replace(nodes=tuple(nodes))
         return views, {id_: problem for id_, problem in failures.items() if id_ in with_slots} | away
-
-
-def _counts_other_slots(view: View) -> bool:
-    """Return whether a node's key count includes slots that are arriving, or that it is still deleting."""
-    trimming = view.cluster.get("cluster_slot_migration_active_trim_running", "0") != "0"
-    return trimming or bool(view.in_atomic_move) or view.me.has_open_slots
 
 
 def _open_slots(views: Views) -> Slots:

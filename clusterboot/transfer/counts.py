@@ -3,20 +3,32 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from dataclasses import replace
 
-from clusterboot.errors import NodeFailed, Problem, warning
-from clusterboot.nodes.parsing import parse_info
+from clusterboot.base.wording import with_verb
+from clusterboot.errors import NodeFailed, Problem, node_problem, warning
+from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.views import View, to_int
 from clusterboot.transfer.session import Session
-from clusterboot.wire.ask import ANSWER_SECONDS, Asker, ask_or_raise
+from clusterboot.wire.ask import (
+    ANSWER_SECONDS,
+    COMMAND_STATS,
+    Asker,
+    as_text,
+    ask_each,
+    ask_or_raise,
+    poll_while,
+)
 
 # A hash is deleted when its last field expires. Redis and Valkey count such fields under different names.
 EXPIRY_COUNTERS = ("expired_keys", "expired_subkeys", "expired_fields")
 # A replica that evicts a key, or rejects a command from its primary, still advances its offset.
 DRIFT_COUNTERS = ("evicted_keys", "unexpected_error_replies")
 _EXPIRING = re.compile(r"(?:expires|subexpiry|keys_with_volatile_items)=(\d{1,19})")
+_FLUSH_CALLS = re.compile(r"cmdstat_(?:flushall|flushdb|sflush|cluster\|flushslot):calls=(\d{1,19})")
+_FLUSHING_FIELDS, _FLUSH_SECONDS = ("lazyfree_pending_objects", "blocked_clients"), 5.0
 _MAX_COMPARISONS = 20
 
 
@@ -41,6 +53,20 @@ async def with_fresh_info(fleet: Asker, view: View, timeout: float = ANSWER_SECO
     """Return the view with the server's current INFO and key counts. Raises NodeFailed."""
     info, databases = parse_info(*await ask_or_raise(fleet, view.name, ("INFO",), timeout=timeout))
     return replace(view, info=info, databases=databases)
+
+
+async def count_flushes(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
+    """Return how often each server has been flushed. Raises NodeFailed."""
+    names = [view.name for view in views]
+
+    async def is_flushing() -> bool:
+        # Since Redis 7.4, a flush blocks its client while the memory is freed, and is counted only afterward.
+        infos = map(parse_fields, (await ask_each(fleet, names, ("INFO",))).values())
+        return any(all(to_int(info.get(name, "")) for name in _FLUSHING_FIELDS) for info in infos)
+
+    await poll_while(is_flushing, _FLUSH_SECONDS)
+    stats = await ask_each(fleet, names, COMMAND_STATS)
+    return {name: sum(map(int, _FLUSH_CALLS.findall(as_text(text)))) for name, text in stats.items()}
 
 
 async def check_replica_keys(session: Session, primary: View, replica: View) -> bool:
@@ -75,3 +101,9 @@ def drift_warning(finding: str, replica: View) -> Problem:
     return warning(
         "replica-lacks-keys", f"{finding}, so a failover would lose keys.", replica.name, hint=hint
     )
+
+
+def flush_problem(names: Sequence[str]) -> Problem:
+    """Return the problem for servers that were flushed during a restore."""
+    message = f"{with_verb(names, 'was')} flushed during the restore, so keys may be missing."
+    return node_problem("keys-missing", message, names[0], hint="find out who sent FLUSHALL or FLUSHDB")

@@ -31,8 +31,8 @@ _COMMANDS = re.compile(rb"(#TS:\d+\r\n)?\*\d+\r\n\$\d+\r\n")
 AOF_PREAMBLE, _AOF_BASE = b"\xfa\x0caof-preamble\xc0\x01", b"\xfa\x08aof-base\xc0\x01"
 _AOF_PART = re.compile(r"(.+)\.(?:\d+\.(?:base|incr)\.(?:rdb|aof)|manifest)")
 _DEFAULT_AOF, _DEFAULT_AOF_DIRECTORY = "appendonly.aof", "appendonlydir"
-# Files that were copied together differ in age by the time that the copy took.
-_COPY_SECONDS = 2
+# The header says when a save began. Unlike the time of the file, that does not change in a copy.
+_SAVED_AT = re.compile(rb"\xfa\x05ctime\xc2(.{4})", re.DOTALL)
 
 
 def other_format_problem(path: Path, head: bytes, *, gzipped: bool) -> Problem | None:
@@ -85,15 +85,16 @@ def aof_base_refusal(path: Path, head: bytes) -> Problem | None:
     return None
 
 
-def aof_warnings(path: Path, head: bytes, saved_at: float) -> Iterator[Problem]:
-    """Yield a warning if an AOF may have later writes than an RDB file. `saved_at` is the file's time."""
+def aof_warnings(path: Path, head: bytes) -> Iterator[Problem]:
+    """Yield a warning if an AOF may have later writes than an RDB file."""
+    saved_at = int.from_bytes(field[1], "little") if (field := _SAVED_AT.search(head)) else 0
     if _is_aof_base(path, head) and not aof_name(path.parent):
         message = f"{path} is the base of an AOF, so it lacks any writes since the last rewrite."
         yield warning("aof-is-newer", message, hint="if you have the AOF's directory, name it as the source")
     for name, pattern in ((_DEFAULT_AOF_DIRECTORY, "/*"), (_DEFAULT_AOF, "")):
         written = _last_write(path.parent, name + pattern) or 0
-        if path.name == "dump.rdb" and written > saved_at + _COPY_SECONDS:
-            message = f"{path} is older than the AOF next to it, so it may lack the latest writes."
+        if path.name == "dump.rdb" and int(written) > saved_at:
+            message = f"the AOF next to {path} may have later writes."
             yield with_aof_hint(warning("aof-is-newer", message), path.parent / name)
 
 
@@ -122,7 +123,8 @@ def with_aof_hint(problem: Problem, aof: Path, *, gzipped: bool = False) -> Prob
         copy = f"mkdir aof/{_DEFAULT_AOF_DIRECTORY} && cp {files}.* aof/{_DEFAULT_AOF_DIRECTORY}"
     elif aof.is_dir():
         return problem.with_hint("unpack all files of the AOF, and name their directory as the source")
-    server = "redis-server --dir aof --appendonly yes --port 0 --unixsocket socket"
+    # Writes to a database that the server lacks would silently go to another one.
+    server = "redis-server --dir aof --appendonly yes --databases 1024 --port 0 --unixsocket socket"
     server += f" --appendfilename {quote(name)}" if name and name != _DEFAULT_AOF else ""
     hint = "load a copy with redis-server or valkey-server, and press Ctrl-C once it is ready. "
     hint += "Then name aof/dump.rdb as the source:"

@@ -26,7 +26,14 @@ from clusterboot.observe.survey import sentinel_problem
 from clusterboot.safety.absent_nodes import with_status_first_hint
 from clusterboot.topology import Topology
 from clusterboot.transfer.batches import BatchHandler, Origin, Scan, restart_problem
-from clusterboot.transfer.counts import EXPIRY_COUNTERS, expiring_keys, increase, is_wide_gap
+from clusterboot.transfer.counts import (
+    EXPIRY_COUNTERS,
+    count_flushes,
+    expiring_keys,
+    flush_problem,
+    increase,
+    is_wide_gap,
+)
 from clusterboot.transfer.session import Session
 from clusterboot.wire.ask import Asker, ask_or_raise
 from clusterboot.wire.permissions import missing_permissions
@@ -58,7 +65,10 @@ class LiveSession(Session):
         self.lists_all_members = True
         self._has_file = has_file
         self._login = login
-        self._run_ids: dict[str, str] = {}
+        # What each server had at first: its keys, its number of flushes, and how many keys match.
+        self._first_views: dict[str, View] = {}
+        self._flushes: dict[str, int] = {}
+        self._matches: dict[str, int] = {}
 
     def reword(self, problem: Problem) -> Problem:
         """Return the problem, reworded to name the source and with advice that applies to it."""
@@ -95,7 +105,7 @@ class LiveSession(Session):
                 f"check '{self._login.strip()}'; a source without a password needs no login"
             )
         # If the very first connection is closed or gets an invalid reply, the port may require TLS.
-        if not (self._has_file or self._run_ids) and problem.cause in Cause.NOT_REDIS | Cause.HUNG_UP:
+        if not (self._has_file or self._first_views) and problem.cause in Cause.NOT_REDIS | Cause.HUNG_UP:
             tls = "tls: {ca: ca.pem}  # add 'cert' and 'key' if it requires a client certificate"
             hint = "check the port; if it uses TLS, put these lines in old.yaml, "
             hint += "and pass that file as the source:"
@@ -130,8 +140,13 @@ class LiveSession(Session):
         info, databases = parse_info(reply)
         view = replace(view, info=info, databases=databases)
         raise_problems([loading_problem(view.name)] if info.get("loading") == "1" else [])
-        if self._run_ids.setdefault(view.name, view.run_id) != view.run_id:
+        first = self._first_views.setdefault(view.name, view)
+        if first.run_id != view.run_id:
             raise_problems([restart_problem(view.name)])
+        if view.peers and not first.peers:  # it has turned out to be a cluster node
+            self._first_views[view.name] = view
+        if view.name not in self._flushes:
+            self._flushes |= await count_flushes(self.fleet, [view])
         return view
 
     def origin(self, view: View, slots: Slots) -> Origin:
@@ -140,31 +155,36 @@ class LiveSession(Session):
         clock_offset = microseconds / 1e6 - time.time() if microseconds else 0.0
         return Origin(self.name, self.fleet, view, slots, self.rewording_errors, clock_offset, live=True)
 
-    async def read(self, scan: Scan, target: Views, handle: BatchHandler) -> View:
-        """Run a scan, and warn if the server evicted keys during it. Return the server's view afterward."""
+    async def read(self, scan: Scan, target: Views, handle: BatchHandler) -> None:
+        """Run a scan, and check that the server has not lost keys."""
         await scan.run(self.run, target, handle)
         before = scan.origin.view
         with self.rewording_errors():
             after = await self.with_info(before)
+            await self._check_count(scan, after)
         if increase(before, after, "evicted_keys"):
             message = f"{before.name} evicted keys while it was being read, so the copy may lack them."
             hint = "this is normal for a cache; otherwise, raise its maxmemory"
             self.warn([warning("source-evicts", message, before.name, hint=hint)])
-        return after
 
-    def check_count(self, before: View, scan: Scan, after: View) -> None:
-        """Warn if a complete scan listed far fewer keys than the server had when the copy began."""
+    async def _check_count(self, scan: Scan, after: View) -> None:
+        """Warn if a scan listed far fewer keys than the server had at first. Raise if it was flushed."""
+        name, before = after.name, self._first_views[after.name]
+        if before.peers and (scan.slots != {*before.me.slots} or _counts_other_slots(before)):
+            return
+        flushed = (await count_flushes(self.fleet, [after]))[name] > self._flushes[name]
         had, has = (sum(self.selection.databases(view).values()) for view in (before, after))
-        # With a pattern, a scan says nothing about the other keys, so only a flush can be noticed.
-        listed = scan.keys + scan.skipped if self.selection.pattern is None else has and had
+        listed = scan.keys + scan.skipped
+        if self.selection.pattern is not None:  # only the first scan says how many keys match
+            had, listed = (had, has) if flushed else (self._matches.setdefault(name, listed), listed)
         # A replica counts no expired keys, because its primary deletes them.
-        uncounted = expiring_keys(before) if before.info.get("role") == "slave" else 0
-        if is_wide_gap(
-            had - listed - uncounted - increase(before, after, *EXPIRY_COUNTERS, "evicted_keys"), had
-        ):
-            message = f"{before.name} had {had:,} keys when the copy began, but only {listed:,} were found."
+        explained = expiring_keys(before) if before.info.get("role") == "slave" and not flushed else 0
+        explained += increase(before, after, *EXPIRY_COUNTERS, "evicted_keys")
+        if is_wide_gap(had - listed - explained, had):
+            raise_problems([flush_problem([name])] if flushed else [])
+            message = f"{name} had {had:,} keys when the copy began, but only {listed:,} were found."
             hint = "check whether clients deleted the others on purpose"
-            self.warn([warning("keys-missing", message, before.name, hint=hint)])
+            self.warn([warning("keys-missing", message, name, hint=hint)])
 
     async def refuse_unreadable(self, origins: Iterable[Origin]) -> None:
         """Raise NodeFailed unless the user may read all keys on these servers."""
@@ -175,3 +195,9 @@ class LiveSession(Session):
             if others := [database for database in self.selection.databases(origin.view) if database]:
                 selects += [(name, ("SELECT", str(database))) for database in (*others, 0)]
         raise_problems(await missing_permissions(self.fleet, needed, selects))
+
+
+def _counts_other_slots(view: View) -> bool:
+    """Return whether a node's key count includes slots that are arriving, or that it is still deleting."""
+    trimming = view.cluster.get("cluster_slot_migration_active_trim_running", "0") != "0"
+    return trimming or bool(view.in_atomic_move) or view.me.has_open_slots

@@ -47,5 +47,5 @@ class ServerSource:
     async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
         """Call `handle` for each batch of keys, in all databases."""
         scan = Scan(*await self.origins())
-        self._session.check_count(scan.origin.view, scan, await self._session.read(scan, target, handle))
+        await self._session.read(scan, target, handle)
         return KeyTotals(scan.keys)

@@ -28,6 +28,7 @@ _CHUNK_BYTES = 4 * 2**20
 # An RDB file ends with this byte and, since format 5, a checksum. 'redis-cli --rdb -' cannot truncate a pipe,
 # so it leaves the end mark of a diskless sync there too. Servers ignore that, as they do an added newline.
 _ENDING = re.compile(rb"\xff.{8}(?:[0-9a-f]{40})?\n?\Z", re.DOTALL)
+_HEADERS = re.compile(rb"REDIS\d{4}\xfa"), re.compile(rb"VALKEY\d{3}\xfa")  # faster than one pattern
 _CHECKSUM_SINCE, _TAIL_BYTES = 5, 64
 # The field "used-mem" is a 32-bit integer, or a length and digits.
 _USED_MEMORY = re.compile(rb"\xfa\x08used-mem(?:\xc2(.{4})|[\x01-\x14](\d+))", re.DOTALL)
@@ -93,6 +94,9 @@ def _backup_files(directory: Path) -> list[RdbFile]:
             )
             raise Refused(refusal("backup-incomplete", message, hint=hint))
         raise_problems([file_formats.aof_directory_refusal(directory)])
+        if os.path.lexists(packed := directory / f"{MANIFEST_FILE}.gz"):
+            message, hint = f"cannot read {packed}: it is compressed.", "unpack only this file with gunzip"
+            raise UsageError.of("backup-unreadable", message, hint=hint)
         message = f"{directory} is not a complete backup: it has no {MANIFEST_FILE}, which is written last."
         hint = "use another backup; to restore RDB files from elsewhere, pass the files, not the directory"
         raise Refused(refusal("backup-incomplete", message, hint=hint))
@@ -197,7 +201,10 @@ def read_verified(file: RdbFile) -> Iterator[bytes]:
     sha256, tail = hashlib.sha256(), b""
     with _open_unpacked(file.path) as stream:
         while chunk := stream.read(_CHUNK_BYTES):
-            sha256.update(chunk)
+            if file.shard:
+                sha256.update(chunk)
+            else:
+                _refuse_joined_files(file.path, tail + chunk)
             tail = tail[-_TAIL_BYTES:] + chunk[-_TAIL_BYTES:]
             yield chunk
     if file.shard is None:
@@ -206,12 +213,21 @@ def read_verified(file: RdbFile) -> Iterator[bytes]:
         raise Refused(damage_refusal(file.path, "its SHA-256 checksum does not match the manifest"))
 
 
+def _refuse_joined_files(path: Path, data: bytes) -> None:
+    """Raise Refused if another file follows the end of one in `data`. A server would load only the first."""
+    for start in (header.start() for pattern in _HEADERS for header in pattern.finditer(data)):
+        if _ENDING.search(data, max(0, start - _TAIL_BYTES), start):
+            problem = damage_refusal(path, "it has several RDB files joined together")
+            raise Refused(problem.with_hint("pass the original files, each on its own"))
+
+
 def verify_checksum(file: RdbFile) -> Iterator[int]:
     """Compare a file with the checksum in its manifest, yielding the size of each chunk as it is read.
 
     Raises Refused if they differ. Without a manifest, only the server checks the checksum inside the file.
+    A gzip file is checked when it is unpacked.
     """
-    return map(len, read_verified(file) if file.shard else ())
+    return map(len, () if file.gzipped else read_verified(file))
 
 
 def memory_when_saved(file: RdbFile) -> int | None:

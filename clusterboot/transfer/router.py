@@ -16,7 +16,7 @@ from clusterboot.nodes.views import Views
 from clusterboot.observe.look import look_at
 from clusterboot.transfer.session import Session
 from clusterboot.wire.ask import POLL_SECONDS, ask_all
-from clusterboot.wire.raw import Pieces, RawConnection, RawReply, any_rejected, pipeline
+from clusterboot.wire.raw import Pieces, RawConnection, RawReply, any_rejected, encode_command, pipeline
 from clusterboot.wire.replies import Rejected
 
 # These replies mean that the command did not run. It is retried once an owner serves its slot.
@@ -69,6 +69,14 @@ class Router:
             self._session.waiting = ""
             self._session.report(Note(""))
         return replies
+
+    async def count_missing(self, slots: Sequence[int], keys: Sequence[bytes]) -> int:
+        """Return how many of these keys the cluster is not known to have."""
+        # This needs no further permission: RESTORE looks for the key before it rejects the invalid dump.
+        replies = await self.ask(
+            "RESTORE", slots, [encode_command(b"RESTORE", key, b"0", b"x") for key in keys]
+        )
+        return sum(not str(reply).startswith("BUSYKEY") for reply in replies)
 
     async def _ask_owners(
         self, name: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]

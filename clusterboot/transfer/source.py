@@ -79,7 +79,7 @@ class FileSource:
 
 def _incomplete_file_warnings(file: RdbFile, keys: int) -> Iterator[Problem]:
     if file.shard is None:
-        yield from aof_warnings(file.path, file.head, file.mtime_ns / 1e9)
+        yield from aof_warnings(file.path, file.head)
     elif is_wide_gap(file.shard.keys - keys, file.shard.keys):
         message = f"{file.path} has only {keys:,} of the {file.shard.keys:,} keys that its manifest lists."
         hint = (

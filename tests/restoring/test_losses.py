@@ -30,6 +30,12 @@ async def test_a_flush_fails_the_restore(world):
     assert problem.message == "a was flushed during the restore, so keys may be missing."
 
 
+async def test_a_flush_that_is_still_freeing_memory_fails_the_restore(world):
+    lose_a_key(world, lazyfree_pending_objects="9", blocked_clients="1")
+    after(1, lambda: world["a"].info.update(FLUSHED, blocked_clients="0"))
+    assert await code_of(world.restore("old")) == "keys-missing"
+
+
 async def test_a_flush_without_a_gap_is_only_a_warning(world):
     world["a"].before("RESTORE", lambda: world["a"].info.update(FLUSHED))
     assert warning_codes(await world.restore("old")) == ["keys-missing"]
@@ -105,9 +111,17 @@ async def test_a_run_that_fails_for_another_reason_reports_evictions(world):
 
 @pytest.mark.parametrize("pattern", [None, "key*"])
 @pytest.mark.parametrize(("source", "read", "flushed"), [("old", "old", "old"), ("x y", "x", "y")])
-async def test_a_source_that_is_flushed_causes_a_warning(world, source, read, flushed, pattern):
+async def test_a_source_that_is_emptied_causes_a_warning(world, source, read, flushed, pattern):
     world[read].before("DUMP", world[flushed].data.clear)
     assert warning_codes(await world.restore(source, pattern=pattern)) == ["keys-missing"]
+
+
+@pytest.mark.parametrize("pattern", [None, "key*"])
+async def test_a_source_that_is_flushed_before_its_turn_fails_the_restore(world, pattern):
+    world["older"].store({"key": Value("v")})
+    world["older"].before("DUMP", lambda: (world["old"].data.clear(), world["old"].info.update(FLUSHED)))
+    error = await error_of(world.restore("old", "older", pattern=pattern))
+    assert str(error).startswith("the source old was flushed")
 
 
 async def test_keys_that_expire_in_the_source_cause_no_warning(world):

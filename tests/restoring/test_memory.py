@@ -8,19 +8,22 @@ from clusterboot.transfer import batches, local_memory
 from clusterboot.transfer.batches import BatchSize, Origin
 from tests.transfer.model import (
     KEYS,
+    LOW_KEY,
+    LOW_KEYS,
     Value,
 )
 from tests.transfer.outcomes import code_of, error_of
 
-INTSET = Value("\x0b" + "x" * 999, kind="set")
+INTSET = Value("\x0b\x43\x70" + "x" * 880, kind="set")
 
 
-async def test_keys_that_grow_fill_a_primary_without_exceeding_its_limit(world):
-    world["old"].store(dict.fromkeys(KEYS, INTSET))
+@pytest.mark.parametrize("free", [40_000, 150_000])
+async def test_keys_that_grow_fill_a_primary_without_exceeding_its_limit(world, free):
+    world["old"].databases[0] = dict.fromkeys(LOW_KEYS, INTSET)
     world["a"].expansion = 30
-    world["a"].limit_memory(free=200_000)
+    world["a"].limit_memory(free=free)
     assert await code_of(world.restore("old")) == "too-little-memory"
-    assert 0 < int(world["a"].info["maxmemory"]) - world["a"].used_memory() < 70_000
+    assert 0 < int(world["a"].info["maxmemory"]) - world["a"].used_memory() < 52_000
 
 
 async def test_keys_that_do_not_grow_all_arrive_in_the_same_memory(world):
@@ -28,6 +31,12 @@ async def test_keys_that_do_not_grow_all_arrive_in_the_same_memory(world):
     world["a"].limit_memory(free=100_000)
     assert (await world.restore("old")).keys == len(KEYS)
     assert world.cluster_keys().keys() == KEYS.keys()
+
+
+async def test_a_key_that_is_kept_needs_no_room_for_a_second_value(world):
+    world["a"].data[LOW_KEY] = world["older"].data[LOW_KEY] = Value("x" * 100_000)
+    world["a"].limit_memory(free=50_000)
+    assert (await world.restore("older", existing="keep")).kept == 1
 
 
 @pytest.mark.parametrize("members", [128, 129])

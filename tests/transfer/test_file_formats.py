@@ -43,7 +43,7 @@ def problem_with(path):
 
 
 def warnings_for(path):
-    return [problem.code for problem in aof_warnings(path, read(path), path.stat().st_mtime)]
+    return [problem.code for problem in aof_warnings(path, read(path))]
 
 
 @pytest.mark.parametrize("pack", [bytes, gzip.compress])
@@ -58,6 +58,7 @@ OTHER_FILES = {
     "compressed with xz": lzma.compress(RDB),
     "compressed with bzip2": bz2.compress(RDB),
     "compressed with zstd": b"\x28\xb5\x2f\xfd",
+    "joined together": gzip.compress(BASE) * 2,
     "a zip archive": b"PK\x03\x04",
     "is an AOF": COMMAND,
     "an AOF": PREAMBLE + COMMAND,
@@ -91,6 +92,7 @@ def write_aof(later_writes):
 def test_every_part_of_an_aof_leads_to_the_whole():
     write_aof(COMMAND)
     [[line]] = {problem_with(path).extra_lines for path in (AOF.parent, AOF, *AOF.iterdir())}
+    assert " --databases 1024 " in line
     assert line.endswith("--appendfilename shop.aof")
     (AOF / "shop.aof.manifest").unlink()
     assert problem_with(AOF).advice == "copy the whole AOF here, including shop.aof.manifest"
@@ -103,7 +105,8 @@ def test_a_base_causes_a_warning_unless_it_is_known_to_be_complete():
 
 def test_a_dump_that_is_older_than_its_aof_causes_a_warning():
     write_aof(COMMAND)
-    dump = write("data/dump.rdb", RDB)
-    assert warnings_for(dump) == []
-    os.utime(dump, (0, 0))
-    assert warnings_for(dump) == ["aof-is-newer"]
+    for saved_at, codes in ((b"\0\0\0\0", ["aof-is-newer"]), (b"\0\0\0\xff", [])):
+        assert (
+            warnings_for(write("data/dump.rdb", RDB_HEADER + b"\xfa\x05ctime\xc2" + saved_at + RDB_END))
+            == codes
+        )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gzip
+import shutil
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -280,6 +281,7 @@ async def test_gzipped_files_of_a_backup_keep_their_slots_and_checksums(world, g
     (BACKUP / "2.rdb").unlink()
     packed.write_bytes(gzip.compress(data.replace(b"stale", b"stalk")))
     assert await code_of(world.restore(packed)) == "backup-damaged"
+    shutil.rmtree(guardian.directory / "1")
     packed.write_bytes(gzip.compress(data))
     await world.restore(BACKUP)
     assert world.cluster_keys() == KEYS

@@ -71,7 +71,8 @@ def test_a_corrected_command_repeats_the_selection(paths):
 
 
 @pytest.mark.parametrize(
-    "flags", ["--match ''", "--match a --match b", "--database 1 --database 2", "--database -1"]
+    "flags",
+    ["--match ''", "--match 'a\tb'", "--match a --match b", "--database 1 --database 2", "--database -1"],
 )
 def test_an_unclear_selection_is_a_usage_error(flags):
     assert run("restore", "dump.rdb", "t.yaml", *shlex.split(flags), "-o", "json", exit=2).codes() == [

@@ -8,7 +8,9 @@ import subprocess
 from pathlib import Path
 
 import pytest
+import redis
 
+from clusterboot.restoring.dumps import expanded_memory
 from tests.clients.load import Data
 from tests.servers.backups import LIBRARY, STANDALONE, release
 from tests.servers.backups import cluster as cluster
@@ -135,3 +137,25 @@ def test_big_keys_among_small_ones_all_arrive(cluster):
         source.ok(0, "SETRANGE", key, 20_000_000, key)
     assert target.restore(source.address).json()["keys"] == target.keys() == 504
     assert [target.on_key(key, "GETRANGE", key, 20_000_000, -1) for key in "abcd"] == [*"abcd"]
+
+
+@pytest.mark.about("forming")
+@pytest.mark.parametrize("compression", ["yes", "no"])
+def test_a_dump_shows_how_big_its_value_gets_with_default_settings(server_kind, cluster, compression):
+    nodes = cluster(2, *STANDALONE, "--rdbcompression", compression, kind=server_kind)
+    with (
+        redis.Redis(port=nodes.ports[0], protocol=2) as tuned,
+        redis.Redis(port=nodes.ports[1], protocol=2) as plain,
+    ):
+        for setting in ("hash-max-ziplist-entries", "zset-max-ziplist-entries", "set-max-intset-entries"):
+            tuned.config_set(setting, 5000)
+        tuned.config_set("list-compress-depth", 1)
+        members = {f"member {number}": number for number in range(3000)}
+        tuned.hset("hash", mapping=members)
+        tuned.zadd("zset", members)
+        tuned.sadd("set", *members.values())
+        tuned.rpush("list", *(name * 20 for name in members))
+        tuned.set("string", "x" * 2**20)
+        for key in tuned.scan_iter():
+            plain.restore(key, 0, dump := tuned.dump(key))
+            assert 0.75 < expanded_memory(dump, compresses_lists=False) / plain.memory_usage(key, 0) < 5, key
