@@ -165,10 +165,9 @@ def slot_of(key: str) -> int:
 
 
 def slots_of(keys: Sequence[bytes]) -> list[int]:
-    """Return the slot of each key. A fast path, twice as quick, applies if no key has a hash tag."""
-    if b"{" in b"".join(keys):
-        return [*map(slot_of_bytes, keys)]
-    return [crc_hqx(key, 0) % SLOT_COUNT for key in keys]
+    """Return the slot of each key. Keys without a hash tag take a path that is twice as quick."""
+    brace = ord("{")
+    return [slot_of_bytes(key) if brace in key else crc_hqx(key, 0) % SLOT_COUNT for key in keys]
 
 
 def slot_of_bytes(data: bytes) -> int:

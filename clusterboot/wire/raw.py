@@ -7,10 +7,11 @@ from __future__ import annotations
 
 import asyncio
 import fcntl
+import re
 import sys
 import termios
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager, suppress
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
 from io import BytesIO
 from itertools import chain, groupby, repeat
 from math import inf
@@ -29,11 +30,13 @@ Pieces: TypeAlias = tuple[bytes | memoryview, ...]
 # Called with the index and the size of a reply of more than a MiB, before it is read.
 OnBigReply: TypeAlias = Callable[[int, int], Awaitable[None]]
 
-_SEND_POLL_SECONDS = 0.5
+# The send queue is watched only for requests that may take long to send.
+_SEND_POLL_SECONDS, _SMALL_REQUEST_BYTES = 0.5, 2**15
 _CHUNK_BYTES = 2**20
 _MAX_LINE_BYTES = 2**16
 _CACHED_SIZES = 1000
 _OK = b"+OK\r\n"
+_INTEGERS = re.compile(rb"(?::-?[0-9]+\r\n)+")
 _SIZE_BY_HEADER = {b"$%d" % size: size for size in range(_CACHED_SIZES)}
 _COMMON_REPLIES: dict[bytes, RawReply] = {b":-1": -1, b"$-1": None}
 
@@ -149,7 +152,7 @@ class RawConnection:
         request = (self.node, size, *(bytes(piece[:256]) for piece in pieces[:3]))
         sending, receiving = progress_counter("send", *request), progress_counter("receive", *request)
         async with self._translate_errors():
-            with self._watch_send_queue(sending):
+            with self._watch_send_queue(sending) if size > _SMALL_REQUEST_BYTES else nullcontext():
                 for piece in pieces:
                     await write_chunks(self._writer, piece, sending)
                 replies = await self._read_replies(label, count, max_bytes, receiving, on_big_reply)
@@ -247,6 +250,9 @@ class RawConnection:
         """
         if data.startswith(_OK) and data == _OK * (ok_count := len(data) // len(_OK)):
             replies += [b"OK"] * ok_count
+            return b"", 1, 0
+        if _INTEGERS.fullmatch(data):
+            replies += map(int, data[1:].split(b":"))
             return b"", 1, 0
         # A copy spends most of its time here, and one `split` is much faster than reading reply by reply.
         *complete, last = data.split(b"\r\n")

@@ -139,5 +139,5 @@ async def test_bytes_that_leave_the_send_buffer_count_as_progress(bytes_per_seco
         async with Deadline(3, bounded=False).enforced():
             for command in (b"RESTORE", b"RESTORE REPLACE"):
                 loop.call_later(20, reader.feed_data, b"+OK\r\n")
-                replies += await connection.ask("RESTORE", command, 1)
+                replies += await connection.ask("RESTORE", command + bytes(2**16), 1)
     assert len(replies) == 2 * bytes_per_second
