@@ -69,7 +69,7 @@ class KeyChecks:
         needed = (
             module_data.modules_needed(module_data.VECTOR_SET, origin.view, view) for view in self._receivers
         )
-        return bool(origin.view.modules) or any(needed)
+        return "module" in origin.view.info and (bool(origin.view.modules) or any(needed))
 
     async def check_types(self, batch: Batch) -> None:
         """Raise Refused if a module is missing, and count keys for `refuse_unreadable`."""
@@ -125,6 +125,8 @@ class KeyChecks:
 
     async def check_sizes(self, batch: Batch, sizes: list[int]) -> None:
         """Refuse keys too big for their owner to accept, and warn about keys that would block it too long."""
+        if max(sizes, default=0) <= _BIG_KEY_BYTES:
+            return
         for key, slot, size in zip(batch.keys, batch.slots, sizes, strict=True):
             if size <= _BIG_KEY_BYTES:
                 continue

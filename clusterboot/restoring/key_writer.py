@@ -33,7 +33,7 @@ _BIG_DUMP_BYTES = 2**20
 # Allows for errors in reading a clock.
 _CLOCK_MARGIN_MS = 1000
 _LAST_EXPIRY = 2**63 - 1
-_SAMPLES_PER_BATCH = 200
+_SAMPLES_PER_BATCH = 50
 
 
 def _restore_commands(values: Values, *options: bytes, foreign: bool = False) -> Sequence[bytes | Pieces]:

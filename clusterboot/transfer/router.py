@@ -89,6 +89,8 @@ class Router:
         answers, problems = await ask_all(sent, partial(self._send, name, sent))
         if problems:
             raise NodeFailed(*problems.values())
+        if all(replies.count(b"OK") == len(replies) for replies in answers.values()):
+            return [b"OK"] * len(nodes)
         unread = {node: iter(replies) for node, replies in answers.items()}
         return [*map(next, map(unread.__getitem__, nodes))]
 

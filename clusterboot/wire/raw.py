@@ -68,8 +68,10 @@ def encode_per_key(names: Iterable[str], keys: Sequence[bytes]) -> list[bytes]:
     return [*map(bytes.join, map(add, bulk_headers(keys), keys), repeat(parts))]
 
 
-def pipeline(commands: Iterable[bytes | Pieces]) -> Pieces:
+def pipeline(commands: Sequence[bytes | Pieces]) -> Pieces:
     """Return encoded commands as few pieces to send."""
+    with suppress(TypeError):  # big values are rare
+        return (b"".join(cast("Sequence[bytes]", commands)),)
     pieces: list[bytes | memoryview] = []
     for kind, group in groupby(commands, type):
         if kind is bytes:
@@ -256,11 +258,11 @@ class RawConnection:
             return b"", 1, 0
         # A copy spends most of its time here, and one `split` is much faster than reading reply by reply.
         *complete, last = data.split(b"\r\n")
-        lines, extra_replies = iter(complete), 0
+        lines, extra_replies, size_of = iter(complete), 0, _SIZE_BY_HEADER.get
         for line in lines:
-            if line in _COMMON_REPLIES:
+            if (size := size_of(line)) is None and line in _COMMON_REPLIES:
                 replies.append(_COMMON_REPLIES[line])
-            elif (size := _SIZE_BY_HEADER.get(line)) is not None or line[:1] == b"$":
+            elif size is not None or (kind := line[:1]) == b"$":
                 size = size or int(line[1:])
                 if (value := next(lines, None)) is None or len(value) != size:
                     pieces = _bulk_pieces(size, chain(() if value is None else (value,), lines))
@@ -268,10 +270,10 @@ class RawConnection:
                         rest = b"\r\n".join([line, *pieces, last])
                         return rest, len(line) + size + 4 - len(rest), extra_replies
                 replies.append(value)
-            elif line[:1] == b"*" and name == "SCAN":
+            elif kind == b"*" and name == "SCAN":
                 extra_replies += max(0, int(line[1:])) - 1
             else:
-                replies.append(int(line[1:]) if line[:1] == b":" else self._line_reply(name, line))
+                replies.append(int(line[1:]) if kind == b":" else self._line_reply(name, line))
         if len(last) > _MAX_LINE_BYTES:
             raise ValueError("line is too long")
         return last, 1, extra_replies
