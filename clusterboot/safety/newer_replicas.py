@@ -26,6 +26,7 @@ from clusterboot.nodes.waiting_replicas import (
     is_newer_than,
     is_sync_lossless,
     is_unchanged_since_load,
+    kept_running,
     newest_replica,
     rejects_reads,
     waiting_replicas,
@@ -60,6 +61,11 @@ class _Shard(NamedTuple):
         difference = best.difference or KeyDifference()
         superset = difference.complete and not (difference.changed or difference.source_only)
         return not source.key_count or superset or is_newer_than(best, source)
+
+    @property
+    def source_is_ahead(self) -> bool:
+        """Whether the source had all of the best replica's writes, and has taken more since."""
+        return kept_running(self.source, self.best) and bytes_ahead(self.best, self.source) < 0
 
     @property
     def may_undo_deletions(self) -> bool:
@@ -162,7 +168,7 @@ def _sync_time_phrase(source: View) -> str:
 
 
 def _emptied_problem(shards: Sequence[_Shard], views: Views) -> Problem:
-    """Return the problem of primaries that restarted empty, or of empty servers at a primary's address."""
+    """Return the problem of primaries that have no keys left, or of empty servers at a primary's address."""
     best = [shard.best for shard in shards]
     successors = [
         view if view.difference else successor_of(view.me.primary_id or "", views) or view for view in best
@@ -172,9 +178,12 @@ def _emptied_problem(shards: Sequence[_Shard], views: Views) -> Problem:
     unheld = _unheld_members(shards)
     advice = f"{'put full syncs on hold and ' if unheld else ''}promote {join_words(replicas)} immediately"
     verb = "taken over" if all(was_promoted(shard.source) for shard in shards) else "started"
+    event = f"has {verb} without its data"
+    if all(shard.source_is_ahead for shard in shards):  # by FLUSHALL, for example, which may be intended
+        event, advice = "has been emptied", f"only to undo that, {advice}"
     when = _sync_time_phrase(shards[0].source)
     message = (
-        f"{with_verb(emptied, f'has {verb} without its')} data. {join_few(replicas)}, which still "
+        f"{with_verb(emptied, event)}. {join_few(replicas)}, which still "
         f"{inflect('has', replicas)} {keys}, will sync from {it_or_them(emptied)} {when}."
     )
     remedy = promote_remedy(replicas, unheld, advice, older=any(shard.may_undo_deletions for shard in shards))

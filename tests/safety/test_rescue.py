@@ -50,6 +50,23 @@ def test_a_takeover_for_dead_primaries_is_advised_first(
         assert ("make sure that a and b are stopped" in str(problem.server_steps)) == (dead == "ab")
 
 
+@pytest.mark.parametrize(
+    ("history", "offset", "event"),
+    [
+        ("shared", "200", "been emptied"),
+        ("shared", "50", "started without its data"),
+        ("new", "200", "started without its data"),
+    ],
+)
+def test_a_flushed_primary_is_not_said_to_have_restarted(history: str, offset: str, event: str) -> None:
+    world = shards("", "a")
+    world["a"].info.update(master_replid=history, master_repl_offset=offset, uptime_in_seconds="900")
+    world["A"].info.update(master_replid="shared", slave_repl_offset="100")
+    [problem] = urgent_problems(living(world), {})
+    assert problem.message.startswith(f"a has {event}.")
+    assert problem.hint.startswith("only to undo that") == (event == "been emptied")
+
+
 def test_keys_that_are_lost_in_seconds_come_before_dead_primaries() -> None:
     assert [problem.code for problem in urgent_problems(living(shards("ab", "c")), {})] == ["primary-emptied"]
 
