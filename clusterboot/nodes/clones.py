@@ -14,7 +14,7 @@ from clusterboot.base.command_lines import call_line
 from clusterboot.base.wording import count_of, join_words
 from clusterboot.errors import Problem, Urgency, refusal
 from clusterboot.nodes.addressing import meet_address
-from clusterboot.nodes.parsing import outbound_links
+from clusterboot.nodes.parsing import parse_links
 from clusterboot.nodes.ports import redis_cli_line
 from clusterboot.nodes.views import View, to_int
 from clusterboot.topology import Auth, Node, Tls
@@ -31,7 +31,7 @@ def stable_link_ids(links: Iterable[object], server: Mapping[str, str]) -> froze
     """
     now_ms = to_int(server.get("server_time_usec", "")) // 1000
     cutoff = now_ms - _STABLE_LINK_MS
-    stable = (link for link in outbound_links(links) if to_int(link.get("create-time", "")) <= cutoff)
+    stable = (link for link in parse_links(links, "to") if to_int(link.get("create-time", "")) <= cutoff)
     return frozenset(link.get("node", "") for link in stable) if now_ms else None
 
 

@@ -82,17 +82,17 @@ def with_unlinked(peers: tuple[Peer, ...], links: Iterable[object]) -> tuple[Pee
 
 def link_states(links: Iterable[object]) -> Iterator[tuple[str, bool]]:
     """Yield the peer ID of each of a node's links, and whether the link is established."""
-    for link in outbound_links(links):
+    for link in parse_links(links, "to"):
         # A link that is still connecting is not waiting for any event.
         yield link.get("node", ""), "r" in link.get("events", "")
 
 
-def outbound_links(links: Iterable[object]) -> Iterator[dict[str, str]]:
-    """Yield the fields of each outbound link in a node's CLUSTER LINKS reply."""
+def parse_links(links: Iterable[object], direction: str) -> Iterator[dict[str, str]]:
+    """Yield the fields of each link "to" or "from" a peer in a node's CLUSTER LINKS reply."""
     for link in links:
         words = [str(word) for word in link] if isinstance(link, list) else []
         fields = dict(zip(words[::2], words[1::2], strict=False))
-        if fields.get("direction") == "to":
+        if fields.get("direction") == direction:
             yield fields
 
 

@@ -3,6 +3,7 @@
 The search asks a few nodes, the observers, at which address they list each ID. In a healthy cluster, it asks
 only once. If a link to a node is new, or a node is listed at an unexpected address, it polls for up to a
 second. A restart or a MEET causes the same symptoms as a clone, but they clear within that second.
+A node that keeps reconnecting is another matter, so the search then continues until it has the other address.
 """
 
 from __future__ import annotations
@@ -16,19 +17,21 @@ from clusterboot.base.addresses import Endpoint
 from clusterboot.base.causes import Cause
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.nodes.clones import listed_addresses, same_id_refusal, stable_link_ids
-from clusterboot.nodes.parsing import parse_fields, parse_nodes
+from clusterboot.nodes.parsing import parse_fields, parse_links, parse_nodes
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.observe.look import look_at
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, Asker, as_text, now, poll_while
-from clusterboot.wire.replies import Command
+from clusterboot.wire.replies import Command, as_list
 
 # How many observers to query. _MORE_OBSERVERS applies if any node lists a peer at an unexpected address.
 # Two are not enough: if both have clones, each observer may stay connected to just one of the two servers
 # that have the other's ID. Only a third observer then reveals the clones.
 _OBSERVERS, _MORE_OBSERVERS = 3, 8
 _LINK_QUERIES: tuple[Command, ...] = (CLUSTER_LINKS, ("INFO", "server"))
-_SEARCH_SECONDS = 1.0
+_SEARCH_SECONDS, _LONG_SEARCH_SECONDS = 1.0, 10.0
+# A node that restarts connects once. One that has a clone connects ten times a second.
+_MAX_CONNECTIONS = 3
 # Seconds between looks. A node and its clone each connect to their peers every 100 ms. If one always connects
 # right after the other, one address is listed for only a few ms. Polling more slowly, or in step with those
 # connections, might never show that address.
@@ -44,7 +47,7 @@ async def find_clones(fleet: Asker, topology: Topology, views: Views) -> tuple[P
 
     A server at a second address is a clone if it answers with the node's ID but a different run_id. If that
     server is silent, it counts as a clone if the cluster keeps switching between the two addresses.
-    Takes up to a second if there is any doubt.
+    Takes up to a second if there is any doubt, and longer only if a node keeps reconnecting.
     """
     listed = (node.name for node in topology.nodes if node.name in views)
     members = Views({name: views[name] for name in listed if len(views[name].peers) > 1})
@@ -53,6 +56,7 @@ async def find_clones(fleet: Asker, topology: Topology, views: Views) -> tuple[P
     search = _Search(fleet, topology, members)
     try:
         await poll_while(search.suspects_clones, _SEARCH_SECONDS, _POLL_SECONDS)
+        await poll_while(search.lacks_an_address, _LONG_SEARCH_SECONDS, _POLL_SECONDS)
         return await search.problems()
     finally:
         search.stop()
@@ -76,6 +80,8 @@ class _Search:
         self._queries: dict[Endpoint, asyncio.Task[None]] = {}
         # The sequence of addresses that each observer has listed for each ID.
         self._history: defaultdict[tuple[str, str], list[Endpoint]] = defaultdict(list)
+        # When each observer has accepted connections from each ID.
+        self._connections: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
         unexpected = {id(peer) for peer in views.lines if self._has_other_address(peer)}
         witnesses = [name for name in views if unexpected and unexpected & {*map(id, views[name].peers)}]
         observers = [*dict.fromkeys((*witnesses, *views))]
@@ -97,6 +103,20 @@ class _Search:
         """Look once more; return whether any node may still have a clone."""
         return any(await asyncio.gather(*map(self._poll_observer, self._observers)))
 
+    async def lacks_an_address(self) -> bool:
+        """Return whether a node keeps reconnecting although no clone is known; if so, look with more nodes.
+
+        While a node and its clone connect at the same instant, only the second one's address is ever listed.
+        Their timers drift apart within seconds.
+        """
+        cloned = {*self._answering_clones(), *self._silent_clones()}
+        # Every peer keeps reconnecting to an observer that has a clone itself.
+        pairs = (pair for pair, times in self._connections.items() if len(times) > _MAX_CONNECTIONS)
+        if all(cloned & {self._views[observer].id, id_} for observer, id_ in pairs):
+            return False
+        self._observers = [*dict.fromkeys((*self._observers, *self._views))][:_MORE_OBSERVERS]
+        return await self.suspects_clones()
+
     async def _poll_observer(self, observer: str) -> bool:
         lines = self._first_lines.pop(observer, ())
         listing = () if lines else (CLUSTER_NODES,)
@@ -106,6 +126,9 @@ class _Search:
         except (NodeFailed, ValueError):
             return False
         self._record_addresses(observer, lines)
+        for link in parse_links(as_list(links), "from"):
+            if link.get("node") in self._by_id:
+                self._connections[observer, link["node"]].add(link.get("create-time", ""))
         linked = stable_link_ids(links, parse_fields(info)) if isinstance(links, list) else None
         suspects = [line.id for line in lines if self._suggests_clone(observer, line, linked)]
         for id_ in suspects:
@@ -151,19 +174,29 @@ class _Search:
             if view and view.run_id and view.run_id in {member.run_id for member in self._views.values()}:
                 self._addresses.setdefault(view.id, set()).add(at)
 
-    async def problems(self) -> tuple[Problem, ...]:
-        """Return a problem for each node with a clone."""
+    def _answering_clones(self) -> defaultdict[str, dict[Endpoint, View]]:
+        """Return the other servers that answer with a node's ID, by that ID and their address."""
         clones: defaultdict[str, dict[Endpoint, View]] = defaultdict(dict)
         run_ids = {view.run_id for view in self._views.values()} | {""}
         for at, view in self._view_at.items():
             if view is not None and view.id in self._by_id and view.run_id not in run_ids:
                 run_ids.add(view.run_id)
                 clones[view.id][at] = view
+        return clones
+
+    def _silent_clones(self) -> defaultdict[str, set[Endpoint]]:
+        """Return the addresses that an ID keeps switching to, but where no cluster node has answered."""
         silent: defaultdict[str, set[Endpoint]] = defaultdict(set)
         for (_, id_), listed in self._history.items():
             # A node that has merely moved is never listed at its former address again.
-            if len(listed) > 2:
-                silent[id_] |= {at for at in {*listed} - self._addresses[id_] if not self._view_at.get(at)}
+            for at in {*listed} - self._addresses[id_] if len(listed) > 2 else ():
+                if not self._view_at.get(at):
+                    silent[id_].add(at)
+        return silent
+
+    async def problems(self) -> tuple[Problem, ...]:
+        """Return a problem for each node with a clone."""
+        clones, silent = self._answering_clones(), self._silent_clones()
         names = [self._by_id[id_].name for id_ in self._by_id if clones[id_] or silent[id_]]
         # A node may have restarted in the meantime, and answer at both addresses.
         current = (await look_at(self._fleet, names, until=now() + _SEARCH_SECONDS)).views

@@ -137,6 +137,29 @@ async def test_a_clone_is_seen_even_if_it_is_listed_only_for_moments(after: int)
     assert problem.peer == OTHER
 
 
+@pytest.mark.parametrize(("hidden_seconds", "count", "seconds"), [(0, 1, 1), (3, 1, 3), (60, 0, 11)])
+async def test_the_search_continues_while_a_node_keeps_reconnecting(
+    hidden_seconds: int, count: int, seconds: int
+) -> None:
+    shows_at = asyncio.get_running_loop().time() + hidden_seconds
+
+    class InStep(Pair):
+        """Node a and its clone connect at the same instant at first, so b lists only a's address."""
+
+        def reply(self, name: str, command: Command) -> Reply:
+            time = asyncio.get_running_loop().time()
+            self.listed = [OWN, OTHER] if time >= shows_at else [OWN]
+            reply = super().reply(name, command)
+            if command == ("CLUSTER", "LINKS"):
+                peer = IDS["a" if name == "b" else "b"]
+                reply.append(["direction", "from", "node", peer, "create-time", int(time * 10) * 100])
+            return reply
+
+    clones, took = await search(InStep([], "new", ("a", "run-2")))
+    assert [clone.peer for clone in clones] == [OTHER] * count
+    assert took == pytest.approx(seconds, abs=0.1)
+
+
 @pytest.mark.parametrize("why", ["connect-timeout", "connection-refused", "wrong-password"])
 async def test_a_clone_out_of_reach_shows_by_an_address_that_goes_back_and_forth(why: str) -> None:
     [problem], _ = await search(Pair([OWN, OTHER], "new", why))
