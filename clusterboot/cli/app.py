@@ -208,7 +208,8 @@ class Command(ConvertingCommand):
 
     def get_help(self, ctx: Any) -> str:
         """Return the help without Python type names."""
-        return super().get_help(ctx).replace("<list[Path]>", "<path>").replace("<list[str]>", " " * 11)
+        text = super().get_help(ctx)
+        return text.replace("<list[Path]>", "<path>".ljust(12)).replace("<list[str]>", " " * 11)
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Return the parts of the usage line without typer's braces around required arguments."""
