@@ -30,6 +30,7 @@ _TEMPORARY_SETTINGS = {
     *("repl-diskless-sync", "repl-diskless-sync-delay", "repl-diskless-sync-max-replicas"),
     *("cluster-migration-barrier", "min-replicas-to-write", "cluster-slot-stats-enabled"),
     *("proto-max-bulk-len", "client-query-buffer-limit", "slot-migration-max-failover-repl-bytes"),
+    "rdb-version-check",
 }
 
 
