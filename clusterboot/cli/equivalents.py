@@ -52,6 +52,14 @@ OPTION_HINTS = {
         "init run": "use --replicas N",
         "up plan": "set 'replicas' in the topology, or run 'clusterboot init --replicas N'",
     },
+    "-n --db --database": {
+        "restore": "use --database N",
+        "backup": "omit it: a backup has all keys, and 'clusterboot restore --database N' takes one database",
+    },
+    "--pattern --prefix --match": {
+        "restore": "use --match, as in --match 'tenant:42:*'",
+        "backup": "omit it: a backup has all keys, and 'clusterboot restore --match PATTERN' takes some",
+    },
     "--json": {
         f"status init validate plan restore ls explain {_CONNECT_BY_FILE}": "use '-o json'",
         "run": "use --info FILE, which writes the node list as JSON",

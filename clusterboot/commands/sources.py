@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import NamedTuple
@@ -18,6 +19,9 @@ from clusterboot.errors import UsageError, usage_error
 from clusterboot.topology import MAX_NODES, Auth, Node, Topology
 from clusterboot.topology.address import AddressError, parse
 from clusterboot.transfer.selection import Selection
+
+# A Path keeps only one of a URL's two slashes.
+_SERVER_URL, _FILE_URL = re.compile(r"(redis|valkey)s?:/|[^/]+:\d+/\d+$"), re.compile(r"[a-z][a-z\d]+:/")
 
 
 class SourceAccess(NamedTuple):
@@ -41,6 +45,7 @@ def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
     if [*map(str, (*sources, file))].count(STDIN) > 1:
         raise usage_error("only one topology can come from stdin.", "name a file for the other one")
     for source in sources:
+        _refuse_url(source)
         if is_node_address(source):
             _parse_addresses(source)
         if source.name == manifest.MANIFEST_FILE:
@@ -52,6 +57,17 @@ def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
             message = f"{source} is part of a backup, but using it as a source would read the live cluster."
             hint = f"to restore the backup, name {source.parent}; to read the live cluster, use another file"
             raise usage_error(message, hint)
+
+
+def _refuse_url(source: Path) -> None:
+    if os.path.lexists(source):
+        return
+    message = "a source must be a file, a directory or HOST:PORT, not a URL."
+    if _SERVER_URL.match(str(source)):
+        hint = "give only HOST:PORT; for a database, add --database N; for a password, add --password-env; "
+        raise usage_error(message, hint + "for TLS, name a topology file")
+    if _FILE_URL.match(str(source)):
+        raise usage_error(message, "copy the file or backup to this machine, and name the copy")
 
 
 def parse_selection(databases: Sequence[int] | None, patterns: Sequence[str] | None) -> Selection:

@@ -16,6 +16,8 @@ from clusterboot.commands.restore import _origin_warnings
 from clusterboot.topology import Node, Topology
 from tests.harness.cli import run
 
+SERVER_URL_HINT = "add --database N; for a password, add --password-env; for TLS, name a topology file"
+
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
@@ -42,6 +44,13 @@ def folder(tmp_path: Path) -> Path:
         ("restore default:x/hunter2@localhost t.yaml", "for TLS, name a topology file"),
         ("restore x/hunter2@127.0.0.1:2 t.yaml", "for TLS, name a topology file"),
         ("restore all/wed default:x/hunter2@127.0.0.1", "and name that file last"),
+        ("restore redis://:hunter2@127.0.0.1:2/3 t.yaml", SERVER_URL_HINT),
+        ("restore 127.0.0.1:2/3 t.yaml", SERVER_URL_HINT),
+        ("restore s3://bucket/dump.rdb t.yaml", "to this machine, and name the copy"),
+        ("restore https://me:hunter2@localhost/old.yaml t.yaml", "to this machine, and name the copy"),
+        ("restore all/wed t.yaml --db 3", "use --database N"),
+        ("restore all/wed t.yaml --pattern a*", "--match 'tenant:42:*'"),
+        ("backup t.yaml new --match a*", "'clusterboot restore --match PATTERN' takes some"),
         ("restore all/wed", "restore all/wed TARGET.yaml"),
         ("restore all/wed t.yaml --password-env X", "password_env: NAME}'"),
         ("restore 127.0.0.1:2 t.yaml --username u", "add --password-env"),
