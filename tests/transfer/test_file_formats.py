@@ -70,6 +70,13 @@ def test_the_message_says_what_a_file_is(words):
     assert words in problem_with(write("dump.rdb", OTHER_FILES[words])).message
 
 
+@pytest.mark.parametrize(("data", "words"), [(RDB[:-1], "it is truncated"), (PREAMBLE + COMMAND, "an AOF")])
+def test_a_wrong_ending_is_refused_before_the_whole_file_is_read(data, words):
+    with pytest.raises(ClusterbootError) as raised:
+        rdb_files([write("dump.rdb", data)])
+    assert words in raised.value.problems[0].message
+
+
 def test_the_hint_unpacks_an_archive():
     with tarfile.open("last night.tgz", "w:gz") as archive:
         archive.add(write("dump.rdb", RDB))
