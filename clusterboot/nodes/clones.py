@@ -35,6 +35,11 @@ def stable_link_ids(links: Iterable[object], server: Mapping[str, str]) -> froze
     return frozenset(link.get("node", "") for link in stable) if now_ms else None
 
 
+def has_overflowed_links(view: View) -> bool:
+    """Return whether a node has closed links at 'cluster-link-sendbuf-limit', as heavy Pub/Sub can cause."""
+    return to_int(view.cluster.get("total_cluster_links_buffer_limit_exceeded", "")) > 0
+
+
 def listed_addresses(node: Node, view: View) -> Iterator[Endpoint]:
     """Yield every address under which others may list a node."""
     yield Endpoint(*meet_address(node, view)[:2])

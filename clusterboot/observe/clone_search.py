@@ -3,7 +3,7 @@
 The search asks a few nodes, the observers, at which address they list each ID. In a healthy cluster, it asks
 only once. If a link to a node is new, or a node is listed at an unexpected address, it polls for up to a
 second. A restart or a MEET causes the same symptoms as a clone, but they clear within that second.
-A node that keeps reconnecting is another matter, so the search then continues until it has the other address.
+If a node still keeps reconnecting after that, the search continues until it finds the clone's address.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from contextlib import suppress
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.causes import Cause
 from clusterboot.errors import NodeFailed, Problem
-from clusterboot.nodes.clones import listed_addresses, same_id_refusal, stable_link_ids
+from clusterboot.nodes.clones import has_overflowed_links, listed_addresses, same_id_refusal, stable_link_ids
 from clusterboot.nodes.parsing import parse_fields, parse_links, parse_nodes
 from clusterboot.nodes.views import Peer, View, Views
 from clusterboot.observe.look import look_at
@@ -24,7 +24,7 @@ from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, Asker, as_text, now, poll_while
 from clusterboot.wire.replies import Command, as_list
 
-# How many observers to query. _MORE_OBSERVERS applies if any node lists a peer at an unexpected address.
+# How many observers to query, and how many if a node has an unexpected address or keeps reconnecting.
 # Two are not enough: if both have clones, each observer may stay connected to just one of the two servers
 # that have the other's ID. Only a third observer then reveals the clones.
 _OBSERVERS, _MORE_OBSERVERS = 3, 8
@@ -56,7 +56,7 @@ async def find_clones(fleet: Asker, topology: Topology, views: Views) -> tuple[P
     search = _Search(fleet, topology, members)
     try:
         await poll_while(search.suspects_clones, _SEARCH_SECONDS, _POLL_SECONDS)
-        await poll_while(search.lacks_an_address, _LONG_SEARCH_SECONDS, _POLL_SECONDS)
+        await poll_while(search.suspects_hidden_clones, _LONG_SEARCH_SECONDS, _POLL_SECONDS)
         return await search.problems()
     finally:
         search.stop()
@@ -103,16 +103,18 @@ class _Search:
         """Look once more; return whether any node may still have a clone."""
         return any(await asyncio.gather(*map(self._poll_observer, self._observers)))
 
-    async def lacks_an_address(self) -> bool:
-        """Return whether a node keeps reconnecting although no clone is known; if so, look with more nodes.
+    async def suspects_hidden_clones(self) -> bool:
+        """Return whether a node keeps reconnecting for no known reason; if so, ask more observers.
 
         While a node and its clone connect at the same instant, only the second one's address is ever listed.
         Their timers drift apart within seconds.
         """
-        cloned = {*self._answering_clones(), *self._silent_clones()}
-        # Every peer keeps reconnecting to an observer that has a clone itself.
+        explained = {id_ for id_, addresses in self._silent_clones().items() if addresses}
+        explained |= self._answering_clones().keys()
+        explained |= {id_ for id_, view in self._by_id.items() if has_overflowed_links(view)}
+        # The reason may be at either end of the link.
         pairs = (pair for pair, times in self._connections.items() if len(times) > _MAX_CONNECTIONS)
-        if all(cloned & {self._views[observer].id, id_} for observer, id_ in pairs):
+        if all(explained & {self._views[observer].id, id_} for observer, id_ in pairs):
             return False
         self._observers = [*dict.fromkeys((*self._observers, *self._views))][:_MORE_OBSERVERS]
         return await self.suspects_clones()
@@ -189,9 +191,8 @@ class _Search:
         silent: defaultdict[str, set[Endpoint]] = defaultdict(set)
         for (_, id_), listed in self._history.items():
             # A node that has merely moved is never listed at its former address again.
-            for at in {*listed} - self._addresses[id_] if len(listed) > 2 else ():
-                if not self._view_at.get(at):
-                    silent[id_].add(at)
+            if len(listed) > 2:
+                silent[id_] |= {at for at in {*listed} - self._addresses[id_] if not self._view_at.get(at)}
         return silent
 
     async def problems(self) -> tuple[Problem, ...]:

@@ -137,9 +137,12 @@ async def test_a_clone_is_seen_even_if_it_is_listed_only_for_moments(after: int)
     assert problem.peer == OTHER
 
 
-@pytest.mark.parametrize(("hidden_seconds", "count", "seconds"), [(0, 1, 1), (3, 1, 3), (60, 0, 11)])
+@pytest.mark.parametrize(
+    ("hidden_seconds", "overflows", "count", "seconds"),
+    [(0, 0, 1, 1), (3, 0, 1, 3), (60, 0, 0, 11), pytest.param(60, 5, 0, 1, id="full send buffers")],
+)
 async def test_the_search_continues_while_a_node_keeps_reconnecting(
-    hidden_seconds: int, count: int, seconds: int
+    hidden_seconds: int, overflows: int, count: int, seconds: int
 ) -> None:
     shows_at = asyncio.get_running_loop().time() + hidden_seconds
 
@@ -153,6 +156,8 @@ async def test_the_search_continues_while_a_node_keeps_reconnecting(
             if command == ("CLUSTER", "LINKS"):
                 peer = IDS["a" if name == "b" else "b"]
                 reply.append(["direction", "from", "node", peer, "create-time", int(time * 10) * 100])
+            if (name, command) == ("a", ("CLUSTER", "INFO")):
+                reply += f"\r\ntotal_cluster_links_buffer_limit_exceeded:{overflows}"
             return reply
 
     clones, took = await search(InStep([], "new", ("a", "run-2")))
