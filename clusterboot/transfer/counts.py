@@ -97,7 +97,8 @@ async def check_replica_keys(session: Session, primary: View, replica: View) -> 
 
 def drift_warning(finding: str, replica: View) -> Problem:
     """Return the warning about a replica that is in sync, but lacks keys."""
-    hint = "check its log; it needs its primary's modules and commands, and 'replica-ignore-maxmemory yes'"
+    hint = "check its log; it needs its primary's modules and commands, and 'replica-ignore-maxmemory yes'. "
+    hint += "Then force a full sync, as 'clusterboot explain replica-lacks-keys' shows"
     return warning(
         "replica-lacks-keys", f"{finding}, so a failover would lose keys.", replica.name, hint=hint
     )
