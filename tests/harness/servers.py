@@ -286,7 +286,8 @@ class Servers:
 
     def _kill_all(self) -> None:
         for process in self.processes:
-            process.kill()
+            if process.poll() is None:
+                os.killpg(process.pid, signal.SIGKILL)  # the group includes a child that is saving
         for process in self.processes:
             process.wait()
         self.processes.clear()
