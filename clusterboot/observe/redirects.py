@@ -1,6 +1,7 @@
-"""Waits while nodes that have lost their slots redirect clients to the new owners.
+"""Gives clients time to follow slots to their new owners.
 
-A client learns the new owner from MOVED. Once the node is reset or stopped, it gets an error instead.
+A client learns the new owner from MOVED. Once the old owner is reset or stopped, it gets an error instead.
+It also gets an error if the new owner has just restarted and the client has not reconnected to it yet.
 """
 
 from __future__ import annotations
@@ -21,6 +22,9 @@ from clusterboot.wire.replies import Command, Rejected, Reply
 _ERRORSTATS: Command = ("INFO", "errorstats")  # since 6.2
 # Only an application opens more connections than this, and listing them would block the node.
 _MAX_LISTED_CLIENTS = 1000
+# Clients back off while a node is down or loading. GLIDE pauses for up to 3.8 s between attempts, and fails
+# the calls that are redirected to that node in the meantime.
+_RECONNECT_SECONDS = 5.0
 
 Usage = Mapping[str, Mapping[str, str]]
 """By node, the statistics of the commands that only applications send."""
@@ -72,6 +76,12 @@ async def wait_until_unused(
         if (latest := await redirections()) != counts:
             counts, since = latest, now()
     return True
+
+
+async def reconnect_delay(fleet: Asker, primary: str, back_seconds: float) -> float:
+    """Return how long a primary's clients may need to reach a replica that came back `back_seconds` ago."""
+    seconds = _RECONNECT_SECONDS - back_seconds
+    return seconds if seconds > 0 and await _may_have_clients(fleet, primary) else 0.0
 
 
 async def _may_have_clients(fleet: Asker, name: str) -> bool:

@@ -28,6 +28,7 @@ from clusterboot.nodes.saves import save_progress
 from clusterboot.nodes.views import View, Views, group_pairs, to_int
 from clusterboot.nodes.waiting_replicas import rejects_reads
 from clusterboot.observe.look import look_at
+from clusterboot.observe.redirects import reconnect_delay
 from clusterboot.plan.open_slots import needs_settling
 from clusterboot.plan.steps import CommandStep, Failover, MoveSlots, Replicate
 from clusterboot.wire import ask
@@ -60,16 +61,15 @@ async def fail_over(
 ) -> None:
     """Make a replica take over from its primary, and return once all nodes in `views` agree.
 
-    The replica must be in sync, and FORCE and TAKEOVER are never used. While it cannot be elected yet,
-    `report_waiting` is called every second with the reason. Raises NodeFailed if the replica is not in sync,
-    rejects the command, or has not taken over after two attempts.
+    The replica must be in sync, and FORCE and TAKEOVER are never used. While it is too early for the
+    failover, `report_waiting` is called every second with the reason. Raises NodeFailed if the replica is not
+    in sync, rejects the command, or has not taken over after two attempts.
     """
-    if seconds := await _election_delay(fleet, views[step.node]):
-        reason = f"waiting {duration(seconds)} until {step.node} can be elected again"
-        electable_at = now() + seconds
-        while now() < electable_at:
-            report_waiting(reason)
-            await asyncio.sleep(1.0)
+    seconds, reason = await _failover_delay(fleet, step, views[step.node])
+    end = now() + seconds
+    while now() < end:
+        report_waiting(f"waiting {duration(seconds)} {reason}")
+        await asyncio.sleep(1.0)
     for _ in range(_FAILOVER_ATTEMPTS):
         await _wait_or_fail(lambda: _lag_reason(fleet, step), step, _LAG_SECONDS)
         if await actor.send([step], views):
@@ -98,7 +98,26 @@ def _election_interval(view: View) -> float:
     return max(4 * view.node_timeout, 4.0)
 
 
-async def _election_delay(fleet: Asker, view: View) -> float:
+async def _failover_delay(fleet: Asker, step: Failover, replica: View) -> tuple[float, str]:
+    """Return how many seconds a failover has to wait, and what for."""
+    link_age = await _link_age(fleet, step.node)
+    election = 0.0 if link_age is None else await _election_delay(fleet, replica, link_age)
+    # Not the uptime: a server rejects clients while it loads its data, and its link comes up after that.
+    clients = await reconnect_delay(fleet, step.peer, link_age or 0)
+    if election >= clients:
+        return election, f"until {step.node} can be elected again"
+    return clients, f"for clients to connect to {step.node}"
+
+
+async def _link_age(fleet: Asker, name: str) -> int | None:
+    """Return a lower bound on the age of a replica's link to its primary, in seconds, or None if unknown."""
+    [link] = await fleet.ask(name, ("CLIENT", "LIST", "TYPE", "master"))
+    age = re.search(r" age=(\d+) ", as_text(link))
+    # The age is the difference of two whole seconds, so it can be up to a second too high.
+    return max(0, int(age[1]) - 1) if age else None
+
+
+async def _election_delay(fleet: Asker, view: View, link_age: int) -> float:
     """Return the seconds until a replica can be elected again, or 0.
 
     Until then, Redis does not start another election. It either aborts the failover, after blocking clients'
@@ -112,11 +131,10 @@ async def _election_delay(fleet: Asker, view: View) -> float:
     """
     if view.kind == "valkey" and view.version >= (8, 1):
         return 0.0
-    state, link = await fleet.ask(view.name, ask.CLUSTER_INFO, ("CLIENT", "LIST", "TYPE", "master"))
-    age = re.search(r" age=(\d+) ", as_text(link))
-    if age is None or "cluster_stats_messages_auth-req_sent" not in parse_fields(state):
+    [state] = await fleet.ask(view.name, ask.CLUSTER_INFO)
+    if "cluster_stats_messages_auth-req_sent" not in parse_fields(state):
         return 0.0
-    return max(0.0, _election_interval(view) + 1 - int(age[1]))
+    return max(0.0, _election_interval(view) - link_age)
 
 
 async def _wait_or_fail(check: Callable[[], Awaitable[str | None]], step: Failover, seconds: float) -> None:

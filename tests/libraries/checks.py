@@ -129,10 +129,13 @@ def test_no_call_of_a_quiet_client_fails_during_a_roll(libraries: list[Library],
     subscribers = [Subscribers(library, four.ports, four.addresses) for library in libraries]
 
     def restart_slowly(index: int) -> None:
-        """Keep the server down until all writers have used their keys, so that retries hide nothing."""
+        """Keep the server down for four rounds of writes.
+
+        Retries then hide nothing, and the libraries back off from reconnecting as they do in production.
+        """
         four.servers.kill(index)
-        before = {writer: writer.rounds for writer in writers}
-        four.until(lambda: all(writer.rounds > before[writer] for writer in writers), "they write", PATIENCE)
+        goal = {writer: writer.rounds + 4 for writer in writers}
+        four.until(lambda: all(writer.rounds >= goal[writer] for writer in writers), "they write", PATIENCE)
         four.servers.restart(index)
 
     unit = Unit(four)

@@ -320,11 +320,13 @@ def test_roll_refuses_wrong_commands_and_clusters_before_the_first_restart(start
 
 
 @pytest.mark.parametrize(("command", "waits"), [(("INFO",), 0), (("GET", "key"), 1)])
-def test_a_former_primary_waits_only_for_applications(start: Start, command: tuple, waits: int) -> None:
+def test_a_roll_waits_only_for_applications(start: Start, command: tuple, waits: int) -> None:
     two = start(2, node_timeout=2000, extra=QUICK)
     file = two.file(replicas=1)
     two.ready_up(file)
     unit = Unit(two)
     with unit.working(), Connection(two.addresses[0]) as idle:
         idle.call(*command)
-        assert run("roll", file, *unit.command).err.count("for clients to leave") == waits
+        progress = run("roll", file, *unit.command).err
+    assert progress.count(f"for clients to connect to {two.addresses[1]}") == waits
+    assert progress.count(f"for clients to leave {two.addresses[0]}") == waits
