@@ -20,6 +20,7 @@ import pytest
 from clusterboot.control.act import Actor
 from clusterboot.errors import NodeFailed
 from clusterboot.nodes.views import View, Views
+from clusterboot.observe import redirects
 from clusterboot.plan.steps import Failover, Replicate
 from clusterboot.rebalance import role_changes as module
 from clusterboot.wire.ask import Asker
@@ -87,6 +88,7 @@ def test_a_replica_takes_over_only_where_that_can_work(nodes: Take, monkeypatch:
 
     six.configure({"cluster-node-timeout": "1000"})
     six.until(lambda: six.why_not_ready() is None, "the cluster is Ready again")
+    monkeypatch.setattr(redirects, "_RECONNECT_SECONDS", 0)  # that wait would outlast the election's
     with writing(six.addresses, ["redis"]) as writers:
         waited = fail_over(six, (3, 0), (0, 3), (3, 0))
     assert writers.problems() == []
