@@ -33,7 +33,6 @@ def versions(nodes: Nodes) -> set[str]:
 @pytest.mark.parametrize(
     ("old", "new"), [("redis70", "redis810"), ("valkey91", "valkey91"), ("valkey80-tls", "valkey80")]
 )
-@pytest.mark.smoke("valkey91")
 def test_no_write_is_lost_while_every_server_restarts(start: Start, old: str, new: str) -> None:
     six = start(6, kind=old, node_timeout=2000, extra=QUICK)
     file = six.file(replicas=1)
@@ -320,6 +319,7 @@ def test_roll_refuses_wrong_commands_and_clusters_before_the_first_restart(start
 
 
 @pytest.mark.parametrize(("command", "waits"), [(("INFO",), 0), (("GET", "key"), 1)])
+@pytest.mark.smoke
 def test_a_roll_waits_only_for_applications(start: Start, command: tuple, waits: int) -> None:
     two = start(2, node_timeout=2000, extra=QUICK)
     file = two.file(replicas=1)
