@@ -64,8 +64,9 @@ def _refuse_url(source: Path) -> None:
         return
     message = "a source must be a file, a directory or HOST:PORT, not a URL."
     if _SERVER_URL.match(str(source)):
-        hint = "give only HOST:PORT; for a database, add --database N; to log in, add --password-env "
-        raise usage_error(message, hint + "and, for an ACL user, --username; for TLS, name a topology file")
+        hint = "give only HOST:PORT; for a database, add --database N; for a password, add --password-env "
+        hint += "VARIABLE; for an ACL user, add --username NAME; for TLS, name a topology file"
+        raise usage_error(message, hint)
     if _FILE_URL.match(str(source)):
         raise usage_error(message, "copy the file or backup to this machine, and name the copy")
 

@@ -102,7 +102,7 @@ async def _failover_delay(fleet: Asker, step: Failover, replica: View) -> tuple[
     """Return how many seconds a failover has to wait, and what for."""
     link_age = await _link_age(fleet, step.node)
     election = 0.0 if link_age is None else await _election_delay(fleet, replica, link_age)
-    # Not the uptime: a server rejects clients while it loads its data, and its link comes up after that.
+    # The uptime would include loading, when the server still rejects clients. The link comes up after that.
     clients = await reconnect_delay(fleet, step.peer, link_age or 0)
     if election >= clients:
         return election, f"until {step.node} can be elected again"

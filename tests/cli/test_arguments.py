@@ -16,7 +16,7 @@ from clusterboot.commands.restore import _origin_warnings
 from clusterboot.topology import Node, Topology
 from tests.harness.cli import run
 
-SERVER_URL_HINT = "add --password-env and, for an ACL user, --username; for TLS, name a topology file"
+SERVER_URL_HINT = "for an ACL user, add --username NAME; for TLS, name a topology file"
 
 
 @pytest.fixture
