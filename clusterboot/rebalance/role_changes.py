@@ -83,8 +83,8 @@ async def fail_over(
             return await _wait_or_fail(lambda: _disagreement(fleet, views, step), step, seconds)
     tries = f"{_FAILOVER_ATTEMPTS} attempts of {duration(_failover_timeout(views[step.node]))}"
     message = f"{step.node} did not take over from {step.peer} in {tries}: the servers aborted the failover."
-    hint = f"{_retry_hint(views[step.node], 'shard')}. If it is aborted again, check both nodes' logs: "
-    hint += "either the replica is lagging, or more than half of the primaries are not answering"
+    hint = f"{_retry_hint(views[step.node], 'shard')}. If it fails again, check both nodes' logs and "
+    hint += "bus ports"
     raise NodeFailed.of("failover-dropped", message, node=step.node, hint=hint)
 
 
