@@ -1,3 +1,41 @@
-"""Joins running Redis or Valkey nodes into a cluster."""
+"""Joins running Redis or Valkey nodes into a cluster. `__all__` is the public API (docs/api.md).
+
+Names are imported on first use, because the command, the pytest plugin and the guardian all import this file.
+"""
 
 __version__ = "0.1.0"
+__all__ = [
+    "ClusterbootError",
+    "Node",
+    "NodeFailed",
+    "OutOfTime",
+    "Problem",
+    "RedisCluster",
+    "Refused",
+    "StatusResult",
+    "TopologyError",
+    "UpResult",
+    "UsageError",
+    "status",
+    "throwaway_cluster",
+    "up",
+]
+
+TYPE_CHECKING = False  # importing `typing` would slow down the guardian
+if TYPE_CHECKING:
+    from clusterboot.api.cluster import RedisCluster
+    from clusterboot.api.functions import status, throwaway_cluster, up
+    from clusterboot.api.results import Node, Problem, StatusResult, UpResult
+    from clusterboot.errors import ClusterbootError, NodeFailed, OutOfTime, Refused, TopologyError, UsageError
+else:
+
+    def __getattr__(name: str) -> object:
+        from importlib import import_module
+
+        for module in ("api.results", "errors", "api.cluster", "api.functions") if name in __all__ else ():
+            if value := getattr(import_module(f"clusterboot.{module}"), name, None):
+                return value
+        raise AttributeError(f"module 'clusterboot' has no attribute {name!r}")
+
+    def __dir__() -> list[str]:
+        return [*__all__, "__version__"]

@@ -12,20 +12,15 @@ pytest imports this module on every run, so the rest of the package is imported 
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import pytest
 
 if TYPE_CHECKING:
-    from ssl import SSLContext
-
-    from redis.cluster import RedisCluster as Client
-    from redis.connection import ConnectionPool
-
-    from clusterboot.errors import Problem
-    from clusterboot.throwaway.fixture import FixtureLock
+    from clusterboot.api.cluster import RedisCluster as RedisCluster
+    from clusterboot.api.fixture import FixtureLock, FixtureOptions
 
 _OPTIONS = {
     "primaries": ("N", "number of primaries in the throwaway cluster (default: 3)"),
@@ -33,71 +28,17 @@ _OPTIONS = {
     "server": ("PATH", "the server binary to start: a path, or a name on PATH"),
     "topology": ("FILE", "use the running cluster in this topology file instead of starting one"),
 }
+_FLAGS = {"tls": "use TLS, with new certificates", "auth": "require a random password"}
+_CONFIG_HELP = "a setting for all servers, as NAME=VALUE; can be repeated"
 
 
-class RedisCluster:
-    """A running cluster. `nodes` lists its nodes as `host:port`, and `url` is the URL of one primary."""
+def __getattr__(name: str) -> object:
+    """Provide `RedisCluster`, the type of the fixtures, only to the tests that import it."""
+    if name != "RedisCluster":
+        raise AttributeError(name)
+    from clusterboot.api.cluster import RedisCluster
 
-    def __init__(self, nodes: tuple[str, ...], url: str, options: Mapping[str, Any]) -> None:
-        """Store the nodes, the URL, and the options that every client gets (credentials, TLS)."""
-        self.nodes = nodes
-        self.url = url
-        self._options = options
-        self._clients = ExitStack()
-
-    def __repr__(self) -> str:
-        return f"<RedisCluster {self.url} of {len(self.nodes)}>"
-
-    def client(self, **options: Any) -> Client:
-        """Return a new redis-py client with these options; it is closed when the session ends."""
-        client = self._connect(options)
-        self._clients.callback(client.close)
-        return client
-
-    def flush(self) -> None:
-        """Delete all keys, including those on replicas."""
-        # Use a new client, because a test may have caused a failover.
-        with self._connect({}) as client:
-            for node in client.get_primaries():
-                # Use a single connection, because WAIT covers only the writes made on its own connection.
-                with client.get_redis_connection(node).client() as primary:
-                    primary.flushall()
-                    replicas = primary.info("replication")["connected_slaves"]
-                    primary.wait(replicas, 5000)
-
-    def close(self) -> None:
-        """Close every client."""
-        self._clients.close()
-
-    def _connect(self, options: Mapping[str, Any]) -> Client:
-        from redis import cluster
-
-        node_class: Any = cluster.ClusterNode  # redis-py leaves it untyped
-        parts = (node.rpartition(":") for node in self.nodes)
-        nodes = [node_class(host.strip("[]"), int(port)) for host, _, port in parts]
-        merged = {**self._options, **options}
-        tls, ssl_options = merged.pop("tls", None), merged.pop("ssl_options", None)
-        if ssl_options is not None and any(name.startswith("ssl") for name in options):
-            merged = {**ssl_options, **merged}
-        elif tls is not None:
-            # redis-py uses the connection pool class only with a URL.
-            merged |= {"url": self.url, "connection_pool_class": _tls_pool_class(*tls)}
-        return cluster.RedisCluster(startup_nodes=nodes, **merged)
-
-
-def _tls_pool_class(context: SSLContext, server_name: str | None) -> type[ConnectionPool]:
-    """Return a connection pool class that uses this TLS context and expects this name in certificates."""
-    from redis import connection
-
-    class Connection(connection.SSLConnection):
-        def _wrap_socket_with_ssl(self, sock: Any) -> Any:
-            return context.wrap_socket(sock, server_hostname=server_name or self.host)
-
-    class Pool(connection.ConnectionPool):
-        def __init__(self, **options: Any) -> None:
-            super().__init__(**{**options, "connection_class": Connection})
-
-    return Pool
+    return RedisCluster
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -106,6 +47,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     for name, (metavar, text) in _OPTIONS.items():
         group.addoption(f"--redis-cluster-{name}", metavar=metavar, default=None, help=text)
         parser.addini(f"redis_cluster_{name}", text, default=None)
+    for name, text in _FLAGS.items():
+        group.addoption(f"--redis-cluster-{name}", action="store_true", help=text)
+        parser.addini(f"redis_cluster_{name}", text, type="bool", default=False)
+    group.addoption("--redis-cluster-config", metavar="K=V", action="append", default=[], help=_CONFIG_HELP)
+    parser.addini("redis_cluster_config", _CONFIG_HELP, type="linelist")
 
 
 class _Session(NamedTuple):
@@ -141,7 +87,7 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def redis_cluster(request: pytest.FixtureRequest) -> Iterator[RedisCluster]:
-    """A real, Ready cluster for the whole session: .nodes, .url, .client()."""
+    """A real, Ready cluster for the whole session: .nodes, .url, .client(), .failover() and more."""
     session = _open_session(request.config)
     with session.stack:
         if session.cluster is None:
@@ -154,10 +100,16 @@ def redis_cluster(request: pytest.FixtureRequest) -> Iterator[RedisCluster]:
 
 @pytest.fixture
 def clean_redis_cluster(redis_cluster: RedisCluster, request: pytest.FixtureRequest) -> RedisCluster:
-    """The same cluster, emptied with FLUSHALL before each test that uses it."""
+    """The same cluster, healed and emptied with FLUSHALL before each test that uses it."""
+    from clusterboot.api.fixture import clean
+    from clusterboot.errors import ClusterbootError
+
     if lock := _session_lock(request.config):
         lock.acquire(exclusive=True)
-    redis_cluster.flush()
+    try:
+        clean(redis_cluster)
+    except ClusterbootError as error:
+        raise pytest.fail.Exception(f"an earlier test broke the cluster: {error}", pytrace=False) from None
     return redis_cluster
 
 
@@ -165,27 +117,42 @@ def _open_session(config: pytest.Config) -> _Session:
     """Start or find the session's cluster. Later calls return the same one."""
     if _SESSION in config.stash:
         return config.stash[_SESSION]
+    from clusterboot.api.fixture import ready_cluster
     from clusterboot.errors import ClusterbootError
-    from clusterboot.throwaway import fixture
 
-    chosen = {name: _option(config, name) for name in _OPTIONS}
-    chosen |= {name: _path_option(config, name) for name in ("server", "topology")}
     with ExitStack() as stack:
         try:
-            nodes, url, options, lock = stack.enter_context(fixture.ready_cluster(**chosen))
-            cluster = RedisCluster(nodes, url, options)
-            stack.callback(cluster.close)
+            cluster, lock = stack.enter_context(ready_cluster(_read_options(config)))
             config.stash[_SESSION] = _Session(cluster, "", lock, stack.pop_all())
         except ClusterbootError as error:
-            reasons = map(_format_problem, error.problems)
-            config.stash[_SESSION] = _Session(None, "\n".join(reasons), None, stack)
+            config.stash[_SESSION] = _Session(None, str(error), None, stack)
     return config.stash[_SESSION]
 
 
-def _format_problem(problem: Problem) -> str:
-    """Return a problem as text, with its file location and its hint."""
-    message = f"{problem.location}: {problem.message}" if problem.location else problem.message
-    return "\n  → ".join(filter(None, (message, problem.advice.replace("\n", "\n    "))))
+def _read_options(config: pytest.Config) -> FixtureOptions:
+    from clusterboot.api.fixture import FixtureOptions
+    from clusterboot.errors import usage_error
+
+    try:
+        tls, auth = (
+            config.getoption(f"redis_cluster_{n}") or config.getini(f"redis_cluster_{n}") for n in _FLAGS
+        )
+    except (ValueError, TypeError):
+        message = "redis_cluster_tls and redis_cluster_auth must be true or false."
+        raise usage_error(message, "correct the setting") from None
+    return FixtureOptions(
+        primaries=_option(config, "primaries"),
+        replicas=_option(config, "replicas"),
+        server=_path_option(config, "server"),
+        topology=_path_option(config, "topology"),
+        config=(*config.getini("redis_cluster_config"), *config.getoption("redis_cluster_config")),
+        tls=tls,
+        auth=auth,
+        directories=(
+            config.inipath.parent if config.inipath else config.rootpath,
+            config.invocation_params.dir,
+        ),
+    )
 
 
 def _session_lock(config: pytest.Config) -> FixtureLock | None:

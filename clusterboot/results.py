@@ -337,6 +337,20 @@ class DownResult(NamedTuple):
     kept: bool = False
 
 
+class FaultResult(NamedTuple):
+    """A fault that was applied. `node` and `address` belong to the node that it was about, if there is one.
+
+    That is the given node, or the key's primary afterward, or the target of a half move.
+    """
+
+    verb: str
+    node: str | None
+    address: str | None
+    changed: bool
+    seconds: float
+    warnings: tuple[Problem, ...] = ()
+
+
 class ServerRow(NamedTuple):
     """One spawned server, and the path of its `log`."""
 

@@ -43,14 +43,16 @@ ROOMS: dict[str, str] = {
     "moves": f"{PURE_ROOMS} wire keys observe control",
     "forming": f"{PURE_ROOMS} application wire keys observe control",
     "rebalance": f"{PURE_ROOMS} wire keys observe control moves forming",
+    "faults": f"{PURE_ROOMS} wire disk local keys observe control moves",
     "transfer": f"{PURE_ROOMS} wire disk local keys observe moves",
     "restoring": f"{PURE_ROOMS} wire local keys transfer",
     "operations": f"{PURE_ROOMS} wire disk local keys observe control moves forming rebalance transfer "
-    "restoring application",
+    "restoring application faults",
     "throwaway": f"{PURE_ROOMS} wire disk local operations",
-    "pytest_plugin": "errors throwaway",
     "render": PURE_ROOMS,
     "commands": f"{PURE_ROOMS} wire disk local observe control forming transfer operations throwaway render",
+    "api": f"{PURE_ROOMS} wire disk local operations throwaway render commands",
+    "pytest_plugin": "errors api",
     "cli": "errors base commands",
     "__main__": "cli",
 }
@@ -62,14 +64,15 @@ DOORS = {
 }
 PACKAGES = {
     "yaml": {"topology/document", "topology/syntax"},
-    # The plugin gives tests a redis-py client.
-    "redis": {"wire/client", "wire/connection", "pytest_plugin"},
+    # The API gives tests a redis-py client.
+    "redis": {"wire/client", "wire/connection", "api/cluster"},
     "rich": {"render"},
     "typer": {"cli"},
 }
 # No I/O, no clock, no asyncio, no random numbers.
 PURE = {*PURE_ROOMS.split(), "application"}
 PURE |= {"wire/node_commands", "wire/replies", "wire/traffic", "forming/extra_meets", "restoring/dumps"}
+PURE |= {"faults/shards"}
 # These use the clock or start processes, so pure modules must not import them either.
 IMPURE = {"base/background", "base/deadline"}
 WORLD = {
@@ -241,11 +244,11 @@ def test_only_what_shows_problems_compares_their_codes() -> None:
 
 
 def test_no_hint_is_edited() -> None:
-    """Only `errors` and `render` read a hint. Other code adds remarks, or replaces it with `with_hint`."""
+    """Only what shows a hint reads it. Other code adds remarks, or replaces it with `with_hint`."""
     edits = [
         f"{path}:{node.lineno}: {ast.unparse(node)}"
         for module, path in ALL
-        if not within(module, CODE_READERS)
+        if not within(module, {*CODE_READERS, "api/results"})
         for node in ast.walk(syntax_tree(path))
         if (isinstance(node, ast.Attribute) and node.attr == "hint")
         or (

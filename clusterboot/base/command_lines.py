@@ -9,6 +9,7 @@ UP = "clusterboot up TOPOLOGY"
 REBALANCE = f"{UP} --rebalance"
 STATUS = "clusterboot status TOPOLOGY"
 DOWN = "clusterboot down TOPOLOGY"
+HEAL = "clusterboot fault heal TOPOLOGY"
 RERUN_STATUS = f"run '{STATUS}' again"
 TAKEOVER = "CLUSTER FAILOVER TAKEOVER"
 

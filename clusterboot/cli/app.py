@@ -156,6 +156,7 @@ COMPLETE_VARIABLE = "_CLUSTERBOOT_COMPLETE"
 _ARGUMENT_HINTS = {
     "backup": "give both paths, as in: clusterboot backup topology.yaml backups/monday",
     "restore": "name the source first and the target last, as in 'clusterboot restore DIR TARGET.yaml'",
+    "fault": "name a fault, as in 'clusterboot fault failover KEY'; --help lists them",
     "completion": "name the shell: bash, zsh or fish",
 }
 _EPILOG = (

@@ -28,13 +28,13 @@ OPTION_HINTS = {
         "restore": "give a live source as HOST:PORT; the target's nodes come from its topology file",
         "roll call": "choose a node of the topology with --node HOST:PORT",
         "up down backup plan validate": "list the addresses under 'nodes' in the topology file",
-        "run": "omit it: 'run' picks free ports, and passes them to your command in CLUSTERBOOT_NODES",
+        "run": "use --port FIRST; without it, 'run' picks free ports and lists them in CLUSTERBOOT_NODES",
     },
     "-a --pass --password --password-env --password-file --askpass": {
         "init": "put the password in an environment variable, and name it with --password-env",
         "status restore": f"{_SET_AUTH} or, for HOST:PORT, with --password-env",
         _CONNECT_BY_FILE: f"{_SET_AUTH}; or use --ask-pass",
-        "run": "omit it: a throwaway cluster needs no password",
+        "run": "use --auth, which sets a random password and passes it in CLUSTERBOOT_PASSWORD",
     },
     "--user --username": {
         "init": "use --username",
@@ -46,7 +46,7 @@ OPTION_HINTS = {
         f"status {_CONNECT_BY_FILE}": "set 'tls' in the topology; 'clusterboot init --from HOST:PORT --tls' "
         "writes it",
         "restore": "set 'tls' in the topology; a source that uses TLS needs its own topology file",
-        "run": "omit it: a throwaway cluster does not use TLS",
+        "run": "use --tls, which makes the certificates and passes their paths in CLUSTERBOOT_TLS_*",
     },
     "--replicas --cluster-replicas": {
         "init run": "use --replicas N",

@@ -7,11 +7,11 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from clusterboot import render
 from clusterboot.base.deadline import Deadline
-from clusterboot.base.wording import os_error_text
+from clusterboot.base.wording import join_words, os_error_text
 from clusterboot.commands.connect import ConnectOptions, read_with_deadline
 from clusterboot.commands.process import check_interrupted, run_async, set_output_timeout
 from clusterboot.commands.shell import Shell
@@ -19,22 +19,32 @@ from clusterboot.errors import Interrupted, OutOfTime, usage_error
 from clusterboot.local import guardian_client
 from clusterboot.local.binary import find_server
 from clusterboot.local.guardian_client import EXIT_FAILED, CommandNotStarted
-from clusterboot.throwaway.cluster import ThrowawayCluster, new_topology, server_settings
+from clusterboot.local.settings import with_module_paths
+from clusterboot.throwaway.cluster import ThrowawayCluster, new_topology, parse_settings, server_settings
 
 if TYPE_CHECKING:
     from clusterboot.results import UpResult
     from clusterboot.wire.traffic import OnExchange
 
 
+class ClusterOptions(NamedTuple):
+    """The options that describe the cluster. `settings` has the values of --set."""
+
+    primaries: int | None = None
+    replicas: int | None = None
+    server: str | None = None
+    settings: Sequence[str] = ()
+    tls: bool = False
+    auth: bool = False
+    port: int | None = None
+
+
 def run(
     shell: Shell,
     command: Sequence[str],
-    file: Path | None = None,
+    file: Path | None,
+    options: ClusterOptions,
     *,
-    primaries: int | None = None,
-    replicas: int | None = None,
-    server: str | None = None,
-    settings: Sequence[str] = (),
     info: Path | None = None,
     keep_logs: Path | None = None,
     timeout: float | None = None,
@@ -57,25 +67,17 @@ def run(
         if not command:
             raise usage_error("no command was given.", "put it after '--': clusterboot run -- pytest -q")
         guardian_client.find_command(command[0])
-        if file is None:
-            shape = 3 if primaries is None else primaries, 1 if replicas is None else replicas
-            topology = new_topology(*shape)
-        elif primaries is None and replicas is None:
-            topology, _ = read_with_deadline(file, ConnectOptions(timeout))
-        else:
-            message = "the topology file determines the number of nodes."
-            raise usage_error(message, "omit --primaries and --replicas")
-        server_config = server_settings(topology, settings)
-        binary = find_server(server or topology.servers.command, option="--server PATH")
-        seconds = timeout or max(60.0, len(topology.nodes))
+        cluster = _new_cluster(file, options, timeout)
+        seconds = timeout or max(60.0, len(cluster.topology.nodes))
         set_output_timeout(Deadline(seconds).remaining)
-        with ThrowawayCluster(topology, binary, server_config, runs_command=True) as cluster:
+        with cluster:
+            _note_ignored(shell, cluster)
             status = EXIT_FAILED
             try:
                 result = _form(cluster, seconds, shell.on_exchange)
                 set_output_timeout(None)
                 if info is not None:
-                    _write_info(info, result, cluster.url)
+                    _write_info(info, result, cluster)
                 env = {**os.environ, **cluster.environment}
                 check_interrupted()
                 status = guardian_client.execute(command, env, cluster.guardian, ignored)
@@ -85,6 +87,33 @@ def run(
             return status
 
     return shell.run_command("run", lambda: _report_start_failure(shell, work), error_status=EXIT_FAILED)
+
+
+def _new_cluster(file: Path | None, options: ClusterOptions, timeout: float | None) -> ThrowawayCluster:
+    """Return the cluster that the options describe, without starting it. Raises UsageError."""
+    primaries, replicas, server, lines, tls, auth, port = options
+    if file is None:
+        topology = new_topology(3 if primaries is None else primaries, 1 if replicas is None else replicas)
+    elif primaries is None and replicas is None:
+        topology, _ = read_with_deadline(file, ConnectOptions(timeout))
+    else:
+        message = "the topology file determines the number of nodes."
+        raise usage_error(message, "omit --primaries and --replicas")
+    in_file = with_module_paths(topology.servers.config, [file.parent] if file else [])
+    settings = with_module_paths(server_settings(in_file, parse_settings(lines)), [Path()])
+    binary = find_server(server or topology.servers.command, option="--server PATH")
+    return ThrowawayCluster(
+        topology, binary, settings, tls=tls, auth=auth, first_port=port, runs_command=True
+    )
+
+
+def _note_ignored(shell: Shell, cluster: ThrowawayCluster) -> None:
+    """Tell the user if the cluster lacks the TLS or the password that the topology file has."""
+    ignored = ["tls"] if cluster.topology.tls and not cluster.tls else []
+    ignored += ["auth"] if any(node.auth for node in cluster.topology.nodes) and not cluster.auth else []
+    if ignored:
+        options = join_words([f"--{key}" for key in ignored])
+        shell.note(f"note: 'run' ignores the topology's {join_words(ignored)}; add {options} for its own")
 
 
 def _report_start_failure(shell: Shell, work: Callable[[], int]) -> int:
@@ -120,12 +149,13 @@ def _keep_logs(cluster: ThrowawayCluster, directory: Path) -> None:
     print(f"clusterboot: {outcome}", file=sys.stderr)
 
 
-def _write_info(file: Path, result: UpResult, url: str) -> None:
+def _write_info(file: Path, result: UpResult, cluster: ThrowawayCluster) -> None:
     """Write the cluster's addresses atomically, because another program may be waiting for the file."""
     nodes = render.json.nodes(result.nodes, result.topology)
-    document = {"schema": render.json.SCHEMA_VERSION, "url": url, "nodes": nodes}
+    document = {"schema": render.json.SCHEMA_VERSION, "url": cluster.url, "nodes": nodes}
     temporary = file.with_name(f".{file.name}.{os.getpid()}")
     try:
+        temporary.touch(0o600 if cluster.password else 0o666)  # the URL contains the password
         temporary.write_text(render.json.dumps(document) + "\n")
         temporary.replace(file)
     except OSError as error:

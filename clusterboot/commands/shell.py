@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange, OnExchange
 
 # The commands that talk to nodes. --verbose and --log apply only to these.
-_CONNECTING_COMMANDS = frozenset({"up", "status", "down", "roll", "call", "run", "init", "backup", "restore"})
+_CONNECTING_COMMANDS = {"up", "status", "down", "roll", "call", "run", "init", "backup", "restore", "fault"}
 
 
 @dataclass

@@ -7,13 +7,16 @@ import shutil
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence, Sized
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
 from clusterboot import render
+from clusterboot.base.addresses import is_loopback
 from clusterboot.base.command_lines import DOWN, REBALANCE
 from clusterboot.base.passwords import mask_command
+from clusterboot.base.wording import count_of, join_words
 from clusterboot.commands.connect import (
     Access,
     ConnectOptions,
@@ -24,13 +27,23 @@ from clusterboot.commands.connect import (
 )
 from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
-from clusterboot.errors import ClusterbootError, Exit, Problem, error_from, raise_problems, usage_error
+from clusterboot.errors import (
+    ClusterbootError,
+    Exit,
+    Problem,
+    Refused,
+    error_from,
+    raise_problems,
+    usage_error,
+)
 from clusterboot.forming.request import StopCommand, UpRequest
 from clusterboot.render import words
 from clusterboot.topology.address import client_address
 
 if TYPE_CHECKING:
+    from clusterboot.events import Reporter
     from clusterboot.local.clusters import SpawnResult
+    from clusterboot.local.server import Server
     from clusterboot.render.reporter import Clock, RunReporter
     from clusterboot.results import UpResult
     from clusterboot.topology import Credential, Strategy, Topology
@@ -57,41 +70,70 @@ def up(
     _check_options(
         take_over, stop_command, spawn=spawn, dry_run=dry_run, rebalance=rebalance, mesh_only=mesh_only
     )
-    check = partial(_check_rebalance, stop_command) if rebalance else lambda topology: None
+    check = partial(check_rebalance, stop_command) if rebalance else lambda topology: None
     access = load_access(file, options, strategy, check)
     stop = _stop_command(stop_command, access) if stop_command else None
     if rebalance:
-        _prepare_rebalance(shell, file, access, options)
-    warnings, spawned, save_value, record_added = access.warnings, None, None, None
+        note_default_file(shell.note, file, access.topology)
+    request = new_request(access, options, rebalance=rebalance)
+    spawned = None
     if spawn:
-        from clusterboot.commands.spawn import start_servers
-
-        spawned = start_servers(shell, file, access)
-        warnings += spawned.warnings
+        spawned = _start_servers(shell, file, access)
+        request = partial(request, warnings=request.keywords["warnings"] + spawned.warnings)
         shell.changed = bool(spawned.names)
-    if rebalance:
-        from clusterboot.disk.added_keys import record_added_keys
-        from clusterboot.disk.kept_values import KeptValues
-
-        values = KeptValues()
-        save_value, record_added = values.save, record_added_keys
-        warnings += values.old_file_warnings()
-    request = partial(
-        UpRequest,
-        access.topology,
-        deadline=access.deadline,
-        wait=options.wait,
-        mesh_only=mesh_only,
-        boost=boost,
-        local=spawn,
-        rebalance=rebalance,
-        take_over=tuple(map(client_address, take_over)),
-        warnings=warnings,
-        save_value=save_value,
-        record_added=record_added,
-        stop=stop,
-    )
+    lost = tuple(map(client_address, take_over))
+    request = partial(request, mesh_only=mesh_only, boost=boost, local=spawn, take_over=lost, stop=stop)
     return _run_and_print(shell, access, request, spawned, stop, dry_run=dry_run, exit_code=exit_code)
+
+
+def new_request(access: Access, options: ConnectOptions, *, rebalance: bool) -> partial[UpRequest]:
+    """Return the request of a run, still without its connections and its reporter."""
+    request = partial(UpRequest, access.topology, deadline=access.deadline, wait=options.wait)
+    if not rebalance:
+        return partial(request, warnings=access.warnings)
+    from clusterboot.disk.added_keys import record_added_keys
+    from clusterboot.disk.kept_values import KeptValues
+
+    if options.timeout is None:
+        limit_only_stalls(access.deadline)
+    values = KeptValues()
+    request = partial(request, save_value=values.save, record_added=record_added_keys)
+    return partial(request, rebalance=True, warnings=access.warnings + values.old_file_warnings())
+
+
+def _start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
+    """Start a server for each loopback node that lacks one, and print how many were started."""
+    from clusterboot.local.clusters import spawn
+
+    topology, credentials, deadline, _ = access
+    if not any(is_loopback(node.host) for node in topology.nodes):
+        message = "no node in this topology has a loopback address, so there is nothing to spawn."
+        raise usage_error(message, "omit --spawn and start the servers yourself")
+
+    def check(empty: Sequence[Server], restarted: Sequence[str]) -> None:
+        """Raise Refused if an empty server would replace a primary that other nodes still know."""
+        from clusterboot.observe.look import look_at
+        from clusterboot.safety.unlisted_nodes import replacement_refusals
+
+        endpoints = {server.name: server.endpoint for server in empty}
+        others = [node.name for node in topology.nodes if node.name not in endpoints]
+        if others and endpoints:
+            look = run_async(
+                access.with_fleet(lambda fleet: look_at(fleet, others), on_exchange=shell.on_exchange)
+            )
+            if problems := list(replacement_refusals(endpoints, look.views, restarted)):
+                raise Refused(*problems)
+
+    passwords = {name: password for name, (_, password) in credentials.items() if password is not None}
+    result = spawn(topology, file=file, timeout=deadline.remaining(), passwords=passwords, check=check)
+    if result.certificates:
+        shell.note(
+            words.sanitize(f"created {join_words([*map(str, result.certificates)])}", words.MAX_MESSAGE)
+        )
+    if result.names:
+        keys = " with the saved keys" if result.keys_loaded else ""
+        shell.note(f"started {count_of(len(result.names), 'local server')}{keys}: {result.server}")
+    return result
 
 
 def _run_and_print(
@@ -106,7 +148,8 @@ def _run_and_print(
 ) -> Exit:
     # Print nothing until the screen is cleared and the event loop has stopped.
     try:
-        result = run_async(_connect_and_run(shell, access, request, dry_run=dry_run, live=stop is None))
+        screen = partial(_open_screen, shell, live=stop is None)
+        result = run_async(connect_and_run(shell, access, request, screen, dry_run=dry_run))
     except ClusterbootError as error:
         if stop:
             error.problems = tuple(map(_with_stop_reminder, error.problems))
@@ -115,12 +158,6 @@ def _run_and_print(
     status = Exit.MISSING if exit_code and result.had_work else Exit.DONE
     _print_result(shell, result, access, status)
     return status
-
-
-def _prepare_rebalance(shell: Shell, file: Path, access: Access, options: ConnectOptions) -> None:
-    note_default_file(shell.note, file, access.topology)
-    if options.timeout is None:
-        limit_only_stalls(access.deadline)
 
 
 def _check_options(
@@ -141,7 +178,7 @@ def _check_options(
         raise usage_error(message, "add --rebalance before '--', or omit the command")
 
 
-def _check_rebalance(stop_command: Sequence[str], topology: Topology) -> None:
+def check_rebalance(stop_command: Sequence[str], topology: Topology) -> None:
     """Raise UsageError if the topology has no slots for --rebalance to move, or the command cannot work."""
     if topology.slots == "none":
         message = "--rebalance moves slots, but this topology has 'slots: none'."
@@ -176,18 +213,31 @@ def _with_stop_reminder(problem: Problem) -> Problem:
     return problem.with_remarks("add your stop command again" if names_rerun else "")
 
 
-async def _connect_and_run(
-    shell: Shell, access: Access, request: Callable[..., UpRequest], *, dry_run: bool, live: bool
+def _open_screen(shell: Shell, *, live: bool) -> AbstractContextManager[Reporter]:
+    from clusterboot.render.deferred import deferred_reporter
+
+    # A live screen would overwrite the lines of --verbose, and the output and prompts of a stop command.
+    append_only = shell.verbose or not live
+
+    def open_screen(clock: Clock) -> RunReporter:
+        console = render.page.console(stderr=True, no_color=not shell.color, append_only=append_only)
+        return render.live.reporter(console, quiet=shell.quiet, groups=True, clock=clock)
+
+    # Open the screen immediately if other output has to appear in order with the steps.
+    return open_screen(time.monotonic) if append_only else deferred_reporter(open_screen)
+
+
+async def connect_and_run(
+    shell: Shell,
+    access: Access,
+    request: Callable[..., UpRequest],
+    open_screen: Callable[[], AbstractContextManager[Reporter]],
+    *,
+    dry_run: bool,
 ) -> UpResult:
     """Connect, and run the request built for these connections. Raises if the cluster is not Ready."""
     from clusterboot.disk import records
     from clusterboot.wire.ask import FIRST_QUERIES
-
-    def open_screen(clock: Clock) -> RunReporter:
-        # A live screen would overwrite the lines of --verbose, and the output and prompts of a stop command.
-        append_only = shell.verbose or not live
-        console = render.page.console(stderr=True, no_color=not shell.color, append_only=append_only)
-        return render.live.reporter(console, quiet=shell.quiet, groups=True, clock=clock)
 
     topology, deadline = access.topology, access.deadline
     # The helper process reverts node settings if this run dies or hangs. A run without an overall time limit
@@ -204,11 +254,8 @@ async def _connect_and_run(
             # These imports take as long as all earlier ones together, so do them while the nodes answer.
             from clusterboot.forming.final_result import set_marks
             from clusterboot.operations import up as operation
-            from clusterboot.render.deferred import deferred_reporter
 
-            # Open the screen immediately if other output has to appear in order with the steps.
-            at_once = shell.verbose or not live
-            with open_screen(time.monotonic) if at_once else deferred_reporter(open_screen) as report:
+            with open_screen() as report:
                 # Earlier versions recorded the original values of lowered settings on disk. Store these
                 # values on the nodes instead, as marks (see `nodes/borrowed`).
                 recorded = records.lowered_settings(topology)

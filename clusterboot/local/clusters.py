@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+from clusterboot.base.addresses import is_loopback
 from clusterboot.base.command_lines import DOWN
 from clusterboot.disk import records
 from clusterboot.disk.records import Record
@@ -19,8 +20,10 @@ from clusterboot.disk.topology_file import STDIN
 from clusterboot.errors import Problem, node_problem, raise_problems
 from clusterboot.local import process, shutdown, spawn_plan, spawned
 from clusterboot.local.binary import Binary, find_server
+from clusterboot.local.certificates import prepare_certificates
 from clusterboot.local.launch import start
-from clusterboot.local.server import PIDFILE, Server, any_server_answers, is_answering
+from clusterboot.local.server import SAVED_OFFSET, Server, any_server_answers, is_answering, prepare_restart
+from clusterboot.local.settings import with_module_paths
 from clusterboot.local.spawn_plan import StartMode
 from clusterboot.local.spawned import SpawnedCluster, SpawnedNode
 from clusterboot.topology import Topology
@@ -32,7 +35,8 @@ class SpawnResult(NamedTuple):
     `names` are the nodes that it started, and `server` is their version, such as "Valkey 9.1.2". Both are
     empty if all servers were already running. `keys_loaded` means that all local servers were restarted with
     their saved keys. `data_kept` means that the keys stay on disk until 'down' runs without --keep-data.
-    `warnings` are about running servers that differ from the topology.
+    `warnings` are about running servers that differ from the topology. `certificates` are the files that it
+    created for the topology's `tls`.
     """
 
     names: tuple[str, ...] = ()
@@ -40,6 +44,7 @@ class SpawnResult(NamedTuple):
     keys_loaded: bool = False
     data_kept: bool = False
     warnings: tuple[Problem, ...] = ()
+    certificates: tuple[Path, ...] = ()
 
 
 def spawn(
@@ -70,12 +75,13 @@ def spawn(
     new = _new_cluster(topology, file)
     recorded = spawned.read_cluster(key) or new
     local = spawned.local_nodes(topology.nodes)
-    silent = [node for node in local if not any_server_answers(node.host, node.port)]
+    topology = _with_module_paths(topology, file)
+    silent = [node for node in local if not any_server_answers(node.host, node.port, tls=bool(topology.tls))]
     warnings = spawn_plan.difference_warnings(topology, local, recorded.nodes, passwords)
     unchanged = SpawnResult(data_kept=recorded.data_kept, warnings=warnings)
     if not silent:
         return unchanged
-    spawn_plan.check_spawnable(topology, silent, passwords)
+    spawn_plan.check_spawnable(topology, file, silent, passwords)
     binary = find_server(topology.servers.command)
     with records.lock_record(key, wait=timeout) as record:
         recorded = _cluster_in_use(key) or new
@@ -90,14 +96,27 @@ def spawn(
         empty = [server for server, mode in plan.items() if mode in ("new", "empty")]
         kept = recorded.data_kept or any(server.keeps_data for server in plan)
         try:
+            certificates = _prepare_tls(topology, root)
             check(empty, [server.name for server in empty if plan[server] == "empty"])
             _start(plan, binary, deadline, record, new._replace(nodes=recorded.nodes, data_kept=kept))
         except BaseException:
             _undo_start(plan, record, recorded)
             raise
-    names = tuple(server.name for server in plan)
-    loaded = recorded.data_kept and len(plan) == len(local)
-    return unchanged._replace(names=names, server=binary.title, keys_loaded=loaded, data_kept=kept)
+    names, loaded = tuple(server.name for server in plan), recorded.data_kept and len(plan) == len(local)
+    return SpawnResult(names, binary.title, loaded, kept, warnings, certificates)
+
+
+def _with_module_paths(topology: Topology, file: Path) -> Topology:
+    config = with_module_paths(topology.servers.config, [file.parent])
+    return topology._replace(servers=topology.servers._replace(config=config))
+
+
+def _prepare_tls(topology: Topology, root: Path) -> tuple[Path, ...]:
+    """Check or create the servers' certificates, unless the user has set their own. Return the new files."""
+    if topology.tls is None or (topology.tls.ca and "tls-cert-file" in dict(topology.servers.config)):
+        return ()
+    hosts = dict.fromkeys(node.host for node in topology.nodes if is_loopback(node.host))
+    return prepare_certificates(topology.tls, hosts, root)
 
 
 def _new_cluster(topology: Topology, file: Path) -> SpawnedCluster:
@@ -150,8 +169,8 @@ def _start(
         record.write(spawned.encode(cluster._replace(nodes=(*others.values(), *nodes))))
 
     for server, mode in plan.items():
-        # Delete the old PID file, or `spawned.decode` could read a stale PID from it after a crash.
-        (server.directory / PIDFILE).unlink(missing_ok=True)
+        prepare_restart(server.directory)
+        (server.directory / SAVED_OFFSET).unlink(missing_ok=True)
         spawn_plan.link_saved_keys(binary, server, killed=mode != "saved")
     # Keep the old PIDs on record until the new ones exist. They show which servers were killed, not saved.
     write_record(node and node.process for node in former)

@@ -20,6 +20,10 @@ It writes these lines back, each with two numbers. A negative STATUS is the sign
     began PID GROUP     the command has started
     failed ERRNO 0      the command cannot be executed
     over PID STATUS     the command has exited
+
+Other processes restart a server by writing "start PORT" to the FIFO `REQUESTS` in the cluster's directory
+(see `own_servers`). They get no reply. Instead, the file `STATE` in each server's directory has its latest
+"started" or "ended" line.
 """
 
 from __future__ import annotations
@@ -30,12 +34,13 @@ import os
 import select
 import signal
 import time
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import suppress
 
 from clusterboot.local import cleanup
 
 CONFIG, LOG = "server.conf", "log"
+REQUESTS, STATE = "requests", "state"
 # Seconds between SIGTERM and SIGKILL for the user's command when clusterboot is gone.
 GRACE_SECONDS = 1.0
 # Seconds that the command's leftover processes, such as the end of a pipeline, get to exit on their own.
@@ -77,6 +82,15 @@ def main(directory: str, server: str, control: int, inherited: Sequence[int]) ->
     os._exit(min(status, 1))
 
 
+def read_state(directory: str) -> tuple[str, int]:
+    """Return "started" and the PID of the server in `directory`, "ended" and its status, or "" and 0."""
+    try:
+        verb, _, number = os.readlink(f"{directory}/{STATE}").split()  # noqa: PTH115
+    except OSError:
+        return "", 0
+    return verb, int(number)
+
+
 class Guardian:
     """Starts and stops the servers, which it identifies by port, and the user's command."""
 
@@ -88,8 +102,11 @@ class Guardian:
         self._command_fds = command_fds
         self._signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
         self._is_subreaper = cleanup.adopt_orphans()
-        self._input = io.BufferedReader(SocketReader(control))
+        self._reader = SocketReader(control)
+        self._input = io.BufferedReader(self._reader)
         self._server_pids: dict[int, int] = {}
+        self._restarted: set[int] = set()
+        self._requests = -1
         self._command_pid = 0
         self._leads_group = False
         self._tree: cleanup.ProcessTree | None = None
@@ -145,7 +162,7 @@ class Guardian:
                 # Use a copy, because the handler for the next SIGCHLD can run in the middle of this one.
                 for port in [port for port, server in self._server_pids.copy().items() if server == pid]:
                     del self._server_pids[port]
-                    self._send(f"ended {port} {code}")
+                    self._report_server("ended", port, code)
 
     def _read_messages(self) -> Iterator[tuple[str, int]]:
         # Reading fails if clusterboot was killed before it had read all of our lines.
@@ -159,10 +176,38 @@ class Guardian:
         with suppress(OSError):
             os.write(self._control, f"{line}\n".encode())
 
+    def _report_server(self, verb: str, port: int, number: int) -> None:
+        line, state = f"{verb} {port} {number}", f"{self._directory}/{port}/{STATE}"
+        # A symlink holds the line because it needs no space on a full disk, and is never half written.
+        with suppress(OSError):
+            os.symlink(line, f"{state}.new")  # noqa: PTH211 (pathlib would double the startup time)
+            os.replace(f"{state}.new", state)  # noqa: PTH105
+        # clusterboot may not be reading by now, so hundreds of restarts would fill the socket.
+        if port not in self._restarted:
+            self._send(line)
+
+    def _open_directory(self) -> None:
+        # Keep other guardians from removing the directory. The lock is released when this process exits.
+        cleanup.lock_directory(self._directory)
+        self._requests = 0
+        with suppress(OSError):  # some file systems have no FIFOs; `own_servers` then says so
+            os.mkfifo(f"{self._directory}/{REQUESTS}", 0o600)
+            # As a writer too, so that it never reads the end of the input.
+            self._requests = os.open(f"{self._directory}/{REQUESTS}", os.O_RDWR | os.O_NONBLOCK)
+            self._reader.watch(self._requests, self._restart_servers)
+
+    def _restart_servers(self) -> None:
+        signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD])
+        with suppress(OSError):
+            for port in (int(word) for word in os.read(self._requests, 1 << 16).split() if word.isdigit()):
+                if port not in self._server_pids:
+                    self._restarted.add(port)
+                    self._start_server(port)
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
+
     def _start_server(self, port: int) -> None:
-        if not self._server_pids:
-            # Keep other guardians from removing the directory. The lock is released when this process exits.
-            cleanup.lock_directory(self._directory)
+        if self._requests < 0:
+            self._open_directory()
         parent = os.getpid()
         pid = os.fork()
         if pid == 0:
@@ -182,7 +227,7 @@ class Guardian:
                 os._exit(127)
         _make_group_leader(pid)
         self._server_pids[port] = pid
-        self._send(f"started {port} {pid}")
+        self._report_server("started", port, pid)
 
     def _start_command(self, length: int) -> None:
         packed = self._input.read(length)
@@ -237,6 +282,12 @@ class SocketReader(io.RawIOBase):
         self._control = control
         self._wakeup_fd, self._poller = cleanup.open_wakeup_pipe()
         self._poller.register(control, select.POLLIN)
+        self._handlers: dict[int, Callable[[], None]] = {}
+
+    def watch(self, descriptor: int, handler: Callable[[], None]) -> None:
+        """While waiting for the socket, call `handler` whenever `descriptor` has data."""
+        self._handlers[descriptor] = handler
+        self._poller.register(descriptor, select.POLLIN)
 
     def readable(self) -> bool:
         """Return True, as `io.BufferedReader` requires."""
@@ -244,7 +295,9 @@ class SocketReader(io.RawIOBase):
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
         """Wait for data, read it into `buffer`, and return the number of bytes (0 at the end of input)."""
-        while self._control not in dict(self._poller.poll()):
+        while self._control not in (ready := dict(self._poller.poll())):
+            for descriptor in ready.keys() & self._handlers.keys():
+                self._handlers[descriptor]()
             with suppress(BlockingIOError):
                 os.read(self._wakeup_fd, 256)
         return os.readv(self._control, [buffer])

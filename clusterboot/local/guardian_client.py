@@ -26,6 +26,7 @@ from clusterboot.base.background import python_command
 from clusterboot.base.passwords import mask_password
 from clusterboot.errors import ClusterbootError, Exit
 from clusterboot.local import cleanup
+from clusterboot.local.guardian import read_state
 
 # The same exit statuses as env(1) and timeout(1). See "Exit Status" in the POSIX page for env.
 EXIT_FAILED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 125, 126, 127
@@ -158,8 +159,10 @@ class GuardianClient:
             self._kill_and_clean_up()
 
     def _kill_and_clean_up(self) -> None:
-        for pid in self.pids.values():
-            cleanup.try_on_process(os.killpg, pid, signal.SIGKILL)
+        # `pids` lacks the servers that other processes have restarted.
+        for verb, pid in (read_state(str(path)) for path in self.directory.glob("*")):
+            if verb == "started":
+                cleanup.try_on_process(os.killpg, pid, signal.SIGKILL)
         if self.command_pid and self.exit_status is None:
             for pid in {self.command_pid} | cleanup.descendants(self.command_pid):
                 cleanup.try_on_process(os.kill, pid, signal.SIGKILL)
@@ -184,6 +187,12 @@ class GuardianClient:
             verb, *numbers = line.decode().split()
             self._handle(verb, *map(int, numbers))
         return bool(data)
+
+
+def throwaway_directory(file: Path) -> Path | None:
+    """Return the directory of the throwaway cluster whose topology is `file`, or None if it has none."""
+    directory = Path(os.path.realpath(file)).parent
+    return directory if directory.name.startswith(cleanup.DIRECTORY_PREFIX) else None
 
 
 def _inheritable_fds() -> list[int]:

@@ -15,7 +15,7 @@ from typing import IO, NamedTuple
 from clusterboot.base.addresses import BUS_PROTECTED_MODE, Endpoint
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import os_error_text, truncate_with_note
-from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem
+from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem, error_from
 from clusterboot.local import process
 from clusterboot.local.binary import Binary
 from clusterboot.local.server import CONFIG, LOG, Server, check_ports, check_supported, is_answering
@@ -37,6 +37,8 @@ _NOISE = ("WARNING", "***")
 # 6.2: "Could not create server TCP listening socket 127.0.0.1:7001: bind: Address already in use"
 # 7.0 and later: the same text after "Warning:", and also for the bus port
 _PORT_IN_USE = re.compile(r":(\d+): bind: Address already in use")
+# What a server logs if it was built without TLS: before Redis 7.2, and since.
+_NO_TLS = re.compile(r"Failed finding TLS support|>>> 'tls-(port|ca-cert-file) .*\nBad directive")
 
 # A shell that waits for a line on stdin and then execs the server. If clusterboot dies first, the shell
 # exits. Its PID and start time survive the exec, so they can be recorded before the server exists.
@@ -51,6 +53,11 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
     log = read_log(server, offset)
     if (taken := _PORT_IN_USE.search(log)) is not None:
         return server.port_in_use_problem(int(taken[1]))
+    if server.tls and _NO_TLS.search(log):
+        message = "this server was built without TLS, like the one that clusterboot[embedded] installs."
+        hint = "put a server with TLS on PATH: 'apt install redis-server', 'brew install valkey' or "
+        hint += "'apk add valkey'. If you chose the server yourself, choose another"
+        return Problem("server-without-tls", message, hint=hint, exit=Exit.USAGE)
     how = f"exit status {status}" if status >= 0 else f"killed by signal {-status}"
     lines = last_lines(log)
     output = f": {lines}" if lines else " with no output"
@@ -165,6 +172,15 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
         raise
 
 
+def relaunch(binary: Binary, server: Server, record: OnStart) -> subprocess.Popen[bytes]:
+    """Start a server again with the config file that it has, and do not wait for it. See also `start`."""
+    started = _launch(binary, server)
+    with suppress(BrokenPipeError), started.gate as gate:
+        record([started.process])
+        gate.write(b"\n")
+    return started.child
+
+
 def _launch(binary: Binary, server: Server) -> _StartedServer:
     """Start a process that becomes the server once a line is written to its stdin (see `_GATED_EXEC`)."""
     log = os.open(server.directory / LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
@@ -172,7 +188,7 @@ def _launch(binary: Binary, server: Server) -> _StartedServer:
         offset = os.fstat(log).st_size
         child = subprocess.Popen(
             # The port is also in the config file. Here it distinguishes the servers in the process list.
-            [*_GATED_EXEC, binary.path, CONFIG, "--port", str(server.port)],
+            [*_GATED_EXEC, binary.path, CONFIG, "--tls-port" if server.tls else "--port", str(server.port)],
             cwd=server.directory,
             # Keep the password out of the environment, because the server outlives the user's shell. The
             # server reads the password from its config file.
@@ -206,7 +222,7 @@ def wait_for_servers(
     while True:
         states = [*map(check, silent)]
         if dead := [state for state in states if isinstance(state, Problem)]:
-            raise NodeFailed(*dead)
+            raise error_from(dict.fromkeys(dead))
         silent = [state for state in states if isinstance(state, Server)]
         if not silent:
             return

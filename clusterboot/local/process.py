@@ -89,19 +89,31 @@ def _exists(process: Process) -> bool:
     return identify(process.pid, process.directory) == process
 
 
-def terminate(processes: Collection[Process]) -> list[Process]:
-    """Stop the processes with SIGTERM, then SIGKILL, and return the survivors. Reused PIDs are skipped.
+def is_paused(process: Process) -> bool:
+    """Return whether a signal such as SIGSTOP has paused a process."""
+    if sys.platform != "linux":
+        return _command_output("ps", "-o", "state=", "-p", str(process.pid)).startswith("T")
+    with contextlib.suppress(OSError):
+        return _stat_fields(process.pid)[0] == "T"
+    return False
 
-    The signals go to each process's whole group, because the server may be the child of a script.
-    """
+
+def send_signal(process: Process, signum: int) -> None:
+    """Send a signal to a process's whole group, because a server may be the child of a script."""
+    with contextlib.suppress(ProcessLookupError, PermissionError):
+        try:
+            os.killpg(process.pid, signum)
+        except ProcessLookupError:  # it was restarted manually, in a shell's process group
+            os.kill(process.pid, signum)
+
+
+def terminate(processes: Collection[Process]) -> list[Process]:
+    """Stop the processes with SIGTERM, then SIGKILL, and return the survivors. Reused PIDs are skipped."""
     for signum in (signal.SIGTERM, signal.SIGKILL):
         running = list(filter(is_running, processes))
         for process in running:
-            with contextlib.suppress(ProcessLookupError, PermissionError):
-                try:
-                    os.killpg(process.pid, signum)
-                except ProcessLookupError:  # it was restarted manually, in a shell's process group
-                    os.kill(process.pid, signum)
+            send_signal(process, signum)
+            send_signal(process, signal.SIGCONT)  # a paused process handles SIGTERM only after this
         deadline = time.monotonic() + _GRACE_SECONDS
         while (running := list(filter(_exists, running))) and time.monotonic() < deadline:
             time.sleep(_POLL_SECONDS)
@@ -121,12 +133,16 @@ def boot_id() -> str:
 def _start_time_linux(pid: int) -> str | None:
     """Return a process's start time in clock ticks since boot: field 22 of /proc/PID/stat, see proc(5)."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
-        # The command, field 2, is in parentheses and may contain any character.
-        fields = Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
+        fields = _stat_fields(pid)
         # The state is that of the main thread. The ports stay open until the last thread has exited.
         state, threads = fields[0], int(fields[17])
         return None if state in ("Z", "X") and threads <= 1 else fields[19]
     return None
+
+
+def _stat_fields(pid: int) -> list[str]:
+    # These follow the command, field 2, which is in parentheses and may contain any character.
+    return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
 
 
 def _start_time_ps(pid: int) -> str | None:

@@ -6,10 +6,11 @@ The queries use plain sockets, because importing a client library takes longer t
 from __future__ import annotations
 
 import errno
+import json
 import os
 import re
 import socket
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,10 +20,13 @@ from clusterboot.base.passwords import mask_password, may_be_secret
 from clusterboot.base.wording import os_error_text
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems
 from clusterboot.local.binary import Binary
+from clusterboot.local.settings import Setting, merge_settings
 
 CONFIG = "server.conf"
 LOG = "log"
 PIDFILE = "server.pid"
+# Exists while a server's RDB file has all of its keys, and holds its replication offset (see `own_servers`).
+SAVED_OFFSET = "saved-offset"
 _MAX_PORT = 65535
 
 
@@ -31,7 +35,8 @@ class Server:
     """A server to start. `host` is a loopback IP address. A `bus_port` of None means port + 10000.
 
     `directory` is created if it does not exist. A server that finds a nodes.conf in it restarts as the same
-    node. `settings` override the defaults in `configuration`.
+    node. `settings` override the defaults in `configuration`. With `tls`, its port accepts only TLS, and
+    `settings` name its certificates.
     """
 
     name: str
@@ -39,8 +44,9 @@ class Server:
     port: int
     directory: Path
     bus_port: int | None = None
-    settings: tuple[tuple[str, str], ...] = ()
+    settings: tuple[Setting, ...] = ()
     password: str | None = field(default=None, repr=False)
+    tls: bool = False
 
     @property
     def endpoint(self) -> Endpoint:
@@ -55,8 +61,7 @@ class Server:
     @property
     def keeps_data(self) -> bool:
         """Whether its keys survive a restart. By default, it writes nothing to disk."""
-        settings = dict(self.settings)
-        return settings.get("appendonly") == "yes" or settings.get("save", "").strip("\"' ") != ""
+        return keeps_data(dict(self.settings))
 
     def problem(self, code: str, message: str, *, hint: str, exit: Exit = Exit.NODE) -> Problem:  # noqa: A002
         """Return a problem for this server, with the message prefixed by its name."""
@@ -76,25 +81,17 @@ class Server:
         return tuple(sorted(filter(None, secrets), key=len, reverse=True))
 
     @property
-    def configuration(self) -> dict[str, str]:
+    def configuration(self) -> tuple[Setting, ...]:
         """The settings in its config file. By default it has no persistence and binds to its own address."""
-        lines = {
-            "bind": self.host,
-            "save": "",
-            "appendonly": "no",
-            **dict(self.settings),
-            "port": str(self.port),
-            "dir": ".",
-            "pidfile": PIDFILE,
-            "daemonize": "no",
-            "cluster-enabled": "yes",
-            "cluster-config-file": "nodes.conf",
-        }
+        lines = {"port": "0", "tls-port": str(self.port)} if self.tls else {"port": str(self.port)}
+        lines |= {"dir": ".", "pidfile": PIDFILE, "daemonize": "no"}
+        lines |= {"cluster-enabled": "yes", "cluster-config-file": "nodes.conf"}
         if self.ports[1] != self.port + BUS_OFFSET:
             lines["cluster-port"] = str(self.ports[1])
         if self.password:
             lines |= dict.fromkeys(("requirepass", "masterauth"), _quote(self.password))
-        return lines
+        defaults = {"bind": self.host, "save": "", "appendonly": "no"}
+        return merge_settings(merge_settings(defaults.items(), self.settings), lines.items())
 
     def write_config(self) -> None:
         """Create its data directory and its config file."""
@@ -104,19 +101,44 @@ class Server:
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
         with os.fdopen(os.open(self.directory / CONFIG, flags, 0o600), "w") as file:
             # Values are not quoted: save "60 1" is two arguments.
-            file.writelines(f"{name} {value or _quote('')}\n" for name, value in self.configuration.items())
+            file.writelines(f"{name} {value or _quote('')}\n" for name, value in self.configuration)
 
     def port_in_use_problem(self, port: int) -> Problem:
         """Return the problem for a client port or bus port that it cannot bind."""
         port_kind = "bus port" if port == self.ports[1] else "port"
         message = f"its {port_kind} {port} is in use on {self.host}."
         hint = "stop the process that is listening on it, or choose another port"
-        if not _is_listening(self.host, port):
+        if not is_listening(self.host, port):
             # An outgoing connection has the port, or a socket in TIME-WAIT that had no SO_REUSEADDR.
             message = f"nothing is listening on its {port_kind} {port} on {self.host}, but the system is "
             message += "still holding the port for a recent or outgoing connection."
             hint = "retry in a minute, or choose another port"
         return self.problem("port-in-use", message, hint=hint)._replace(kind=Kind.PORT_TAKEN)
+
+
+def keeps_data(settings: Mapping[str, str]) -> bool:
+    """Return whether a server with these settings writes its keys to disk on its own."""
+    return settings.get("appendonly") == "yes" or settings.get("save", "").strip("\"' ") != ""
+
+
+def read_config(directory: Path) -> list[Setting]:
+    """Return the lines of the config file in a server's directory. Raises OSError."""
+    lines = (directory / CONFIG).read_text(errors="surrogateescape").splitlines()
+    return [(name, value) for name, _, value in (line.partition(" ") for line in lines)]
+
+
+def prepare_restart(directory: Path) -> None:
+    """Remove from a stopped server's directory what would be wrong once it runs again."""
+    # `spawned.decode` could read a stale PID from the file after a crash.
+    (directory / PIDFILE).unlink(missing_ok=True)
+    # A replica saves its primary's epoch, which Redis 6.2 loads as its own. CLUSTER FAILOVER TAKEOVER then
+    # gets no new epoch, and the nodes never agree (clusterBumpConfigEpochWithoutConsensus).
+    with suppress(OSError):
+        nodes, new = directory / "nodes.conf", directory / "nodes.new"
+        text, count = re.subn(rb"( myself,slave\S* \w+ \d+ \d+) [1-9]\d*", rb"\1 0", nodes.read_bytes())
+        if count:
+            new.write_bytes(text)
+            new.replace(nodes)
 
 
 def _quote(value: str) -> str:
@@ -191,7 +213,8 @@ def unsaved_problem(name: str, reason: str, hint: str) -> Problem:
     return node_problem("keys-not-saved", message, name, hint=hint)
 
 
-def _is_listening(host: str, port: int) -> bool:
+def is_listening(host: str, port: int) -> bool:
+    """Return whether any process listens on a port."""
     try:
         socket.create_connection((host, port), 1.0).close()
     except OSError as error:
@@ -215,15 +238,39 @@ def is_info_from(directory: Path, info: str) -> bool:
 
 
 def send(endpoint: Endpoint, directory: Path, command: str, timeout: float) -> socket.socket:
-    """Send a command to the server in `directory`, after logging in with the password it was started with."""
+    """Send a command to the server in `directory`, with the password and TLS that it was started with."""
+    config: dict[str, str] = {}
     with suppress(OSError):
-        config = (directory / CONFIG).read_text(errors="surrogateescape")
-        if password := re.search("^requirepass (.*)$", config, re.MULTILINE):
-            # Inline commands use the same quoting as config files (sdssplitargs in sds.c).
-            command = f"AUTH {password[1]}\r\n{command}"
+        config = dict(read_config(directory))
+    if "requirepass" in config:
+        # Inline commands use the same quoting as config files (sdssplitargs in sds.c).
+        command = f"AUTH {config['requirepass']}\r\n{command}"
     connection = socket.create_connection(endpoint, timeout)
+    if config.get("tls-port") == str(endpoint.port):
+        connection = _with_tls(connection, config)
     connection.sendall(f"{command}\r\n".encode(errors="surrogateescape"))
     return connection
+
+
+def _with_tls(connection: socket.socket, config: Mapping[str, str]) -> socket.socket:
+    """Start TLS, with the certificate in a server's `config` if it has one. Raises OSError."""
+    import ssl
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    # The server is on loopback, and callers recognize it by its reply.
+    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    prefix = "tls-client" if "tls-client-cert-file" in config else "tls"
+    cert, key, passphrase = (
+        config.get(f"{prefix}-{end}") for end in ("cert-file", "key-file", "key-file-pass")
+    )
+    if cert and key:
+        with suppress(OSError, ValueError):  # it is needed only with tls-auth-clients yes
+            context.load_cert_chain(_unquote(cert), _unquote(key), _unquote(passphrase or ""))
+    return context.wrap_socket(connection)
+
+
+def _unquote(value: str) -> str:
+    return str(json.loads(value)) if value.startswith('"') else value.strip("'")
 
 
 def read_reply(connection: socket.socket) -> str:
@@ -238,9 +285,16 @@ def read_reply(connection: socket.socket) -> str:
     return ""
 
 
-def any_server_answers(host: str, port: int) -> bool:
-    """Return whether a Redis or Valkey server answers at an address, even with an error such as NOAUTH."""
+def any_server_answers(host: str, port: int, *, tls: bool = False) -> bool:
+    """Return whether a Redis or Valkey server answers at an address, even with an error such as NOAUTH.
+
+    With `tls`, any server that completes a TLS handshake counts too.
+    """
     with suppress(OSError), socket.create_connection((host, port), 1.0) as connection:
         connection.sendall(b"PING\r\n")
-        return connection.recv(1) in (b"+", b"-")
+        if connection.recv(1) in (b"+", b"-"):
+            return True
+    if tls:
+        with suppress(OSError), _with_tls(socket.create_connection((host, port), 1.0), {}):
+            return True
     return False

@@ -10,11 +10,14 @@ from pathlib import Path
 from typing import Literal
 
 from clusterboot.base.addresses import BUS_PROTECTED_MODE, Endpoint
-from clusterboot.base.command_lines import DOWN, UP
+from clusterboot.base.command_lines import DOWN, HEAL, UP
 from clusterboot.base.wording import count_of, inflect, join_few
 from clusterboot.errors import Exit, Problem, UsageError, raise_problems, warning
 from clusterboot.local.binary import Binary, locate
-from clusterboot.local.server import CONFIG, Server, directory_name, unsaved_problem
+from clusterboot.local.certificates import spawned_files
+from clusterboot.local.guardian_client import throwaway_directory
+from clusterboot.local.server import Server, directory_name, read_config, unsaved_problem
+from clusterboot.local.settings import Setting, merge_settings
 from clusterboot.local.spawned import SpawnedCluster, SpawnedNode
 from clusterboot.topology import Node, Topology
 
@@ -35,16 +38,22 @@ _FILE_DEFAULTS = {
 }
 
 
-def check_spawnable(topology: Topology, nodes: Sequence[Node], passwords: Mapping[str, str]) -> None:
+def check_spawnable(
+    topology: Topology, file: Path, nodes: Sequence[Node], passwords: Mapping[str, str]
+) -> None:
     """Raise UsageError with every reason why `nodes` cannot be spawned."""
     problems: list[Problem] = []
 
     def refuse(message: str, hint: str, node: str | None = None) -> None:
         problems.append(Problem("spawn-unsupported", message, node, hint=hint, exit=Exit.USAGE))
 
-    if topology.tls is not None:
-        hint = "start the servers yourself, or remove tls from the topology"
-        refuse("servers with TLS cannot be spawned yet.", hint)
+    if throwaway_directory(file):
+        refuse("this is a throwaway cluster, and a spawned server would outlive it.", f"run '{HEAL}'")
+    if topology.tls and topology.tls.verify and topology.tls.ca is None:
+        hint = "use 'tls: {ca: tls/ca.pem}'; --spawn creates the file"
+        refuse(
+            "spawned servers cannot get a certificate from a public CA, and the topology has no tls.ca.", hint
+        )
     if len({passwords.get(node.name) for node in nodes}) > 1:
         hint = "use the same auth for all nodes, or start the servers yourself"
         refuse("servers with different passwords cannot be spawned yet.", hint)
@@ -74,14 +83,20 @@ def server_for(
         BUS_PROTECTED_MODE: "no",
     }
     settings = {name: value for name, value in defaults.items() if name in optional}
-    settings |= topology.servers.config
-    if appendonly := settings.get("appendonly"):
-        settings["appendonly"] = appendonly.strip("\"'").lower()  # normalized the way servers read it
+    if tls := topology.tls:
+        settings |= spawned_files(tls, root).settings
+        if tls.ca is None:  # the client's certificate, if it has one, is from an unknown CA
+            settings["tls-auth-clients"] = "no"
+    overrides = {}
+    if appendonly := dict(topology.servers.config).get("appendonly"):
+        overrides["appendonly"] = appendonly.strip("\"'").lower()  # normalized the way servers read it
     if announce := node.announce:
-        announced = {"ip": announce.host, "port": announce.port, "bus-port": announce.bus_port}
-        settings |= {f"cluster-announce-{key}": str(value) for key, value in announced.items() if value}
+        port_key = "tls-port" if tls else "port"
+        announced = {"ip": announce.host, port_key: announce.port, "bus-port": announce.bus_port}
+        overrides |= {f"cluster-announce-{key}": str(value) for key, value in announced.items() if value}
+    lines = merge_settings(settings.items(), (*topology.servers.config, *overrides.items()))
     data_dir = root / directory_name(node.host, node.port)
-    return Server(node.name, node.host, node.port, data_dir, node.bus_port, tuple(settings.items()), password)
+    return Server(node.name, node.host, node.port, data_dir, node.bus_port, lines, password, tls is not None)
 
 
 def plan_starts(
@@ -125,9 +140,9 @@ def difference_warnings(
         if path is not None and server.binary not in ("", path):
             names_by_difference[f"{server.binary}, but servers.command is now {command}"].append(node.name)
         with suppress(OSError):
-            old = _read_settings(server.directory)
-            wanted = server_for(topology, node, server.directory.parent, passwords.get(node.name), old)
-            if settings := sorted({name for name, _ in old.items() ^ _wanted_settings(wanted).items()}):
+            old = _unquoted(read_config(server.directory))
+            wanted = server_for(topology, node, server.directory.parent, passwords.get(node.name), dict(old))
+            if settings := sorted({name for name, _ in {*old} ^ {*_unquoted(wanted.configuration)}}):
                 what = f"with settings that differ from the topology ({join_few(settings)})"
                 names_by_difference[what].append(node.name)
     hint = f"run '{DOWN} --keep-data', then '{UP} --spawn' to restart without losing keys"
@@ -140,15 +155,18 @@ def difference_warnings(
     return tuple(warnings)
 
 
+def _unquoted(settings: Iterable[Setting]) -> list[Setting]:
+    return [(name, value.strip("\"'")) for name, value in settings]
+
+
 def _read_settings(directory: Path) -> dict[str, str]:
     """Return the settings that the server in `directory` was started with, without quotes."""
-    lines = (line.partition(" ") for line in (directory / CONFIG).read_text().splitlines())
-    return {name: value.strip("\"'") for name, _, value in lines}
+    return dict(_unquoted(read_config(directory)))
 
 
 def _wanted_settings(server: Server) -> dict[str, str]:
     """Return the settings that a server should have, without quotes."""
-    return {name: value.strip("\"'") for name, value in server.configuration.items()}
+    return dict(_unquoted(server.configuration))
 
 
 def check_aof_enabled(servers: Iterable[Server]) -> None:

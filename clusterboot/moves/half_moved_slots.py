@@ -78,8 +78,13 @@ async def settle_slots(
         return waited
     views = await _watch_for_moves(fleet, names)
     unserved_keys = await count_unserved_keys(fleet, views.values())
-    if not (needs_settling(views) or unserved_keys):
-        return True
+    if needs_settling(views) or unserved_keys:
+        await finish_slots(fleet, views, mover, unserved_keys)
+    return True
+
+
+async def finish_slots(fleet: Asker, views: Views, mover: Mover, unserved_keys: Mapping[str, int]) -> None:
+    """Do the work of `settle_slots`, once it is certain that no other tool is moving slots."""
     mover.merge.nodes |= await nodes_to_merge(fleet, views, unserved_keys)
     todo = plan_settlement(views, await _count_unsettled_keys(fleet, views, unserved_keys), mover.merge.nodes)
     raise_problems(todo.problems)
@@ -91,7 +96,7 @@ async def settle_slots(
         await send_setslot(fleet, views[tell.node], tell.slots, "NODE", tell.owner_id)
     if todo.add_slots:
         # A node may have hidden keys until it owned their slots.
-        views = (await look_at(fleet, names)).all_views
+        views = (await look_at(fleet, views)).all_views
     for move in todo.moves:
         await _reopen(fleet, views[move.node], views[move.peer], move.slots, mover)
     await _drop_leftovers(fleet, views, todo.leftovers, mover)
@@ -100,7 +105,6 @@ async def settle_slots(
     counts = [await count_keys(fleet, views[move.node], move.slots) for move in todo.moves]
     moves = zip(todo.moves, counts, strict=True)
     await mover.run([PlannedMove(move, keys, "copy") for move, keys in moves], views)
-    return True
 
 
 async def _reopen(fleet: Asker, source: View, target: View, slots: Slots, mover: Mover) -> None:

@@ -67,6 +67,7 @@ _EMPTY_RESULT: Mapping[str, Document] = {
         "dry_run": False,
     },
     "down": {"stopped": [], "gone": [], "reset": [], "left": [], "kept": False},
+    "fault": {"verb": None, "node": None, "address": None, "seconds": 0.0},
     "ls": {"clusters": []},
     "explain": {"entries": []},
 }
@@ -211,6 +212,12 @@ def down(result: results.DownResult) -> Document:
     """Return the document of `down`."""
     changed = bool(result.stopped or result.reset or (result.gone and not result.kept))
     return _document("down", changed=changed, **_fields(result, *_EMPTY_RESULT["down"]))
+
+
+def fault(result: results.FaultResult, errors: Sequence[Problem] = ()) -> Document:
+    """Return the document of `fault`, with the `errors` that stopped it."""
+    fields = _fields(result, "changed", "verb", "node", "address")
+    return _document("fault", errors, result.warnings, **fields, seconds=round(result.seconds, 3))
 
 
 def ls(result: results.LsResult) -> Document:

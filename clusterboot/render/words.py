@@ -14,6 +14,8 @@ import shlex
 import unicodedata
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from contextlib import contextmanager
+from contextvars import ContextVar
 from typing import TYPE_CHECKING, TextIO
 
 from clusterboot.base.slots import ALL_SLOTS
@@ -36,9 +38,10 @@ _MAX_RETIRED = 10
 _NODE_ID = re.compile("[0-9a-f]{40}")
 _RUNNER_COMMAND = re.compile(r"^([ \t]*):(?=:)|##(?=\w*\[)", re.MULTILINE)
 # Matches a command that has TOPOLOGY, the placeholder that `command_lines` uses for the topology file.
-_PLACEHOLDER_COMMAND = re.compile(r"clusterboot (\w+|restore \S+) TOPOLOGY\b")
-# The topology file that this process was given.
+_PLACEHOLDER_COMMAND = re.compile(r"clusterboot (\w+|(?:restore|fault) \S+) TOPOLOGY\b")
+# The topology file that this process was given, and the one that the current call of the API was given.
 _hint_file = {"file": "TOPOLOGY"}
+_call_file: ContextVar[str | None] = ContextVar("call_file", default=None)
 _files_shown: set[str] = set()
 # Step names by kind, in the order in which the steps are sent.
 STEP_NAMES = {
@@ -285,12 +288,23 @@ def set_hint_file(file: str | os.PathLike[str]) -> None:
     _hint_file["file"] = _quoted_file(os.fspath(file))
 
 
+@contextmanager
+def hint_file(file: os.PathLike[str] | None) -> Iterator[None]:
+    """Show this file in the hints of the block. Other threads may be showing other files."""
+    outer = _call_file.set("-" if file is None else os.fspath(file))
+    try:
+        yield
+    finally:
+        _call_file.reset(outer)
+
+
 def _quoted_file(file: str) -> str:
     return "TOPOLOGY" if file == "-" else shlex.quote(file)  # stdin has no name
 
 
 def with_file(hint: str, source: str | None = None) -> str:
     """Return a hint that users can copy: with the topology file, or a `source`, in place of TOPOLOGY."""
+    source = source or _call_file.get()
     file = _quoted_file(source) if source else _hint_file["file"]
 
     def fill_in(match: re.Match[str]) -> str:
@@ -303,6 +317,12 @@ def with_file(hint: str, source: str | None = None) -> str:
 def placeholder_was_shown() -> bool:
     """Return whether a hint showed a command that needs a topology file, although none was given."""
     return "TOPOLOGY" in _files_shown
+
+
+def plain_problem(message: str, hint: str | None) -> str:
+    """Return a message with its hint below it, as plain text."""
+    parts = (message.split("\n"), *([hint.split("\n")] if hint else []))
+    return "\n  → ".join("\n    ".join(map(escape, lines)) for lines in parts)
 
 
 def format_advice(problem: Problem) -> str:

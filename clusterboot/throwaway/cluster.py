@@ -11,13 +11,14 @@ for its first two seconds (CLUSTER_WRITABLE_DELAY), and the imports run during t
 The cluster's shape comes from a number of primaries and replicas, or from a topology file. A file provides
 names, roles, slots, replicas, zones and `servers`, and the layout is the one that 'clusterboot plan' shows.
 The file's addresses are replaced with free loopback ports. Its `bus_port`, `announce`, `auth` and `tls` keys
-are dropped.
+are dropped. The cluster gets a topology file of its own, which all commands accept.
 """
 
 from __future__ import annotations
 
+import os
 import random
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -26,11 +27,21 @@ from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.passwords import LOGIN_SETTINGS, mask_password
 from clusterboot.base.wording import count_of
-from clusterboot.errors import Kind, NodeFailed, Problem, raise_problems, usage_error
+from clusterboot.errors import Kind, NodeFailed, Problem, error_from, raise_problems, usage_error
+from clusterboot.local.certificates import Certificates, create_certificates
 from clusterboot.local.guardian_client import GuardianClient
 from clusterboot.local.launch import exited_problem, read_log, wait_for_servers, with_unprotected_bus
-from clusterboot.local.server import LOG, Server, bind_error, check_supported, directory_name, is_answering
-from clusterboot.topology import MAX_NODES, RESERVED_SETTINGS, Node, Topology
+from clusterboot.local.server import (
+    LOG,
+    Server,
+    bind_error,
+    check_ports,
+    check_supported,
+    directory_name,
+    is_answering,
+)
+from clusterboot.local.settings import Setting, merge_settings
+from clusterboot.topology import MAX_NODES, RESERVED_SETTINGS, Auth, Node, Tls, Topology
 
 if TYPE_CHECKING:
     from clusterboot.local.binary import Binary
@@ -41,9 +52,10 @@ HOST = "127.0.0.1"
 # Client ports. Each bus port is the client port + 10000. Both stay clear of other services, which use ports
 # below 10000, and of outgoing connections, which use ports from 32768 up.
 PORTS = range(10000, 22001)
-# These settings are not allowed, because every client would need the password. The servers listen only on
-# loopback anyway.
-_AUTH_SETTINGS = (*LOGIN_SETTINGS, "masteruser", "user", "aclfile")
+_FIRST_PORTS = range(1, 65536 - BUS_OFFSET)
+# These settings are not allowed, because clusterboot and the replicas could no longer log in.
+_AUTH_SETTINGS = (*LOGIN_SETTINGS, "masteruser", "aclfile")
+_ANNOUNCE_SETTINGS = ("cluster-announce-ip", "cluster-announce-hostname")
 # Retries per server, because a port can be taken between our check and the server's bind.
 _MAX_RETRIES = 5
 
@@ -98,29 +110,37 @@ def free_ports(count: int, taken: Collection[int] = ()) -> list[int]:
     raise NodeFailed.of("no-free-ports", message, hint="free up ports in that range, or run fewer nodes")
 
 
-def server_settings(topology: Topology, overrides: Sequence[str]) -> tuple[tuple[str, str], ...]:
-    """Return the topology's settings with the "name=value" `overrides`. Raises UsageError if invalid."""
-    settings = dict(topology.servers.config)
+def parse_settings(lines: Iterable[str], option: str = "--set") -> list[Setting]:
+    """Return the settings in the "name=value" `lines` of an `option`. Raises UsageError if one is invalid."""
+    pairs = [line.partition("=") for line in lines]
+    raise_problems(
+        usage_error(
+            f"{option} expects NAME=VALUE, not {mask_password(name + equals + value)!r}.",
+            "use a form such as maxmemory=64mb",
+        ).problems[0]
+        for name, equals, value in pairs
+        if not (equals and name.strip())
+    )
+    return [(name, value) for name, _, value in pairs]
+
+
+def server_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) -> tuple[Setting, ...]:
+    """Return the `defaults` with the user's `overrides`. Raises UsageError if a setting is not allowed."""
+    settings = merge_settings(defaults, ((name.strip().lower(), value.strip()) for name, value in overrides))
     problems: list[Problem] = []
 
     def refuse(message: str, hint: str = "remove this setting") -> None:
         problems.extend(usage_error(message, hint).problems)
 
-    for override in overrides:
-        name, equals, value = override.partition("=")
-        name = name.strip().lower()
-        if equals and name:
-            settings[name] = value.strip()
-        else:
-            hint = "use a form such as --set maxmemory=64mb"
-            refuse(f"--set expects NAME=VALUE, not {mask_password(override)!r}.", hint)
-    for name in settings:
+    for name, value in settings:
         if name in RESERVED_SETTINGS:
             refuse(f"{name} is set by clusterboot, because {RESERVED_SETTINGS[name]}.")
-        elif name in _AUTH_SETTINGS:
-            refuse(f"{name} cannot be set, because the servers in a throwaway cluster have no password.")
+        elif name in _AUTH_SETTINGS or (name == "user" and value.partition(" ")[0].strip("\"'") == "default"):
+            what = "the user default" if name == "user" else name
+            hint = "remove this setting; for a password, use the auth option, or set 'user' to add a user"
+            refuse(f"{what} cannot be set, because clusterboot and the replicas have to log in.", hint)
     raise_problems(problems)
-    return tuple(settings.items())
+    return settings
 
 
 @dataclass(eq=False, repr=False)  # the settings may contain a passphrase
@@ -132,18 +152,29 @@ class ThrowawayCluster:
 
     topology: Topology  # provides the cluster's shape, not its addresses
     binary: Binary
-    settings: tuple[tuple[str, str], ...] = ()  # for all servers
+    settings: tuple[Setting, ...] = ()  # for all servers
     _: KW_ONLY
+    tls: bool = False
+    auth: bool = False
+    first_port: int | None = None  # of consecutive ports; None means any free ports
     runs_command: bool = False  # whether a user's command will run against it
     result: UpResult | None = None
+    password: str | None = None
     _servers: list[Server] = field(default_factory=list)
 
     def __enter__(self) -> ThrowawayCluster:
         self._deadline = Deadline()
+        self.password = os.urandom(16).hex() if self.auth else None
+        ports = self._choose_ports()
         self.guardian = GuardianClient(self.binary.path, runs_command=self.runs_command)
         try:
-            self._servers = [self._new_server(port) for port in free_ports(len(self.topology.nodes))]
+            self._servers = [*map(self._new_server, ports)]
             check_supported(self.binary, self._servers)
+            if self.first_port is not None:
+                check_ports(self._servers)
+            if self.tls:
+                hosts = [value for name, value in self.settings if name in _ANNOUNCE_SETTINGS and value]
+                create_certificates(self._certificates, hosts, self.guardian.directory)
             for index, server in enumerate(self._servers):
                 self._start(index, server)
         except BaseException:
@@ -160,29 +191,42 @@ class ThrowawayCluster:
         return tuple(f"{HOST}:{server.port}" for server in self._servers)
 
     @property
+    def file(self) -> Path:
+        """The cluster's topology file, which exists once the cluster is formed."""
+        return self.guardian.directory / "topology.yaml"
+
+    @property
     def url(self) -> str:
         """The URL of the first primary, or of the first node until the cluster is formed."""
         rows = self.result.nodes if self.result is not None else ()
         first = next((row.address for row in rows if row.role == "primary"), self.addresses[0])
-        return f"redis://{first}"
+        # With an empty username, redis-cli fails to log in.
+        login = f"default:{self.password}@" if self.password else ""
+        return f"{'rediss' if self.tls else 'redis'}://{login}{first}"
 
     @property
-    def environment(self) -> Mapping[str, str]:
-        """The environment variables that hold the cluster's addresses."""
-        nodes = ",".join(self.addresses)
-        return {
-            "CLUSTERBOOT_NODES": nodes,
-            "CLUSTERBOOT_URL": self.url,
-            "REDIS_CLUSTER_NODES": nodes,
-            "REDIS_URL": self.url,
-        }
+    def environment(self) -> dict[str, str]:
+        """The environment variables that tell a program how to reach the cluster."""
+        variables = dict.fromkeys(("CLUSTERBOOT_NODES", "REDIS_CLUSTER_NODES"), ",".join(self.addresses))
+        variables |= dict.fromkeys(("CLUSTERBOOT_URL", "REDIS_URL"), self.url)
+        variables["CLUSTERBOOT_TOPOLOGY"] = str(self.file)
+        if self.password:
+            variables["CLUSTERBOOT_PASSWORD"] = self.password
+        if self.tls:
+            names = ("CLUSTERBOOT_TLS_CA", "CLUSTERBOOT_TLS_CERT", "CLUSTERBOOT_TLS_KEY")
+            variables |= zip(names, map(str, self._certificates), strict=True)
+        return variables
+
+    @property
+    def _certificates(self) -> Certificates:
+        return Certificates.inside(self.guardian.directory)
 
     def wait(self, timeout: float) -> None:
-        """Wait until every server answers. A server whose port was taken is restarted on another port.
+        """Wait until every server answers. A server whose random port was taken restarts on another port.
 
         Raises NodeFailed if a server dies, and OutOfTime `timeout` seconds after the servers were started.
         """
-        retries = _MAX_RETRIES * len(self._servers)
+        retries = _MAX_RETRIES * len(self._servers) if self.first_port is None else 0
 
         def check(server: Server) -> Server | None:
             nonlocal retries
@@ -209,7 +253,7 @@ class ThrowawayCluster:
         if changed := with_unprotected_bus(server):
             self._start(index, changed)
             return False
-        raise NodeFailed(exited_problem(server, self.guardian.server_exits[server.port]))
+        raise error_from([exited_problem(server, self.guardian.server_exits[server.port])])
 
     async def form(self, timeout: float, on_exchange: OnExchange | None = None) -> UpResult:
         """Form the cluster and return once it is Ready. Call `wait` first.
@@ -220,8 +264,8 @@ class ThrowawayCluster:
         from clusterboot.operations.up import UpRequest, up
         from clusterboot.wire.client import Fleet
 
-        topology = topology_on_ports(self.topology, [server.port for server in self._servers])
-        fleet = Fleet(topology, lambda node: (None, None), on_exchange=on_exchange)
+        topology = self._write_topology()
+        fleet = Fleet(topology, lambda node: (None, self.password), on_exchange=on_exchange)
         try:
             # `up` needs no helper process to revert lowered settings. If this process is killed, the
             # guardian stops the servers anyway.
@@ -244,12 +288,38 @@ class ThrowawayCluster:
             if (server.directory / LOG).exists():
                 (directory / f"{name}.log").write_text(read_log(server, 0), encoding="utf-8")
 
+    def _write_topology(self) -> Topology:
+        """Write the cluster's topology file, and return its topology."""
+        from clusterboot.disk.topology_file import write
+        from clusterboot.topology.writer import throwaway_yaml
+
+        topology = topology_on_ports(self.topology, [server.port for server in self._servers])
+        auth = Auth(password_file=self.guardian.directory / "password") if self.password else None
+        if auth and auth.password_file:
+            write(auth.password_file, f"{self.password}\n", replace=False)
+            auth.password_file.chmod(0o600)
+        nodes = tuple(node._replace(auth=auth) for node in topology.nodes)
+        topology = topology._replace(nodes=nodes, tls=Tls(*self._certificates) if self.tls else None)
+        write(self.file, throwaway_yaml(topology, auth), replace=False)
+        return topology
+
+    def _choose_ports(self) -> Sequence[int]:
+        count, first = len(self.topology.nodes), self.first_port
+        if first is None:
+            return free_ports(count)
+        if first not in _FIRST_PORTS or first + count - 1 not in _FIRST_PORTS:
+            message = f"{count_of(count, 'node')} cannot start at port {first}: each also needs the port "
+            message += f"{BUS_OFFSET} higher, for the cluster bus."
+            raise usage_error(message, f"use a first port from 1 to {_FIRST_PORTS.stop - count}")
+        return range(first, first + count)
+
     def _new_server(self, port: int) -> Server:
         directory = self.guardian.directory / str(port)
         # A node learns its address from its peers, so a single node would give clients an empty host.
-        settings = dict.fromkeys(self.binary.optional_settings & {"cluster-announce-ip"}, HOST)
-        settings.update(self.settings)
-        return Server(f"{HOST}:{port}", HOST, port, directory, settings=tuple(settings.items()))
+        defaults = dict.fromkeys(self.binary.optional_settings & {"cluster-announce-ip"}, HOST)
+        defaults |= self._certificates.settings if self.tls else ()
+        settings = merge_settings(defaults.items(), self.settings)
+        return Server(f"{HOST}:{port}", HOST, port, directory, None, settings, self.password, self.tls)
 
     def _start(self, index: int, server: Server) -> None:
         self._servers[index] = server

@@ -9,6 +9,7 @@ being validated. `writer` generates the text of new files.
 from __future__ import annotations
 
 from clusterboot.topology.model import MAX_NODES as MAX_NODES
+from clusterboot.topology.model import REPEATABLE_SETTINGS as REPEATABLE_SETTINGS
 from clusterboot.topology.model import RESERVED_SETTINGS as RESERVED_SETTINGS
 from clusterboot.topology.model import Announce as Announce
 from clusterboot.topology.model import Auth as Auth

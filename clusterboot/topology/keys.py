@@ -7,7 +7,7 @@ value is usually a mistake.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from math import isfinite
 from pathlib import Path
@@ -17,7 +17,7 @@ from clusterboot.base.addresses import Endpoint
 from clusterboot.base.slots import Slots
 from clusterboot.topology.address import EXAMPLES, AddressPattern, check_host, parse
 from clusterboot.topology.excerpts import Span, excerpt, may_have_password
-from clusterboot.topology.model import Announce, Auth, Role, Secret, Servers, Tls
+from clusterboot.topology.model import REPEATABLE_SETTINGS, Announce, Auth, Role, Secret, Servers, Tls
 
 Schema = dict[str, Any]
 
@@ -30,7 +30,8 @@ class Spec(NamedTuple):
     `convert` raises ValueError, with a message if `expected` is not enough.
 
     If the value can be a mapping with fixed keys, `section` names its entry in `SECTIONS`. If it can be a
-    list or a mapping with free-form keys, `entry` is the requirement on each value in it.
+    list or a mapping with free-form keys, `entry` is the requirement on each value in it, except for the keys
+    in `entry_by_key`.
     """
 
     expected: str
@@ -38,6 +39,7 @@ class Spec(NamedTuple):
     convert: Callable[[Any], Any] | None = None
     section: str | None = None
     entry: Spec | None = None
+    entry_by_key: Mapping[str | int, Spec] = {}
 
 
 class Key(NamedTuple):
@@ -100,6 +102,11 @@ def _format_setting(value: str | float | bool) -> str:
     return ("yes" if value else "no") if isinstance(value, bool) else str(value)
 
 
+def _setting_lines(given: Mapping[str, str | list[str]]) -> tuple[tuple[str, str], ...]:
+    lists = {name: value if isinstance(value, list) else [value] for name, value in given.items()}
+    return tuple((name, value) for name, values in lists.items() for value in values)
+
+
 def _parse_member(text: str) -> AddressPattern | str:
     """Return an address pattern or a node ID. IDs become lower case, which is how nodes report them."""
     if re.fullmatch("[0-9a-fA-F]{40}", text):
@@ -148,7 +155,13 @@ _TLS = {"oneOf": [_BOOLEAN, {"$ref": "#/$defs/TlsForm"}]}
 _NAME = _schema("string", maxLength=128, pattern=r"^[A-Za-z0-9_\[][A-Za-z0-9_.:\[\]-]*$")
 _PATH = _schema("string", maxLength=4096, minLength=1)
 _VARIABLE = _schema("string", maxLength=1000, pattern="^[A-Za-z_][A-Za-z0-9_]*$")
-_SETTINGS = _schema("object", additionalProperties=_SETTING, propertyNames={"pattern": "^[a-z0-9-]+$"})
+_REPEATED_SETTING = {"anyOf": [*_SETTING["anyOf"], {"items": _SETTING, "type": "array"}]}
+_SETTINGS = _schema(
+    "object",
+    additionalProperties=_SETTING,
+    properties=dict.fromkeys(REPEATABLE_SETTINGS, _REPEATED_SETTING),
+    propertyNames={"pattern": "^[a-z0-9-]+$"},
+)
 
 NAME = Spec("1 to 128 letters, digits or any of . _ - : [ ]", _NAME)
 HOST = Spec("a single hostname or IP address", _HOST, check_host)
@@ -178,7 +191,19 @@ SLOTS = Spec(
     'slots such as 0-5460 or "0-100,200", a list of them, or none', _SLOTS, _parse_slots, entry=SLOT_RANGE
 )
 SETTING = Spec("a single line of text, a number, true or false", _SETTING, _format_setting)
-SETTINGS = Spec("a mapping of server settings", _SETTINGS, lambda given: tuple(given.items()), entry=SETTING)
+REPEATED_SETTING = Spec(
+    "a single line of text, or a list of such lines",
+    _REPEATED_SETTING,
+    lambda given: given if isinstance(given, list) else _format_setting(given),
+    entry=SETTING,
+)
+SETTINGS = Spec(
+    "a mapping of server settings",
+    _SETTINGS,
+    _setting_lines,
+    entry=SETTING,
+    entry_by_key=dict.fromkeys(REPEATABLE_SETTINGS, REPEATED_SETTING),
+)
 ANNOUNCE = Spec("a mapping with 'host'", {"$ref": "#/$defs/AnnounceForm"}, section="announce")
 AUTH = Spec("a mapping with password_env, password_file or password", _AUTH, section="auth")
 PLAN = Spec("a mapping", {"$ref": "#/$defs/PlanForm"}, section="plan")
@@ -268,7 +293,7 @@ _TLS_KEYS = {
 }
 _SERVERS_KEYS = {
     "command": Key(COMMAND, "Server binary. Default: valkey-server or redis-server on PATH."),
-    "config": Key(SETTINGS, "Server settings, as in redis.conf."),
+    "config": Key(SETTINGS, "Server settings, as in redis.conf. Repeatable settings can be lists."),
 }
 SECTIONS = {
     "": Section(

@@ -31,6 +31,8 @@ RESERVED_SETTINGS = {
     "pidfile": "clusterboot tracks the process itself",
 }
 """The settings that clusterboot sets on each spawned server, and why a topology cannot override them."""
+REPEATABLE_SETTINGS = ("loadmodule", "rename-command", "user")
+"""The settings that a server can have several times, with one line for each value."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -111,7 +113,10 @@ class RetireEntry(NamedTuple):
 
 
 class Servers(NamedTuple):
-    """How `--spawn` and `run` start servers: the binary, and the settings for all servers."""
+    """How `--spawn` and `run` start servers: the binary, and the settings for all servers.
+
+    `config` has one pair for each line of the config file, so a name can occur several times.
+    """
 
     command: str | None = None
     config: tuple[tuple[str, str], ...] = ()

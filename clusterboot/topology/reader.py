@@ -72,7 +72,7 @@ class _Reader:
         reason = ""
         # Reject a list with more than MAX_NODES entries without reading them.
         if _has_type(value, spec.schema) and not (spec in (NODES, MEMBERS) and len(value) > MAX_NODES):
-            inner = self._read_entries(spec.entry, value, span, path) if spec.entry else value
+            inner = self._read_entries(spec, value, span, path)
             if inner is INVALID:
                 return INVALID
             try:
@@ -100,9 +100,12 @@ class _Reader:
 
     def _read_entries(self, spec: Spec, values: Any, span: Span, path: KeyPath) -> Any:
         """Read the entries of a list, or the values of free-form keys. A scalar is returned unchanged."""
-        if not span.items:
+        if spec.entry is None or not span.items:
             return values
-        parsed = {step: self.read(spec, values[step], at, (*path, step)) for step, at in span.items.items()}
+        parsed = {
+            step: self.read(spec.entry_by_key.get(step, spec.entry), values[step], at, (*path, step))
+            for step, at in span.items.items()
+        }
         if any(entry is INVALID for entry in parsed.values()):
             return INVALID
         return parsed if isinstance(values, dict) else list(parsed.values())

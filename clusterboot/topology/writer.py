@@ -72,6 +72,13 @@ def live_cluster_yaml(
     return "\n".join((*lines, *_auth_and_tls_lines(auth, tls), ""))
 
 
+def throwaway_yaml(topology: Topology, auth: Auth | None) -> str:
+    """Return the file of a throwaway cluster, whose nodes have explicit roles and slots and share `auth`."""
+    nodes = (f"  - {format_mapping(_node_fields(node._replace(auth=None)))}" for node in topology.nodes)
+    lines = ["version: 1", "nodes:", *nodes, *(["slots: none"] if topology.slots == "none" else [])]
+    return "\n".join((*lines, *_auth_and_tls_lines(auth, topology.tls), ""))
+
+
 def _auth_and_tls_lines(auth: Auth | None, tls: Tls | None) -> Iterator[str]:
     if auth is not None:
         yield f"auth: {format_mapping(_auth_fields(auth))}"

@@ -233,7 +233,8 @@ def _is_under_auth(path: KeyPath) -> bool:
 def _may_be_password(violation: Violation) -> bool:
     """Return whether a value may be a password: under 'auth', or in a setting such as requirepass."""
     path, span, _, spec, _ = violation
-    setting = spec is keys.SETTINGS or (spec is keys.SETTING and may_be_secret(str(path[-1])))
+    is_value = spec is keys.SETTING or spec is keys.REPEATED_SETTING
+    setting = spec is keys.SETTINGS or (is_value and any(may_be_secret(str(step)) for step in path[-2:]))
     return _is_under_auth(path) or bool(setting and span.text)
 
 

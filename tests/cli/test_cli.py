@@ -19,7 +19,6 @@ from typer.main import get_command
 
 from clusterboot.cli import flags
 from clusterboot.commands import run as run_command
-from clusterboot.commands import spawn
 from clusterboot.commands import up as up_command
 from clusterboot.commands.connect import ConnectOptions, load_access
 from clusterboot.commands.process import interrupted_error
@@ -246,7 +245,7 @@ def test_an_interrupt_after_spawning_says_how_to_stop_the_servers(
 
     monkeypatch.setattr(command, "run_async", interrupt)
     for started, hinted in (("ab", True), ("", False)):
-        monkeypatch.setattr(spawn, "start_servers", lambda *_, names=started: SpawnResult((*names,)))
+        monkeypatch.setattr(command, "_start_servers", lambda *_, names=started: SpawnResult((*names,)))
         assert command.up(Shell(json=True), file, ConnectOptions(), spawn=True) == Exit.SIGINT
         [error] = json.loads(capsys.readouterr().out)["errors"]
         assert (f"'clusterboot down {file}' stops the local servers" in error["hint"]) == hinted
@@ -320,6 +319,7 @@ COMMANDS = (
     "schema",
     "completion",
     "run",
+    "fault",
 )
 
 
@@ -347,6 +347,7 @@ def test_without_a_command_the_help_is_shown_and_the_status_is_2() -> None:
         ("validate", "[OPTIONS] [TOPOLOGY]..."),
         ("init", "[OPTIONS] [FILE|HOST:PORT]..."),
         ("completion", "[OPTIONS] SHELL"),
+        ("fault", "[OPTIONS] VERB [KEY|NODE] [TOPOLOGY]"),
         *((command, "[OPTIONS] [TOPOLOGY] -- COMMAND [ARGS]...") for command in ("roll", "call", "run")),
     ],
 )

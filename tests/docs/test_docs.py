@@ -175,6 +175,8 @@ def shell(script: str, folder: Path) -> str:
     program(folder / "valkey-server", f'exec {binary("valkey91")} "$@"')
     program(folder / "pytest", f'exec "{sys.executable}" -m pytest {" ".join(LOAD)} -W error "$@"')
     (folder / "test_orders.py").write_text(blocks(PAGES["testing"], "python")[0])
+    examples = blocks(PAGES["testing"], "python")[1:]
+    (folder / "examples.py").write_text("".join(examples))
     env = environment() | {"PATH": f"{folder}:{os.environ['PATH']}"}
     command = ["sh", "-ec", re.sub(r"^pipx? install .*$", "", script, flags=re.MULTILINE)]
     done = subprocess.run(command, cwd=folder, env=env, capture_output=True, text=True, timeout=180)
@@ -201,11 +203,13 @@ _TYPED = re.sub(r"(?m)^(?!\$ ).*\n", "", CONSOLE)
     [
         (next(block for block in blocks(README, "sh") if "--spawn" in block), "● Ready in "),
         (next(block for block in blocks(PAGES["testing"], "sh") if "\npytest\n" in block), "1 passed"),
+        (f'"{sys.executable}" -W error examples.py', "127.0.0.1:"),
+        (blocks(PAGES["testing"], "sh")[0], "\n127.0.0.1:"),
         (re.sub(r"\$ (.*)", r"echo '$ \1'; \1 2>&1", _TYPED), alike(CONSOLE)),
         pytest.param(ONE, "tests run against redis://127.0.0.1:", marks=pytest.mark.soak),
         pytest.param(SEVERAL, "● Ready: 6 nodes, 3 primaries, 3 replicas", marks=pytest.mark.soak),
     ],
-    ids=["README", "pytest", "console", "CI, one command", "CI, several"],
+    ids=["README", "pytest", "Python", "run", "console", "CI, one command", "CI, several"],
 )
 def test_the_examples_of_the_pages_run(tmp_path: Path, script: str, expected: str) -> None:
     assert expected in alike(shell(script, tmp_path))

@@ -711,7 +711,7 @@ def test_everything_that_cannot_be_spawned_is_reported_at_once(
     with pytest.raises(UsageError) as caught:
         clusters.spawn(topology, file=file, timeout=1, passwords={"ops": "s3cret"})
     assert [problem.message for problem in caught.value.problems] == [
-        "servers with TLS cannot be spawned yet.",
+        "spawned servers cannot get a certificate from a public CA, and the topology has no tls.ca.",
         "servers with different passwords cannot be spawned yet.",
         "ops: a server with the user ops cannot be spawned yet.",
     ]

@@ -15,6 +15,6 @@ def test_a_second_sigchld_may_interrupt_the_handler_of_the_first(monkeypatch):
 
     monkeypatch.setattr(os, "waitpid", lambda *_: next(exits, (0, 0)))
     guardian._server_pids = {1: Mock(__eq__=compare_and_interrupt), 2: 20}
-    guardian._command_pid, guardian._send = 0, lines.append
+    guardian._command_pid, guardian._report_server = 0, lambda *line: lines.append(line)
     guardian._reap()
-    assert sorted(lines) == ["ended 1 0", "ended 2 0"]
+    assert sorted(lines) == [("ended", 1, 0), ("ended", 2, 0)]

@@ -22,6 +22,7 @@ from clusterboot.results import (
     CallResult,
     ClusterRow,
     DownResult,
+    FaultResult,
     InitResult,
     LsResult,
     RestoreResult,
@@ -58,6 +59,7 @@ DOCUMENTS: dict[str, Any] = {
     ),
     "restore": json.restore(RestoreResult(3, 5, keys=7), ["b"], "t.yaml"),
     "down": json.down(DownResult(("a",), ("b",))),
+    "fault": json.fault(FaultResult("failover", "a", "a:1", True, 0.2)),
     "ls": json.ls(CLUSTERS),
     "explain": json.explain([Entry("x", "Not Ready", ("… is x.",), "Do: Wait.")]),
 }

@@ -126,14 +126,17 @@ def test_on_ports_keeps_the_placement_and_replaces_the_addresses() -> None:
 
 
 def test_settings_override_those_of_the_file() -> None:
-    topology = load("version: 1\nnodes: [h:1]\nservers: {config: {maxmemory: 64mb, save: ''}}\n", "x.yaml")
-    settings = cluster.server_settings(
-        topology, ["maxmemory=1gb", "Notify-Keyspace-Events = KEA", "save=60 1"]
+    config = "{maxmemory: 64mb, save: '', user: [ann on, bob on], loadmodule: a.so}"
+    topology = load(f"version: 1\nnodes: [h:1]\nservers: {{config: {config}}}\n", "x.yaml")
+    given = ["maxmemory=2gb", "maxmemory=1gb", "Notify-Keyspace-Events = KEA", "save=60 1"]
+    given += ["loadmodule=b.so", "LOADMODULE=c.so x=1"]
+    assert cluster.server_settings(topology.servers.config, cluster.parse_settings(given)) == (
+        *(("maxmemory", "1gb"), ("save", "60 1"), ("user", "ann on"), ("user", "bob on")),
+        *(("loadmodule", "b.so"), ("loadmodule", "c.so x=1"), ("notify-keyspace-events", "KEA")),
     )
-    assert dict(settings) == {"maxmemory": "1gb", "save": "60 1", "notify-keyspace-events": "KEA"}
 
 
-@pytest.mark.parametrize("given", ["maxmemory", "=1", "dir=/tmp", "REQUIREPASS=x"])
+@pytest.mark.parametrize("given", ["maxmemory", "=1", "dir=/tmp", "REQUIREPASS=x", "user=default on >x"])
 def test_unusable_settings_are_refused(given: str) -> None:
     with pytest.raises(UsageError):
-        cluster.server_settings(cluster.new_topology(1, 0), [given])
+        cluster.server_settings((), cluster.parse_settings([given]))

@@ -190,3 +190,19 @@ def test_a_kill_at_a_terminal_ends_the_command_and_its_children() -> None:
         lambda: list(marked_processes(terminal.mark)) == [terminal.pid], "only the shell is left", GONE
     )
     terminal.end(137)
+
+
+@pytest.mark.parametrize("victims", ["clusterboot", "guardian", "all"])
+def test_paused_and_restarted_servers_do_not_outlive_a_kill(
+    victims: str, start: Callable[..., Running]
+) -> None:
+    fault = f"{sys.executable} -m clusterboot fault"
+    script = f"IFS=,; set -- $CLUSTERBOOT_NODES; {fault} restart $1 && {fault} restart $2 && {fault} pause $2"
+    run = start("--primaries", "1", "--", "sh", "-c", f"{script} && echo there; exec sleep 600")
+    assert run.line() == "there"
+    guardian, parent = run.guardians()
+    targets = {"clusterboot": [run.process.pid], "guardian": [guardian], "all": [parent, guardian]}
+    for pid in targets[victims]:
+        os.kill(pid, signal.SIGKILL)
+    run.process.wait(20)
+    run.check_nothing_left(deadline=GONE)

@@ -18,10 +18,9 @@ from typing import Any
 import pytest
 
 from clusterboot import pytest_plugin
-from clusterboot.errors import ClusterbootError
+from clusterboot.api.fixture import FixtureLock, FixtureOptions, ready_cluster
+from clusterboot.errors import ClusterbootError, Refused
 from clusterboot.pytest_plugin import RedisCluster
-from clusterboot.throwaway import fixture
-from clusterboot.throwaway.fixture import FixtureLock
 from tests.conftest import need
 from tests.harness.certs import Pki
 from tests.harness.cli import ROOT, clusterboot
@@ -147,7 +146,7 @@ def test_a_test_that_waits_to_be_alone_comes_before_later_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
-    monkeypatch.setattr("clusterboot.throwaway.fixture._NOTICE_SECONDS", 0)
+    monkeypatch.setattr("clusterboot.api.fixture._NOTICE_SECONDS", 0)
     order = []
 
     def use(lock: FixtureLock, name: str, notify: Callable[[str], None] | None = None) -> None:
@@ -210,11 +209,12 @@ def test_without_a_server_the_error_says_how_to_install_one(
         ({"server": "./nothing"}, "the server ./nothing does not exist"),
         ({"topology": "none.yaml"}, "there is no such file"),
         ({"topology": "x", "replicas": "1"}, "with a topology, the fixture does not start any servers"),
+        ({"topology": "x", "tls": True}, "with a topology, the fixture does not start any servers"),
+        ({"config": ["maxmemory 1gb"]}, "redis_cluster_config expects NAME=VALUE"),
     ],
 )
 def test_options_that_give_no_cluster_are_refused(options: dict[str, str], said: str) -> None:
-    given = dict.fromkeys(("primaries", "replicas", "server", "topology")) | options
-    with pytest.raises(ClusterbootError, match=said), fixture.ready_cluster(**given):
+    with pytest.raises(ClusterbootError, match=said), ready_cluster(FixtureOptions(**options)):
         pass
 
 
@@ -250,12 +250,8 @@ def test_a_relative_path_starts_at_the_folder_where_it_was_written(
 
 def use(file: Path, work: Callable[[RedisCluster], Any]) -> None:
     """Call `work` with a topology file's running cluster, as a fixture would provide it."""
-    with fixture.ready_cluster(None, None, None, str(file)) as (nodes, url, options, _):
-        cluster = RedisCluster(nodes, url, options)
-        try:
-            work(cluster)
-        finally:
-            cluster.close()
+    with ready_cluster(FixtureOptions(topology=str(file))) as (cluster, _):
+        work(cluster)
 
 
 def test_a_topology_of_live_nodes_is_used_when_ready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -265,6 +261,8 @@ def test_a_topology_of_live_nodes_is_used_when_ready(tmp_path: Path, monkeypatch
         cluster.flush()
         assert not cluster.client().exists("key")
         assert "canary" not in cluster.url + repr(cluster)
+        with pytest.raises(Refused, match="faults are refused"):
+            cluster.kill(cluster.nodes[0])
 
     monkeypatch.setenv("SECRET_OF_TEST", "canary")
     with Servers(any_kind(), 2, password="canary") as servers:
@@ -346,3 +344,48 @@ def test_pytest_runs_that_do_not_use_it_pay_for_one_small_file() -> None:
         [sys.executable, "-c", code], capture_output=True, env=env, cwd=Path("/"), check=True
     )
     assert json.loads(done.stdout) == ["clusterboot", "clusterboot.pytest_plugin"]
+
+
+def test_a_clean_test_gets_a_healed_cluster_whatever_the_last_one_did(
+    pytester: pytest.Pytester, run: Run
+) -> None:
+    pytester.makeini(
+        f"""
+        [pytest]
+        redis_cluster_server = {binary(need("redis70"))}
+        redis_cluster_tls = true
+        redis_cluster_config =
+            maxmemory=1gb
+            user=ann on >one
+        """
+    )
+    pytester.makepyfile(
+        """
+        import pytest
+
+        def fill_memory(cluster):
+            client = cluster.client()
+            client.setrange("big", 30_000_000, "x")
+            client.config_set("maxmemory", "20mb", target_nodes="all")
+
+        left_open = []
+        HARM = [
+            lambda cluster: cluster.kill(cluster.primary_of("key")),
+            lambda cluster: cluster.pause(cluster.primary_of("key")),
+            lambda cluster: [cluster.kill(node) for node in cluster.nodes],
+            lambda cluster: left_open.append(cluster.migrating("key")) or left_open[0].__enter__(),
+            fill_memory,
+            lambda cluster: None,
+        ]
+
+        @pytest.mark.parametrize("harm", HARM)
+        def test_it(clean_redis_cluster, harm):
+            assert clean_redis_cluster.url.startswith("rediss://default:")
+            client = clean_redis_cluster.client()
+            assert sorted(client.acl_users()) == ["ann", "bob", "default"]
+            assert (client.dbsize(target_nodes="all"), len(client.get_replicas())) == (0, 3)
+            assert all(client.set(key, 1) for key in ("key", "a", "b", "c"))
+            harm(clean_redis_cluster)
+        """
+    )
+    run("--redis-cluster-auth", "--redis-cluster-config", "user=bob on >two").assert_outcomes(passed=6)

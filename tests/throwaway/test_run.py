@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 import sys
 from collections.abc import Callable
@@ -16,9 +17,10 @@ import pytest
 from clusterboot.commands import process
 from clusterboot.errors import Interrupted
 from clusterboot.local.guardian_client import CommandNotStarted, find_command
+from tests.conftest import need
 from tests.harness.cli import clusterboot
 from tests.harness.marked import wait_until
-from tests.harness.servers import Missing, binary
+from tests.harness.servers import Missing, binary, ports_in_a_row
 from tests.throwaway.traced_run import Ended, Running
 
 pytestmark = [
@@ -283,3 +285,20 @@ def test_a_killed_guardian_leaves_nothing(waiting: dict[str, Running]) -> None:
     assert ended.exit == 125, ended
     assert b"the guardian of the throwaway cluster was killed" in ended.err
     run.check_nothing_left()
+
+
+def test_tls_and_auth_reach_the_command_and_a_topology_s_own_get_a_note(
+    start: Callable[..., Running], place: Path, redis_cli: str
+) -> None:
+    file, info, port = place / "secure.yaml", place / "secure.json", ports_in_a_row(1)
+    file.write_text("version: 1\nnodes: [h:1]\ntls: true\nauth: {password_env: UNSET}\n")
+    script = f'{redis_cli} -u "$REDIS_URL" --cacert "$CLUSTERBOOT_TLS_CA" --no-auth-warning ping'
+    script += f' && {sys.executable} -m clusterboot status -q "$CLUSTERBOOT_TOPOLOGY"'
+    options = ["--tls", "--auth", "--port", str(port), "--server", binary(need("redis70")), "--info", info]
+    secure, plain = start(file, *options, "--", "sh", "-c", script), start(file, "--", "true")
+    ended = secure.end()
+    assert (ended.exit, ended.out, ended.err) == (0, b"PONG\n", b""), ended
+    assert re.fullmatch(rf"rediss://default:\w{{32}}@127.0.0.1:{port}", json.loads(info.read_text())["url"])
+    assert info.stat().st_mode & 0o777 == 0o600
+    secure.check_nothing_left()
+    assert b"ignores the topology's tls and auth; add --tls and --auth" in plain.end().err

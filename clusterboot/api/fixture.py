@@ -8,124 +8,107 @@ from __future__ import annotations
 import asyncio
 import fcntl
 import os
-import shlex
 import tempfile
 import threading
-from collections.abc import Callable, Coroutine, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
-from functools import partial
-from math import inf
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing, contextmanager, nullcontext, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
-from clusterboot.base.background import call_with_timeout
-from clusterboot.errors import error_from, not_ready, usage_error
+from clusterboot.api.cluster import RedisCluster
+from clusterboot.api.functions import start_cluster
+from clusterboot.api.results import hints_for
+from clusterboot.base.command_lines import STATUS
+from clusterboot.commands.connect import Access, ConnectOptions, load_access
+from clusterboot.errors import ClusterbootError, error_from, not_ready, usage_error
+from clusterboot.local.settings import with_module_paths
+from clusterboot.throwaway.cluster import parse_settings
 
 if TYPE_CHECKING:
-    from ssl import SSLContext
-
     from clusterboot.results import StatusResult
-    from clusterboot.topology import Credential, Tls, Topology
-
-T = TypeVar("T")
-# The addresses of all nodes, the URL of one primary, extra options for a redis-py client, and the
-# `FixtureLock` for a running cluster.
-ClusterAddress = tuple[tuple[str, ...], str, Mapping[str, Any], "FixtureLock | None"]
 
 _LOOK_SECONDS = 20.0
 # Seconds before a waiting test tells the user why. The wait can be long if another test is in a debugger.
 _NOTICE_SECONDS = 3.0
 
 
+class FixtureOptions(NamedTuple):
+    """The plugin's options, as the user wrote them. Modules in `config` are looked for in `directories`."""
+
+    primaries: str | None = None
+    replicas: str | None = None
+    server: str | None = None
+    topology: str | None = None
+    config: Sequence[str] = ()
+    tls: bool = False
+    auth: bool = False
+    directories: Sequence[Path] = ()
+
+
 @contextmanager
-def ready_cluster(
-    primaries: str | None, replicas: str | None, server: str | None, topology: str | None
-) -> Iterator[ClusterAddress]:
-    """Yield a Ready cluster: the running cluster in the `topology` file, or else a new throwaway cluster.
+def ready_cluster(options: FixtureOptions) -> Iterator[tuple[RedisCluster, FixtureLock | None]]:
+    """Yield a Ready cluster: a new throwaway cluster, or that of a topology file with its lock.
 
     Raises ClusterbootError.
     """
+    primaries, replicas, server, topology, config, tls, auth, directories = options
     if topology is not None:
-        if primaries or replicas or server:
-            hint = "remove the primaries, replicas and server options"
-            raise usage_error("with a topology, the fixture does not start any servers.", hint)
-        running = _running_cluster(Path(topology))
-        with running[-1]:
-            yield running
+        with hints_for(Path(topology)):
+            if primaries or replicas or server or config or tls or auth:
+                hint = "remove the other redis_cluster options"
+                raise usage_error("with a topology, the fixture does not start any servers.", hint)
+            cluster, lock = _running_cluster(Path(topology))
+        with lock, closing(cluster):
+            yield cluster, lock
         return
-    from clusterboot.local.binary import find_server
-    from clusterboot.throwaway.cluster import ThrowawayCluster, new_topology
-
-    shape = new_topology(_parse_int("primaries", primaries or "3"), _parse_int("replicas", replicas or "1"))
-    with ThrowawayCluster(shape, find_server(server, option="--redis-cluster-server PATH")) as throwaway:
-        timeout = max(60.0, len(shape.nodes))
-        throwaway.wait(timeout)
-        _run_in_thread(throwaway.form(timeout))
-        yield throwaway.addresses, throwaway.url, {}, None
+    with hints_for(None):
+        shape = _parse_int("primaries", primaries or "3"), _parse_int("replicas", replicas or "1")
+        settings = with_module_paths(parse_settings(config, "redis_cluster_config"), directories)
+    option = "--redis-cluster-server PATH"
+    with start_cluster(*shape, server, settings, tls=tls, auth=auth, option=option) as cluster:
+        yield cluster, None
 
 
-def _running_cluster(file: Path) -> tuple[tuple[str, ...], str, Mapping[str, Any], FixtureLock]:
-    """Return a topology's running cluster. If it is not Ready, raise ClusterbootError with every reason."""
-    from clusterboot.disk.topology_file import read, read_passwords
-
-    topology = read(file)
-    credentials = read_passwords(topology)
+def clean(cluster: RedisCluster) -> None:
+    """Delete all keys, after healing the cluster if it is a throwaway cluster."""
     try:
-        result, context = _run_in_thread(_read_status(topology, credentials))
+        if cluster.environment:
+            cluster.heal()
+    except ClusterbootError:
+        # A test may have filled the memory, which only the flush can heal.
+        with suppress(Exception):
+            cluster.flush()
+        cluster.heal()
+    cluster.flush()
+
+
+def _running_cluster(file: Path) -> tuple[RedisCluster, FixtureLock]:
+    """Return a topology's running cluster. If it is not Ready, raise ClusterbootError with every reason."""
+    from clusterboot.api.blocking import run_blocking
+
+    access = load_access(file, ConnectOptions())
+    try:
+        result = run_blocking(_read_status(access))
     except TimeoutError:
         message = f"the cluster did not answer within {_LOOK_SECONDS:g} s."
-        raise usage_error(message, f"run 'clusterboot status {file}'") from None
+        raise usage_error(message, f"run '{STATUS}'") from None
     if not result.ready:
-        hint = f"run 'clusterboot status {shlex.quote(str(file))}' for the next step"
+        hint = f"run '{STATUS}' for the next step"
         head = not_ready("not-ready", "the topology's cluster is not Ready.", hint=hint)
         # Drop the reasons' hints. They include commands to paste, which only the command line shows.
         raise error_from((head, *(reason.with_hint() for reason in result.verdict.reasons)))
     first = next(row.address for row in result.nodes if row.role == "primary")
-    username, password = credentials[topology.nodes[0].name]
-    options: dict[str, Any] = {"username": username, "password": password} if password else {}
-    if topology.tls is not None:
-        options |= _tls_options(topology.tls, context)
-    scheme = "redis" if topology.tls is None else "rediss"
+    url = f"{'redis' if access.topology.tls is None else 'rediss'}://{first}"
     # Identify the cluster by node ID, because other files and runs may use other names for the same nodes.
     lock = FixtureLock(min(row.id for row in result.nodes if row.id))
-    return tuple(node.address for node in topology.nodes), f"{scheme}://{first}", options, lock
+    return RedisCluster(file, access.topology, access.credentials, url, {}), lock
 
 
-async def _read_status(
-    topology: Topology, credentials: Mapping[str, Credential]
-) -> tuple[StatusResult, SSLContext | None]:
+async def _read_status(access: Access) -> StatusResult:
     from clusterboot.operations.status import status
-    from clusterboot.wire.client import Fleet
 
-    fleet = Fleet(topology, lambda node: credentials[node.name])
-    try:
-        async with asyncio.timeout(_LOOK_SECONDS):
-            return await status(topology, fleet), fleet.tls_context
-    finally:
-        await fleet.close()
-
-
-def _tls_options(tls: Tls, context: SSLContext | None) -> dict[str, Any]:
-    # Pass our own SSL context, because redis-py's options fall short. It verifies certificates only against
-    # the address, and its cluster client ignores the TLS version. Since Python 3.13, its context also rejects
-    # certificates that `up` accepts, such as a CA without keyUsage.
-    options: dict[str, Any] = {"tls": (context, tls.server_name)}
-    if tls.server_name is None and tls.min_version is None:
-        # For clients that need different TLS options, such as another user's certificate.
-        options["ssl_options"] = {
-            "ssl": True,
-            "ssl_ca_certs": str(tls.ca) if tls.ca else None,
-            "ssl_certfile": str(tls.cert) if tls.cert else None,
-            "ssl_keyfile": str(tls.key) if tls.key else None,
-            "ssl_cert_reqs": "required" if tls.verify else "none",
-            "ssl_check_hostname": tls.verify,
-        }
-    return options
-
-
-def _run_in_thread(work: Coroutine[Any, Any, T]) -> T:
-    """Run a coroutine in a new thread, because the current thread may already be running an event loop."""
-    return call_with_timeout(inf, partial(asyncio.run, work))
+    async with asyncio.timeout(_LOOK_SECONDS):
+        return await access.with_fleet(lambda fleet: status(access.topology, fleet), on_exchange=None)
 
 
 def _parse_int(name: str, text: str) -> int:

@@ -1,0 +1,46 @@
+"""Runs a coroutine from blocking code, in any thread, even one that is running an event loop."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections.abc import Coroutine
+from contextlib import suppress
+from typing import Any, TypeVar
+
+T = TypeVar("T")
+
+
+def run_blocking(work: Coroutine[Any, Any, T]) -> T:
+    """Return the result of `work`, which runs in a thread of its own.
+
+    If the caller is interrupted, as by Ctrl-C or pytest-timeout, `work` is canceled and cleans up first.
+    """
+    runner = asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)
+    loop, done = runner.get_loop(), threading.Event()
+    task = loop.create_task(work)
+
+    async def finish() -> None:
+        await asyncio.wait([task])
+
+    def run() -> None:
+        try:
+            with runner:
+                runner.run(finish())
+        finally:
+            done.set()
+
+    thread = threading.Thread(target=run, name="clusterboot", daemon=True)
+    try:
+        thread.start()
+        done.wait()  # an interrupted `join` would mark the thread as finished
+    except BaseException:
+        with suppress(RuntimeError):  # the loop has just been closed
+            loop.call_soon_threadsafe(task.cancel)
+        if thread in threading.enumerate():  # it may not have started
+            done.wait()
+        if task.done() and not task.cancelled():
+            task.exception()  # otherwise asyncio would log it
+        raise
+    thread.join()  # leave no thread running, because tests may fork
+    return task.result()

@@ -1,0 +1,205 @@
+"""The cluster object that `throwaway_cluster` and the pytest fixtures return: clients, and faults."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from clusterboot.api.results import hints_for
+from clusterboot.base.deadline import Deadline
+from clusterboot.commands.connect import Access, ConnectOptions
+from clusterboot.errors import ClusterbootError, Refused, usage_error
+
+if TYPE_CHECKING:
+    from ssl import SSLContext
+
+    from redis.cluster import RedisCluster as Client
+    from redis.connection import ConnectionPool
+
+    from clusterboot.topology import Credential, Tls, Topology
+
+Key = str | bytes
+
+
+class RedisCluster:
+    """A running cluster. Each fault returns once its effect is complete, and raises ClusterbootError.
+
+    `nodes` lists its nodes as `host:port`, `url` is the URL of one node, and `topology` is its topology file.
+    `environment` has the variables that `clusterboot run` sets, or none if it is not a throwaway cluster.
+    """
+
+    def __init__(
+        self,
+        file: Path,
+        topology: Topology,
+        credentials: Mapping[str, Credential],
+        url: str,
+        environment: Mapping[str, str],
+    ) -> None:
+        self.nodes = tuple(node.address for node in topology.nodes)
+        self.url, self.topology, self.environment = url, file, environment
+        self._topology, self._credentials = topology, credentials
+        self._clients = ExitStack()
+        self._tls_context: SSLContext | None = None
+
+    def __repr__(self) -> str:
+        scheme, _, rest = self.url.partition("://")
+        return f"<RedisCluster {scheme}://{rest.rpartition('@')[2]} of {len(self.nodes)}>"
+
+    def client(self, **options: Any) -> Client:
+        """Return a new redis-py client with these options; it is closed along with the cluster."""
+        client = self._connect(options)
+        self._clients.callback(client.close)
+        return client
+
+    def flush(self) -> None:
+        """Delete all keys, including those on replicas."""
+        # Use a new client, because a test may have caused a failover.
+        with self._connect({}) as client:
+            for node in client.get_primaries():
+                # Use a single connection, because WAIT covers only the writes made on its own connection.
+                with client.get_redis_connection(node).client() as primary:
+                    primary.flushall()
+                    replicas = primary.info("replication")["connected_slaves"]
+                    primary.wait(replicas, 5000)
+
+    def close(self) -> None:
+        """Close every client."""
+        self._clients.close()
+
+    def primary_of(self, key: Key) -> str:
+        """Return a key's primary. If it is down and the nodes will replace it, wait for the new primary."""
+        return self._apply("primary-of", key)
+
+    def failover(self, key: Key) -> str:
+        """Make a replica take over a key's shard, and return it. The old primary may be up or down."""
+        return self._apply("failover", key)
+
+    def move_slot(self, key: Key, to: str | None = None) -> str:
+        """Move a key's slot to another primary, and return that node. Clients get MOVED."""
+        return self._apply("move", key, to)
+
+    @contextmanager
+    def migrating(self, key: Key, to: str | None = None) -> Iterator[str]:
+        """Keep a key's slot half moved, with this key on the target, which is yielded. Clients get ASK.
+
+        Afterward the move is finished. If the block has brought a node down, that is left to `heal`.
+        """
+        target = self._apply("half-move", key, to)
+        try:
+            yield target
+        except GeneratorExit:  # the block was never left, and the cluster may be gone
+            raise
+        except BaseException:
+            with suppress(ClusterbootError):  # the block's own error matters more
+                self._apply("move", key, target)
+            raise
+        with suppress(Refused):
+            self._apply("move", key, target)
+
+    def kill(self, node: str) -> None:
+        """Kill a node's server."""
+        self._apply("kill", node)
+
+    def restart(self, node: str) -> None:
+        """Start a node's server again, after killing it if it runs."""
+        self._apply("restart", node)
+
+    def pause(self, node: str) -> None:
+        """Suspend a node's server. Its connections stay open, and get no replies."""
+        self._apply("pause", node)
+
+    def resume(self, node: str) -> None:
+        """Let a paused server continue."""
+        self._apply("resume", node)
+
+    def heal(self) -> None:
+        """Return once every server runs, no slot is open, and the cluster is Ready."""
+        self._apply("heal", "")
+
+    def _apply(self, verb: str, subject: object, to: str | None = None) -> str:
+        """Apply a fault, and return the address of the node that it was about."""
+        from clusterboot.api.blocking import run_blocking
+        from clusterboot.local.own_servers import own_servers
+        from clusterboot.operations.fault import Fault, apply_fault
+
+        with hints_for(self.topology):
+            if not self.environment:
+                message = "faults are refused on the cluster of redis_cluster_topology."
+                hint = "remove that option, so that the fixtures start a cluster of their own"
+                raise Refused.of("not-a-test-cluster", message, hint=hint)
+            own_servers(self.topology, self._topology, self._credentials)  # it may have been removed
+            text = subject.decode(errors="surrogateescape") if isinstance(subject, bytes) else subject
+            if not isinstance(text, str) or not isinstance(to, str | None):
+                raise usage_error("a key or a node must be a string.", "for a node, use an entry of .nodes")
+            deadline = Deadline(ConnectOptions().time_limit(self._topology))
+            access = Access(self._topology, self._credentials, deadline)
+            apply = partial(apply_fault, Fault(verb, text, to), self.topology, *access[:2], deadline=deadline)
+            return run_blocking(access.with_fleet(apply, on_exchange=None)).address or ""
+
+    def _connect(self, options: Mapping[str, Any]) -> Client:
+        from redis import cluster
+
+        username, password = self._credentials[self._topology.names[0]]
+        merged = {**({"username": username, "password": password} if password else {}), **options}
+        node_class: Any = cluster.ClusterNode  # redis-py leaves it untyped
+        running = self._running_names()
+        nodes = [node for node in self._topology.nodes if node.name in running] or self._topology.nodes
+        if tls := self._topology.tls:
+            merged = {**self._tls_options(tls, nodes[0].address, options), **merged}
+        return cluster.RedisCluster(
+            startup_nodes=[node_class(node.host, node.port) for node in nodes], **merged
+        )
+
+    def _running_names(self) -> list[str]:
+        """Return the nodes that are not known to be down. A new client would hang on a paused node."""
+        from clusterboot.local.own_servers import own_servers
+
+        if not self.environment:
+            return [*self._topology.names]
+        with hints_for(self.topology):
+            servers = own_servers(self.topology, self._topology, self._credentials)
+        return [name for name, server in servers.items() if server.state == "running"]
+
+    def _tls_options(self, tls: Tls, address: str, options: Mapping[str, Any]) -> dict[str, Any]:
+        from clusterboot.wire.tls import tls_context
+
+        if (
+            tls.server_name is None
+            and tls.min_version is None
+            and any(name.startswith("ssl") for name in options)
+        ):
+            # For clients that need different TLS options, such as another user's certificate.
+            return {
+                "ssl": True,
+                "ssl_ca_certs": str(tls.ca) if tls.ca else None,
+                "ssl_certfile": str(tls.cert) if tls.cert else None,
+                "ssl_keyfile": str(tls.key) if tls.key else None,
+                "ssl_cert_reqs": "required" if tls.verify else "none",
+                "ssl_check_hostname": tls.verify,
+            }
+        # Use our own SSL context, because redis-py's options fall short. It verifies certificates only
+        # against the address, and its cluster client ignores the TLS version. Since Python 3.13, its context
+        # also rejects certificates that `up` accepts, such as a CA without keyUsage.
+        self._tls_context = self._tls_context or tls_context(tls)
+        # redis-py uses the connection pool class only with a URL.
+        pool_class = _tls_pool_class(self._tls_context, tls.server_name)
+        return {"url": f"rediss://{address}", "connection_pool_class": pool_class}
+
+
+def _tls_pool_class(context: SSLContext, server_name: str | None) -> type[ConnectionPool]:
+    """Return a connection pool class that uses this TLS context and expects this name in certificates."""
+    from redis import connection
+
+    class Connection(connection.SSLConnection):
+        def _wrap_socket_with_ssl(self, sock: Any) -> Any:
+            return context.wrap_socket(sock, server_hostname=server_name or self.host)
+
+    class Pool(connection.ConnectionPool):
+        def __init__(self, **options: Any) -> None:
+            super().__init__(**{**options, "connection_class": Connection})
+
+    return Pool

@@ -1,0 +1,155 @@
+"""The functions of the API. Modules are imported late, so that a throwaway cluster's servers start first."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
+from functools import partial
+from math import inf
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from clusterboot import render
+from clusterboot.api.cluster import RedisCluster
+from clusterboot.api.results import StatusResult, UpResult, from_document, hints_for
+from clusterboot.base.passwords import mask_password
+from clusterboot.base.wording import join_words
+from clusterboot.commands.connect import ConnectOptions, load_access
+from clusterboot.errors import OutOfTime, usage_error
+from clusterboot.topology import REPEATABLE_SETTINGS
+
+if TYPE_CHECKING:
+    from clusterboot.local.settings import Setting
+
+SettingValue = str | int | float | bool | os.PathLike[str]
+
+
+def up(
+    topology: str | os.PathLike[str],
+    *,
+    rebalance: bool = False,
+    dry_run: bool = False,
+    wait: float = 0,
+    timeout: float | None = None,
+) -> UpResult:
+    """Make the nodes of a topology file into a Ready cluster, like `clusterboot up`.
+
+    Raises ClusterbootError if the cluster does not become Ready.
+    """
+    from clusterboot.api.blocking import run_blocking
+    from clusterboot.commands.shell import Shell
+    from clusterboot.commands.up import check_rebalance, connect_and_run, new_request
+
+    with hints_for(file := Path(topology)):
+        options = _connect_options(wait, timeout)
+        access = load_access(
+            file, options, check=partial(check_rebalance, ()) if rebalance else lambda _: None
+        )
+        request = new_request(access, options, rebalance=rebalance)
+        work = connect_and_run(Shell(), access, request, lambda: nullcontext(lambda _: None), dry_run=dry_run)
+        return from_document(UpResult, render.json.up(run_blocking(work)))
+
+
+def status(
+    topology: str | os.PathLike[str], *, wait: float = 0, timeout: float | None = None
+) -> StatusResult:
+    """Report whether the cluster of a topology file is Ready and, if not, why, like `clusterboot status`.
+
+    Changes nothing. Raises ClusterbootError only if the file, a password or a certificate is unusable.
+    """
+    from clusterboot.api.blocking import run_blocking
+    from clusterboot.disk.records import lowered_settings
+    from clusterboot.operations.status import status as read_status
+
+    with hints_for(file := Path(topology)):
+        access = load_access(file, _connect_options(wait, timeout))
+        look = partial(read_status, access.topology, seconds=access.deadline.remaining(), wait=wait)
+        look = partial(look, recorded=lowered_settings(access.topology), timed=True, for_clients=True)
+        result = run_blocking(access.with_fleet(look, on_exchange=None))
+        result = result._replace(warnings=(*result.warnings, *access.warnings))
+        return from_document(StatusResult, render.json.status(result))
+
+
+def _connect_options(wait: object, timeout: object) -> ConnectOptions:
+    if not (isinstance(wait, int | float) and 0 <= wait < inf):
+        raise usage_error("wait must be a number of seconds, 0 or more.", "use a number such as 30")
+    if not (timeout is None or (isinstance(timeout, int | float) and 0 < timeout < inf)):
+        raise usage_error("timeout must be a number of seconds above 0.", "use a number such as 60, or None")
+    return ConnectOptions(timeout, wait=wait)
+
+
+def throwaway_cluster(
+    primaries: int = 3,
+    replicas: int = 1,
+    server: str | os.PathLike[str] | None = None,
+    settings: Mapping[str, SettingValue | Sequence[SettingValue]] | None = None,
+    tls: bool = False,
+    auth: bool = False,
+    port: int | None = None,
+) -> AbstractContextManager[RedisCluster]:
+    """Return a context manager that starts a Ready cluster on this machine, and removes it afterward.
+
+    `replicas` is per primary, and `server` is a path or a name on PATH. `settings` are those of redis.conf,
+    with a list for one that repeats. `tls` makes new certificates, and `auth` a random password. The nodes
+    use consecutive ports from `port`, or else any free ports. Raises ClusterbootError.
+    """
+    with hints_for(None):
+        numbers = {"primaries": primaries, "replicas": replicas, "port": 1 if port is None else port}
+        for name, number in numbers.items():
+            if type(number) is not int:
+                raise usage_error(f"{name} must be a whole number.", "pass an int")
+        lines = [*_setting_lines({} if settings is None else settings)]
+    binary = None if server is None else os.fspath(server)
+    return start_cluster(
+        primaries, replicas, binary, lines, tls=tls, auth=auth, port=port, option="server=PATH"
+    )
+
+
+def _setting_lines(settings: object) -> Iterator[Setting]:
+    if not isinstance(settings, Mapping):
+        raise usage_error("settings must be a mapping.", "use a form such as {'maxmemory': '64mb'}")
+    for name, given in settings.items():
+        values = given if isinstance(given, list | tuple) else [given]
+        if len(values) > 1 and str(name).lower() not in REPEATABLE_SETTINGS:
+            hint = f"give one string; only {join_words(REPEATABLE_SETTINGS)} can be lists"
+            raise usage_error(f"the setting {mask_password(str(name))} cannot be repeated.", hint)
+        for value in values:
+            yield str(name), ("yes" if value else "no") if isinstance(value, bool) else str(value)
+
+
+@contextmanager
+def start_cluster(
+    primaries: int,
+    replicas: int,
+    server: str | None,
+    settings: Iterable[Setting],
+    *,
+    tls: bool,
+    auth: bool,
+    port: int | None = None,
+    option: str,
+) -> Iterator[RedisCluster]:
+    """Do the work of `throwaway_cluster`. `option` is how hints tell the user to choose a server."""
+    from clusterboot.local.binary import find_server
+    from clusterboot.local.settings import with_module_paths
+    from clusterboot.throwaway.cluster import ThrowawayCluster, new_topology, server_settings
+
+    with ExitStack() as stack:
+        with hints_for(None):
+            shape, lines = new_topology(primaries, replicas), server_settings((), settings)
+            binary, lines = find_server(server, option=option), with_module_paths(lines, [Path()])
+            servers = ThrowawayCluster(shape, binary, lines, tls=tls, auth=auth, first_port=port)
+            stack.enter_context(servers)
+            timeout = max(60.0, len(shape.nodes))
+            servers.wait(timeout)
+            from clusterboot.api.blocking import run_blocking
+
+            try:
+                topology = run_blocking(servers.form(timeout)).topology
+            except OutOfTime as error:
+                first, *reasons = error.problems
+                raise OutOfTime(first.with_hint("check the settings, or use fewer nodes"), *reasons) from None
+        credentials = dict.fromkeys(topology.names, (None, servers.password))
+        cluster = RedisCluster(servers.file, topology, credentials, servers.url, servers.environment)
+        yield stack.enter_context(closing(cluster))

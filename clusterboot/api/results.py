@@ -1,0 +1,130 @@
+"""What the API returns and raises: the JSON documents of the commands (docs/json.md), as objects."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, fields
+from pathlib import Path
+from typing import Any, TypeVar
+
+from clusterboot import errors, render
+from clusterboot.render import words
+
+T = TypeVar("T", "Problem", "Node", "UpResult", "StatusResult")
+
+
+@dataclass(frozen=True)
+class Problem:
+    """An error, a warning, or a reason why a cluster is not Ready. `code` is stable; the texts may change."""
+
+    code: str
+    message: str
+    node: str | None
+    peer: str | None
+    hint: str | None
+    commands: tuple[str, ...]
+    unless: str | None
+    retire: tuple[str, ...]
+    file: str | None
+    line: int | None
+    column: int | None
+    exit: int = 0  # the exit status that the command has for an error
+
+    def __str__(self) -> str:
+        place = ":".join(str(part) for part in (self.file, self.line, self.column) if part is not None)
+        return words.plain_problem(f"{place}: {self.message}" if place else self.message, self.hint)
+
+
+@dataclass(frozen=True)
+class Node:
+    """A node's state. Fields that a node did not report are None, and only `status` fills in the last two."""
+
+    name: str
+    address: str
+    ip: str | None
+    id: str | None
+    role: str | None
+    primary: str | None
+    slots: str
+    keys: int | None
+    memory: int | None
+    maxmemory: int | None
+    version: str | None
+    state: str | None
+    unseen: tuple[str, ...]
+    unseen_by: tuple[str, ...]
+    zone: str | None
+    ops_per_second: int | None = None
+    response_ms: float | None = None
+
+
+@dataclass(frozen=True)
+class _Result:
+    ok: bool
+    exit: int
+    changed: bool
+    ready: bool
+    mesh: bool
+    nodes: tuple[Node, ...]
+    warnings: tuple[Problem, ...]
+
+
+@dataclass(frozen=True)
+class StatusResult(_Result):
+    """Whether a cluster is Ready and, if not, the `reasons`."""
+
+    reasons: tuple[Problem, ...]
+
+
+@dataclass(frozen=True)
+class UpResult(_Result):
+    """What `up` did. The fields from `dry_run` on are set only by a dry run."""
+
+    steps: tuple[Mapping[str, Any], ...]
+    repaired: int
+    extra_meets: int
+    boost: Mapping[str, Any] | None
+    moved: Mapping[str, Any]
+    retired: tuple[str, ...]
+    stopped: tuple[str, ...]
+    still_running: tuple[str, ...]
+    seconds: float
+    dry_run: bool = False
+    plan: Mapping[str, Any] | None = None
+    transfers: tuple[Mapping[str, Any], ...] = ()
+    balanced: Mapping[str, Any] | None = None
+    stops: tuple[Mapping[str, Any], ...] = ()
+    after: tuple[Mapping[str, Any], ...] | None = None
+
+
+def from_document(kind: type[T], document: Mapping[str, Any]) -> T:
+    """Return the object for a JSON document, or for one of its nodes or problems."""
+
+    def convert(name: str, value: Any) -> Any:
+        if name == "nodes":
+            return tuple(from_document(Node, node) for node in value)
+        if name in ("warnings", "reasons"):
+            return tuple(from_document(Problem, problem) for problem in value)
+        return tuple(value) if isinstance(value, list) else value
+
+    names = (field.name for field in fields(kind) if field.name in document)
+    return kind(**{name: convert(name, document[name]) for name in names})
+
+
+@contextmanager
+def hints_for(file: Path | None) -> Iterator[None]:
+    """Name `file` in the hints of the block's results, and raise the block's error with public problems."""
+    with words.hint_file(file):
+        try:
+            yield
+        except errors.ClusterbootError as error:
+            # A new error has none of the inner frames, whose arguments pytest would print with any password.
+            public = type(error)(*map(_public_problem, error.problems))
+            public.warnings = tuple(map(_public_problem, error.warnings))
+            public.args = ("\n".join(map(str, public.problems)),)
+            raise public from None
+
+
+def _public_problem(problem: errors.Problem) -> Any:
+    return from_document(Problem, {**render.json.problem(problem), "exit": problem.exit})

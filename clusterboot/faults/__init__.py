@@ -1,0 +1,1 @@
+"""How is a test cluster broken on purpose, and put right again?"""

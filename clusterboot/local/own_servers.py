@@ -1,0 +1,279 @@
+"""The servers that clusterboot itself has started, which are the only ones that a fault may touch.
+
+They belong either to a throwaway cluster or to `up --spawn`. Any process of the same user can signal them.
+A throwaway cluster's server is restarted by its guardian, so that it is removed with the others.
+"""
+
+from __future__ import annotations
+
+import fcntl
+import os
+import subprocess
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from functools import cached_property
+from pathlib import Path
+from typing import Literal
+
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.command_lines import UP
+from clusterboot.base.wording import inflect, join_few, os_error_text
+from clusterboot.disk import records
+from clusterboot.errors import NodeFailed, Refused
+from clusterboot.local import guardian, launch, process, spawned
+from clusterboot.local.binary import Binary, find_server
+from clusterboot.local.guardian_client import throwaway_directory
+from clusterboot.local.server import (
+    LOG,
+    SAVED_OFFSET,
+    Server,
+    check_ports,
+    is_answering,
+    prepare_restart,
+    read_config,
+)
+from clusterboot.topology import Credential, Node, Topology
+
+State = Literal["running", "paused", "stopped"]
+
+_LOCK_FILE = "faults.lock"
+# Max seconds to wait for the guardian, or for `up --spawn` or `down` to release the record.
+_WAIT_SECONDS, _POLL_SECONDS = 5.0, 0.001
+
+
+class OwnServer(ABC):
+    """A server that may be killed, paused and restarted, and the files that it restarts from."""
+
+    def __init__(self, node: Node, directory: Path, password: str | None) -> None:
+        self.name, self.directory = node.name, directory
+        self._node, self._password = node, password
+        self._log_offset = 0
+
+    @abstractmethod
+    def find_process(self) -> process.Process | None:
+        """Return its latest process, which may have exited."""
+
+    @abstractmethod
+    def _launch(self) -> None:
+        """Start a new process, and do not wait for it."""
+
+    @abstractmethod
+    def _exit_status(self) -> int | None:
+        """Return the exit status of the process from `_launch`, or None if it has not exited."""
+
+    @cached_property
+    def server(self) -> Server:
+        """The server, with the settings in its config file."""
+        node, settings = self._node, read_config(self.directory)
+        tls = ("tls-port", str(node.port)) in settings
+        return Server(
+            node.name, node.host, node.port, self.directory, node.bus_port, (*settings,), self._password, tls
+        )
+
+    @property
+    def state(self) -> State:
+        """What its process is doing, no matter who has signaled it."""
+        current = self.find_process()
+        if current is None or not process.is_running(current):
+            return "stopped"
+        return "paused" if process.is_paused(current) else "running"
+
+    def signal(self, signum: int) -> None:
+        """Send it a signal, unless it has exited."""
+        if (current := self.find_process()) and process.is_running(current):
+            process.send_signal(current, signum)
+
+    @property
+    def cluster_config(self) -> str:
+        """The nodes in its nodes.conf, which has the format of CLUSTER NODES. Empty if there is no file."""
+        with suppress(OSError):
+            return (self.directory / "nodes.conf").read_text(errors="replace").partition("\nvars ")[0]
+        return ""
+
+    @property
+    def saved_offset(self) -> int | None:
+        """Its replication offset, if a fault has saved its keys and it has taken no write since."""
+        with suppress(OSError, ValueError):
+            return int((self.directory / SAVED_OFFSET).read_text())
+        return None
+
+    def note_saved(self, offset: int | None) -> None:
+        """Record that its RDB file has all its keys up to `offset`, or with None, that it no longer does."""
+        (self.directory / SAVED_OFFSET).unlink(missing_ok=True)
+        if offset is not None:
+            with suppress(OSError):  # on a full disk, it counts as not saved
+                (self.directory / SAVED_OFFSET).write_text(str(offset))
+
+    @property
+    def has_keys_on_disk(self) -> bool:
+        """Whether it would start with the keys that a fault has saved, or with those in its own files."""
+        has_file = dict(self.server.settings).get("appendonly") == "yes" or self._rdb_file.exists()
+        return self.saved_offset is not None or (self._keeps_files and has_file)
+
+    def discard_old_keys(self) -> None:
+        """Delete an RDB file that nothing keeps current, because it would bring back deleted keys.
+
+        Even a server without persistence has one, after a fault has saved it or after a full sync.
+        """
+        if self.saved_offset is None and not self._keeps_files:
+            self._rdb_file.unlink(missing_ok=True)
+
+    @property
+    def _keeps_files(self) -> bool:
+        return self.server.keeps_data
+
+    @property
+    def _rdb_file(self) -> Path:
+        return self.directory / dict(self.server.settings).get("dbfilename", "dump.rdb").strip("\"'")
+
+    def check_ports(self) -> None:
+        """Raise NodeFailed if another process has taken one of its ports since it stopped."""
+        try:
+            check_ports([self.server])
+        except NodeFailed as error:
+            hint = "free the port, then retry; a node cannot change its port"
+            raise NodeFailed(*(problem.with_hint(hint) for problem in error.problems)) from None
+
+    def start(self) -> None:
+        """Start the stopped server from its directory, as the same node. Poll `is_starting` next."""
+        self.discard_old_keys()
+        prepare_restart(self.directory)
+        with suppress(OSError):
+            self._log_offset = (self.directory / LOG).stat().st_size
+        self._launch()
+
+    def is_starting(self) -> bool:
+        """Return whether the server from `start` has yet to answer. Raises NodeFailed if it has exited."""
+        if (status := self._exit_status()) is not None:
+            problem = launch.exited_problem(self.server, status, self._log_offset)
+            raise NodeFailed(problem.with_hint(f"fix the cause in {self.directory / LOG}, then retry"))
+        if self.state == "stopped" or not is_answering(self.server):
+            return True
+        self.note_saved(None)
+        return False
+
+
+class _GuardedServer(OwnServer):
+    """A server of a throwaway cluster."""
+
+    def find_process(self) -> process.Process | None:
+        verb, pid = guardian.read_state(str(self.directory))
+        return process.identify(pid, self.directory) if verb == "started" else None
+
+    def _launch(self) -> None:
+        # The guardian ignores the request until it has noticed that the last process has exited.
+        end = time.monotonic() + _WAIT_SECONDS
+        while guardian.read_state(str(self.directory))[0] == "started" and time.monotonic() < end:
+            time.sleep(_POLL_SECONDS)
+        with _open_requests(self.directory.parent) as requests:
+            (self.directory / guardian.STATE).unlink(missing_ok=True)
+            os.write(requests, f"start {self._node.port}\n".encode())
+
+    def _exit_status(self) -> int | None:
+        verb, status = guardian.read_state(str(self.directory))
+        return status if verb == "ended" else None
+
+
+class _SpawnedServer(OwnServer):
+    """A server of `up --spawn`. `key` identifies the record of its cluster."""
+
+    def __init__(
+        self, node: Node, password: str | None, key: str, cluster: spawned.SpawnedCluster, command: str | None
+    ) -> None:
+        self._recorded = next(other for other in cluster.nodes if other.endpoint == (node.host, node.port))
+        super().__init__(node, self._recorded.directory, password)
+        self._key, self._data_kept, self._command = key, cluster.data_kept, command
+        self._child: subprocess.Popen[bytes] | None = None
+
+    def find_process(self) -> process.Process | None:
+        return self._recorded.process
+
+    @property
+    def _keeps_files(self) -> bool:
+        return self._data_kept or super()._keeps_files
+
+    def _launch(self) -> None:
+        binary = Binary(self._recorded.binary) if self._recorded.binary else find_server(self._command)
+        with records.lock_record(self._key, wait=_WAIT_SECONDS) as record:
+            if (cluster := spawned.read_cluster(self._key)) is None:
+                raise _foreign_error([self.name])
+
+            def write_record(processes: Sequence[process.Process | None]) -> None:
+                new = self._recorded = self._recorded._replace(process=processes[0] or self._recorded.process)
+                nodes = tuple(new if node.endpoint == new.endpoint else node for node in cluster.nodes)
+                record.write(spawned.encode(cluster._replace(nodes=nodes)))
+
+            self._child = launch.relaunch(binary, self.server, write_record)
+
+    def _exit_status(self) -> int | None:
+        return self._child.poll() if self._child else None
+
+
+def own_servers(
+    file: Path, topology: Topology, credentials: Mapping[str, Credential]
+) -> dict[str, OwnServer]:
+    """Return the server of each node by name. Raises Refused unless clusterboot has started all of them."""
+    local = spawned.local_nodes(topology.nodes)
+    servers: list[OwnServer] = []
+    if directory := throwaway_directory(file):
+        with _open_requests(directory):
+            listed = (node for node in local if (directory / str(node.port)).is_dir())
+            servers += (_GuardedServer(n, directory / str(n.port), credentials[n.name][1]) for n in listed)
+    elif cluster := spawned.read_cluster(key := spawned.cluster_key(file, topology.all_nodes)):
+        spawned.check_machine(key, cluster)
+        if all(node.process is None for node in cluster.nodes):
+            message = "the servers of this cluster were stopped with 'down --keep-data'."
+            raise Refused.of("fault-impossible", message, hint=f"run '{UP} --spawn'")
+        recorded = {node.endpoint for node in cluster.nodes if node.directory.is_dir()}
+        command = topology.servers.command
+        listed = (node for node in local if Endpoint(node.host, node.port) in recorded)
+        servers += (_SpawnedServer(n, credentials[n.name][1], key, cluster, command) for n in listed)
+    by_name = {server.name: server for server in servers}
+    if foreign := [name for name in topology.names if name not in by_name]:
+        raise _foreign_error(foreign)
+    return by_name
+
+
+def _foreign_error(names: Sequence[str]) -> Refused:
+    message = f"faults work only on servers that clusterboot started, and {join_few(names)} "
+    message += f"{inflect('is', names)} not among them."
+    hint = "use a cluster from 'clusterboot run', 'up --spawn', or the pytest fixtures without a topology"
+    return Refused.of("not-a-test-cluster", message, hint=hint)
+
+
+@contextmanager
+def _open_requests(directory: Path) -> Iterator[int]:
+    """Yield the FIFO that a guardian reads. Raises Refused if it is not running."""
+    try:
+        requests = os.open(directory / guardian.REQUESTS, os.O_WRONLY | os.O_NONBLOCK)
+    except OSError as error:
+        message = f"the throwaway cluster in {directory} is no longer running: {os_error_text(error)}."
+        raise Refused.of("not-a-test-cluster", message, hint="start a new cluster") from None
+    try:
+        yield requests
+    finally:
+        os.close(requests)
+
+
+class FaultLock:
+    """Lets one fault at a time change a cluster. The system releases it if the process dies."""
+
+    def __init__(self, servers: Mapping[str, OwnServer]) -> None:
+        """Open the lock of the cluster that has these servers."""
+        server, *_ = servers.values()
+        self._descriptor = os.open(server.directory.parent / _LOCK_FILE, os.O_CREAT | os.O_RDWR, 0o600)
+
+    def try_acquire(self) -> bool:
+        """Take the lock if it is free, and return whether that worked."""
+        try:
+            fcntl.flock(self._descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            return False
+        return True
+
+    def close(self) -> None:
+        """Release the lock, even if this process has forked since."""
+        fcntl.flock(self._descriptor, fcntl.LOCK_UN)
+        os.close(self._descriptor)

@@ -1,0 +1,114 @@
+"""Applies random faults to a real cluster, and compares its keys with an exact model after each `heal`.
+
+    python -m tests.faults.random_faults KIND [ROUNDS [SEED [FAULTS_PER_ROUND [REPLICAS [NAME=VALUE...]]]]]
+
+prints the median and the longest time of each verb.
+"""
+
+from __future__ import annotations
+
+import random
+import statistics
+import sys
+import time
+from collections import defaultdict
+from contextlib import suppress
+
+import redis
+
+import clusterboot
+from tests.harness.marked import wait_until
+from tests.harness.servers import binary
+
+VERBS = ("failover", "move", "half-move", "kill", "restart", "pause", "resume")
+ROLES = ("primary", "replica")
+# Several keys share a slot, so that a half move splits them.
+KEYS = [f"{{{tag}}}:{number}" for tag in range(20) for number in range(3)]
+
+
+class RandomFaults:
+    def __init__(self, cluster, seed):
+        self.cluster, self.random = cluster, random.Random(seed)
+        self.model = {}
+        self.seconds = defaultdict(list)
+        self.history = []
+
+    def timed(self, verb, work, *arguments):
+        self.history.append((verb, *arguments))
+        start = time.monotonic()
+        work(*arguments)
+        self.seconds[verb].append(time.monotonic() - start)
+
+    def apply(self, verb, *, alone):
+        cluster, key, node = self.cluster, self.random.choice(KEYS), self.random.choice(self.cluster.nodes)
+        if verb == "resume" and alone:
+            self.timed("pause", cluster.pause, node)
+        if verb == "half-move":
+            self.timed(verb, lambda key: cluster._apply("half-move", key), key)
+        elif verb in ("failover", "move"):
+            self.timed(verb, cluster.failover if verb == "failover" else cluster.move_slot, key)
+        else:
+            self.timed(verb, getattr(cluster, verb), node)
+
+    def change_keys(self):
+        with self.cluster.client(decode_responses=True) as client:
+            for key in self.random.sample(KEYS, 20):
+                if self.random.random() < 0.3:
+                    client.delete(key)
+                    self.model.pop(key, None)
+                else:
+                    self.model[key] = str(self.random.random())
+                    client.set(key, self.model[key])
+
+    def check(self):
+        """The cluster is Ready, and primaries and replicas each have exactly the keys of the model."""
+        result = clusterboot.status(self.cluster.topology)
+        assert result.ready, result.reasons
+        assert {problem.code for problem in result.warnings} <= {
+            "failed-over",
+            "shares-differ",
+            "few-primaries",
+        }
+        primaries, replicas = ([node for node in result.nodes if node.role == role] for role in ROLES)
+        assert self.read(primaries) == self.model
+        wait_until(lambda: not replicas or self.read(replicas) == self.model, "the replicas have the keys")
+        with self.cluster.client() as client:
+            assert len(client.get_replicas()) == len(replicas)
+
+    def read(self, nodes):
+        keys, ca = {}, self.cluster.environment.get("CLUSTERBOOT_TLS_CA")
+        for node in nodes:
+            url = self.cluster.url.rpartition("127.0.0.1")[0] + node.address
+            with redis.from_url(url, decode_responses=True, **({"ssl_ca_certs": ca} if ca else {})) as client:
+                client.execute_command("READONLY")
+                keys |= {key: client.get(key) for key in client.scan_iter()}
+        return keys
+
+    def play(self, rounds, faults_per_round=1):
+        for _ in range(rounds):
+            self.history.clear()
+            try:
+                self.change_keys()
+                for _ in range(faults_per_round):
+                    # After another fault, this one may be impossible.
+                    with suppress(*[clusterboot.Refused] * (faults_per_round > 1)):
+                        self.apply(self.random.choice(VERBS), alone=faults_per_round == 1)
+                self.timed("heal", self.cluster.heal)
+                self.check()
+            except BaseException as error:
+                error.add_note(f"after {self.history} on {self.cluster.nodes}")
+                raise
+
+
+def main(kind, rounds="200", seed="0", faults_per_round="1", replicas="1", *settings):
+    settings = dict(setting.split("=") for setting in settings)
+    with clusterboot.throwaway_cluster(3, int(replicas), binary(kind), settings) as cluster:
+        faults = RandomFaults(cluster, int(seed))
+        faults.play(int(rounds), int(faults_per_round))
+    for verb, seconds in sorted(faults.seconds.items()):
+        median = statistics.median(seconds)
+        print(f"{verb:10} {len(seconds):4} times: median {median:.2f} s, longest {max(seconds):.2f} s")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
