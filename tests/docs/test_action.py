@@ -10,7 +10,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import redis
 
+from tests.conftest import need
 from tests.docs.pages import ACTION, INSTALL, UP
 from tests.harness.cli import ROOT, clusterboot, environment, program
 from tests.harness.servers import any_kind, binary, ports_in_a_row
@@ -37,10 +39,15 @@ def run_step(step: dict[str, Any], folder: Path, **inputs: str) -> subprocess.Co
     return subprocess.run(command, capture_output=True, text=True, env=env, timeout=180, check=False)
 
 
+def outputs(folder: Path) -> dict[str, str]:
+    return dict(line.split("=", 1) for line in (folder / "output").read_text().splitlines())
+
+
 def test_the_composite_action_is_consistent() -> None:
     assert ACTION["runs"]["using"] == "composite"
     assert {name: output["value"] for name, output in ACTION["outputs"].items()} == {
-        name: f"${{{{ steps.{UP['id']}.outputs.{name} }}}}" for name in ("nodes", "url")
+        name: f"${{{{ steps.{UP['id']}.outputs.{name} }}}}"
+        for name in ("nodes", "url", "topology", "password", "tls-ca", "tls-cert", "tls-key")
     }
     assert all(step["shell"] == "bash" for step in (INSTALL, UP))
     # Inputs are passed in the environment, because in the text of a script they would run as code.
@@ -74,7 +81,8 @@ def test_numbers_start_a_cluster_that_outlives_the_step_but_not_the_job(tmp_path
         assert done.returncode == 0, done
         assert (tmp_path / "claims").read_text().count("Address already in use") == 2
         nodes = [f"127.0.0.1:{port}", f"127.0.0.1:{port + 1}"]
-        assert (job / "output").read_text() == f"nodes={','.join(nodes)}\nurl=redis://{nodes[0]}\n"
+        file = job / f"clusterboot/ci-{port}.yaml"
+        assert outputs(job) == {"nodes": ",".join(nodes), "url": f"redis://{nodes[0]}", "topology": str(file)}
         assert "::group::" in done.stderr
         assert (job / "summary.md").read_text().startswith(f"### ✅ Cluster ci-{port}: Ready")
 
@@ -99,9 +107,40 @@ def test_numbers_start_a_cluster_that_outlives_the_step_but_not_the_job(tmp_path
         clusterboot("down", job / f"clusterboot/ci-{port}.yaml")
 
 
+@pytest.mark.server
+def test_tls_a_password_and_settings_reach_the_servers_and_the_outputs(tmp_path: Path) -> None:
+    port = ports_in_a_row(2)
+    config = "maxmemory=1mb\n maxmemory = 64mb\n\nuser=ann on >one +@all\nuser=bob on >two +@all\n"
+    inputs = {"primaries": "1", "port": str(port), "server": binary(need("redis70")), "config": config}
+    passwords = set()
+    try:
+        for _ in range(2):  # the next job on the same runner
+            done = run_step(UP, tmp_path, **inputs, tls="true", auth="true")
+            assert done.returncode == 0, done
+            given = outputs(tmp_path)
+            passwords.add(given["password"])
+            assert done.stdout.startswith(f"::add-mask::{given['password']}\n")
+            assert (done.stdout + done.stderr).count(given["password"]) == 1
+            assert given["url"] == f"rediss://default:{given['password']}@127.0.0.1:{port}"
+            files = {"ssl_ca_certs": "tls-ca", "ssl_certfile": "tls-cert", "ssl_keyfile": "tls-key"}
+            with redis.from_url(given["url"], **{name: given[key] for name, key in files.items()}) as client:
+                assert client.config_get("maxmemory") == {"maxmemory": str(64 << 20)}
+                assert sorted(client.acl_users()) == ["ann", "bob", "default"]
+        assert len(passwords) == 2
+        assert clusterboot("fault", "failover", "key", given["topology"]).out == f"127.0.0.1:{port + 1}\n"
+    finally:
+        clusterboot("down", tmp_path / f"clusterboot/ci-{port}.yaml")
+
+
 @pytest.mark.parametrize(
     ("inputs", "message"),
     [
+        ({"tls": "yes"}, "::error::tls and auth are true or false"),
+        ({"config": "maxmemory 1gb"}, "::error::each line of config is NAME=VALUE"),
+        (
+            {"topology": "x.yaml", "auth": "true"},
+            "::error::with a topology, set servers.config, tls and auth",
+        ),
         ({"primaries": "3; id"}, "::error::primaries, replicas and port are numbers, not '3id'"),
         ({"port": ""}, "::error::primaries, replicas and port are numbers"),
         ({"topology": "x.yaml", "server": "x"}, "::error::name the server in the topology"),
