@@ -104,3 +104,63 @@ def test_compose_starts_restarts_and_removes_a_cluster(
     finally:
         run(*COMPOSE, "down", "--volumes")
     assert containers() == []
+
+
+def wait_until_healthy(container: str) -> None:
+    deadline = time.monotonic() + 60
+    while run(ENGINE, "inspect", "--format={{.State.Health.Status}}", container) != "healthy\n":
+        assert time.monotonic() < deadline, run(ENGINE, "logs", container)
+        if ENGINE == "podman":  # systemd would run the check
+            subprocess.run([ENGINE, "healthcheck", "run", container], capture_output=True, check=False)
+        time.sleep(0.1)
+
+
+@pytest.mark.parametrize(
+    ("variables", "host", "first", "count"),
+    [
+        ({}, "127.0.0.1", 7001, 6),
+        (
+            {"PRIMARIES": 2, "REPLICAS": 2, "FIRST_PORT": 7101, "ANNOUNCE_HOST": "localhost"},
+            "localhost",
+            7101,
+            6,
+        ),
+    ],
+)
+def test_one_container_is_a_cluster_for_clients_on_the_host(variables, host, first, count) -> None:
+    image, ports = f"{PROJECT}-cluster", f"{first}-{first + count - 1}"
+    # podman's own image format has no health checks.
+    run(
+        ENGINE,
+        "build",
+        *(["--format=docker"] * (ENGINE == "podman")),
+        "--target=cluster",
+        f"--tag={image}",
+        ".",
+    )
+    options = [f"--env=CLUSTERBOOT_{name}={value}" for name, value in variables.items()]
+    options += [f"--publish=127.0.0.1:{ports}:{ports}", image, "--set", "maxmemory=64mb"]
+    container = run(ENGINE, "run", "--detach", *options).strip()
+    try:
+        for _ in range(2):
+            wait_until_healthy(container)
+            with RedisCluster(host=host, port=first, decode_responses=True) as client:
+                assert {node.port for node in client.get_nodes()} == {*range(first, first + count)}
+                assert len(client.get_primaries()) == variables.get("PRIMARIES", 3)
+                slots = client.get_redis_connection(client.get_random_node()).execute_command(
+                    "CLUSTER", "SLOTS"
+                )
+                assert {entry[2][0] for entry in slots} == {host}
+                assert client.config_get("maxmemory") == {"maxmemory": str(64 << 20)}
+                assert all(client.set(f"key-{number}", number) for number in range(100))
+                killed = run(ENGINE, "exec", container, "clusterboot", "fault", "primary-of", "key-1").strip()
+                for fault in (["kill", killed], ["heal"], ["move", "key-2"]):
+                    run(ENGINE, "exec", container, "clusterboot", "fault", *fault)
+                assert [client.get(f"key-{number}") for number in range(100)] == [*map(str, range(100))]
+            # After the timeout, the engine would kill it, and the status would be 137.
+            run(ENGINE, "stop", "--time=30", container)
+            assert run(ENGINE, "inspect", "--format={{.State.ExitCode}}", container) == "0\n"
+            assert f"Ready: {host}:{first}," in run(ENGINE, "logs", container)
+            run(ENGINE, "start", container)
+    finally:
+        run(ENGINE, "rm", "--force", container)

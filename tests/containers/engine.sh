@@ -95,6 +95,7 @@ if timeout 10 podman manifest inspect redis:8 >/dev/null 2>&1 && podman pull --q
     sed -i '/^volumes/d' /run/containers.conf
     # Again from the cache later, where no other machine can be reached.
     podman build --quiet .
+    podman build --quiet --format docker --target cluster .
 else
     echo "No registry answers: the images are stand-ins. Their size does not include Python and its packages."
     stand_in() { podman build --quiet --layers=false --tag "$1" --file - /run/empty >/dev/null; }
@@ -109,14 +110,15 @@ END
     }
     server redis:8 /redis
     server valkey/valkey:9 /valkey
-    stand_in "$(sed -n 's/^FROM //p' Dockerfile | tail -n 1)" <<'END'
+    stand_in "$(sed -n 's/^FROM \(.*\) AS build/\1/p' Dockerfile)" <<'END'
 FROM scratch
 ENV PYTHONPATH=/packages LD_LIBRARY_PATH=/python/lib
 # A clone below /tmp brings that folder.
 RUN mkdir -p /tmp && chmod 1777 /tmp && /python/bin/python3 -m venv --without-pip /usr/local
 RUN echo 'exec python3 -m pip "$@" --no-index --no-build-isolation' >/usr/local/bin/pip
 RUN echo 'echo "$4:x:$3:$3::/home/$4:/bin/sh" >>/etc/passwd; mkdir -p /home/$4' >/usr/local/bin/adduser
-RUN chmod +x /usr/local/bin/pip /usr/local/bin/adduser
+RUN echo 'ln -s /valkey/valkey-server /usr/local/bin' >/usr/local/bin/apk
+RUN chmod +x /usr/local/bin/pip /usr/local/bin/adduser /usr/local/bin/apk
 END
 fi
 

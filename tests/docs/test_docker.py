@@ -62,9 +62,7 @@ def test_a_service_starts_with_each_image(server_kind: str, tmp_path: Path) -> N
 
 def test_the_image_runs_as_an_unprivileged_user() -> None:
     text = (ROOT / "Dockerfile").read_text()
-    assert re.search(
-        r'^USER 10001\n.*\nENTRYPOINT \["clusterboot"\]$', text.rpartition("FROM ")[2], re.MULTILINE
-    )
+    assert re.search(r'^USER 10001\nENTRYPOINT \["clusterboot"\]$', text.rpartition("FROM ")[2], re.MULTILINE)
     copied = re.findall(r"^COPY (?!--from)(.*) \S+$", text, re.MULTILINE)
     sent = {line[1:] for line in (ROOT / ".dockerignore").read_text().splitlines() if line.startswith("!")}
     assert {name for names in copied for name in names.split()} == sent

@@ -1,0 +1,19 @@
+#!/bin/sh
+# Runs a cluster in the foreground until the container is stopped. Arguments are passed to 'clusterboot run'.
+set -eu
+rm -f /tmp/cluster
+
+# The nodes reach each other on loopback. Only clients are sent to the announced host.
+host=${CLUSTERBOOT_ANNOUNCE_HOST:-127.0.0.1}
+if [ "$host" != 127.0.0.1 ]; then
+    set -- --set "cluster-announce-hostname=$host" --set cluster-preferred-endpoint-type=hostname "$@"
+fi
+
+exec clusterboot run --primaries "${CLUSTERBOOT_PRIMARIES:-3}" --replicas "${CLUSTERBOOT_REPLICAS:-1}" \
+    --port "${CLUSTERBOOT_FIRST_PORT:-7001}" --set 'bind=* -::*' --set protected-mode=no "$@" -- sh -c '
+        trap "exit 0" TERM INT
+        ln -s "${CLUSTERBOOT_TOPOLOGY%/*}" /tmp/cluster
+        echo "Ready: $CLUSTERBOOT_NODES" | sed "s/127.0.0.1/$0/g"
+        sleep 2147483647 &
+        wait
+    ' "$host"
