@@ -42,7 +42,7 @@ redis-py: $(VENV)/.redis-py $(VENV)/.servers
 		tests/wire tests/servers/up/test_ready.py tests/servers/all_commands/test_secrets.py
 
 clients: $(VENV)/.clients $(VENV)/.servers
-	$(PYTEST) --tb=short tests/libraries/checks.py
+	$(PYTEST) --tb=short tests/libraries/checks.py tests/libraries/example.py
 
 # On Docker, or else on podman.
 containers: $(VENV)/.containers $(VENV)/.servers

@@ -3,7 +3,7 @@
 import pytest
 from basket import Baskets
 
-from clusterboot.pytest_plugin import RedisCluster
+from clusterboot import RedisCluster
 
 
 @pytest.fixture
@@ -26,4 +26,4 @@ def test_every_test_begins_with_empty_baskets(baskets: Baskets) -> None:
 def test_customers_are_spread_over_the_whole_cluster(redis_cluster: RedisCluster) -> None:
     client = redis_cluster.client()
     nodes = {client.get_node_from_key(f"basket:{{customer-{number}}}").name for number in range(100)}
-    assert len(nodes) == len(redis_cluster.nodes) == 3
+    assert len(nodes) == len(client.get_primaries()) == 3

@@ -18,7 +18,7 @@ TEXTS = {
     for place in _READ
     for file in ROOT.glob(place)
     # Skip the environment and caches that running the example leaves behind.
-    if file.is_file() and not re.search(r"/(\.|__pycache__)", str(file.relative_to(ROOT)))
+    if file.is_file() and not re.search(r"/(\.|__pycache__|node_modules)", str(file.relative_to(ROOT)))
 }
 _MESSAGES = PAGES["troubleshooting"]
 # Short entries are rows of a table: code, message, next step. The others have a heading.

@@ -109,7 +109,7 @@ def try_install(command: str, repository: Path, place: str, folder: Path) -> Non
     assert "nothing is listening at" in run("clusterboot explain connection-refused", folder, **env)
     assert FORMED.search(run(FORM, folder, **env))
     if place != ".":
-        assert "3 passed" in run("pytest -W error", cwd, **env)
+        assert "6 passed" in run("pytest -W error", cwd, **env)
 
 
 @pytest.mark.parametrize("ending", ["whl", "tar.gz"])
