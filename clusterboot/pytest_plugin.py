@@ -109,7 +109,9 @@ def clean_redis_cluster(redis_cluster: RedisCluster, request: pytest.FixtureRequ
     try:
         clean(redis_cluster)
     except ClusterbootError as error:
-        raise pytest.fail.Exception(f"an earlier test broke the cluster: {error}", pytrace=False) from None
+        raise pytest.fail.Exception(
+            f"the cluster cannot be cleaned for this test: {error}", pytrace=False
+        ) from None
     return redis_cluster
 
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, TypeVar
 
 from clusterboot.api.results import hints_for
 from clusterboot.base.deadline import Deadline
@@ -20,7 +20,9 @@ if TYPE_CHECKING:
     from redis.connection import ConnectionPool
 
     from clusterboot.topology import Credential, Tls, Topology
+    from clusterboot.wire.ask import Asker
 
+T = TypeVar("T")
 Key = str | bytes
 
 
@@ -51,20 +53,28 @@ class RedisCluster:
 
     def client(self, **options: Any) -> Client:
         """Return a new redis-py client with these options; it is closed along with the cluster."""
-        client = self._connect(options)
+        from redis import cluster
+
+        username, password = self._credentials[self._topology.names[0]]
+        merged = {**({"username": username, "password": password} if password else {}), **options}
+        running = self._running_names()
+        nodes = [node for node in self._topology.nodes if node.name in running] or self._topology.nodes
+        if tls := self._topology.tls:
+            merged = {**self._tls_options(tls, nodes[0].address, options), **merged}
+        node_class: Any = cluster.ClusterNode  # redis-py leaves it untyped
+        client = cluster.RedisCluster(
+            startup_nodes=[node_class(node.host, node.port) for node in nodes], **merged
+        )
         self._clients.callback(client.close)
         return client
 
     def flush(self) -> None:
         """Delete all keys, including those on replicas."""
-        # Use a new client, because a test may have caused a failover.
-        with self._connect({}) as client:
-            for node in client.get_primaries():
-                # Use a single connection, because WAIT covers only the writes made on its own connection.
-                with client.get_redis_connection(node).client() as primary:
-                    primary.flushall()
-                    replicas = primary.info("replication")["connected_slaves"]
-                    primary.wait(replicas, 5000)
+        from clusterboot.operations.flush import flush
+
+        names = self._running_names()
+        with hints_for(self.topology):
+            self._run(lambda fleet, _: flush(fleet, names))
 
     def close(self) -> None:
         """Close every client."""
@@ -122,7 +132,6 @@ class RedisCluster:
 
     def _apply(self, verb: str, subject: object, to: str | None = None) -> str:
         """Apply a fault, and return the address of the node that it was about."""
-        from clusterboot.api.blocking import run_blocking
         from clusterboot.local.own_servers import own_servers
         from clusterboot.operations.fault import Fault, apply_fault
 
@@ -135,24 +144,15 @@ class RedisCluster:
             text = subject.decode(errors="surrogateescape") if isinstance(subject, bytes) else subject
             if not isinstance(text, str) or not isinstance(to, str | None):
                 raise usage_error("a key or a node must be a string.", "for a node, use an entry of .nodes")
-            deadline = Deadline(ConnectOptions().time_limit(self._topology))
-            access = Access(self._topology, self._credentials, deadline)
-            apply = partial(apply_fault, Fault(verb, text, to), self.topology, *access[:2], deadline=deadline)
-            return run_blocking(access.with_fleet(apply, on_exchange=None)).address or ""
+            cluster = self.topology, self._topology, self._credentials
+            return self._run(partial(apply_fault, Fault(verb, text, to), *cluster)).address or ""
 
-    def _connect(self, options: Mapping[str, Any]) -> Client:
-        from redis import cluster
+    def _run(self, work: Callable[[Asker, Deadline], Awaitable[T]]) -> T:
+        from clusterboot.api.blocking import run_blocking
 
-        username, password = self._credentials[self._topology.names[0]]
-        merged = {**({"username": username, "password": password} if password else {}), **options}
-        node_class: Any = cluster.ClusterNode  # redis-py leaves it untyped
-        running = self._running_names()
-        nodes = [node for node in self._topology.nodes if node.name in running] or self._topology.nodes
-        if tls := self._topology.tls:
-            merged = {**self._tls_options(tls, nodes[0].address, options), **merged}
-        return cluster.RedisCluster(
-            startup_nodes=[node_class(node.host, node.port) for node in nodes], **merged
-        )
+        deadline = Deadline(ConnectOptions().time_limit(self._topology))
+        access = Access(self._topology, self._credentials, deadline)
+        return run_blocking(access.with_fleet(lambda fleet: work(fleet, deadline), on_exchange=None))
 
     def _running_names(self) -> list[str]:
         """Return the nodes that are not known to be down. A new client would hang on a paused node."""

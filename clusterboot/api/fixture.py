@@ -76,7 +76,7 @@ def clean(cluster: RedisCluster) -> None:
             cluster.heal()
     except ClusterbootError:
         # A test may have filled the memory, which only the flush can heal.
-        with suppress(Exception):
+        with suppress(ClusterbootError):
             cluster.flush()
         cluster.heal()
     cluster.flush()

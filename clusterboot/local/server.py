@@ -6,7 +6,6 @@ The queries use plain sockets, because importing a client library takes longer t
 from __future__ import annotations
 
 import errno
-import json
 import os
 import re
 import socket
@@ -20,7 +19,7 @@ from clusterboot.base.passwords import mask_password, may_be_secret
 from clusterboot.base.wording import os_error_text
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems
 from clusterboot.local.binary import Binary
-from clusterboot.local.settings import Setting, merge_settings
+from clusterboot.local.settings import Setting, merge_settings, unquote
 
 CONFIG = "server.conf"
 LOG = "log"
@@ -265,12 +264,8 @@ def _with_tls(connection: socket.socket, config: Mapping[str, str]) -> socket.so
     )
     if cert and key:
         with suppress(OSError, ValueError):  # it is needed only with tls-auth-clients yes
-            context.load_cert_chain(_unquote(cert), _unquote(key), _unquote(passphrase or ""))
+            context.load_cert_chain(unquote(cert), unquote(key), unquote(passphrase or ""))
     return context.wrap_socket(connection)
-
-
-def _unquote(value: str) -> str:
-    return str(json.loads(value)) if value.startswith('"') else value.strip("'")
 
 
 def read_reply(connection: socket.socket) -> str:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import os
+import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path
 
@@ -42,5 +42,10 @@ def with_module_paths(settings: Iterable[Setting], directories: Sequence[Path]) 
 
 
 def quote_path(path: Path) -> str:
-    """Return a path as one argument in a config file. Servers read the escapes that JSON writes for it."""
-    return json.dumps(str(path.absolute()), ensure_ascii=False)
+    """Return a path as one argument in a config file."""
+    return '"' + str(path.absolute()).replace("\\", "\\\\").replace('"', '\\"') + '"'
+
+
+def unquote(value: str) -> str:
+    """Return the argument in a setting's value; the reverse of `quote_path`."""
+    return re.sub(r"\\(.)", r"\1", value[1:-1]) if value.startswith('"') else value.strip("'")

@@ -246,6 +246,8 @@ def test_bad_input_changes_nothing(start):
     ):
         with pytest.raises(clusterboot.Refused, match="is stopped"):
             fault()
+    with pytest.raises(clusterboot.NodeFailed, match="were not deleted"):
+        cluster.flush()
     assert run("up", "--spawn", cluster.topology, "-o", "json", exit=2).codes() == ["spawn-unsupported"]
     with socket.create_server(("127.0.0.1", int(first.rpartition(":")[2]))):
         for fault in (cluster.heal, lambda: cluster.restart(first)):
