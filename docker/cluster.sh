@@ -5,6 +5,10 @@ rm -f /tmp/cluster
 
 # The nodes reach each other on loopback. Only clients are sent to the announced host.
 host=${CLUSTERBOOT_ANNOUNCE_HOST:-127.0.0.1}
+case $host in *[!A-Za-z0-9.-]*)
+    echo "error: CLUSTERBOOT_ANNOUNCE_HOST may have only letters, digits, hyphens and dots." >&2
+    exit 125
+esac
 if [ "$host" != 127.0.0.1 ]; then
     set -- --set "cluster-announce-hostname=$host" --set cluster-preferred-endpoint-type=hostname "$@"
 fi

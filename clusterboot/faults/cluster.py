@@ -49,7 +49,7 @@ class LocalCluster:
     def find_server(self, word: str) -> OwnServer:
         """Return the server with this name or address. Raises UsageError if there is none."""
         for node in self.topology.nodes:
-            if word in (node.name, node.address, str(self.servers[node.name].server.endpoint)):
+            if word in (node.name, node.address, *self.servers[node.name].addresses):
                 return self.servers[node.name]
         hint = f"use one of its nodes: {join_few(self.topology.names)}"
         raise usage_error(f"this cluster has no node {mask_node(word)}.", hint)

@@ -106,7 +106,7 @@ async def _save_keys(cluster: LocalCluster, server: OwnServer) -> Problem | None
     if server.saved_offset is not None or has_copy or not view.key_count or server.server.keeps_data:
         return None
     hint = f"free up space in {server.directory}, or allow SAVE; to lose the keys, kill the process yourself"
-    return unsaved_problem(name, "that failed, and no replica has them, so it was not killed", hint)
+    return unsaved_problem(name, "saving failed and no replica has them, so it was not killed", hint)
 
 
 async def _unpause(cluster: LocalCluster, names: Collection[str]) -> None:
@@ -154,19 +154,26 @@ async def revive(
     cluster: LocalCluster, *, paused: Sequence[OwnServer] = (), stopped: Sequence[OwnServer] = ()
 ) -> None:
     """Resume the `paused` servers and start the `stopped` ones, and return once all have rejoined."""
-    async with cluster.quick_syncs() as include_new_servers:
-        if paused:
-            stopped = [*stopped, *await _resume(cluster, paused)]
-            await include_new_servers()
-        # An unsaved primary comes last, because the replica that has its keys may be among the others.
-        lines = {server.name: cluster.saved_line(server.name) for server in stopped}
-        last = [server for server in stopped if server.saved_offset is None and _serves(lines[server.name])]
-        for servers in ([server for server in stopped if server not in last], last):
-            if servers:
-                await _start(cluster, servers, include_new_servers)
-        await cluster.settle_for_clients()
+    try:
+        async with cluster.quick_syncs() as include_new_servers:
+            if paused:
+                stopped = [*stopped, *await _resume(cluster, paused)]
+                await include_new_servers()
+            # An unsaved primary comes last, because the replica that has its keys may be among the others.
+            unsaved = (server for server in stopped if server.saved_offset is None)
+            last = [server for server in unsaved if _serves(cluster.saved_line(server.name))]
+            for servers in ([server for server in stopped if server not in last], last):
+                if servers:
+                    await _start(cluster, servers, include_new_servers)
+            await cluster.settle_for_clients()
+    finally:
+        # Only now, because a server may answer and then exit, for example on a full disk.
+        for server in stopped:
+            if server.state == "running":
+                server.note_saved(None)
     for server in (*paused, *stopped):
-        server.discard_old_keys()
+        if server.state == "running":
+            server.discard_old_keys()
 
 
 def _serves(line: Peer | None) -> bool:

@@ -34,6 +34,7 @@ from clusterboot.local.server import (
     prepare_restart,
     read_config,
 )
+from clusterboot.local.settings import unquote
 from clusterboot.topology import Credential, Node, Topology
 
 State = Literal["running", "paused", "stopped"]
@@ -71,6 +72,13 @@ class OwnServer(ABC):
         return Server(
             node.name, node.host, node.port, self.directory, node.bus_port, (*settings,), self._password, tls
         )
+
+    @property
+    def addresses(self) -> set[str]:
+        """The addresses under which clients may know it."""
+        settings, port = dict(self.server.settings), self._node.port
+        announced = (settings.get(f"cluster-announce-{what}", "") for what in ("ip", "hostname"))
+        return {str(Endpoint(unquote(host), port)) for host in (self._node.host, *announced) if host}
 
     @property
     def state(self) -> State:
@@ -148,11 +156,8 @@ class OwnServer(ABC):
         """Return whether the server from `start` has yet to answer. Raises NodeFailed if it has exited."""
         if (status := self._exit_status()) is not None:
             problem = launch.exited_problem(self.server, status, self._log_offset)
-            raise NodeFailed(problem.with_hint(f"fix the cause in {self.directory / LOG}, then retry"))
-        if self.state == "stopped" or not is_answering(self.server):
-            return True
-        self.note_saved(None)
-        return False
+            raise NodeFailed(problem.with_hint(f"fix that, then retry; its log is {self.directory / LOG}"))
+        return self.state == "stopped" or not is_answering(self.server)
 
 
 class _GuardedServer(OwnServer):

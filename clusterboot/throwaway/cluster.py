@@ -19,6 +19,7 @@ from __future__ import annotations
 import os
 import random
 from collections.abc import Collection, Iterable, Sequence
+from contextlib import ExitStack
 from dataclasses import KW_ONLY, dataclass, field
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -26,8 +27,8 @@ from typing import TYPE_CHECKING
 from clusterboot.base.addresses import BUS_OFFSET
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.passwords import LOGIN_SETTINGS, mask_password
-from clusterboot.base.wording import count_of
-from clusterboot.errors import Kind, NodeFailed, Problem, error_from, raise_problems, usage_error
+from clusterboot.base.wording import count_of, os_error_text
+from clusterboot.errors import Kind, NodeFailed, Problem, UsageError, error_from, raise_problems, usage_error
 from clusterboot.local.certificates import Certificates, create_certificates
 from clusterboot.local.guardian_client import GuardianClient
 from clusterboot.local.launch import exited_problem, read_log, wait_for_servers, with_unprotected_bus
@@ -166,21 +167,28 @@ class ThrowawayCluster:
         self._deadline = Deadline()
         self.password = os.urandom(16).hex() if self.auth else None
         ports = self._choose_ports()
-        self.guardian = GuardianClient(self.binary.path, runs_command=self.runs_command)
         try:
-            self._servers = [*map(self._new_server, ports)]
-            check_supported(self.binary, self._servers)
-            if self.first_port is not None:
-                check_ports(self._servers)
-            if self.tls:
-                hosts = [value for name, value in self.settings if name in _ANNOUNCE_SETTINGS and value]
-                create_certificates(self._certificates, hosts, self.guardian.directory)
-            for index, server in enumerate(self._servers):
-                self._start(index, server)
-        except BaseException:
-            self.guardian.close()
-            raise
+            self.guardian = GuardianClient(self.binary.path, runs_command=self.runs_command)
+            with ExitStack() as on_error:
+                on_error.callback(self.guardian.close)
+                self._start_servers(ports)
+                on_error.pop_all()
+        except OSError as error:
+            message = f"the servers' directory cannot be used: {os_error_text(error)}."
+            hint = "set TMPDIR to a writable directory that has free space"
+            raise UsageError.of("state-folder", message, hint=hint) from None
         return self
+
+    def _start_servers(self, ports: Sequence[int]) -> None:
+        self._servers = [*map(self._new_server, ports)]
+        check_supported(self.binary, self._servers)
+        if self.first_port is not None:
+            check_ports(self._servers)
+        if self.tls:
+            hosts = [value for name, value in self.settings if name in _ANNOUNCE_SETTINGS and value]
+            create_certificates(self._certificates, hosts, self.guardian.directory)
+        for index, server in enumerate(self._servers):
+            self._start(index, server)
 
     def __exit__(self, *exc: object) -> None:
         self.guardian.close()

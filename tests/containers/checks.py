@@ -154,7 +154,7 @@ def test_one_container_is_a_cluster_for_clients_on_the_host(variables, host, fir
                 assert client.config_get("maxmemory") == {"maxmemory": str(64 << 20)}
                 assert all(client.set(f"key-{number}", number) for number in range(100))
                 killed = run(ENGINE, "exec", container, "clusterboot", "fault", "primary-of", "key-1").strip()
-                for fault in (["kill", killed], ["heal"], ["move", "key-2"]):
+                for fault in (["kill", killed.replace("127.0.0.1", host)], ["heal"], ["move", "key-2"]):
                     run(ENGINE, "exec", container, "clusterboot", "fault", *fault)
                 assert [client.get(f"key-{number}") for number in range(100)] == [*map(str, range(100))]
             # After the timeout, the engine would kill it, and the status would be 137.

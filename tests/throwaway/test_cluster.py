@@ -140,3 +140,10 @@ def test_settings_override_those_of_the_file() -> None:
 def test_unusable_settings_are_refused(given: str) -> None:
     with pytest.raises(UsageError):
         cluster.server_settings((), cluster.parse_settings([given]))
+
+
+def test_without_a_temporary_directory_the_error_says_what_to_set(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("tempfile.tempdir", "/nonexistent")
+    with pytest.raises(UsageError, match="directory cannot be used") as raised:
+        ThrowawayCluster(cluster.new_topology(1, 0), Binary("/bin/true")).__enter__()
+    assert "TMPDIR" in raised.value.problems[0].advice
