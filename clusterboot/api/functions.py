@@ -41,7 +41,7 @@ def up(
     from clusterboot.commands.shell import Shell
     from clusterboot.commands.up import check_rebalance, connect_and_run, new_request
 
-    with hints_for(file := Path(topology)):
+    with hints_for(file := _as_file(topology)):
         options = _connect_options(wait, timeout)
         access = load_access(
             file, options, check=partial(check_rebalance, ()) if rebalance else lambda _: None
@@ -59,16 +59,25 @@ def status(
     Changes nothing. Raises ClusterbootError only if the file, a password or a certificate is unusable.
     """
     from clusterboot.api.blocking import run_blocking
+    from clusterboot.commands.status import with_local_facts
     from clusterboot.disk.records import lowered_settings
     from clusterboot.operations.status import status as read_status
 
-    with hints_for(file := Path(topology)):
+    with hints_for(file := _as_file(topology)):
         access = load_access(file, _connect_options(wait, timeout))
         look = partial(read_status, access.topology, seconds=access.deadline.remaining(), wait=wait)
         look = partial(look, recorded=lowered_settings(access.topology), timed=True, for_clients=True)
-        result = run_blocking(access.with_fleet(look, on_exchange=None))
-        result = result._replace(warnings=(*result.warnings, *access.warnings))
+        result = with_local_facts(run_blocking(access.with_fleet(look, on_exchange=None)), access)
         return from_document(StatusResult, render.json.status(result))
+
+
+def _as_file(topology: object) -> Path:
+    with hints_for(None):
+        if not isinstance(topology, str | os.PathLike):
+            raise usage_error(
+                "topology must be the path of a file.", "for a test cluster, pass its .topology"
+            )
+    return Path(topology)
 
 
 def _connect_options(wait: object, timeout: object) -> ConnectOptions:
@@ -99,6 +108,9 @@ def throwaway_cluster(
         for name, number in numbers.items():
             if type(number) is not int:
                 raise usage_error(f"{name} must be a whole number.", "pass an int")
+        if tls not in (True, False) or auth not in (True, False):
+            hint = "pass True; the password and the certificates are then in .environment"
+            raise usage_error("tls and auth must be True or False.", hint)
         lines = [*_setting_lines({} if settings is None else settings)]
     binary = None if server is None else os.fspath(server)
     return start_cluster(

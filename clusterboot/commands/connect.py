@@ -12,9 +12,10 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
+from clusterboot.base.command_lines import HEAL
 from clusterboot.base.deadline import Deadline
 from clusterboot.commands.process import set_output_timeout
-from clusterboot.errors import Problem, usage_error
+from clusterboot.errors import Exit, Problem, usage_error
 from clusterboot.render import words
 
 if TYPE_CHECKING:
@@ -75,7 +76,10 @@ def default_file(hint: str = "name a topology file; 'clusterboot init' writes on
     """Return the default topology file. Raises UsageError with `hint` if it does not exist."""
     if not DEFAULT_FILE.exists():
         message = f"no topology file was given, and there is no {DEFAULT_FILE} in this directory."
-        raise usage_error(message, hint)
+        in_run = "CLUSTERBOOT_TOPOLOGY" in os.environ
+        raise usage_error(
+            message, "for the cluster of 'run', add \"$CLUSTERBOOT_TOPOLOGY\"" if in_run else hint
+        )
     return DEFAULT_FILE
 
 
@@ -107,6 +111,20 @@ class Access(NamedTuple):
     credentials: Mapping[str, Credential]
     deadline: Deadline
     warnings: tuple[Problem, ...] = ()
+    file: Path | None = None
+
+    @property
+    def needs_healing(self) -> bool:
+        """Whether this is a test cluster with a server that only `fault heal` should bring back."""
+        from clusterboot.local.own_servers import needs_healing
+
+        return self.file is not None and needs_healing(self.file, self.topology, self.credentials)
+
+    def with_heal_advice(self, problems: tuple[Problem, ...]) -> tuple[Problem, ...]:
+        """Return `problems`. If a fault has caused them, their only advice is to heal the cluster."""
+        if not any(problem.exit is Exit.NODE for problem in problems) or not self.needs_healing:
+            return problems
+        return tuple(problem.with_hint(f"run '{HEAL}'", commands=(HEAL,)) for problem in problems)
 
     def credential(self, node: Node) -> Credential:
         """Return a node's credential. A node known only by its ID gets the most common one."""
@@ -145,7 +163,7 @@ def load_access(
     check(topology)
     typed = _prompt_password(options, deadline, "set password_env or password_file in the topology")
     credentials = read_passwords(topology, typed, deadline.remaining)
-    return Access(topology, credentials, deadline, security_warnings(topology, file))
+    return Access(topology, credentials, deadline, security_warnings(topology, file), file)
 
 
 def limit_only_stalls(deadline: Deadline) -> None:

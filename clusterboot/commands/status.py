@@ -123,7 +123,13 @@ class _Poller:
 
     async def _look(self, fleet: Fleet, seconds: float, **waiting: Any) -> StatusResult:
         result = await self._read(self._access.topology, fleet, seconds, **waiting)
-        return result._replace(warnings=(*result.warnings, *self._access.warnings))
+        return with_local_facts(result, self._access)
+
+
+def with_local_facts(result: StatusResult, access: Access) -> StatusResult:
+    """Return the result with what only this machine knows: exposed passwords, and faults."""
+    verdict = result.verdict._replace(reasons=access.with_heal_advice(result.verdict.reasons))
+    return result._replace(verdict=verdict, warnings=(*result.warnings, *access.warnings))
 
 
 def _print_json_line(result: StatusResult) -> None:

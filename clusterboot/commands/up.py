@@ -105,7 +105,7 @@ def _start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
     """Start a server for each loopback node that lacks one, and print how many were started."""
     from clusterboot.local.clusters import spawn
 
-    topology, credentials, deadline, _ = access
+    topology, credentials, deadline, *_ = access
     if not any(is_loopback(node.host) for node in topology.nodes):
         message = "no node in this topology has a loopback address, so there is nothing to spawn."
         raise usage_error(message, "omit --spawn and start the servers yourself")
@@ -124,6 +124,13 @@ def _start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
             if problems := list(replacement_refusals(endpoints, look.views, restarted)):
                 raise Refused(*problems)
 
+    if access.needs_healing:
+        from clusterboot.operations.fault import Fault, apply_fault
+
+        heal = partial(apply_fault, Fault("heal"), file, topology, credentials, deadline=deadline)
+        healed = run_async(access.with_fleet(heal, on_exchange=shell.on_exchange))
+        shell.warn(healed.warnings)
+        shell.note("healed the cluster, because servers were down after a fault")
     passwords = {name: password for name, (_, password) in credentials.items() if password is not None}
     result = spawn(topology, file=file, timeout=deadline.remaining(), passwords=passwords, check=check)
     if result.certificates:
@@ -264,6 +271,9 @@ async def connect_and_run(
                     recorded = {}  # any node that still has no mark has rejected it
                 work = operation.dry_run if dry_run else operation.up
                 result = await work(request(fleet, report, helper=helper, recorded_settings=recorded))
+    except ClusterbootError as error:
+        error.problems = access.with_heal_advice(error.problems)
+        raise
     finally:
         # Stop the helper if the run never needed it, for example because the cluster was already Ready.
         helper.kill_if_unused()

@@ -27,6 +27,7 @@ from clusterboot.wire.ask import Asker, ask_all, now, poll_while
 POLL_SECONDS = 0.01
 # Seconds between two MEETs for one pair of nodes. A node sends it on its next tick, within 0.1 s.
 _MEET_SECONDS = 0.25
+_WORKING = "it was waiting for a node's reply"
 
 FindReason = Callable[[Views], str | None]
 OnAway = Callable[[Problem], Awaitable[None]]
@@ -41,7 +42,7 @@ class LocalCluster:
 
     def __init__(self, topology: Topology, fleet: Asker, servers: Mapping[str, OwnServer]) -> None:
         self.topology, self.fleet, self.servers = topology, fleet, servers
-        self.waiting_for = "a node does not answer"
+        self.waiting_for = _WORKING
         self.changed = False
         self.warnings: list[Problem] = []
         self._met_at: dict[tuple[str, str], float] = {}
@@ -87,7 +88,7 @@ class LocalCluster:
 
         async def keep_waiting() -> bool:
             reason = await find_reason()
-            self.waiting_for = reason or self.waiting_for
+            self.waiting_for = reason or _WORKING
             return reason is not None
 
         await poll_while(keep_waiting, pause=POLL_SECONDS)
@@ -113,6 +114,9 @@ class LocalCluster:
                 return next(iter(away.values())).message.removesuffix(".")
             if reason := find_reason(views):
                 await self._spread_news(shards.stale_lines(views))
+                for name, command in shards.corrections(views):
+                    with suppress(NodeFailed):  # the next look shows whether it has worked
+                        await self.fleet.ask(name, command)
             return reason
 
         await self.wait(check)

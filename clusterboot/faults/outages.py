@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import signal
-from collections.abc import Awaitable, Callable, Collection, Sequence
-from contextlib import suppress
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from functools import partial
 
 from clusterboot.base.causes import Cause
@@ -23,11 +23,11 @@ from clusterboot.faults.roles import PAUSE_WRITES, UNPAUSE, take_over
 from clusterboot.local.own_servers import OwnServer
 from clusterboot.local.server import is_listening, unsaved_problem
 from clusterboot.moves.slot_owners import wait_for_replicas
-from clusterboot.nodes.views import Peer, Views, to_int
+from clusterboot.nodes.views import Views, to_int
 from clusterboot.wire.ask import ask_all, ask_or_raise, poll_while
 from clusterboot.wire.replies import Reply
 
-# Max seconds for a server to answer, and for its replicas to catch up.
+# Max seconds for a server to answer before it counts as stuck.
 _ANSWER_SECONDS = 2.0
 _SAVE_SECONDS = 30.0
 
@@ -68,7 +68,7 @@ async def _stop(cluster: LocalCluster, server: OwnServer, signum: int) -> None:
         if server.state == "running":
             server.note_saved(None)
             loss = None
-            with suppress(NodeFailed, TimeoutError):  # a stuck server is stopped anyway
+            with _unless_stuck():
                 loss = await _save_keys(cluster, server)
             if loss and signum == signal.SIGKILL:
                 raise NodeFailed(loss)
@@ -77,6 +77,18 @@ async def _stop(cluster: LocalCluster, server: OwnServer, signum: int) -> None:
         raise
     cluster.changed = True
     server.signal(signum)
+
+
+@contextmanager
+def _unless_stuck() -> Iterator[None]:
+    """Skip the rest of the block if a server is busy or silent, so that a stuck server can be stopped."""
+    try:
+        yield
+    except TimeoutError:
+        pass
+    except NodeFailed as error:
+        if any(problem.cause not in Cause.MAY_CLEAR for problem in error.problems):
+            raise
 
 
 async def _save_keys(cluster: LocalCluster, server: OwnServer) -> Problem | None:
@@ -89,10 +101,10 @@ async def _save_keys(cluster: LocalCluster, server: OwnServer) -> Problem | None
     with suppress(NodeFailed, TimeoutError):
         async with asyncio.timeout(_ANSWER_SECONDS):
             views = (await cluster.look()).views
-            if not view.me.is_replica:
-                await wait_for_replicas(fleet, view, views)
-            synced = (other.me.primary_id for other in views.values() if other.in_sync)
-            has_copy = view.me.primary_id in views.name_by_id or view.id in synced
+        if not view.me.is_replica:
+            await wait_for_replicas(fleet, view, views)
+        synced = (other.me.primary_id for other in views.values() if other.in_sync)
+        has_copy = view.me.primary_id in views.name_by_id or view.id in synced
     reply: Reply = None
 
     async def is_busy() -> bool:
@@ -117,6 +129,8 @@ async def resume(cluster: LocalCluster, server: OwnServer) -> None:
     """Let a paused server continue, and return once it has rejoined."""
     if server.state == "stopped":
         raise impossible(f"{server.name} is stopped, so it cannot be resumed.", "restart it instead")
+    if server.saved_offset is not None:
+        _check_shard(cluster, server, (await cluster.look()).views)
     await revive(cluster, paused=[server])
 
 
@@ -144,7 +158,7 @@ def _check_shard(cluster: LocalCluster, server: OwnServer, views: Views) -> None
             message = f"{server.name} stopped without saving, and its replica {name}, which is "
             raise impossible(f"{message}{other.state}, would lose its keys by copying it.")
         # Without a running node to tell it of its successor, it would serve its old keys.
-        if line.slots & own.slots and line.epoch > own.epoch and not shards.knows_claim(views, line):
+        if shards.replaces(line, own) and not shards.knows_claim(views, line):
             raise impossible(
                 f"{server.name} has older keys than {name}, which replaced it and is {other.state}."
             )
@@ -159,12 +173,10 @@ async def revive(
             if paused:
                 stopped = [*stopped, *await _resume(cluster, paused)]
                 await include_new_servers()
-            # An unsaved primary comes last, because the replica that has its keys may be among the others.
-            unsaved = (server for server in stopped if server.saved_offset is None)
-            last = [server for server in unsaved if _serves(cluster.saved_line(server.name))]
-            for servers in ([server for server in stopped if server not in last], last):
-                if servers:
-                    await _start(cluster, servers, include_new_servers)
+            lines = {server.name: cluster.saved_line(server.name) for server in stopped}
+            unsaved = {server.name for server in stopped if server.saved_offset is None}
+            for names in shards.start_order(lines, unsaved):
+                await _start(cluster, [cluster.servers[name] for name in names], include_new_servers)
             await cluster.settle_for_clients()
     finally:
         # Only now, because a server may answer and then exit, for example on a full disk.
@@ -176,16 +188,16 @@ async def revive(
             server.discard_old_keys()
 
 
-def _serves(line: Peer | None) -> bool:
-    return line is not None and bool(line.slots)
-
-
 async def _resume(cluster: LocalCluster, servers: Sequence[OwnServer]) -> list[OwnServer]:
-    """Resume servers. Return those that hung and were killed, and have to be started.
+    """Resume servers. Return those that had to be killed instead, and must be started.
 
+    An outdated replica could be elected if it resumed, but a restarted one cannot until it has synced. And
     Redis 8.10 can loop forever on the bus messages that queued up while another shard failed over twice.
     """
-    hung: list[OwnServer] = []
+    views = (await cluster.look()).views
+    killed = [server for server in servers if _is_outdated(cluster, server, views)]
+    for server in killed:
+        await kill(cluster, server)
 
     async def kill_if_hung(problem: Problem) -> None:
         # Its writes are still paused, so its saved keys are current.
@@ -193,20 +205,36 @@ async def _resume(cluster: LocalCluster, servers: Sequence[OwnServer]) -> list[O
         if problem.cause is Cause.SILENT and server in servers and server.saved_offset is not None:
             server.signal(signal.SIGKILL)
             await _wait_for_exit(cluster, server)
-            hung.append(server)
+            killed.append(server)
 
-    for server in servers:
-        cluster.changed |= server.state == "paused"
-        server.signal(signal.SIGCONT)
+    lines = {server.name: cluster.saved_line(server.name) for server in servers if server not in killed}
     try:
-        # A primary that has been replaced must learn of that before it takes the writes that have queued up.
-        await cluster.settle(shards.disagreement, on_away=kill_if_hung)
+        for names in shards.start_order(lines, ()):
+            for server in (cluster.servers[name] for name in names):
+                cluster.changed |= server.state == "paused"
+                server.signal(signal.SIGCONT)
+            # A replaced primary must learn of that before it takes the writes that have queued up.
+            await cluster.settle(shards.disagreement, on_away=kill_if_hung)
     finally:
-        running = [server for server in servers if server not in hung]
+        running = [server for server in servers if server.state == "running"]
         for server in running:
             server.note_saved(None)
         await _unpause(cluster, [server.name for server in running])
-    return hung
+    return killed
+
+
+def _is_outdated(cluster: LocalCluster, server: OwnServer, views: Views) -> bool:
+    """Return whether a paused server lacks writes that only a server that is down has."""
+    own, offset = cluster.saved_line(server.name), server.saved_offset
+    if own is None or offset is None or server.state != "paused":
+        return False
+    for name in cluster.names_in("paused", "stopped"):
+        line, saved = cluster.saved_line(name), cluster.servers[name].saved_offset
+        if line is None or saved is None or shards.was_replaced(views, line):
+            continue
+        if shards.replaces(line, own) or (line.id == own.primary_id and saved > offset):
+            return True
+    return False
 
 
 async def _start(
@@ -241,8 +269,9 @@ async def _replace(cluster: LocalCluster, server: OwnServer, views: Views) -> bo
         return False
     if replica := shards.successor(views, line.id, server.saved_offset, has_files=server.has_keys_on_disk):
         await take_over(cluster, replica)
-    if not server.has_keys_on_disk and not (replica and shards.has_followed(replica)):
-        outcome = f"its replica {replica.name} may have old ones" if replica else "no replica had them"
+    if not (server.has_all_keys_on_disk or (replica and shards.has_followed(replica))):
+        source = f"its replica {replica.name}" if replica else "its last snapshot" * server.has_keys_on_disk
+        outcome = f"{source} may have old values and deleted keys" if source else "no replica had them"
         message = f"{server.name} had stopped without saving its keys, and {outcome}."
         hint = "stop a server with the fault 'kill', which saves its keys first"
         cluster.warnings.append(warning("started-without-keys", message, server.name, hint=hint))

@@ -5,12 +5,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Container, Iterator, Mapping
+from itertools import product
 from typing import NamedTuple
 
 from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.nodes.borrowed import NO_FAILOVER
-from clusterboot.nodes.views import Peer, View, Views, to_int
+from clusterboot.nodes.views import Peer, View, Views, group_pairs, to_int
 
 
 class Stale(NamedTuple):
@@ -29,6 +30,21 @@ def stale_lines(views: Views) -> Iterator[Stale]:
                 same_epoch = line.is_replica or line.epoch == subject.me.epoch
                 if not (line.healthy and line.assignment == subject.me.assignment and same_epoch):
                     yield Stale(lister, subject)
+
+
+def corrections(views: Views) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """Yield a node's name and a command, for each thing that the node would never learn from gossip."""
+    owners = {view.id: view for view in views.primaries if view.me.slots}
+    for view in views.values():
+        # Redis ignores claims on a slot that it is importing, even those of the source's successor.
+        for (slot, _), owner in product(view.me.importing, owners.values()):
+            line = view.line_for(owner.id)
+            if slot in owner.me.slots and line and not line.is_replica and slot not in line.slots:
+                yield view.name, ("CLUSTER", "SETSLOT", str(slot), "NODE", owner.id)
+        # A replica may keep following its primary after that has become a replica itself.
+        followed = views.get(views.name_by_id.get(view.me.primary_id or "", ""))
+        if followed and (owner_id := followed.me.primary_id or "") in owners:
+            yield view.name, ("CLUSTER", "REPLICATE", owner_id)
 
 
 def disagreement(views: Views) -> str | None:
@@ -64,14 +80,36 @@ def unsettled_reason(views: Views) -> str | None:
     return None
 
 
+def replaces(line: Peer, primary: Peer) -> bool:
+    """Return whether a node has a later claim on a primary's slots."""
+    return bool(line.slots & primary.slots) and line.epoch > primary.epoch
+
+
 def was_replaced(views: Views, primary: Peer) -> bool:
     """Return whether a running node has taken over from a primary that is down."""
-    return any(view.me.slots & primary.slots and view.me.epoch > primary.epoch for view in views.primaries)
+    return any(replaces(view.me, primary) for view in views.primaries)
 
 
 def knows_claim(views: Views, primary: Peer) -> bool:
     """Return whether a running node knows the latest epoch of a primary that is down."""
     return any(line.id == primary.id and line.slots and line.epoch >= primary.epoch for line in views.lines)
+
+
+def start_order(lines: Mapping[str, Peer | None], unsaved: Container[str]) -> list[list[str]]:
+    """Return the groups in which servers come back, given their own last lines. Each settles before the next.
+
+    An `unsaved` primary comes last, because the replica that has its keys may be among the others. A former
+    primary comes after its successor. Otherwise it would tell Redis 8 to make that node a primary again, even
+    if it has been replaced too.
+    """
+
+    def rank(name: str) -> tuple[bool, int]:
+        if (own := lines[name]) is None or not own.slots:
+            return False, 0
+        return name in unsaved, sum(replaces(line, own) for line in lines.values() if line)
+
+    groups = group_pairs((rank(name), name) for name in lines)
+    return [groups[key] for key in sorted(groups)]
 
 
 def replicas_of(views: Views, primary_id: str) -> list[View]:

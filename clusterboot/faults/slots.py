@@ -72,7 +72,7 @@ async def _plan_move(cluster: LocalCluster, slot: int, to: str | None) -> tuple[
         hint = "start the cluster with at least two primaries"
         raise impossible(f"slot {slot} cannot move, because {source.name} is the only primary.", hint)
     if len(source.me.slots) == 1:
-        raise impossible(f"slot {slot} is the last slot of {source.name}.", "move a key of another primary")
+        raise impossible(f"slot {slot} is the last slot of {source.name}.", "move another slot to it first")
     # By default, prefer a primary with slots, because the replicas of one without cannot take over.
     targets = importing or sorted(others, key=lambda view: not view.me.slots)
     if target := next((view for view in targets if wanted in (None, view.name)), None):

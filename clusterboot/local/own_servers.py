@@ -21,7 +21,7 @@ from clusterboot.base.addresses import Endpoint
 from clusterboot.base.command_lines import UP
 from clusterboot.base.wording import inflect, join_few, os_error_text
 from clusterboot.disk import records
-from clusterboot.errors import NodeFailed, Refused
+from clusterboot.errors import ClusterbootError, NodeFailed, Refused
 from clusterboot.local import guardian, launch, process, spawned
 from clusterboot.local.binary import Binary, find_server
 from clusterboot.local.guardian_client import throwaway_directory
@@ -115,10 +115,14 @@ class OwnServer(ABC):
                 (self.directory / SAVED_OFFSET).write_text(str(offset))
 
     @property
+    def has_all_keys_on_disk(self) -> bool:
+        """Whether a fault has saved its keys, or it has an AOF."""
+        return self.saved_offset is not None or dict(self.server.settings).get("appendonly") == "yes"
+
+    @property
     def has_keys_on_disk(self) -> bool:
-        """Whether it would start with the keys that a fault has saved, or with those in its own files."""
-        has_file = dict(self.server.settings).get("appendonly") == "yes" or self._rdb_file.exists()
-        return self.saved_offset is not None or (self._keeps_files and has_file)
+        """Whether it would start with keys, if only with those of its own last snapshot."""
+        return self.has_all_keys_on_disk or (self._keeps_files and self._rdb_file.exists())
 
     def discard_old_keys(self) -> None:
         """Delete an RDB file that nothing keeps current, because it would bring back deleted keys.
@@ -239,6 +243,14 @@ def own_servers(
     if foreign := [name for name in topology.names if name not in by_name]:
         raise _foreign_error(foreign)
     return by_name
+
+
+def needs_healing(file: Path, topology: Topology, credentials: Mapping[str, Credential]) -> bool:
+    """Return whether a fault has stopped or paused a server, or any server of a throwaway cluster is down."""
+    with suppress(ClusterbootError):
+        down = (s for s in own_servers(file, topology, credentials).values() if s.state != "running")
+        return any(server.saved_offset is not None or isinstance(server, _GuardedServer) for server in down)
+    return False
 
 
 def _foreign_error(names: Sequence[str]) -> Refused:

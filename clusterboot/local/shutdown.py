@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 
-from clusterboot.base.command_lines import STATUS, UP
+from clusterboot.base.command_lines import HEAL, STATUS, UP
 from clusterboot.errors import Exit, Problem, node_problem, raise_problems
 from clusterboot.local.server import PIDFILE, is_info_from, read_reply, send, unsaved_problem
 from clusterboot.local.spawned import SpawnedNode
@@ -20,6 +20,9 @@ _POLL_SECONDS = 0.01
 def stuck_problem(node: SpawnedNode, hint: str) -> Problem:
     """Return the problem for a spawned server that is running but does not answer."""
     message = f"{node.name} does not answer, but its spawned server is running (process {node.pid})."
+    hint = (
+        f"a fault has paused it: run '{HEAL}', then rerun the same command" if node.stopped_by_fault else hint
+    )
     return node_problem("server-stuck", message, node.name, hint=hint)
 
 

@@ -19,7 +19,7 @@ from clusterboot.disk import records
 from clusterboot.disk.topology_file import STDIN, read
 from clusterboot.errors import ClusterbootError, Problem, Refused, UsageError
 from clusterboot.local import process
-from clusterboot.local.server import LOG, PIDFILE, directory_name
+from clusterboot.local.server import LOG, PIDFILE, SAVED_OFFSET, directory_name
 from clusterboot.topology.model import Node
 
 _READ_SECONDS = 1.0  # timeout for reading the topology file that a record points to
@@ -63,6 +63,11 @@ class SpawnedNode(NamedTuple):
         """Whether this exact server is still running. Another process with the same PID does not count."""
         return self.process is not None and process.is_running(self.process)
 
+    @property
+    def stopped_by_fault(self) -> bool:
+        """Whether a fault has saved its keys, and then killed or paused it."""
+        return os.path.exists(self.directory / SAVED_OFFSET)  # noqa: PTH110 - never raises
+
 
 class SpawnedCluster(NamedTuple):
     """All servers that were spawned for one topology file.
@@ -81,7 +86,7 @@ class SpawnedCluster(NamedTuple):
     @property
     def in_use(self) -> bool:
         """Whether it is running or kept. If not, it is only directories left after a crash or a reboot."""
-        return self.data_kept or any(node.running for node in self.nodes)
+        return self.data_kept or any(node.running or node.stopped_by_fault for node in self.nodes)
 
     @property
     def log_pattern(self) -> str:

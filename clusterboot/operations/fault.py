@@ -134,7 +134,7 @@ def _explain_errors(cluster: LocalCluster, fault: Fault, deadline: Deadline) -> 
                 raise
             limit = duration(deadline.seconds)
             message = f"'{fault.verb}' did not finish within {limit}: {cluster.waiting_for}."
-            hint = "restart a node that is stuck, or see why the cluster is not Ready:"
+            hint = "allow more time with --timeout, or see what is wrong:"
             late = not_ready("out-of-time", message, hint=hint, commands=(STATUS,))
             raise OutOfTime(late, *getattr(error, "problems", ())) from None
         except OSError as error:

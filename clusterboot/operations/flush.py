@@ -29,4 +29,7 @@ async def flush(fleet: Asker, names: Iterable[str]) -> None:
     flushed, failed = await ask_all(names, flush_node)
     if missed := ALL_SLOTS - union(flushed.values()):
         message = f"the keys of {missed.phrase} were not deleted, because no running node owns them."
-        raise NodeFailed(*failed.values() or [node_problem("not-flushed", message, hint=f"run '{STATUS}'")])
+        raise NodeFailed(
+            *failed.values()
+            or [node_problem("not-flushed", message, hint=f"run '{STATUS}' for the next step")]
+        )

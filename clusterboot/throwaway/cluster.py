@@ -138,7 +138,9 @@ def server_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) -
             refuse(f"{name} is set by clusterboot, because {RESERVED_SETTINGS[name]}.")
         elif name in _AUTH_SETTINGS or (name == "user" and value.partition(" ")[0].strip("\"'") == "default"):
             what = "the user default" if name == "user" else name
-            hint = "remove this setting; for a password, use the auth option, or set 'user' to add a user"
+            hint = (
+                "remove it; the auth option sets a random password, and the setting 'user' adds other users"
+            )
             refuse(f"{what} cannot be set, because clusterboot and the replicas have to log in.", hint)
     raise_problems(problems)
     return settings

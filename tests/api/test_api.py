@@ -67,7 +67,8 @@ def test_importing_the_package_imports_nothing_else():
         ({"port": 55531}, "use a first port from 1 to 55530"),
         ({"settings": ["maxmemory=1gb"]}, "settings must be a mapping"),
         ({"settings": {"save": ["60 1", "10 5"]}}, "save cannot be repeated"),
-        ({"settings": {"requirepass": "canary"}}, "use the auth option"),
+        ({"settings": {"requirepass": "canary"}}, "the auth option sets a random password"),
+        ({"auth": "canary"}, "must be True or False"),
         ({"server": "./nothing"}, "does not exist"),
     ],
 )
@@ -97,6 +98,8 @@ def test_errors_have_the_problems_of_the_command_and_each_thread_names_its_own_f
     files[0].write_text("version: 1\nnodes: 7\n")
     with pytest.raises(clusterboot.TopologyError, match=re.escape(f"{files[0]}:2:8: ")):
         clusterboot.status(files[0])
+    with pytest.raises(clusterboot.UsageError, match="must be the path"):
+        clusterboot.up({"nodes": []})
     with pytest.raises(clusterboot.UsageError, match="timeout must be"):
         clusterboot.up(files[1], timeout="60")
 

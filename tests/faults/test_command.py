@@ -55,6 +55,11 @@ def test_spawned_servers_stay_on_record_through_every_fault(any_server, servers,
     [spawned] = run("ls", "-o", "json").json()["clusters"]
     assert spawned["running"] == 2
 
+    for node in "ab":
+        run("fault", "kill", node, file)
+    run("up", "--spawn", file)
+    assert call(f"127.0.0.1:{ports[1]}", "GET", "key") == "value"
+
     # The keys that 'down --keep-data' has saved are never taken for old ones.
     run("down", "--keep-data", file)
     assert "up " in run("fault", "heal", file, exit=3).err
@@ -72,3 +77,13 @@ def test_spawned_servers_stay_on_record_through_every_fault(any_server, servers,
     pids = [node["pid"] for node in clusterboot("ls", "-o", "json").json()["clusters"][0]["nodes"]]
     assert sorted(run("down", file, "-o", "json").json()["stopped"]) == ["a", "b"]
     assert not any(map(runs, pids))
+
+
+def test_a_kill_with_a_wrong_password_leaves_the_server_running(any_server, tmp_path):
+    node, file = f"127.0.0.1:{free_ports(1)[0]}", tmp_path / "topology.yaml"
+    servers = f"{{command: {binary(any_server)}}}"
+    file.write_text(f"version: 1\nnodes: [{node}]\nauth: {{password_env: PW}}\nservers: {servers}\n")
+    run("up", "--spawn", file, env={"PW": "right"})
+    refused = run("fault", "kill", node, file, "-o", "json", env={"PW": "wrong"}, exit=5)
+    assert (refused.codes(), refused.json()["changed"]) == (["wrong-password"], False)
+    assert call(node, "SET", "key", "value", password="right") == "OK"

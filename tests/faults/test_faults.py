@@ -2,6 +2,7 @@
 
 import itertools
 import os
+import re
 import signal
 import socket
 import threading
@@ -182,6 +183,37 @@ def test_a_replica_that_has_missed_writes_does_not_take_over(start):
     assert read(cluster).keys() == KEYS.keys() - {"key:1"}
 
 
+@pytest.mark.parametrize("verb", ["kill", "pause"])
+def test_a_paused_replica_that_has_missed_writes_is_not_elected(start, verb):
+    cluster = start(settings={"cluster-node-timeout": 1000})
+    client = fill(cluster)
+    primary, replica = shard(cluster, "key:1")
+    cluster.pause(replica.address)
+    client.delete("key:1")
+    getattr(cluster, verb)(primary.address)
+    cluster.resume(replica.address)
+    assert cluster.primary_of("key:1") == primary.address
+    wait_until(
+        lambda: re.search("master,fail[ ,]", call(replica.address, "CLUSTER", "NODES")), "it has failed"
+    )
+    cluster.heal()
+    assert read(cluster).keys() == KEYS.keys() - {"key:1"}
+
+
+@pytest.mark.parametrize("end", ["source", "target"])
+def test_heal_finishes_a_move_whose_source_or_target_the_nodes_have_replaced(start, end):
+    cluster = start(settings={"cluster-node-timeout": 1000})
+    fill(cluster)
+    keys = {cluster.primary_of(key): key for key in KEYS}
+    source = cluster.primary_of("key:1")
+    with cluster.migrating("key:1") as target:
+        victim = source if end == "source" else target
+        cluster.kill(victim)
+        assert cluster.primary_of(keys[victim]) != victim
+    cluster.heal()
+    assert read(cluster) == KEYS
+
+
 @pytest.mark.about("clusterboot")
 def test_without_replicas_a_kill_keeps_the_keys_and_a_crash_brings_no_old_ones_back(start):
     cluster = start(primaries=1, replicas=0)
@@ -248,13 +280,16 @@ def test_bad_input_changes_nothing(start):
             fault()
     with pytest.raises(clusterboot.NodeFailed, match="were not deleted"):
         cluster.flush()
-    assert run("up", "--spawn", cluster.topology, "-o", "json", exit=2).codes() == ["spawn-unsupported"]
+    heal = (f"clusterboot fault heal {cluster.topology}",)
+    assert {reason.commands for reason in clusterboot.status(cluster.topology).reasons} == {heal}
+    assert heal[0] in run("up", cluster.topology, exit=5).err
     with socket.create_server(("127.0.0.1", int(first.rpartition(":")[2]))):
         for fault in (cluster.heal, lambda: cluster.restart(first)):
             with pytest.raises(clusterboot.NodeFailed, match="is in use") as raised:
                 fault()
             assert [problem.code for problem in raised.value.problems] == ["port-in-use"]
-    cluster.heal()
+    run("up", "--spawn", cluster.topology)
+    assert run("ls", "-o", "json").json()["clusters"] == [], "the guardian has started it"
     assert clusterboot.status(cluster.topology).ready
 
 

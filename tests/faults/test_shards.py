@@ -4,6 +4,7 @@ from dataclasses import replace
 
 import pytest
 
+from clusterboot.base.slots import NO_SLOTS
 from clusterboot.faults import shards
 from tests.models.world import Server, World, slots
 
@@ -53,6 +54,32 @@ def test_the_replica_with_the_most_data_takes_over():
 def test_an_election_needs_a_majority_and_a_replica_that_was_in_sync(running, link, elected):
     world = cluster(info=link)
     assert shards.will_be_replaced(world.views(running), world["a"].id) is elected
+
+
+def test_a_former_primary_starts_after_its_successor_and_an_unsaved_primary_last():
+    world = cluster()
+    world.add(Server("new", port=7002, slots=world["a"].slots, epoch=9))
+    lines = {name: world.peer(name, name) for name in ("a", "b", "c", "r", "new")}
+    assert shards.start_order(lines, unsaved={"c", "r"}) == [["b", "r", "new"], ["a"], ["c"]]
+
+
+def test_nodes_are_told_what_gossip_would_never_tell_them():
+    world = cluster()
+    assert not [*shards.corrections(world.views())]
+    before = world.view("b")
+    importing = [
+        peer._replace(importing=((7, world["a"].id),)) if peer.myself else peer for peer in before.peers
+    ]
+    world["r"].primary, world["r"].slots = None, world["a"].slots
+    world["a"].primary, world["a"].slots = "r", NO_SLOTS
+    world.add(Server("s", port=7002, primary="a"))
+    world.join(*"abcrs")
+    lines = [world.peer("r", "b")._replace(slots=slots("0-6,8-5460")), *(p for p in importing if p.myself)]
+    views = world.views().with_views({"b": replace(before, peers=tuple(lines))})
+    assert [*shards.corrections(views)] == [
+        ("b", ("CLUSTER", "SETSLOT", "7", "NODE", world["r"].id)),
+        ("s", ("CLUSTER", "REPLICATE", world["r"].id)),
+    ]
 
 
 def test_a_cluster_has_settled_once_the_running_nodes_agree_and_are_in_sync():
