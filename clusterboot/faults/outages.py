@@ -20,7 +20,7 @@ from clusterboot.errors import NodeFailed, Problem, warning
 from clusterboot.faults import shards
 from clusterboot.faults.cluster import POLL_SECONDS, LocalCluster, impossible
 from clusterboot.faults.roles import PAUSE_WRITES, UNPAUSE, take_over
-from clusterboot.local.own_servers import OwnServer
+from clusterboot.local.own_servers import OwnServer, Saved
 from clusterboot.local.server import is_listening, unsaved_problem
 from clusterboot.moves.slot_owners import wait_for_replicas
 from clusterboot.nodes.views import Views, to_int
@@ -114,7 +114,8 @@ async def _save_keys(cluster: LocalCluster, server: OwnServer) -> Problem | None
 
     await poll_while(is_busy, _SAVE_SECONDS, POLL_SECONDS)
     if reply == "OK":
-        server.note_saved(to_int(view.info.get("master_repl_offset", "")))
+        history, offset = (view.info.get(field, "0") for field in ("master_replid", "master_repl_offset"))
+        server.note_saved(Saved(history, to_int(offset)))
     if server.saved_offset is not None or has_copy or not view.key_count or server.server.keeps_data:
         return None
     hint = f"free up space in {server.directory}, or allow SAVE; to lose the keys, kill the process yourself"
@@ -191,7 +192,7 @@ async def revive(
 async def _resume(cluster: LocalCluster, servers: Sequence[OwnServer]) -> list[OwnServer]:
     """Resume servers. Return those that had to be killed instead, and must be started.
 
-    An outdated replica could be elected if it resumed, but a restarted one cannot until it has synced. And
+    A restarted server gets only current news, and cannot be elected until it has synced. Besides,
     Redis 8.10 can loop forever on the bus messages that queued up while another shard failed over twice.
     """
     views = (await cluster.look()).views
@@ -224,15 +225,20 @@ async def _resume(cluster: LocalCluster, servers: Sequence[OwnServer]) -> list[O
 
 
 def _is_outdated(cluster: LocalCluster, server: OwnServer, views: Views) -> bool:
-    """Return whether a paused server lacks writes that only a server that is down has."""
-    own, offset = cluster.saved_line(server.name), server.saved_offset
-    if own is None or offset is None or server.state != "paused":
+    """Return whether a paused server has missed too much to resume safely."""
+    own, saved = cluster.saved_line(server.name), server.saved
+    if own is None or saved is None or server.state != "paused":
         return False
+    # After two failovers it would first follow the wrong node, which Redis 8 then takes for a primary.
+    successors = (view for view in views.primaries if shards.replaces(view.me, own))
+    if any(view.info.get("master_replid2") != saved.history for view in successors):
+        return True
+    # If it lacks writes that only a server that is down has, it must not serve clients or be elected.
     for name in cluster.names_in("paused", "stopped"):
-        line, saved = cluster.saved_line(name), cluster.servers[name].saved_offset
-        if line is None or saved is None or shards.was_replaced(views, line):
+        line, offset = cluster.saved_line(name), cluster.servers[name].saved_offset
+        if line is None or offset is None or shards.was_replaced(views, line):
             continue
-        if shards.replaces(line, own) or (line.id == own.primary_id and saved > offset):
+        if shards.replaces(line, own) or (line.id == own.primary_id and offset > saved.offset):
             return True
     return False
 

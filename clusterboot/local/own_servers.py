@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import cached_property
 from pathlib import Path
-from typing import Literal
+from typing import Literal, NamedTuple
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.command_lines import UP
@@ -42,6 +42,13 @@ State = Literal["running", "paused", "stopped"]
 _LOCK_FILE = "faults.lock"
 # Max seconds to wait for the guardian, or for `up --spawn` or `down` to release the record.
 _WAIT_SECONDS, _POLL_SECONDS = 5.0, 0.001
+
+
+class Saved(NamedTuple):
+    """The replication ID and offset at which a server saved its keys."""
+
+    history: str
+    offset: int
 
 
 class OwnServer(ABC):
@@ -101,18 +108,24 @@ class OwnServer(ABC):
         return ""
 
     @property
-    def saved_offset(self) -> int | None:
-        """Its replication offset, if a fault has saved its keys and it has taken no write since."""
+    def saved(self) -> Saved | None:
+        """Where its replication ended, if a fault has saved its keys and it has taken no write since."""
         with suppress(OSError, ValueError):
-            return int((self.directory / SAVED_OFFSET).read_text())
+            history, offset = (self.directory / SAVED_OFFSET).read_text().split()
+            return Saved(history, int(offset))
         return None
 
-    def note_saved(self, offset: int | None) -> None:
-        """Record that its RDB file has all its keys up to `offset`, or with None, that it no longer does."""
+    @property
+    def saved_offset(self) -> int | None:
+        """The offset in `saved`."""
+        return saved.offset if (saved := self.saved) else None
+
+    def note_saved(self, saved: Saved | None) -> None:
+        """Record that its RDB file has all its keys, or with None, that it no longer does."""
         (self.directory / SAVED_OFFSET).unlink(missing_ok=True)
-        if offset is not None:
+        if saved is not None:
             with suppress(OSError):  # on a full disk, it counts as not saved
-                (self.directory / SAVED_OFFSET).write_text(str(offset))
+                (self.directory / SAVED_OFFSET).write_text(f"{saved.history} {saved.offset}")
 
     @property
     def has_all_keys_on_disk(self) -> bool:

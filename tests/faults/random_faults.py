@@ -22,6 +22,8 @@ from tests.harness.servers import binary
 
 VERBS = ("failover", "move", "half-move", "kill", "restart", "pause", "resume")
 ROLES = ("primary", "replica")
+# With two replicas per primary, the servers may move one to a primary that has none left.
+HARMLESS = {"failed-over", "shares-differ", "replica-moved", "replicas-fewer"}
 # Several keys share a slot, so that a half move splits them.
 KEYS = [f"{{{tag:02}}}:{number}" for tag in range(20) for number in range(3)]
 
@@ -80,11 +82,7 @@ class RandomFaults:
         """The cluster is Ready, and primaries and replicas each have exactly the keys of the model."""
         result = clusterboot.status(self.cluster.topology)
         assert result.ready, result.reasons
-        assert {problem.code for problem in result.warnings} <= {
-            "failed-over",
-            "shares-differ",
-            "few-primaries",
-        }
+        assert {problem.code for problem in result.warnings} <= HARMLESS, result.warnings
         primaries, replicas = ([node for node in result.nodes if node.role == role] for role in ROLES)
         assert self.read(primaries) == self.model
         wait_until(lambda: not replicas or self.read(replicas) == self.model, "the replicas have the keys")

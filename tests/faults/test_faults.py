@@ -200,6 +200,24 @@ def test_a_paused_replica_that_has_missed_writes_is_not_elected(start, verb):
     assert read(cluster).keys() == KEYS.keys() - {"key:1"}
 
 
+def test_a_paused_primary_that_has_missed_two_failovers_rejoins_as_a_replica(start):
+    cluster = start(primaries=1, replicas=2)
+    fill(cluster)
+    first, pid = cluster.nodes[0], pid_of(cluster.nodes[0])
+    cluster.pause(first)
+    assert cluster.failover("key:1") != cluster.failover("key:1")
+    cluster.resume(first)
+    assert pid_of(first) != pid
+    assert [node.role for node in shard(cluster, "key:1")] == ["primary", "replica", "replica"]
+    # After only one, it keeps its process and its clients.
+    second = cluster.primary_of("key:1")
+    pid = pid_of(second)
+    cluster.pause(second)
+    cluster.failover("key:1")
+    cluster.resume(second)
+    assert (pid_of(second), read(cluster)) == (pid, KEYS)
+
+
 @pytest.mark.parametrize("end", ["source", "target"])
 def test_heal_finishes_a_move_whose_source_or_target_the_nodes_have_replaced(start, end):
     cluster = start(settings={"cluster-node-timeout": 1000})
