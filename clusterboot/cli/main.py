@@ -16,7 +16,7 @@ from typer.main import get_command
 from clusterboot.cli import app as cli
 from clusterboot.cli.app import COMMANDS, COMPLETE_VARIABLE, TAKES_USER_COMMAND, ConvertingCommand, shell
 from clusterboot.cli.equivalents import equivalent
-from clusterboot.cli.flags import app
+from clusterboot.cli.testing_flags import app
 from clusterboot.commands.connect import is_address
 from clusterboot.commands.process import open_streams, output_error
 from clusterboot.commands.shell import flush_and_exit

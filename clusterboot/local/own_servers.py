@@ -89,7 +89,7 @@ class OwnServer(ABC):
 
     @property
     def state(self) -> State:
-        """What its process is doing, no matter who has signaled it."""
+        """The state of its process, even if the test has signaled it directly."""
         current = self.find_process()
         if current is None or not process.is_running(current):
             return "stopped"

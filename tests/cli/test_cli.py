@@ -17,7 +17,7 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
-from clusterboot.cli import flags
+from clusterboot.cli.main import app
 from clusterboot.commands import run as run_command
 from clusterboot.commands import up as up_command
 from clusterboot.commands.connect import ConnectOptions, load_access
@@ -364,7 +364,7 @@ def test_the_examples_of_the_help_are_command_lines(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr(Shell, "run_command", lambda _, name, __: begun.append(name))
     monkeypatch.setattr(run_command, "run", lambda *_, **options: begun.append("run"))
     monkeypatch.setattr("clusterboot.cli.app.flush_and_exit", lambda _: None)
-    every = get_command(flags.app)
+    every = get_command(app)
     for name, command in every.commands.items():  # type: ignore[attr-defined]
         examples = command.epilog.partition("Examples:\n")[2].splitlines()
         assert 1 <= len(examples) <= 2

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from clusterboot.cli import app as cli
-from clusterboot.cli.flags import app
+from clusterboot.cli.main import app
 from clusterboot.commands import call
 from clusterboot.commands.shell import Shell
 from tests.harness.cli import clusterboot

@@ -20,7 +20,7 @@ import yaml
 from typer.main import get_command
 
 from benchmarks import copying, importing, millions, restoring
-from clusterboot.cli.flags import app
+from clusterboot.cli.main import app
 from clusterboot.pytest_plugin import _OPTIONS
 from clusterboot.topology import load
 from tests.docs.pages import ENTRIES, PAGES, README, TEXTS, blocks

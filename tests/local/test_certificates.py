@@ -1,5 +1,6 @@
 """The certificates of spawned servers."""
 
+import os
 import shutil
 from pathlib import Path
 
@@ -12,7 +13,10 @@ from tests.harness.certs import Pki
 from tests.harness.cli import run
 from tests.harness.servers import binary, free_ports
 
-pytestmark = pytest.mark.skipif(not shutil.which("openssl"), reason="there is no openssl")
+pytestmark = pytest.mark.skipif(
+    not shutil.which("openssl") and os.environ.get("CLUSTERBOOT_REQUIRE_SERVERS") != "1",
+    reason="there is no openssl; CI requires it, so these tests fail there instead",
+)
 
 
 def test_missing_files_are_created_once_and_the_key_of_the_ca_is_deleted(tmp_path):
