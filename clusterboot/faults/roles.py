@@ -7,8 +7,7 @@ way that a manual failover does: the primary pauses writes until the replica has
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 
 from clusterboot.errors import NodeFailed
 from clusterboot.faults import shards
@@ -21,7 +20,8 @@ from clusterboot.wire.replies import Command
 # A day, because a test may keep a server paused for any time. `resume` and `heal` end the pause.
 PAUSE_WRITES: Command = ("CLIENT", "PAUSE", "86400000", "WRITE")
 UNPAUSE: Command = ("CLIENT", "UNPAUSE")
-# If clusterboot is killed during a failover, the primary takes writes again after this many milliseconds.
+# The pause ends on its own if a failover is cut short. It outlasts the default node timeout, after which an
+# isolated primary rejects writes.
 _PAUSE_BRIEFLY: Command = ("CLIENT", "PAUSE", "20000", "WRITE")
 
 
@@ -47,10 +47,7 @@ async def failover(cluster: LocalCluster, slot: int) -> str:
     replica = _choose_replica(cluster, views, owner)
     async with cluster.quick_syncs():
         if owner in views:
-            async with _writes_paused(cluster, owner):
-                await wait_for_replicas(cluster.fleet, views[owner], views)
-                await take_over(cluster, replica)
-                await cluster.wait(lambda: _is_still_primary(cluster, owner))
+            await _hand_over(cluster, views, owner, replica)
         else:
             await take_over(cluster, replica)
         return cluster.owner_name(await cluster.settle_for_clients(), slot)
@@ -92,12 +89,16 @@ async def _is_still_primary(cluster: LocalCluster, name: str) -> str | None:
     return f"{name} does not know that its replica has taken over" if role == "master" else None
 
 
-@asynccontextmanager
-async def _writes_paused(cluster: LocalCluster, name: str) -> AsyncIterator[None]:
-    """Hold back the writes of a node's clients. If it is a replica afterward, they get MOVED."""
+async def _hand_over(cluster: LocalCluster, views: Views, primary: str, replica: View) -> None:
+    """Hold back a primary's writes until its replica has taken over. Its clients then get MOVED."""
     try:
-        await ask_or_raise(cluster.fleet, name, _PAUSE_BRIEFLY)
-        yield
-    finally:
+        await ask_or_raise(cluster.fleet, primary, _PAUSE_BRIEFLY)
+        await wait_for_replicas(cluster.fleet, views[primary], views)
+    except BaseException:
         with suppress(NodeFailed):
-            await cluster.fleet.ask(name, UNPAUSE)
+            await cluster.fleet.ask(primary, UNPAUSE)
+        raise
+    # From here on, an error leaves the pause to expire: a replaced primary would lose the writes it takes.
+    await take_over(cluster, replica)
+    await cluster.wait(lambda: _is_still_primary(cluster, primary))
+    await cluster.fleet.ask(primary, UNPAUSE)
