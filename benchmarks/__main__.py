@@ -26,6 +26,7 @@ from benchmarks import (
     forming,
     importing,
     joining,
+    migrating,
     millions,
     moving,
     phases,
@@ -193,6 +194,11 @@ PARTS = {
     "balancing": Part("Sharing out {0.balanced:,} keys and their memory", balancing, _balance),
     "restoring": Part("Restoring {0.restored:,} keys from 3 shards into 5", restoring, _restore),
     "importing": Part("Copying {0.restored:,} keys from a live server into 3 shards", importing, _import),
+    "migrating": Part(
+        "Migrating a live server into 3 shards",
+        migrating,
+        lambda given: migrating.measure(_kinds(given, (*SERVERS, "redis810"))),
+    ),
     "run": Part(
         "Time until the command of `clusterboot run` starts, 6 nodes",
         run,

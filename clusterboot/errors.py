@@ -17,7 +17,8 @@ from clusterboot.base.causes import CAUSE_BY_CODE, Cause
 class Exit(IntEnum):
     """The exit statuses of all commands except `run`, which returns the status of the user's command.
 
-    MISSING is not a failure. With it, `up --dry-run --exit-code` and `status --strict` report work to do.
+    MISSING is not a failure. With it, `up --dry-run --exit-code` and `status --strict` report work to do,
+    and `compare` reports differences.
     """
 
     DONE = 0
@@ -74,6 +75,10 @@ class Kind(Enum):
     NOT_PERMITTED = auto()
     SETSLOT_REFUSED = auto()
     SETSLOT_AT_REPLICA = auto()
+    # `migrate` cannot be safe, but `restore` would work if the writers were stopped.
+    NEEDS_RESTORE = auto()
+    # The source of `migrate` refuses writes.
+    FENCED = auto()
     NOT_REVERTED = auto()
     NOT_RESTARTED = auto()
     PORT_TAKEN = auto()

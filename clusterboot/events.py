@@ -30,6 +30,10 @@ PhaseName = Literal[
     "backup",
     "check",
     "copy",
+    "compare",
+    "attach",
+    "follow",
+    "cutover",
 ]
 
 
@@ -84,6 +88,13 @@ class CopyProgress(NamedTuple):
     seconds: float
 
 
+class FollowProgress(NamedTuple):
+    """The `rate` of the source's writes per second, and the target's `lag` in seconds."""
+
+    rate: float
+    lag: float
+
+
 class Warned(NamedTuple):
     """A problem that does not stop the run."""
 
@@ -96,7 +107,7 @@ class Note(NamedTuple):
     text: str
 
 
-Event = Phase | Planned | StepDone | Looked | MoveProgress | CopyProgress | Warned | Note
+Event = Phase | Planned | StepDone | Looked | MoveProgress | CopyProgress | FollowProgress | Warned | Note
 
 
 Reporter = Callable[[Event], None]

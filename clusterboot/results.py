@@ -322,6 +322,46 @@ class RestoreResult(NamedTuple):
     warnings: tuple[Problem, ...] = ()
 
 
+class Difference(NamedTuple):
+    """How a key differs between two servers or clusters. `kind` is a phrase such as "only in the source"."""
+
+    key: bytes
+    database: int
+    kind: str
+
+
+class CompareResult(NamedTuple):
+    """How many of the source's `keys` were read, the `counts` of differences by kind, and the first ones."""
+
+    keys: int = 0
+    counts: Mapping[str, int] = {}
+    differences: tuple[Difference, ...] = ()
+    seconds: float = 0.0
+    warnings: tuple[Problem, ...] = ()
+
+    @property
+    def exit(self) -> Exit:
+        """The exit status: 6 if any key differs."""
+        return Exit.MISSING if self.counts else Exit.DONE
+
+
+class MigrateResult(NamedTuple):
+    """What a migration did: its `copy`, the writes that it `followed`, and the keys that it `compared`.
+
+    `pause_seconds` is how long writes had to wait until the target was complete, and None before that.
+    `fenced` is whether the source may be refusing writes. `clients` has the host of each connection that the
+    source still had at the end. `unfenced` names the nodes whose fence --undo has lifted.
+    """
+
+    copy: RestoreResult = RestoreResult()
+    followed: int = 0
+    compared: int = 0
+    pause_seconds: float | None = None
+    fenced: bool = False
+    clients: tuple[str, ...] = ()
+    unfenced: tuple[str, ...] = ()
+
+
 class DownResult(NamedTuple):
     """What `down` did, by node name.
 

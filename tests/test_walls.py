@@ -45,7 +45,7 @@ ROOMS: dict[str, str] = {
     "rebalance": f"{PURE_ROOMS} wire keys observe control moves forming",
     "faults": f"{PURE_ROOMS} wire disk local keys observe control moves",
     "transfer": f"{PURE_ROOMS} wire disk local keys observe moves",
-    "restoring": f"{PURE_ROOMS} wire local keys transfer",
+    "restoring": f"{PURE_ROOMS} wire local keys control transfer",
     "operations": f"{PURE_ROOMS} wire disk local keys observe control moves forming rebalance transfer "
     "restoring application faults",
     "throwaway": f"{PURE_ROOMS} wire disk local operations",
@@ -72,7 +72,7 @@ PACKAGES = {
 # No I/O, no clock, no asyncio, no random numbers.
 PURE = {*PURE_ROOMS.split(), "application"}
 PURE |= {"wire/node_commands", "wire/replies", "wire/traffic", "forming/extra_meets", "restoring/dumps"}
-PURE |= {"faults/shards"}
+PURE |= {"faults/shards", "wire/nested", "keys/differences"}
 # These use the clock or start processes, so pure modules must not import them either.
 IMPURE = {"base/background", "base/deadline"}
 WORLD = {

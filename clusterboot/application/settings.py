@@ -38,7 +38,7 @@ def setting_warnings(views: Views, layout: Layout) -> Iterator[Problem]:
         yield from rule(nodes)
 
 
-def _settings_of(view: View) -> dict[str, str]:
+def settings_of(view: View) -> dict[str, str]:
     """Return a node's own settings, as far as CONFIG or INFO show them."""
     settings = {_POLICY: view.info.get("maxmemory_policy"), "maxmemory": view.info.get("maxmemory")}
     settings["appendonly"] = {"0": "no", "1": "yes"}.get(view.info.get("aof_enabled", ""))
@@ -51,7 +51,7 @@ class _Nodes:
 
     def __init__(self, views: Views, layout: Layout) -> None:
         self.views, self.layout = views, layout
-        self.settings = {name: _settings_of(view) for name, view in views.items()}
+        self.settings = {name: settings_of(view) for name, view in views.items()}
 
     def compare(
         self,

@@ -124,6 +124,10 @@ class Group(TyperGroup, ConvertingCommand):
         super().__init__(**settings)
         self.commands = COMMANDS
 
+    def list_commands(self, ctx: Any) -> list[str]:
+        """Return the commands in the order of --help, where those about clusterboot itself come last."""
+        return sorted(self.commands, key=lambda name: name in ("explain", "schema", "completion"))
+
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Find the command; `help [COMMAND]` and `version` stand for the equivalent options."""
         name, *rest = args
@@ -149,13 +153,15 @@ app = typer.Typer(
 )
 shell = Shell()
 # These commands accept the user's own command after "--".
-TAKES_USER_COMMAND = ("run", "roll", "call")
+TAKES_USER_COMMAND = ("run", "roll", "call", "migrate")
 # A shell's completion script sets this variable to ask for completions. typer chooses the name.
 COMPLETE_VARIABLE = "_CLUSTERBOOT_COMPLETE"
 # The hint for each command that has required arguments.
 _ARGUMENT_HINTS = {
     "backup": "give both paths, as in: clusterboot backup topology.yaml backups/monday",
     "restore": "name the source first and the target last, as in 'clusterboot restore DIR TARGET.yaml'",
+    "compare": "name both sides, as in 'clusterboot compare 10.0.0.9:6379 topology.yaml'",
+    "migrate": "name the source first and the target last, as in 'clusterboot migrate HOST:PORT TARGET.yaml'",
     "fault": "name a fault, as in 'clusterboot fault failover KEY'; --help lists them",
     "completion": "name the shell: bash, zsh or fish",
 }
@@ -215,8 +221,8 @@ class Command(ConvertingCommand):
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Return the parts of the usage line without typer's braces around required arguments."""
         pieces = [piece.replace("{", "").replace("}", "") for piece in super().collect_usage_pieces(ctx)]
-        if self.name == "up":
-            return [*pieces, "[-- STOP_COMMAND [ARGS]...]"]
+        if optional := {"up": "STOP_COMMAND", "migrate": "COMMAND"}.get(self.name or ""):
+            return [*pieces, f"[-- {optional} [ARGS]...]"]
         return [*pieces, "-- COMMAND [ARGS]..."] if self.name in TAKES_USER_COMMAND else pieces
 
 

@@ -12,6 +12,8 @@ COMMAND_HINTS = {
     "list ps": "'clusterboot ls' lists local clusters; 'clusterboot status HOST:PORT' lists cluster nodes",
     "exec cli": "'clusterboot call TOPOLOGY -- COMMAND' sends one command to every node",
     "fix reshard rebalance": "run 'clusterboot up --rebalance'; 'init --from HOST:PORT' writes the topology",
+    "import sync": "'clusterboot migrate SOURCE TARGET.yaml' moves a live server or cluster into a cluster",
+    "diff verify": "'clusterboot compare SOURCE TARGET' compares the keys of two servers or clusters",
     "add-node": "list the node under 'nodes' in the topology file, and run 'clusterboot up --rebalance'",
     "del-node": "list the node under 'retire' in the topology file, and run 'clusterboot up --rebalance'",
 }
@@ -25,27 +27,27 @@ OPTION_HINTS = {
     "-p --host --port": {
         "status": "give the node as HOST:PORT, as in 'clusterboot status 127.0.0.1:7001'",
         "init": "give the nodes as HOST:PORT, as in 'clusterboot init 127.0.0.1:7001-7006'",
-        "restore": "give a live source as HOST:PORT; the target's nodes come from its topology file",
+        "restore compare migrate": "give a live source as HOST:PORT, and the target as its topology file",
         "roll call": "choose a node of the topology with --node HOST:PORT",
         "up down backup plan validate": "list the addresses under 'nodes' in the topology file",
         "run": "use --port FIRST; without it, 'run' picks free ports and lists them in CLUSTERBOOT_NODES",
     },
     "-a --pass --password --password-env --password-file --askpass": {
         "init": "put the password in an environment variable, and name it with --password-env",
-        "status restore": f"{_SET_AUTH} or, for HOST:PORT, with --password-env",
+        "status restore compare migrate": f"{_SET_AUTH} or, for HOST:PORT, with --password-env",
         _CONNECT_BY_FILE: f"{_SET_AUTH}; or use --ask-pass",
         "run": "use --auth, which sets a random password and passes it in CLUSTERBOOT_PASSWORD",
     },
     "--user --username": {
         "init": "use --username",
-        "status restore": f"{_SET_USER} or, for HOST:PORT, use --username",
+        "status restore compare migrate": f"{_SET_USER} or, for HOST:PORT, use --username",
         _CONNECT_BY_FILE: _SET_USER,
     },
     "--tls --cacert --cert --key --tls-ca --tls-cert --tls-key": {
         "init": "use --tls-ca, --tls-cert and --tls-key",
         f"status {_CONNECT_BY_FILE}": "set 'tls' in the topology; 'clusterboot init --from HOST:PORT --tls' "
         "writes it",
-        "restore": "set 'tls' in the topology; a source that uses TLS needs its own topology file",
+        "restore compare migrate": "set 'tls' in the topology; a source with TLS needs its own topology file",
         "run": "use --tls, which makes the certificates and passes their paths in CLUSTERBOOT_TLS_*",
     },
     "--replicas --cluster-replicas": {
@@ -54,14 +56,16 @@ OPTION_HINTS = {
     },
     "-n --db --database": {
         "restore": "use --database N",
+        "migrate": "omit it: 'migrate' takes database 0, and 'clusterboot restore --database N' takes others",
         "backup": "omit it: a backup has all keys, and 'clusterboot restore --database N' takes one database",
     },
     "--pattern --prefix --match": {
         "restore": "use --match, as in --match 'tenant:42:*'",
+        "migrate": "omit it: 'migrate' takes all keys, and 'clusterboot restore --match PATTERN' takes some",
         "backup": "omit it: a backup has all keys, and 'clusterboot restore --match PATTERN' takes some",
     },
     "--json": {
-        f"status init validate plan restore ls explain {_CONNECT_BY_FILE}": "use '-o json'",
+        f"status init validate plan restore compare migrate ls explain {_CONNECT_BY_FILE}": "use '-o json'",
         "run": "use --info FILE, which writes the node list as JSON",
     },
     "-f --file": {

@@ -1,4 +1,4 @@
-"""The options of all commands but `run` and `fault`. A command imports its modules only when it is called."""
+"""The options of the commands that manage a cluster. A command imports its modules only when it is called."""
 # ruff: noqa: B008 - typer reads options from the defaults of parameters
 
 from __future__ import annotations
@@ -10,12 +10,12 @@ import typer
 
 from clusterboot.cli import parameters
 from clusterboot.cli.app import app, command, flag, option, print_completion_script, shell
-from clusterboot.cli.parameters import any_path, argument, timeout_option
+from clusterboot.cli.parameters import argument, timeout_option
 from clusterboot.commands.connect import ConnectOptions, default_file
 from clusterboot.commands.explain import complete_codes
 from clusterboot.errors import usage_error
 
-# `testing_flags` imports the app from here, so that these commands are registered first.
+# `transfer_flags` imports the app from here, so that these commands are registered first.
 __all__ = ["app"]
 
 
@@ -216,58 +216,6 @@ def call(
     return call.call(
         shell, file, context.obj, connect, primaries=primaries, replicas=replicas, nodes=nodes or ()
     )
-
-
-@command("clusterboot backup topology.yaml backups/monday")
-def backup(
-    topology: parameters.NamedFile,
-    directory: Annotated[Path, argument("A new or empty directory.", any_path, "DIR")],
-    timeout: float | None = parameters.PROGRESS_TIMEOUT,
-    ask_pass: bool = parameters.ASK_PASS,
-) -> int:
-    """Save all keys to a directory, as one RDB file per shard."""
-    from clusterboot.commands import backup
-
-    return backup.backup(shell, topology, directory, ConnectOptions(timeout, ask_pass))
-
-
-@command(
-    "clusterboot restore backups/monday topology.yaml --dry-run",
-    "clusterboot restore 10.0.0.9:6379 topology.yaml",
-)
-def restore(
-    sources: Annotated[
-        list[Path],
-        argument(
-            "A backup directory, RDB files, or a live server or cluster (HOST:PORT or its topology file).",
-            any_path,
-            "SOURCE",
-        ),
-    ],
-    topology: Annotated[Path, argument("The topology file of the cluster to write to, or '-' for stdin.")],
-    existing: Literal["keep", "replace"] | None = option(
-        "--existing",
-        "Allow a target cluster that has keys. If a key exists in both, keep or replace the target's key.",
-    ),
-    database: list[int] | None = option(
-        "--database", "Copy only database N, into database 0.", "N", minimum=0
-    ),
-    match: list[str] | None = option("--match", "Copy only matching keys, and no functions.", "PATTERN"),
-    server: str | None = option("--server", "The server binary that loads the RDB files.", "PATH"),
-    dry_run: bool = flag("--dry-run", "Print what would be restored and whether it fits; change nothing."),
-    timeout: float | None = parameters.PROGRESS_TIMEOUT,
-    username: str | None = parameters.USERNAME,
-    password_env: str | None = parameters.PASSWORD_ENV,
-    ask_pass: bool = flag("--ask-pass", "Prompt for the target's password, if its topology has none."),
-) -> int:
-    """Copy keys from a backup or a live server into a cluster."""
-    from clusterboot.commands import restore
-    from clusterboot.commands.node_arguments import Login
-    from clusterboot.commands.sources import parse_selection
-
-    login, selection = Login(username, password_env), parse_selection(database, match)
-    arguments = restore.RestoreArguments(sources, topology, existing, server, dry_run, login, selection)
-    return restore.restore(shell, arguments, ConnectOptions(timeout, ask_pass))
 
 
 @command("clusterboot down topology.yaml")

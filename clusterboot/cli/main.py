@@ -82,7 +82,8 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
         return usage_error("no command was given.", "put it after '--': clusterboot run -- pytest -q")
     hint = f"run 'clusterboot {command} --help'" if command else "run 'clusterboot --help'"
     if without_dashes:
-        hint = f"put the command after '--': clusterboot {command} topology.yaml -- COMMAND"
+        files = "SOURCE TARGET.yaml" if command == "migrate" else "topology.yaml"
+        hint = f"put the command after '--': clusterboot {command} {files} -- COMMAND"
         # Do not quote the extra word: in "AUTH x", the first word is taken for the file, and x is a password.
         message = message if option else "'--' is missing before the command."
     elif extra[:1] == [word_after.get("--ask-pass")]:
@@ -106,6 +107,6 @@ def _misplaced_word_error(error: Any, option: str | None, command: str) -> Usage
     word = error.ctx and error.ctx.invoked_subcommand
     if word and (is_topology(Path(word)) or is_address(word)):
         # This shows no full line: for `restore`, the word could be the source or the target.
-        usage = "SOURCE TARGET.yaml" if command == "restore" else "…"
+        usage = "SOURCE TARGET.yaml" if command in ("restore", "migrate") else "…"
         return usage_error("the command must come first.", f"start with 'clusterboot {command} {usage}'")
     return None

@@ -10,8 +10,8 @@ import typer
 
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command, flag, option, shell
-from clusterboot.cli.flags import app
 from clusterboot.cli.parameters import any_path, argument, timeout_option
+from clusterboot.cli.transfer_flags import app
 from clusterboot.commands.connect import ConnectOptions
 
 # Importing the app from here makes sure that all commands are registered, in the order of --help.

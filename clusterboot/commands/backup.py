@@ -39,5 +39,5 @@ def backup(shell: Shell, file: Path, directory: Path, options: ConnectOptions) -
     except Interrupted as error:
         hint = "no backup was written; rerun the same command"
         raise Interrupted(error.problems[0].with_hint(hint)) from None
-    shell.show(lambda: render.json.backup(result), lambda page: render.text.backup(page, result))
+    shell.show(lambda: render.json.backup(result), lambda page: render.transfers.backup(page, result))
     return Exit.DONE

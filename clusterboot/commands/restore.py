@@ -86,7 +86,7 @@ def restore(shell: Shell, arguments: RestoreArguments, options: ConnectOptions) 
         return shell.fail("restore", problems, render.json.restore(outcome, names, str(file), problems))
     shell.show(
         lambda: render.json.restore(result, names, str(file)),
-        lambda to: render.text.restore(to, result, direction),
+        lambda to: render.transfers.restore(to, result, direction),
     )
     return Exit.DONE
 
@@ -102,10 +102,8 @@ def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, res
     installed = installed_servers(topology.servers.command, "--server PATH")
     binaries = map(find_server, [server]) if server else installed
     console, command_with = shell.console(stderr=True), partial(_command_with, sys.argv[1:])
-    # Each `Fleet` raises the open-file limit only enough for its own connections, and a live source adds one.
     if live:
-        with suppress(OSError, ValueError):
-            resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
+        raise_file_limit()
 
     def on_first_write() -> None:
         shell.changed = True
@@ -121,10 +119,10 @@ def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, res
                 AsyncExitStack() as stack,
             ):
                 session = Session(topology, fleet, report, access.deadline, selection)
-                session.warn((*access.warnings, *_spawned_warnings(file, topology)))
+                session.warn((*access.warnings, *spawned_warnings(file, topology)))
                 session.warn(_origin_warnings(file, topology))
                 sessions = []
-                for name, source_access, has_file in live:
+                for name, source_access, has_file, flags in live:
                     source_fleet = await stack.enter_async_context(
                         open_fleet(source_access, None, on_exchange=shell.on_exchange)
                     )
@@ -134,7 +132,7 @@ def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, res
                         source_access.topology,
                         source_fleet,
                         has_file=has_file,
-                        login=login.flags(),
+                        login=flags,
                     )
                     source.warn(source_access.warnings)
                     sessions.append(source)
@@ -151,6 +149,12 @@ def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, res
                 return await operation.restore(session, request)
 
     return run_async(work())
+
+
+def raise_file_limit() -> None:
+    """Allow as many open files as possible. Each `Fleet` asks only for enough for its own connections."""
+    with suppress(OSError, ValueError):
+        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
 
 
 def _with_direction(problems: Sequence[Problem], direction: str) -> tuple[Problem, ...]:
@@ -204,7 +208,7 @@ def _origin_warnings(file: Path, topology: Topology) -> Iterator[Problem]:
         yield warning("target-is-origin", message, node.name, hint=hint)
 
 
-def _spawned_warnings(file: Path, topology: Topology) -> Iterator[Problem]:
+def spawned_warnings(file: Path, topology: Topology) -> Iterator[Problem]:
     """Yield a warning if the cluster was started by `up --spawn`."""
     with suppress(ClusterbootError):  # a restore does not depend on the state directory
         if read_cluster(cluster_key(file, topology.all_nodes)):

@@ -18,7 +18,7 @@ from clusterboot.commands.connect import ConnectOptions, load_access, note_defau
 from clusterboot.commands.node_arguments import chosen_nodes
 from clusterboot.commands.process import run_async, set_output_timeout, without_option
 from clusterboot.commands.shell import Shell
-from clusterboot.commands.user_command import check_placeholders, fill_placeholders, run_command
+from clusterboot.control.user_command import check_placeholders, fill_placeholders, run_command
 from clusterboot.disk.added_keys import record_added_keys
 from clusterboot.disk.kept_values import KeptValues
 from clusterboot.errors import RESUME_HINT, ClusterbootError, Exit, Interrupted, Problem, usage_error

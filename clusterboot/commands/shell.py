@@ -29,7 +29,10 @@ if TYPE_CHECKING:
     from clusterboot.wire.traffic import Exchange, OnExchange
 
 # The commands that talk to nodes. --verbose and --log apply only to these.
-_CONNECTING_COMMANDS = {"up", "status", "down", "roll", "call", "run", "init", "backup", "restore", "fault"}
+_CONNECTING_COMMANDS = {
+    *("up", "status", "down", "roll", "call", "run", "init", "fault"),
+    *("backup", "restore", "compare", "migrate"),
+}
 
 
 @dataclass

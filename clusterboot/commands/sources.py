@@ -1,4 +1,4 @@
-"""Sorts the SOURCE arguments of `restore` into two groups: backup files and live servers."""
+"""Reads the SOURCE arguments of `restore`, `compare` and `migrate`: backup files, and live servers."""
 
 from __future__ import annotations
 
@@ -25,11 +25,15 @@ _SERVER_URL, _FILE_URL = re.compile(r"(redis|valkey)s?:/|[^/]+:\d+/\d+$"), re.co
 
 
 class SourceAccess(NamedTuple):
-    """A live source. `name` is its topology file if `has_file` is set, and otherwise its address."""
+    """A live source. `name` is its topology file if `has_file` is set, and otherwise its address.
+
+    `login` has the options that log in to an address.
+    """
 
     name: str
     access: Access
     has_file: bool
+    login: str = ""
 
 
 def is_live(source: Path) -> bool:
@@ -39,11 +43,7 @@ def is_live(source: Path) -> bool:
 
 def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
     """Raise UsageError for invalid arguments. Call this before printing any, as they may hold a password."""
-    login.check(by_address=any(map(is_node_address, sources)))
-    if login.username is not None and login.password_env is None:
-        raise usage_error("--username needs a password.", "add --password-env")
-    if [*map(str, (*sources, file))].count(STDIN) > 1:
-        raise usage_error("only one topology can come from stdin.", "name a file for the other one")
+    _check_login_and_stdin(sources, [file], login)
     for source in sources:
         _refuse_url(source)
         if is_node_address(source):
@@ -57,6 +57,48 @@ def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
             message = f"{source} is part of a backup, but using it as a source would read the live cluster."
             hint = f"to restore the backup, name {source.parent}; to read the live cluster, use another file"
             raise usage_error(message, hint)
+
+
+def _check_login_and_stdin(sources: Sequence[Path], files: Sequence[Path], login: Login) -> None:
+    login.check(by_address=any(map(is_node_address, sources)))
+    if login.username is not None and login.password_env is None:
+        raise usage_error("--username needs a password.", "add --password-env")
+    if [*map(str, (*sources, *files))].count(STDIN) > 1:
+        raise usage_error("only one topology can come from stdin.", "name a file for the other one")
+
+
+def check_live_arguments(paths: Sequence[Path], login: Login, *, target_is_file: bool = False) -> None:
+    """Raise UsageError unless each argument is one live server or cluster. Call this before printing any."""
+    if target_is_file and is_node_address(paths[-1]):
+        message = "the target, which comes last, must be a topology file, not an address."
+        raise usage_error(
+            message, "name the source first; 'clusterboot init --from HOST:PORT' writes the file"
+        )
+    _check_login_and_stdin(paths, (), login)
+    for path in paths:
+        if _SERVER_URL.match(str(path)) and not os.path.lexists(path):
+            hint = "for a password, add --password-env VARIABLE; for TLS, name a topology file"
+            raise usage_error("a server must be given as HOST:PORT or a topology file, not as a URL.", hint)
+        if is_node_address(path) and _parse_addresses(path)[1:]:
+            raise usage_error(
+                "an address stands for several servers.", "name one; a member stands for its cluster"
+            )
+        if os.path.isdir(path) or path.name.endswith((".rdb", ".rdb.gz")):  # noqa: PTH112 - Path raises for long names
+            message = "this command needs running servers, not a backup."
+            raise usage_error(message, "'clusterboot restore' copies a backup into a cluster")
+
+
+def live_access(path: Path, options: ConnectOptions, login: Login) -> SourceAccess:
+    """Return the connection details of one live server or cluster. Raises UsageError."""
+    if not is_node_address(path):
+        return SourceAccess(str(path), load_access(path, options), has_file=True)
+    if options.ask_pass:
+        raise usage_error(
+            "--ask-pass is only for a target with a topology file.", "use --password-env for HOST:PORT"
+        )
+    [source] = live_sources([path], options, login)
+    source.access.deadline.seconds = options.time_limit(source.access.topology)
+    return source
 
 
 def _refuse_url(source: Path) -> None:
@@ -88,7 +130,7 @@ def live_sources(sources: Sequence[Path], options: ConnectOptions, login: Login)
     for source in filter(is_live, sources):
         if is_node_address(source):
             for address in _parse_addresses(source):
-                yield SourceAccess(str(address), _address_access(address, login), has_file=False)
+                yield SourceAccess(str(address), _address_access(address, login), False, login.flags())
         else:
             # A password entered at the prompt is for the target, and must not be sent anywhere else.
             access = load_access(source, options._replace(ask_pass=False))

@@ -195,7 +195,7 @@ def check_rebalance(stop_command: Sequence[str], topology: Topology) -> None:
 
 
 def _check_stop_command(command: Sequence[str], topology: Topology) -> None:
-    from clusterboot.commands.user_command import check_placeholders, fill_placeholders
+    from clusterboot.control.user_command import check_placeholders, fill_placeholders
     from clusterboot.local.guardian_client import find_command
     from clusterboot.safety.leaving import addressed_entries, shared_command_refusals
 
@@ -207,7 +207,7 @@ def _check_stop_command(command: Sequence[str], topology: Topology) -> None:
 
 
 def _stop_command(command: Sequence[str], access: Access) -> StopCommand:
-    from clusterboot.commands.user_command import fill_placeholders, run_command
+    from clusterboot.control.user_command import fill_placeholders, run_command
 
     passwords = {password for _, password in access.credentials.values() if password}
     argv = partial(fill_placeholders, command)

@@ -19,6 +19,7 @@ from clusterboot.errors import Exit, Kind, Lasting, Problem, Urgency, not_ready
 from clusterboot.nodes.disputes import find_disputes
 from clusterboot.nodes.memory import is_full
 from clusterboot.nodes.views import Views
+from clusterboot.safety.fence import fenced_problem, is_fenced
 
 _UP_HINT = f"run '{UP}' to make the missing changes"
 _GOSSIP_HINT = "gossip may still be spreading; check again in a moment"
@@ -275,8 +276,10 @@ def _replicas_missing(facts: Facts) -> Iterator[Problem]:
 
 
 def _too_few_replicas(facts: Facts) -> Iterator[Problem]:
+    if fenced := [name for name, view in facts.views.items() if is_fenced(view)]:
+        yield fenced_problem(fenced)._replace(exit=Exit.NOT_READY, urgency=Urgency.SYMPTOM)
     for view in facts.views.values():
-        if not view.lacks_replicas:
+        if not view.lacks_replicas or is_fenced(view):
             continue
         good, wanted = view.replica_quorum
         attached = sum(other.me.primary_id == view.id for other in facts.views.values())

@@ -20,6 +20,7 @@ from clusterboot.nodes.views import group_pairs, to_int
 from clusterboot.plan.contents import no_stats_refusal, stats_on_value
 from clusterboot.plan.placement import declared_primaries
 from clusterboot.plan.steps import connected_groups
+from clusterboot.safety.fence import fenced_problem, is_fenced
 from clusterboot.safety.separate_clusters import join_refusals, outranked_owner_refusals
 
 
@@ -42,6 +43,11 @@ def _separate_clusters(situation: Situation) -> Iterator[Problem]:
 def _outranked_owners(situation: Situation) -> Iterator[Problem]:
     if situation.rebalance:
         yield from outranked_owner_refusals(situation.views)
+
+
+def _fenced_source(situation: Situation) -> Iterator[Problem]:
+    if names := [name for name, view in situation.views.items() if is_fenced(view)]:
+        yield fenced_problem(names)
 
 
 def _orphaned_replicas(situation: Situation) -> Iterator[Problem]:
@@ -231,6 +237,7 @@ Rule = Callable[[Situation], Iterator[Problem]]
 _MEET_RULES: tuple[Rule, ...] = (_separate_clusters, _outranked_owners)
 _RULES: tuple[Rule, ...] = (
     *_MEET_RULES,
+    _fenced_source,
     _orphaned_replicas,
     _importing_replicas,
     _busy_slots,

@@ -14,13 +14,14 @@ from clusterboot.base.addresses import BUS_OFFSET, BUS_PROTECTED_MODE
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.slots import NO_SLOTS
 from clusterboot.base.wording import count_of, join_few, join_words
-from clusterboot.errors import Problem, node_problem, warning
+from clusterboot.errors import Exit, Problem, node_problem, warning
 from clusterboot.nodes.memory import memory_and_limit
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.ports import redis_cli_line
 from clusterboot.nodes.views import View, to_int
 from clusterboot.plan.restart_order import needs_unprotected_bus
 from clusterboot.results import NodeRow, StandaloneResult
+from clusterboot.safety.fence import fenced_problem, is_fenced
 from clusterboot.topology import Node, Topology
 
 _CALLS = re.compile(r"^cmdstat_([^:\n]+):calls=(\d+)", re.MULTILINE)
@@ -67,6 +68,9 @@ def conversion_report(
     used_memory, maxmemory = memory_and_limit(view)
     row = NodeRow(name, node.address, None, None, None, NO_SLOTS, f"{view.kind} {view.version}")
     row = row._replace(keys=view.key_count, memory=used_memory, maxmemory=maxmemory)
+    if is_fenced(view):
+        undo = f"clusterboot migrate {node.address}{login} --undo"
+        return StandaloneResult(topology, (row,), (fenced_problem([name], undo)._replace(exit=Exit.NODE),))
     needed = [f"'{setting}'" for setting in _needed_settings(view)]
     message = f"{name} is a standalone server, not a cluster node."
     hint, *steps = _steps(node, view, needed, login, " --ask-pass" if ask_pass else "")

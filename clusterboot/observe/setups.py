@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from clusterboot.application.settings import COMPARED_SETTINGS, Layout, setting_warnings
 from clusterboot.application.shared_files import FILE_SETTINGS, shared_file_warnings
+from clusterboot.application.successor import successor_problems
 from clusterboot.application.users import Users, parse_users, user_warnings
 from clusterboot.base.wording import join_few, join_words, with_verb
 from clusterboot.errors import Kind, NodeFailed, Problem, warning
@@ -52,6 +53,23 @@ async def setup_warnings(
         message = f"could not compare users and settings, because {join_few([*away])} stopped answering."
         warnings.append(warning("not-compared", message, next(iter(away))))
     return warnings
+
+
+async def successor_warnings(
+    source_fleet: Asker, source: View, fleet: Asker, targets: Sequence[View], used: Collection[str]
+) -> list[Problem]:
+    """Return what an application with the `used` users will miss on the `targets` of a migration."""
+
+    async def read(asker: Asker, view: View) -> tuple[View, list[Reply]]:
+        replies = await asker.ask(view.name, ACL_LIST, *_config_queries(view))
+        return replace(view, config=parse_config(*replies[1:])), replies
+
+    nodes = await asyncio.gather(read(source_fleet, source), *(read(fleet, view) for view in targets))
+    old, *new = ((view, parse_users(as_strings(replies[0]))) for view, replies in nodes)
+    return [
+        *successor_problems(old, new, used),
+        *rejection_notes({view.name: replies for view, replies in nodes}),
+    ]
 
 
 def _config_queries(view: View) -> list[Command]:

@@ -5,13 +5,14 @@ from __future__ import annotations
 from clusterboot.base.addresses import BUS_PROTECTED_MODE
 from clusterboot.goal.standalone import Standalone, command_calls, conversion_report
 from clusterboot.results import StandaloneResult
+from clusterboot.safety.fence import FENCE_SETTING
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, as_text, ask_or_raise
 from clusterboot.wire.replies import as_list, parse_config
 
 _SENTINEL_CHANNEL = "__sentinel__:hello"  # where Sentinels announce the servers that they monitor
 # Read one by one, because only Redis 7.0 and later accept several settings in one command.
-_SETTINGS = ("save", "appendonly", "databases", BUS_PROTECTED_MODE, "tls-cluster")
+_SETTINGS = ("save", "appendonly", "databases", BUS_PROTECTED_MODE, "tls-cluster", FENCE_SETTING)
 
 
 async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pass: bool) -> StandaloneResult:

@@ -66,9 +66,18 @@ class RestoreRequest(NamedTuple):
     )
 
 
+class Checked(NamedTuple):
+    """What the checks have found: the target's `views`, and the FUNCTION LOAD commands for each primary."""
+
+    views: Views
+    sources: Sequence[Source]
+    inventory: Inventory
+    functions: Mapping[str, list[Command]]
+
+
 async def restore(session: Session, request: RestoreRequest) -> RestoreResult:
     """Restore all sources, and return what was restored. An error carries its `partial_result`."""
-    run = _Restore(session, request)
+    run = Restore(session, request)
 
     def add_outcome(error: ClusterbootError) -> None:
         error.partial_result = run.result
@@ -83,7 +92,9 @@ async def restore(session: Session, request: RestoreRequest) -> RestoreResult:
     return run.result
 
 
-class _Restore:
+class Restore:
+    """One restore. `migrate` runs its two steps, `check` and `copy`, with work of its own in between."""
+
     def __init__(self, session: Session, request: RestoreRequest) -> None:
         self._session = session
         self._request = request
@@ -102,41 +113,53 @@ class _Restore:
 
     async def run(self) -> None:
         """Restore all sources."""
-        session, request = self._session, self._request
+        session = self._session
         async with session.running():
-            session.begin_phase("look", count_of(len(session.topology.nodes), "node"), "checking the nodes")
-            views = await look_at_shards(session)
-            # Look at live sources first, so that no hint offers --existing if the arguments are wrong.
-            live, origins = await self._live_sources(views)
-            await self._check_target(views, origins)
-            encodings = await read_encodings(session.fleet, slot_owners(views))
             async with AsyncExitStack() as stack:
-                sources = [*live, *await self._file_sources(views, encodings, stack)]
-                inventory = await self._check_sources(sources, views, encodings)
-                views = await look_at_shards(session)  # reading the sources may have taken minutes
-                if not inventory.has_ample_memory(views):
-                    await inventory.measure_skipped_files()
-                    views = await look_at_shards(session)
-                await self._check_target(views)
-                raise_problems(inventory.memory_refusals(views))
-                functions = await plan_libraries(session, views, inventory.libraries, request.existing)
-                self._set_plan(inventory, views, functions)
-                if request.dry_run:
-                    session.warn(empty_slot_warnings(sources))
+                checked = await self.check(stack)
+                if self._request.dry_run:
+                    session.warn(empty_slot_warnings(checked.sources))
                     return
-                flushes = await count_flushes(session.fleet, views.primaries)
-                request.before_write()
-                writer = self.writer = KeyWriter(session, views, request.existing, inventory)
-                targets = count_of(len(slot_owners(views)), "shard")
-                session.begin_phase("copy", f"into {targets}", "loading the functions")
-                for name, commands in functions.items():
-                    await ask_or_raise(session.fleet, name, *commands)
-                for source in reversed(sources):  # the file that was checked last is still loaded
-                    session.activity = f"restoring {source.name}"
-                    await writer.copy(source)
-                writer.report()
-                session.warn(empty_slot_warnings(sources))
+                flushes = await count_flushes(session.fleet, checked.views.primaries)
+                self._request.before_write()
+                writer = await self.copy(checked)
+                session.warn(empty_slot_warnings(checked.sources))
             await confirm_keys(session, writer, flushes)
+
+    async def check(self, stack: AsyncExitStack) -> Checked:
+        """Raise anything that would stop the copy halfway. Closing `stack` stops the local servers."""
+        session = self._session
+        session.begin_phase("look", count_of(len(session.topology.nodes), "node"), "checking the nodes")
+        views = await look_at_shards(session)
+        # Look at live sources first, so that no hint offers --existing if the arguments are wrong.
+        live, origins = await self._live_sources(views)
+        await self._check_target(views, origins)
+        encodings = await read_encodings(session.fleet, slot_owners(views))
+        sources = [*live, *await self._file_sources(views, encodings, stack)]
+        inventory = await self._check_sources(sources, views, encodings)
+        views = await look_at_shards(session)  # reading the sources may have taken minutes
+        if not inventory.has_ample_memory(views):
+            await inventory.measure_skipped_files()
+            views = await look_at_shards(session)
+        await self._check_target(views)
+        raise_problems(inventory.memory_refusals(views))
+        functions = await plan_libraries(session, views, inventory.libraries, self._request.existing)
+        self._set_plan(inventory, views, functions)
+        return Checked(views, sources, inventory, functions)
+
+    async def copy(self, checked: Checked, big_keys: dict[bytes, int] | None = None) -> KeyWriter:
+        """Write the functions and the keys. For `big_keys`, see `KeyWriter`."""
+        session, (views, sources, inventory, functions) = self._session, checked
+        writer = self.writer = KeyWriter(session, views, self._request.existing, inventory, big_keys)
+        targets = count_of(len(slot_owners(views)), "shard")
+        session.begin_phase("copy", f"into {targets}", "loading the functions")
+        for name, commands in functions.items():
+            await ask_or_raise(session.fleet, name, *commands)
+        for source in reversed(sources):  # the file that was checked last is still loaded
+            session.activity = f"restoring {source.name}"
+            await writer.copy(source)
+        writer.report()
+        return writer
 
     async def _check_target(self, views: Views, live: Sequence[Origin] = ()) -> None:
         """Raise any problem of the target that forbids a restore. `live` are the live sources' servers."""

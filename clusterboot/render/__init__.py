@@ -11,9 +11,31 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from types import ModuleType
 
-    from clusterboot.render import github, json, live, page, plan_text, problems, reporter, script, text
+    from clusterboot.render import (
+        github,
+        json,
+        live,
+        page,
+        plan_text,
+        problems,
+        reporter,
+        script,
+        text,
+        transfers,
+    )
 
-__all__ = ["github", "json", "live", "page", "plan_text", "problems", "reporter", "script", "text"]
+__all__ = [
+    "github",
+    "json",
+    "live",
+    "page",
+    "plan_text",
+    "problems",
+    "reporter",
+    "script",
+    "text",
+    "transfers",
+]
 
 
 def __getattr__(name: str) -> ModuleType:

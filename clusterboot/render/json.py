@@ -35,6 +35,14 @@ _UNSAFE_CHARACTERS = re.compile(
 # The problem and node fields that appear in documents, in this order.
 _NODE_FIELDS = "name address ip id role primary slots keys memory maxmemory version state unseen unseen_by"
 
+_EMPTY_RESTORE: Document = {
+    "source": [],
+    "target": None,
+    **dict.fromkeys(("keys", "expired", "outdated", "kept", "replaced", "bytes", "libraries"), 0),
+    "memory": None,
+    "seconds": 0.0,
+    "dry_run": False,
+}
 # The fields of each command's document if the command failed before it had a result.
 _EMPTY_RESULT: Mapping[str, Document] = {
     "init": {"file": None, "topology": None},
@@ -58,14 +66,9 @@ _EMPTY_RESULT: Mapping[str, Document] = {
     "roll": {"steps": [], "left": [], "changes": [], "nodes": [], "seconds": 0.0, "dry_run": False},
     "call": {"answers": []},
     "backup": {"folder": None, "shards": [], "keys": 0, "bytes": 0, "seconds": 0.0},
-    "restore": {
-        "source": [],
-        "target": None,
-        **dict.fromkeys(("keys", "expired", "outdated", "kept", "replaced", "bytes", "libraries"), 0),
-        "memory": None,
-        "seconds": 0.0,
-        "dry_run": False,
-    },
+    "restore": _EMPTY_RESTORE,
+    "compare": {"source": None, "target": None, "keys": 0, "different": 0, "differences": [], "seconds": 0.0},
+    "migrate": {**_EMPTY_RESTORE, "followed": 0, "compared": 0, "pause_seconds": None, "fenced": False},
     "down": {"stopped": [], "gone": [], "reset": [], "left": [], "kept": False},
     "fault": {"verb": None, "node": None, "address": None, "seconds": 0.0},
     "ls": {"clusters": []},
@@ -192,7 +195,7 @@ def backup(result: results.BackupResult) -> Document:
 
 
 def restore(
-    result: results.RestoreResult, source: Sequence[str], target: str, errors: Sequence[Problem] = ()
+    result: results.RestoreResult, source: Sequence[str], target: str | None, errors: Sequence[Problem] = ()
 ) -> Document:
     """Return the document of `restore`, with the `errors` that stopped it."""
     counts = _fields(result, "keys", "expired", "outdated", "kept", "replaced", "libraries")
@@ -206,6 +209,29 @@ def restore(
     }
     fields |= {"dry_run": result.dry_run, "changed": bool(result.keys or result.libraries)}
     return _document("restore", errors, result.warnings, **fields)
+
+
+def compare(result: results.CompareResult, source: str, target: str) -> Document:
+    """Return the document of `compare`."""
+    differences = [
+        {"key": key.decode(errors="surrogateescape"), "database": database, "difference": kind}
+        for key, database, kind in result.differences
+    ]
+    fields: Document = {"source": source, "target": target, "keys": result.keys}
+    fields |= {"different": sum(result.counts.values()), "differences": differences}
+    return _document("compare", (), result.warnings, result.exit, **fields, seconds=round(result.seconds, 3))
+
+
+def migrate(
+    result: results.MigrateResult, source: str, target: str | None, errors: Sequence[Problem] = ()
+) -> Document:
+    """Return the document of `migrate`, with the `errors` that stopped it."""
+    document: Document = restore(result.copy, [source], target, errors) | {"command": "migrate"}
+    document["changed"] |= bool(result.unfenced) or result.pause_seconds is not None
+    pause = result.pause_seconds and round(result.pause_seconds, 3)
+    return (
+        document | _fields(result, "followed", "compared") | {"pause_seconds": pause, "fenced": result.fenced}
+    )
 
 
 def down(result: results.DownResult) -> Document:

@@ -75,6 +75,14 @@ class LiveReporter(RunReporter):
                 page.line(f"{moved.slots:,} of {moved.total_slots:,} slots moved")
             page.print()
 
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Erase the screen during the block."""
+        self.__exit__(None, None, None)
+        yield
+        self._finished = False
+        self.__enter__()
+
     def _show_warnings(self, warnings: Sequence[Problem]) -> None:
         problems.print_warnings(self._console, warnings)
 
@@ -119,6 +127,8 @@ class LiveReporter(RunReporter):
             _add_nodes(page, self)
             if self.phase is not None and self.phase.name == "retire" and (done := self.progress()):
                 page.line((f"  {done}", DIM), hang=4)
+            if self.following:
+                page.line(f"  {self.following}", hang=4)
             if self.note:
                 page.line((f"  {self.note}", DIM), hang=4)
             return page

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING, NamedTuple, Self
 
 from rich.cells import cell_len, set_cell_size
@@ -124,7 +124,7 @@ _PHASE_LABELS: dict[PhaseName, str] = {
     "restore": "restore timers",
     "move": "rebalance",
 }
-_STAGED_PHASES = frozenset({"move", "retire", "roll", "check"})
+_STAGED_PHASES = frozenset({"move", "retire", "roll", "check", "follow"})
 
 # The exceptions that a closed pipe or stream raises. rich turns a broken pipe into SystemExit, which must not
 # stop a run that still has timers to revert.
@@ -152,6 +152,8 @@ class RunReporter:
         self._unshown: list[Problem] = []
         self._looked = False
         self.speed = Speed()
+        self.following = ""
+        self._is_paused = False
         self._done: list[events.StepDone] = []
 
     def __enter__(self) -> Self:
@@ -178,12 +180,20 @@ class RunReporter:
                 self.peak_ready_count = max(self.peak_ready_count, self.ready_count)
             case MoveProgress() | CopyProgress():
                 self.speed = self.speed.with_event(event)
+            case events.FollowProgress():
+                self.following = words.following(event)
             case events.Note():
                 self.note = sanitize(event.text, 400)
             case events.Warned():
-                self.warnings.append(event.problem)
-                if not words.is_routine(event.problem):
-                    self._queue_warning(event.problem)
+                self._add_warning(event.problem)
+
+    @contextmanager
+    def paused(self) -> Iterator[None]:
+        """Show no progress during the block, which may use the terminal."""
+        self._flush_warnings()
+        self._is_paused = True
+        yield
+        self._is_paused = False
 
     def is_new_phase(self, event: Event) -> bool:
         """Return whether an event begins a new phase. Each stage of `--rebalance` counts as a phase."""
@@ -191,8 +201,11 @@ class RunReporter:
             return isinstance(event, Phase)
         return event.name != self.phase.name or (event.name in _STAGED_PHASES and event != self.phase)
 
-    def _queue_warning(self, problem: Problem) -> None:
+    def _add_warning(self, problem: Problem) -> None:
         """Show a warning as soon as the run next waits, so that warnings found together can be grouped."""
+        self.warnings.append(problem)
+        if words.is_routine(problem):
+            return
         self._unshown.append(problem)
         try:
             asyncio.get_running_loop().call_soon(self._flush_warnings)
@@ -217,7 +230,7 @@ class RunReporter:
 
     def progress(self) -> str:
         """Return what was done and seen in this phase, which may be empty."""
-        parts = [*self.speed.progress_parts(), *words.count_done(self._done)]
+        parts = [*self.speed.progress_parts(), *words.count_done(self._done), *filter(None, [self.following])]
         if self._looked and self.verdict is not None:
             parts.append(f"{self.verdict.links} of {self.verdict.total_links} links")
             parts.append(f"{self.ready_count} of {count_of(self.node_count, 'node')} ready")
@@ -302,7 +315,7 @@ class LogReporter(RunReporter):
 
     def _write_progress(self) -> None:
         progress = self.progress()
-        if progress and progress != self._last_progress:
+        if progress and progress != self._last_progress and not self._is_paused:
             self._last_progress = progress
             self._write_line(f"  {progress}")
 

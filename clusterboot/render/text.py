@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
@@ -19,7 +18,6 @@ from clusterboot.render.page import BAD, DIM, GOOD, HEADING, WARN, Page, Part
 from clusterboot.render.words import (
     MAX_MESSAGE,
     format_seconds,
-    format_size,
     join_names,
     large_count,
     sanitize,
@@ -210,8 +208,10 @@ def standalone(page: Page, result: results.StandaloneResult) -> None:
     page.line(("✗ ", BAD), (head.message.removesuffix("."), BAD), f" ({server})")
     problems.add(page, obstacles, problems.REASON)
     first, *others = (sanitize(step, MAX_MESSAGE) for step in head.advice.split("\n"))
-    if not others:
+    if not others or head.kind is Kind.FENCED:
         page.line(("  → ", DIM), first, hang=4)
+        for line in others:
+            page.line(f"    {line}", hang=None)
         return
     page.start_details()
     if result.warnings:
@@ -250,51 +250,6 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
                 page.line((f"      {sanitize(commands[step.node], MAX_MESSAGE)}", DIM), hang=8)
     elif len(result.nodes) <= tables.MAX_NODES:
         tables.add_node_table(page, result.topology, result.nodes)
-
-
-def backup(page: Page, result: results.BackupResult) -> None:
-    """Add what a backup contains, where it is, and how to restore it."""
-    keys, size = (sum(getattr(shard, field) for shard in result.shards) for field in ("keys", "bytes"))
-    what = f"{large_count(keys, 'key')} from {count_of(len(result.shards), 'shard')}, {format_size(size)}"
-    page.line(("● Backed up", _SUCCESS), f" in {format_seconds(result.seconds)}: {what}")
-    restore_it = f"clusterboot restore {sanitize(shlex.quote(result.directory), MAX_MESSAGE)} TOPOLOGY"
-    page.line(("  → ", DIM), f"to restore it into a cluster: {restore_it}", hang=4)
-
-
-def restore(page: Page, result: results.RestoreResult, direction: str) -> None:
-    """Add how many keys were restored and why others were not. A dry run also says whether they fit.
-
-    `direction` names the source and the target.
-    """
-    direction = sanitize(direction, MAX_MESSAGE)
-    what = f"{large_count(result.keys, 'key')} from {count_of(result.shards, 'shard')}"
-    what += f" into {result.primaries}"
-    if result.libraries:
-        what += f", and {count_of(result.libraries, 'function library', 'function libraries')}"
-    if result.dry_run:
-        page.line(("Would restore", HEADING), f" {direction}: {what}; nothing was changed")
-    else:
-        page.line(("● Restored", _SUCCESS), f" {direction} in {format_seconds(result.seconds)}: {what}")
-
-    def verb_for(number: int) -> str:
-        return "would be" if result.dry_run else "was" if number == 1 else "were"
-
-    wrong_shard = "in a shard that did not own the slot"
-    others = (
-        (result.expired, "had expired or been deleted" if result.live else "had expired since the backup"),
-        (result.outdated, f"{verb_for(result.outdated)} skipped as outdated ({wrong_shard})"),
-        (result.kept, f"already existed and {verb_for(result.kept)} kept"),
-        (result.replaced, f"already existed and {verb_for(result.replaced)} replaced"),
-    )
-    if line := ", ".join(f"{number:,} {outcome}" for number, outcome in others if number):
-        page.line(f"  {line}", hang=4)
-    if result.dry_run:
-        fits = f"they fit: the fullest primary would use {result.fullest_percent}% of its maxmemory"
-        fits = "no primary has maxmemory set" if result.fullest_percent is None else fits
-        memory = f"{format_size(result.memory)} {'more' if result.replaced else 'of'} memory"
-        page.line(f"  the keys need about {memory}; {fits}", hang=4)
-    elif result.live:
-        page.line("  writes made to the source after the copy began may be missing", hang=4)
 
 
 def call(page: Page, result: results.CallResult, *, closed: bool = False, slow_log: bool = False) -> None:

@@ -19,15 +19,15 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, TextIO
 
 from clusterboot.base.slots import ALL_SLOTS
-from clusterboot.base.wording import count_of, join_words
+from clusterboot.base.wording import count_of, join_words, milliseconds
 
 if TYPE_CHECKING:
     from clusterboot.diagnosis.verdict import NodeHealth
     from clusterboot.errors import Problem
-    from clusterboot.events import StepDone
+    from clusterboot.events import FollowProgress, StepDone
     from clusterboot.plan.placement import Placement
     from clusterboot.plan.steps import Step
-    from clusterboot.results import UpResult
+    from clusterboot.results import CompareResult, UpResult
     from clusterboot.topology import Topology
 
 MAX_MESSAGE = 4000
@@ -135,6 +135,17 @@ def format_seconds(value: float) -> str:
         return f"{value:.1f} s"
     minutes, rest = divmod(round(value, 1), 60)
     return f"{minutes:.0f} min {rest:.1f} s"
+
+
+def differing_keys(result: CompareResult) -> str:
+    """Return "3 keys differ"."""
+    total = sum(result.counts.values())
+    return f"{total:,} {'key differs' if total == 1 else 'keys differ'}"
+
+
+def following(progress: FollowProgress) -> str:
+    """Return "lag 12 ms, 3,000 writes/s"."""
+    return f"lag {milliseconds(progress.lag)}, {progress.rate:,.0f} writes/s"
 
 
 def join_names(words: Sequence[str], limit: int) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 from itertools import repeat
 from operator import add
@@ -14,6 +14,7 @@ from clusterboot.base.wording import quoted_key
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.events import CopyProgress
 from clusterboot.nodes.views import Views
+from clusterboot.plan.backlog import BIG_KEY_BYTES
 from clusterboot.restoring.clocks import Clocks, compare_clocks
 from clusterboot.restoring.dumps import FOOTER_BYTES, common_footer
 from clusterboot.restoring.inventory import Inventory
@@ -68,14 +69,21 @@ class KeyWriter:
     """
 
     def __init__(
-        self, session: Session, views: Views, policy: OnExisting | None, inventory: Inventory
+        self,
+        session: Session,
+        views: Views,
+        policy: OnExisting | None,
+        inventory: Inventory,
+        big_keys: dict[bytes, int] | None = None,
     ) -> None:
+        """Take the target's `views`. If `big_keys` is given, it gets the size of each big dump."""
         self._session = session
         self.views = views
         self._guard = MemoryGuard(session.fleet, views, inventory.encodings, keeps=policy != "replace")
         self._clocks: dict[str, Clocks] = {}
         self.samples: defaultdict[int, dict[int, bytes]] = defaultdict(dict)
         self.short_lived = 0
+        self._big_keys = big_keys
         self.receivers: set[str] = set()
         self._policy = policy
         self._inventory = inventory
@@ -104,13 +112,30 @@ class KeyWriter:
         for part in await batch.scan.split_batch(batch):
             await self._write_part(part)
 
-    async def _write_part(self, batch: Batch) -> None:
-        values = await batch.values()
+    async def overwrite(self, batch: Batch, values: Values) -> None:
+        """Write values that were already read, whether or not their keys exist."""
+
+        async def send(batch: Batch, part: Values) -> None:
+            await self._restore(batch, part, b"REPLACE")
+
+        await self._write_values(batch, values, send)
+
+    async def _write_values(
+        self, batch: Batch, values: Values, send: Callable[[Batch, Values], Awaitable[None]]
+    ) -> tuple[Values, Clocks | None]:
+        """Check values and send them. Return them as they were sent, and the clocks if any has a TTL."""
         await self._inventory.checks.check_values(batch, values)
-        clocks = await self._clocks_for(batch.scan) if max(values.expiry, default=-1) != -1 else None
+        if self._big_keys is not None and max(map(len, values.dumps), default=0) >= BIG_KEY_BYTES:
+            sizes = zip(values.keys, map(len, values.dumps), strict=True)
+            self._big_keys.update((key, size) for key, size in sizes if size >= BIG_KEY_BYTES)
+        clocks = await self.clocks_for(batch.scan) if max(values.expiry, default=-1) != -1 else None
         if clocks and clocks.skews:
             values = _with_target_times(batch, values, clocks)
-        await self._guard.write(batch, values, partial(self._send, batch))
+        await self._guard.write(batch, values, partial(send, batch))
+        return values, clocks
+
+    async def _write_part(self, batch: Batch) -> None:
+        values, clocks = await self._write_values(batch, await batch.values(), self._send)
         first = zip(values.slots[:_SAMPLES_PER_BATCH], values.keys, values.expiry, strict=False)
         self.samples[batch.target.database] |= {slot: key for slot, key, at in first if at == -1}
         if clocks:
@@ -120,7 +145,8 @@ class KeyWriter:
         if now() - self._reported_at >= _PROGRESS_SECONDS:
             self.report(self._inventory.keys)
 
-    async def _clocks_for(self, scan: Scan) -> Clocks:
+    async def clocks_for(self, scan: Scan) -> Clocks:
+        """Return how the target's clocks differ from that of a source's server."""
         if (name := scan.origin.view.name) not in self._clocks:
             self._clocks[name] = await compare_clocks(self._session.fleet, self.views, scan.origin)
         return self._clocks[name]

@@ -16,6 +16,7 @@ from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, ra
 from clusterboot.nodes.views import View, Views
 from clusterboot.restoring.key_writer import KeyWriter
 from clusterboot.restoring.memory_guard import full_problem
+from clusterboot.safety.migration import was_demoted
 from clusterboot.transfer.counts import (
     DRIFT_COUNTERS,
     EXPIRY_COUNTERS,
@@ -60,7 +61,7 @@ async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, i
     elif moved and await _left_keys_behind(session, writer, after, moved):
         message = f"restored keys are missing in {moved.phrase}, whose owner changed during the restore."
         session.warn([warning("keys-missing", message, hint=f"run '{STATUS}' for the next step")])
-    await _confirm_replicas(session, before, after)
+    await confirm_replicas(session, before, after)
 
 
 def _shard_slots(view: View, before: Views) -> Slots:
@@ -70,18 +71,11 @@ def _shard_slots(view: View, before: Views) -> Slots:
 
 
 def _node_losses(before: View, after: View | None) -> Iterator[Problem]:
-    if after is None or after.me.is_replica or after.run_id != before.run_id or _was_demoted(before, after):
+    if after is None or after.me.is_replica or after.run_id != before.run_id or was_demoted(before, after):
         message = f"{before.name} failed over or restarted during the restore, so keys may be missing."
         yield node_problem("primary-changed", message, before.name)
     elif evicted := increase(before, after, "evicted_keys"):
         yield full_problem(before.name, evicted)
-
-
-def _was_demoted(before: View, after: View) -> bool:
-    """Return whether a primary has been a replica in between. Each promotion sets master_replid2."""
-    previous_id = after.info.get("master_replid2", "")
-    is_new = previous_id.strip("0") != "" and previous_id != before.info.get("master_replid2")
-    return is_new and not before.me.is_replica
 
 
 def _missing_keys(writer: KeyWriter, after: Views) -> int:
@@ -106,7 +100,8 @@ async def _left_keys_behind(session: Session, writer: KeyWriter, views: Views, m
     return missing > checked / 2
 
 
-async def _confirm_replicas(session: Session, before: Views, after: Views) -> None:
+async def confirm_replicas(session: Session, before: Views, after: Views) -> None:
+    """Wait for the replicas, and warn about those that lack keys."""
     session.activity = "waiting for the replicas"
 
     async def catches_up(owner: View, replica: View) -> bool:

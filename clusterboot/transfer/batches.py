@@ -182,14 +182,14 @@ class Scan:
 
         async def worker(database: int, size: BatchSize) -> None:
             async with AsyncExitStack() as connections:
-                source = await self._connect(database, connections)
+                source = await self.connect(database, connections)
                 target = Router(session, views, selection.target_database(database), connections)
                 while True:
                     async with self._turn:
                         if cursors[database] == b"0" or not self.slots:
                             return
                         if source.closed:  # a server closes idle connections after its `timeout`
-                            source = await self._connect(database, connections)
+                            source = await self.connect(database, connections)
                         words = (b"SCAN", cursors[database] or b"0", b"COUNT", b"%d" % size.keys, *match)
                         with origin.rewording_errors():
                             cursors[database], *keys = await self._list_keys(source, encode_command(*words))
@@ -204,7 +204,8 @@ class Scan:
             size = self.batch_sizes[database] = BatchSize(origin, key_count, max_keys)
             await run_all(worker(database, size) for _ in range(size.in_flight))
 
-    async def _connect(self, database: int, connections: AsyncExitStack) -> RawConnection:
+    async def connect(self, database: int, connections: AsyncExitStack) -> RawConnection:
+        """Return a new connection to the server, which closes with `connections`."""
         view = self.origin.view
         with self.origin.rewording_errors():
             source = await connections.enter_async_context(self.origin.fleet.raw(view.name))
@@ -269,7 +270,7 @@ class Scan:
 
 def restart_problem(name: str) -> Problem:
     """Return the problem for a source server whose run_id has changed."""
-    message = f"{name} restarted during the restore, or its address points to more than one server."
+    message = f"{name} restarted while it was being read, or its address points to more than one server."
     hint = "check that it still has its keys, and that the address is not a load balancer"
     return node_problem("primary-changed", message, name, hint=hint)
 

@@ -20,6 +20,7 @@ from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import look_at_nodes, look_at_shards, slot_owners, with_status_hint
 from clusterboot.transfer.source import KeyTotals
 from clusterboot.wire.ask import CLUSTER_NODES, poll_while
+from clusterboot.wire.replies import went_silent_problem
 
 # A slot that stays open for this many seconds was probably left behind by an interrupted move.
 _MOVE_SECONDS = 10.0
@@ -33,15 +34,16 @@ class ClusterSource:
         self.name = session.name
         self._session = session
         self._unreached: set[str] = set()
+        self.skipped = 0  # in the last pass: the keys of other nodes' slots, and those that were read before
 
     async def origins(self) -> list[Origin]:
         """Return the primaries. Raises unless all slots can be read."""
-        session, views = self._session, await self._look()
+        session, views = self._session, await self.look()
         still_open = _open_slots(views)
 
         async def recheck_open_slots() -> Slots:
             nonlocal still_open, views
-            views = await self._look()
+            views = await self.look()
             still_open &= _open_slots(views)
             return still_open
 
@@ -57,13 +59,15 @@ class ClusterSource:
     async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
         """Call `handle` for each batch of keys, one primary at a time, until all slots have been read."""
         read_keys, unread, keys = ScanPass(), ALL_SLOTS, 0
+        self.skipped = 0
         while unread:
-            views, before = await self._look(), unread
+            views, before = await self.look(), unread
             stable = unread - _open_slots(views)
             for view in slot_owners(views):
                 if slots := view.me.slots & stable & unread:
                     scan = await self._scan(view, slots, read_keys, target, handle)
                     unread, keys = unread - Slots.from_numbers(scan.slots), keys + scan.keys
+                    self.skipped += scan.skipped
             await self._wait_for(unread if unread == before else NO_SLOTS)
         return KeyTotals(keys)
 
@@ -95,14 +99,24 @@ class ClusterSource:
                 raise
             # The failure is harmless if the node has handed over these slots. It may have been stopped or
             # restarted right afterward.
-            later = (await self._look()).get(view.name)
+            later = (await self.look()).get(view.name)
             if later and later.me.slots & slots:
                 raise
             scan.slots.clear()
         scan.record_read_keys()
         return scan
 
-    async def _look(self) -> Views:
+    async def members(self) -> tuple[Views, list[Problem]]:
+        """Return the members that answer, and a problem for each of the others."""
+        self._unreached.clear()
+        with self._session.rewording_errors():
+            views, away = await self._look_at_members(self._session)
+        lines = (next(iter(listed.values())) for listed in views.outside_lines.values())
+        unknown = {line.id: went_silent_problem(line.address) for line in lines}
+        return views, [*(unknown | away).values()]
+
+    async def look(self) -> Views:
+        """Return the members that answer. Raises unless each slot has exactly one owner among them."""
         with self._session.rewording_errors():
             return await look_at_shards(self._session, self._look_at_members)
 

@@ -54,6 +54,8 @@ class LiveSession(Session):
     `name` is the source's topology file or address. `login` has the options that log in to an address.
     """
 
+    side = "source"  # what messages call it
+
     def __init__(
         self, run: Session, name: str, topology: Topology, fleet: Asker, *, has_file: bool, login: str = ""
     ) -> None:
@@ -85,7 +87,8 @@ class LiveSession(Session):
             problem = problem._replace(server_steps=join_steps(step, problem.server_steps or ""))
         if needs_status and not self._has_file:
             problem = self._with_status_by_address(problem)
-        prefix = "the source " if problem.message.startswith(self.name) else f"in the source {self.name}, "
+        prefix = f"the {self.side} "
+        prefix = prefix if problem.message.startswith(self.name) else f"in {prefix}{self.name}, "
         return problem._replace(message=prefix + problem.message, source=self.name)
 
     def _with_status_by_address(self, problem: Problem) -> Problem:
@@ -195,6 +198,18 @@ class LiveSession(Session):
             if others := [database for database in self.selection.databases(origin.view) if database]:
                 selects += [(name, ("SELECT", str(database))) for database in (*others, 0)]
         raise_problems(await missing_permissions(self.fleet, needed, selects))
+
+
+class WatchedSession(LiveSession):
+    """The session for either `side` of a comparison or a migration, which notice missing keys themselves."""
+
+    def _with_source_hint(self, problem: Problem) -> Problem:
+        is_usual = self.side == "target" and self._has_file  # a cluster that clusterboot manages
+        return problem if is_usual else super()._with_source_hint(problem)
+
+    async def read(self, scan: Scan, target: Views, handle: BatchHandler) -> None:
+        """Run a scan."""
+        await scan.run(self.run, target, handle)
 
 
 def _counts_other_slots(view: View) -> bool:

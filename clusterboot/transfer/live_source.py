@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
-from clusterboot.base.slots import ALL_SLOTS
-from clusterboot.errors import Refused, refusal, warning
-from clusterboot.nodes.views import View, Views
+import re
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+
+from clusterboot.base.addresses import Endpoint, is_loopback, is_loopback_address
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS
+from clusterboot.errors import NodeFailed, Problem, Refused, node_problem, refusal, warning
+from clusterboot.nodes.parsing import parse_fields, parse_info
+from clusterboot.nodes.views import Peer, View, Views
+from clusterboot.topology import Node
 from clusterboot.transfer.batches import BatchHandler, Origin, Scan
 from clusterboot.transfer.cluster_source import ClusterSource
 from clusterboot.transfer.live_session import LiveSession
-from clusterboot.transfer.source import KeyTotals, Source
+from clusterboot.transfer.source import KeyTotals
+from clusterboot.wire.ask import ask_or_raise
+from clusterboot.wire.replies import went_silent_problem
 
 
-async def live_source(session: LiveSession) -> Source:
+async def live_source(session: LiveSession) -> ServerSource | ClusterSource:
     """Return the source for a session: a cluster or a standalone server."""
     first, *others = session.topology.nodes
     if not others:
@@ -24,6 +33,8 @@ async def live_source(session: LiveSession) -> Source:
 
 class ServerSource:
     """A standalone server, which may be a replica."""
+
+    skipped = 0  # it serves all its keys
 
     def __init__(self, session: LiveSession, view: View) -> None:
         self.name = session.name
@@ -44,8 +55,63 @@ class ServerSource:
                 session.warn([warning("replica-behind", message, name, hint=hint)])
         return [origin]
 
+    async def look(self) -> Views:
+        """Return the server as the owner of all slots, even if it is a replica."""
+        with self._session.rewording_errors():
+            view = await self._session.with_info(self._view)
+        return Views({view.name: as_cluster_node(view, as_owner=True)})
+
+    async def members(self) -> tuple[Views, list[Problem]]:
+        """Return the server and its replicas, and a problem for each replica that cannot be reached."""
+        session, views, problems = self._session, Views(), list[Problem]()
+        names = [self._view.name]
+        for name in names:  # it grows, because a replica may have replicas
+            try:
+                [reply] = await ask_or_raise(session.fleet, name, ("INFO",))
+            except NodeFailed as failed:
+                if not views:
+                    raise NodeFailed(*map(session.reword, failed.problems)) from failed
+                problems += failed.problems
+                continue
+            info, databases = parse_info(reply)
+            view = as_cluster_node(View(name, "", (), info, databases=databases))
+            # Behind NAT, a replica's address may lead to an unrelated server, or back to the primary.
+            if views and not (view.me.is_replica and _history(view) == _history(views[names[0]])):
+                problems.append(
+                    node_problem("replica-behind", f"{name} is not in sync with {names[0]}.", name)
+                )
+                continue
+            views = views.with_views({name: view})
+            for address in _replica_addresses(parse_fields(reply), session.topology.nodes[0].host):
+                session.fleet.add(Node(str(address), *address))
+                if str(address) in names:
+                    problems.append(went_silent_problem(str(address)))
+                else:
+                    names.append(str(address))
+        return views, problems
+
     async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
         """Call `handle` for each batch of keys, in all databases."""
         scan = Scan(*await self.origins())
         await self._session.read(scan, target, handle)
         return KeyTotals(scan.keys)
+
+
+def as_cluster_node(view: View, *, as_owner: bool = False) -> View:
+    """Return a standalone server's view as that of a cluster node, which owns all slots or is a replica."""
+    owns = as_owner or view.info.get("role") == "master"
+    flags = frozenset(("myself", "master" if owns else "slave"))
+    line = Peer(view.run_id, "", 0, 0, flags, None, 0, True, ALL_SLOTS if owns else NO_SLOTS)
+    return replace(view, peers=(line,))
+
+
+def _history(view: View) -> str:
+    return view.info.get("master_replid", "")
+
+
+def _replica_addresses(info: Mapping[str, str], host: str) -> Iterator[Endpoint]:
+    """Yield the replicas in the INFO of a server on `host`. Tools that only read its writes have port 0."""
+    for field, value in info.items():
+        if field.startswith("slave") and (match := re.match(r"ip=([^,]+),port=([1-9]\d{0,4}),", value)):
+            is_on_host = is_loopback_address(match[1]) and not is_loopback(host)
+            yield Endpoint(host if is_on_host else match[1], int(match[2]))

@@ -8,16 +8,25 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from functools import partial
 from itertools import compress, count
+from typing import cast
 
-from clusterboot.base.slots import SLOT_COUNT, Slots
+from clusterboot.base.slots import SLOT_COUNT, Slots, slots_of
 from clusterboot.errors import NodeFailed
 from clusterboot.events import Note
 from clusterboot.nodes.views import Views
 from clusterboot.observe.look import look_at
 from clusterboot.transfer.session import Session
 from clusterboot.wire.ask import POLL_SECONDS, ask_all
-from clusterboot.wire.raw import Pieces, RawConnection, RawReply, any_rejected, encode_command, pipeline
-from clusterboot.wire.replies import Rejected
+from clusterboot.wire.raw import (
+    Pieces,
+    RawConnection,
+    RawReply,
+    any_rejected,
+    encode_command,
+    encode_per_key,
+    pipeline,
+)
+from clusterboot.wire.replies import Rejected, raise_errors
 
 # These replies mean that the command did not run. It is retried once an owner serves its slot.
 _RETRYABLE_ERRORS = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN ")
@@ -58,11 +67,11 @@ class Router:
 
         `name` is the name that all of `commands` share, such as RESTORE.
         """
-        replies = await self._ask_owners(name, slots, commands)
+        replies = await self.ask_once(name, slots, commands)
         while any_rejected(replies) and (indexes := [*compress(count(), map(_is_retryable, replies))]):
             waiting = [slots[index] for index in indexes]
             await self._wait_for(Slots.from_numbers(waiting), replies[indexes[0]])
-            retried = await self._ask_owners(name, waiting, [commands[index] for index in indexes])
+            retried = await self.ask_once(name, waiting, [commands[index] for index in indexes])
             for index, reply in zip(indexes, retried, strict=True):
                 replies[index] = reply
         if self._session.waiting:
@@ -78,9 +87,17 @@ class Router:
         )
         return sum(not str(reply).startswith("BUSYKEY") for reply in replies)
 
-    async def _ask_owners(
+    async def unlink(self, keys: Sequence[bytes]) -> None:
+        """Delete keys. Raises NodeFailed."""
+        slots = slots_of(keys)
+        replies = await self.ask("UNLINK", slots, encode_per_key(["UNLINK"], keys))
+        for slot, reply in zip(slots, replies, strict=True):
+            raise_errors(self.owners[slot], reply)
+
+    async def ask_once(
         self, name: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]
     ) -> list[RawReply]:
+        """Like `ask`, but without retries, which could change the order of the commands for one key."""
         nodes = [*map(self.owners.__getitem__, slots)]
         sent: defaultdict[str, list[bytes | Pieces]] = defaultdict(list)
         for node, command in zip(nodes, commands, strict=True):
@@ -101,8 +118,10 @@ class Router:
             connection = await self._stack.enter_async_context(self._session.fleet.raw(node))
             self._connections[node] = connection
             await connection.select(self.database)
-        total = len(commands[node])
-        return await connection.ask(name, pipeline(commands[node]), total, total * _MAX_REPLY_BYTES)
+        return await self._exchange(connection, name, pipeline(commands[node]), len(commands[node]))
+
+    async def _exchange(self, node: RawConnection, name: str, commands: Pieces, total: int) -> list[RawReply]:
+        return await node.ask(name, commands, total, total * _MAX_REPLY_BYTES)
 
     async def _wait_for(self, slots: Slots, reply: RawReply) -> None:
         """Pause briefly, then refresh the slot owners."""
@@ -111,3 +130,10 @@ class Router:
         session.report(Note("waiting for slots that are moving or not served"))
         await asyncio.sleep(POLL_SECONDS)
         self._update_owners((await look_at(session.fleet, self._names)).views)
+
+
+class NestedRouter(Router):
+    """A router for commands whose replies may be big, or lists. These are `Nested` values."""
+
+    async def _exchange(self, node: RawConnection, name: str, commands: Pieces, total: int) -> list[RawReply]:
+        return cast("list[RawReply]", await node.ask_nested(name, commands, total))

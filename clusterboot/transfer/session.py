@@ -85,11 +85,18 @@ class Session:
             raise OutOfTime(timed_out, *(problem._replace(exit=Exit.NOT_READY) for problem in away)) from None
 
 
-async def run_all(jobs: Iterable[Coroutine[object, object, None]]) -> None:
-    """Run jobs concurrently. The first error cancels the other jobs and is raised."""
+@asynccontextmanager
+async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
+    """Yield a task group. The first error cancels the block and the other tasks, and is raised."""
     try:
         async with asyncio.TaskGroup() as group:
-            for job in jobs:
-                group.create_task(job)
+            yield group
     except ExceptionGroup as failed:
         raise failed.exceptions[0] from None
+
+
+async def run_all(jobs: Iterable[Coroutine[object, object, None]]) -> None:
+    """Run jobs concurrently. The first error cancels the other jobs and is raised."""
+    async with task_group() as group:
+        for job in jobs:
+            group.create_task(job)

@@ -147,7 +147,9 @@ async def refuse_moving_slots(fleet: Asker, views: Views) -> None:
         raise_problems([refusal("slots-open", message, names[0], hint=hint)])
 
 
-async def wait_caught_up(fleet: Asker, primary: View, replica: View, seconds: float) -> bool:
+async def wait_caught_up(
+    fleet: Asker, primary: View, replica: View, seconds: float, pause: float = POLL_SECONDS
+) -> bool:
     """Return whether a replica catches up, within `seconds`, to the offset in its primary's view."""
 
     async def is_behind() -> bool:
@@ -160,5 +162,5 @@ async def wait_caught_up(fleet: Asker, primary: View, replica: View, seconds: fl
 
     with suppress(NodeFailed, TimeoutError):
         async with timeout_without_pauses(seconds):
-            return not await poll_while(is_behind)
+            return not await poll_while(is_behind, pause=pause)
     return False

@@ -81,7 +81,7 @@ class Snapshot:
                     # The replica may have just lost its primary (NOMASTERLINK), so try the next node.
                     if self.forked.is_set() or failed.problems[0].cause in Cause.FORBIDDEN:
                         raise
-        _check_backlog(self._session, self._primary)
+        check_backlog(self._session, self._primary, "a backup")
         return await self._receive_from(self._primary)
 
     async def _has_all_keys(self, replica: View) -> bool:
@@ -205,13 +205,13 @@ def _describe_activity(waiting: Sequence[Snapshot], running: Sequence[Snapshot])
     return f"waiting for {names} to start sending{reason}"
 
 
-def _check_backlog(session: Session, primary: View) -> None:
+def check_backlog(session: Session, primary: View, reason: str) -> None:
     """Warn if PSYNC would create a backlog that a primary has no room for. Refuse if keys could be lost."""
     (used, limit), growth = memory_and_limit(primary), backlog_headroom(primary)
     if has_backlog(primary) or not (used and limit and used + growth > limit):
         return
     evicts = primary.info.get("maxmemory_policy") != "noeviction"
-    message = f"after a backup, {primary.name} keeps a replication backlog of up to {megabytes(growth)}. "
+    message = f"after {reason}, {primary.name} keeps a replication backlog of up to {megabytes(growth)}. "
     message += f"That does not fit in its maxmemory, so it may {'evict keys' if evicts else 'reject writes'}."
     hint = "raise its maxmemory or lower its repl-backlog-size"
     problem = warning("backlog-too-big", message, primary.name, hint=hint)

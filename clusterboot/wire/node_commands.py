@@ -33,6 +33,7 @@ class Spec(NamedTuple):
 
 _DEFAULT_SPEC = Spec()
 _PUBLIC, _READ_RULE = Spec("all"), ("+@read",)
+_REPLAY_RULES = ("+@list", "+@set", "+@hash", "+@sortedset", "+@stream", "+@bitmap", "+@string")
 # Commands with the same properties share a row.
 _TABLE = {
     "CONNECT": _PUBLIC,  # stands for opening a connection
@@ -56,13 +57,20 @@ _TABLE = {
     "CONFIG GET, CLIENT LIST, FUNCTION LIST, ACL CAT": Spec("command"),
     "CONFIG SET": Spec("command", "x x"),
     "CLIENT SETNAME": Spec("all", "", ("+client|setname", "+client|getname", "+client|list")),  # for `lock`
+    "CLIENT UNPAUSE": _PUBLIC,
     "CLIENT PAUSE": Spec(rules=("+client|pause", "+client|unpause")),  # UNPAUSE has no harmless probe
     # Servers check key permissions only once the command is allowed, so "~*" is suggested along with it.
     "MIGRATE": Spec(probe="x x x x x", rules=("+migrate", "~*")),
     "RESTORE-ASKING": Spec(probe="x x x"),
     "RESTORE": Spec(probe=f"{_NO_KEY} x x", rules=("+restore", "~*")),
-    "PSYNC, REPLCONF": Spec(rules=("+psync", "+replconf")),
-    "DEL, WATCH": Spec(probe=_TWO_KEYS),
+    "REPLCONF": Spec(rules=("+psync", "+replconf")),
+    "PSYNC": Spec(probe="only-a-permission-check 0 FAILOVER", rules=("+psync", "+replconf")),
+    "COMMAND COUNT": Spec("all", "", ("+command",)),
+    "PEXPIRE, PEXPIREAT": Spec(probe=f"{_NO_KEY} x"),
+    # These stand for all commands that `migrate` replays.
+    "LSET, HINCRBY, ZADD, XDEL, SETBIT, SETRANGE": Spec(probe=f"{_NO_KEY} x x", rules=_REPLAY_RULES),
+    "SREM": Spec(probe=f"{_NO_KEY} x", rules=_REPLAY_RULES),
+    "DEL, UNLINK, WATCH": Spec(probe=_TWO_KEYS),
     "SCAN": Spec("command", rules=_READ_RULE),
     "MEMORY USAGE, OBJECT ENCODING, DUMP, PEXPIRETIME": Spec(probe=_NO_KEY, rules=(*_READ_RULE, "~*")),
     "TYPE, EXISTS, PTTL, STRLEN, LLEN, ZCARD, HLEN, SCARD, ARCOUNT": Spec(probe=_NO_KEY, rules=_READ_RULE),

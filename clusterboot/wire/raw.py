@@ -18,9 +18,10 @@ from math import inf
 from operator import add
 from typing import TypeAlias, cast
 
-from clusterboot.base.deadline import progress_counter
+from clusterboot.base.deadline import note_progress, progress_counter
 from clusterboot.base.wording import count_of
 from clusterboot.errors import NodeFailed, Problem
+from clusterboot.wire.nested import Nested, parse_values
 from clusterboot.wire.replies import Rejected, raise_errors
 from clusterboot.wire.traffic import Exchange, OnExchange
 
@@ -81,7 +82,7 @@ def pipeline(commands: Sequence[bytes | Pieces]) -> Pieces:
     return tuple(pieces)
 
 
-def any_rejected(replies: Iterable[RawReply]) -> bool:
+def any_rejected(replies: Iterable[Nested]) -> bool:
     """Return whether any of the replies is an error."""
     return Rejected in {*map(type, replies)}
 
@@ -143,7 +144,7 @@ class RawConnection:
     ) -> list[RawReply]:
         """Send `commands`, which encodes `count` commands that are all called `label`. Return the replies.
 
-        Only SCAN may reply with a list, which is flattened into the cursor and the keys. Error replies are
+        Only SCAN and EXEC may reply with a list, whose items then count as replies. Error replies are
         `Rejected` values. The call fails if the replies total more than `max_bytes`. The bytes count as
         progress, because a single key can take minutes on a slow network.
         """
@@ -158,6 +159,28 @@ class RawConnection:
                 for piece in pieces:
                     await write_chunks(self._writer, piece, sending)
                 replies = await self._read_replies(label, count, max_bytes, receiving, on_big_reply)
+        self._log(label, size, count, replies, start)
+        return replies
+
+    async def ask_nested(self, label: str, commands: bytes | Pieces, count: int) -> list[Nested]:
+        """Like `ask`, but slower, and for any commands. The replies may be nested lists of any size."""
+        start, rest, missing = asyncio.get_running_loop().time(), b"", 1
+        replies: list[Nested] = []
+        request = commands if isinstance(commands, bytes) else b"".join(commands)
+        async with self._translate_errors():
+            self._writer.write(request)
+            while len(replies) < count:
+                rest = await self._read_more(rest, missing, lambda _: note_progress())
+                values, ends, missing = parse_values(rest)
+                replies, rest = replies + values, rest[ends[-1] :] if ends else rest
+        self._log(label, len(request), count, replies, start)
+        if not any_rejected(replies):
+            return replies
+        return [
+            Rejected(reply, self._user, label) if isinstance(reply, Rejected) else reply for reply in replies
+        ]
+
+    def _log(self, label: str, size: int, count: int, replies: Sequence[Nested], start: float) -> None:
         if self._on_exchange is not None:
             # Show only the error codes, because the rest of an error may contain a key name.
             errors = [reply.partition(" ")[0] for reply in replies if isinstance(reply, Rejected)]
@@ -165,7 +188,6 @@ class RawConnection:
             sent = f"{label} ({count_of(count, 'command')}, {size:,} bytes)"
             seconds = asyncio.get_running_loop().time() - start
             self._on_exchange(Exchange(self.node, sent, answer, bool(errors), seconds))
-        return replies
 
     @contextmanager
     def _watch_send_queue(self, on_progress: Callable[[], object]) -> Iterator[None]:
@@ -270,7 +292,7 @@ class RawConnection:
                         rest = b"\r\n".join([line, *pieces, last])
                         return rest, len(line) + size + 4 - len(rest), extra_replies
                 replies.append(value)
-            elif kind == b"*" and name == "SCAN":
+            elif kind == b"*" and name in ("SCAN", "EXEC"):
                 extra_replies += max(0, int(line[1:])) - 1
             else:
                 replies.append(int(line[1:]) if kind == b":" else self._line_reply(name, line))
@@ -321,6 +343,16 @@ class RawConnection:
             async for piece in self._read_exactly(int(header[1:])) if has_length else self._read_until(eof):
                 yield piece
 
+    async def read_writes(self) -> bytes:
+        """Return the next bytes of the replication stream that follows the file."""
+        async with self._translate_errors():
+            return await self._read_more(b"", 1)
+
+    def acknowledge_nothing(self) -> None:
+        """Tell a primary that this reader is alive, with an offset that never satisfies a client's WAIT."""
+        if not self._writer.is_closing():
+            self._writer.write(encode_command(b"REPLCONF", b"ACK", b"0"))
+
     def _expect(self, prefix: bytes, line: bytes) -> None:
         if line.startswith(b"-"):
             raise_errors(self.node, self._line_reply("PSYNC", line))
@@ -337,7 +369,9 @@ class RawConnection:
 
     async def _read_exactly(self, length: int) -> AsyncIterator[bytes]:
         while length > 0:
-            piece = (await self._read_more(b"", 1))[:length]
+            # Read no further, because writes may follow the file.
+            if not (piece := await self._reader.read(min(length, _CHUNK_BYTES))):
+                raise ConnectionResetError("the stream ended in the middle of a reply")
             length -= len(piece)
             yield piece
 

@@ -21,10 +21,13 @@ from clusterboot.results import (
     BackupResult,
     CallResult,
     ClusterRow,
+    CompareResult,
+    Difference,
     DownResult,
     FaultResult,
     InitResult,
     LsResult,
+    MigrateResult,
     RestoreResult,
     RollResult,
     ServerRow,
@@ -58,6 +61,8 @@ DOCUMENTS: dict[str, Any] = {
         BackupResult("b", (Shard("1.rdb", ALL_SLOTS, "a", "Redis 7.0.15", 10, 99, "ab"),), 5.2)
     ),
     "restore": json.restore(RestoreResult(3, 5, keys=7), ["b"], "t.yaml"),
+    "compare": json.compare(CompareResult(7, {"x": 1}, (Difference(b"k", 0, "x"),)), "a:1", "t.yaml"),
+    "migrate": json.migrate(MigrateResult(pause_seconds=0.04), "a:1", "t.yaml"),
     "down": json.down(DownResult(("a",), ("b",))),
     "fault": json.fault(FaultResult("failover", "a", "a:1", True, 0.2)),
     "ls": json.ls(CLUSTERS),
@@ -133,11 +138,25 @@ def test_the_common_keys_come_first_and_in_every_document() -> None:
     for document in DOCUMENTS.values():
         assert list(document)[:7] == ["schema", "command", "ok", "exit", "errors", "warnings", "changed"]
         assert document["schema"] == 1
-        assert document["ok"] is (document["exit"] == 0)
+        assert document["ok"] is (document["exit"] in (0, 6))
 
 
 @pytest.mark.parametrize(
-    "command", ["validate", "plan", "up", "status", "roll", "call", "backup", "restore", "down", "ls"]
+    "command",
+    [
+        "validate",
+        "plan",
+        "up",
+        "status",
+        "roll",
+        "call",
+        "backup",
+        "restore",
+        "compare",
+        "migrate",
+        "down",
+        "ls",
+    ],
 )
 def test_a_failure_has_all_keys_of_its_command(command: str) -> None:
     whole = next(document for document in DOCUMENTS.values() if document["command"] == command)

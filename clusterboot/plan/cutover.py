@@ -1,0 +1,73 @@
+"""Decides when a migration is ready to cut over, and when to give up. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import ceil, inf
+
+from clusterboot.base.wording import duration, milliseconds, quoted_key
+from clusterboot.errors import Problem, not_ready, refusal
+
+# A cutover takes two rounds of copying and a few checks, so one round may need this share of the pause.
+ROUND_SHARE = 1 / 4
+# Give up after this many seconds and rounds in which the remaining work has not shrunk by a tenth.
+_PATIENCE_SECONDS, _PATIENCE_ROUNDS, _SHRUNK = 10.0, 5, 0.9
+_QUIETER = "if the writers can stop, use 'clusterboot restore' instead. Otherwise, wait for a quieter time"
+
+
+class CatchUp:
+    """One attempt to bring the remaining work down to what fits in a pause of `max_pause` seconds."""
+
+    def __init__(self, max_pause: float, now: float) -> None:
+        self._max_pause = max_pause
+        self._least, self._shrunk_at, self._rounds = inf, now, 0
+
+    def is_ready(self, round_seconds: float, slow_keys: Mapping[bytes, float], now: float) -> bool:
+        """Record how long a round took, and which huge keys it left out. Return whether the rest fits."""
+        needed = round_seconds + sum(slow_keys.values())
+        self._rounds += 1
+        if needed < _SHRUNK * self._least:
+            self._least, self._shrunk_at, self._rounds = needed, now, 0
+        return needed <= ROUND_SHARE * self._max_pause
+
+    def is_hopeless(self, now: float) -> bool:
+        """Return whether the remaining work has stopped shrinking."""
+        return self._rounds >= _PATIENCE_ROUNDS and now - self._shrunk_at >= _PATIENCE_SECONDS
+
+
+def _longer_pause(round_seconds: float, max_pause: float) -> str:
+    return (
+        f"allow a longer pause with --max-pause {ceil(max(1.5 * round_seconds / ROUND_SHARE, 2 * max_pause))}"
+    )
+
+
+def distance_refusal(source_seconds: float, target_seconds: float, max_pause: float) -> Problem | None:
+    """Return a refusal if the round trips to both sides alone would make a round too slow."""
+    if (needed := 2 * (source_seconds + target_seconds)) <= ROUND_SHARE * max_pause:
+        return None
+    message = (
+        f"a round trip takes {milliseconds(source_seconds)} to the source and {milliseconds(target_seconds)} "
+    )
+    message += f"to the target, too long for a pause of {duration(max_pause)}."
+    hint = f"run clusterboot closer to them, or {_longer_pause(needed, max_pause)}"
+    return refusal("cannot-follow", message, hint=hint)
+
+
+def slow_round_problem(round_seconds: float, slow_keys: Mapping[bytes, float], max_pause: float) -> Problem:
+    """Return why the remaining work does not fit in the pause."""
+    longer = _longer_pause(round_seconds + sum(slow_keys.values()), max_pause)
+    if sum(slow_keys.values()) > round_seconds:
+        key = max(slow_keys, key=slow_keys.__getitem__)
+        message = f"the key {quoted_key(key)} keeps being rewritten, and copying it takes "
+        message += f"{duration(slow_keys[key])}."
+        return not_ready("key-too-busy", message, hint=f"stop its writer, or {longer}")
+    message = (
+        f"the target stays {duration(round_seconds)} behind, too far for a pause of {duration(max_pause)}."
+    )
+    return not_ready("too-many-writes", message, hint=f"{_QUIETER}, or {longer}")
+
+
+def overflow_problem(node: str) -> Problem:
+    """Return the problem for a backlog that would use up this machine's memory."""
+    message = f"{node} gets more writes than clusterboot can follow."
+    return not_ready("too-many-writes", message, node, hint=_QUIETER)

@@ -1,0 +1,32 @@
+"""Mistakes in the arguments of `migrate` and `compare` are answered before any node is contacted."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.harness.cli import run
+
+
+@pytest.mark.parametrize(
+    ("line", "answer"),
+    [
+        ("migrate 127.0.0.1:1", "the target is missing"),
+        ("migrate 127.0.0.1:1 t.yaml", "add --yes"),
+        ("migrate t.yaml 127.0.0.1:1 --yes", "must be a topology file"),
+        ("migrate dump.rdb t.yaml --yes", "'clusterboot restore' copies a backup"),
+        ("migrate 127.0.0.1:1-3 t.yaml --yes", "several servers"),
+        ("migrate 127.0.0.1:1 t.yaml --max-pause 500", "give it in seconds"),
+        ("migrate 127.0.0.1:1 t.yaml --undo --dry-run", "--undo only lifts the fence"),
+        ("migrate 127.0.0.1:1 t.yaml --yes ./switch.sh", "put the command after '--'"),
+        ("migrate 127.0.0.1:1 t.yaml --yes -- ./missing.sh", "missing.sh"),
+        ("compare t.yaml", "name both sides"),
+        ("compare t.yaml redis://user:hunter2@127.0.0.1:1", "not as a URL"),
+    ],
+)
+def test_a_mistake_gets_a_usage_error(line, answer):
+    Path("t.yaml").write_text("version: 1\nnodes: [127.0.0.1:2]\n")
+    outcome = run(*line.split(), exit=2)
+    assert answer in outcome.err
+    assert "hunter2" not in outcome.err

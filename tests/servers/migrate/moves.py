@@ -1,0 +1,102 @@
+"""Shared by the tests of `migrate`: a source, a target and an application."""
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from contextlib import contextmanager, suppress
+
+from tests.clients.modeled import Application
+from tests.harness.cli import launch, run
+from tests.harness.marked import wait_until
+from tests.harness.resp import call
+from tests.servers.backups import STANDALONE
+from tests.servers.pool import finish, read_until
+
+FENCE = 1_000_000
+
+
+def server(cluster, *settings, replicas=0, **options):
+    """Start a standalone server, with replicas. Its `path` is its address."""
+    nodes = cluster(1 + replicas, *STANDALONE, *settings, **options)
+    nodes.path = nodes.address
+    for index in range(1, nodes.count):
+        nodes.ok(index, "REPLICAOF", "127.0.0.1", nodes.ports[0])
+    for index in range(1, nodes.count):
+        wait_until(
+            lambda index=index: nodes.info(index, "replication")["master_link_status"] == "up", "in sync"
+        )
+    return nodes
+
+
+def quorums(nodes):
+    """Return each node's min-replicas-to-write."""
+    return [int(nodes.ok(index, "CONFIG", "GET", "min-replicas-to-write")[1]) for index in range(nodes.count)]
+
+
+def printed(text, start):
+    """Return the arguments of the last line in a text that begins with `clusterboot START`."""
+    return shlex.split(re.findall(rf"^\s*clusterboot ({start} .*)$", text, re.MULTILINE)[-1])
+
+
+class Move:
+    """A migration from `source` to `target`, whose command switches the application."""
+
+    def __init__(self, source, target):
+        self.source, self.target = source, target
+        self.switched = source.folder / "switched"
+
+    def application(self, **options):
+        return Application(self.source.address, self.target.address, self.switched, **options)
+
+    def words(self, *flags):
+        return (
+            "migrate",
+            self.source.path,
+            self.target.path,
+            "-o",
+            "json",
+            *flags,
+            "--",
+            "touch",
+            self.switched,
+        )
+
+    def run(self, *flags, **options):
+        return run(*self.words("--yes", *flags), timeout=120, **options)
+
+    @contextmanager
+    def ready(self, *flags, hold=None):
+        """Yield a run that has compared both sides, and is waiting for `confirm`."""
+        with launch(
+            *self.words(*flags), module="tests.servers.drivers.held_migrate", env={"HOLD": hold}
+        ) as process:
+            try:
+                read_until(process, process.stderr, "--undo")
+                yield process
+            finally:
+                if process.poll() is None:
+                    process.kill()
+
+    def assert_source_serves(self, outcome):
+        assert (outcome.json()["fenced"], outcome.json()["pause_seconds"]) == (False, None), outcome
+        assert not self.switched.exists()
+        assert "NOREPLICAS" not in str(call(self.source.address, "DEL", "no-such-key"))
+
+
+def answer(process, text="y"):
+    with suppress(BrokenPipeError):  # the run may have stopped on its own
+        os.write(process.stdin.fileno(), f"{text}\n".encode())
+
+
+def confirm(process):
+    """Let a run cut over, and return its outcome."""
+    answer(process)
+    return finish(process, 120)
+
+
+def stopped(process):
+    """Return the outcome of a run that stops on its own. Closing its stdin would decline the cutover."""
+    process.wait(60)
+    return finish(process)
