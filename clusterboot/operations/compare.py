@@ -25,4 +25,4 @@ async def compare(session: Session, source: LiveSession, target: LiveSession) ->
         comparison = Comparison(sides[0], sides[1])
         await comparison.run()
     named, warnings = tuple(comparison.named), tuple(session.warnings)
-    return CompareResult(comparison.keys, comparison.counts, named, session.deadline.elapsed, warnings)
+    return CompareResult(comparison.compared, comparison.counts, named, session.deadline.elapsed, warnings)

@@ -23,6 +23,7 @@ from clusterboot.control.fence import Fence
 from clusterboot.control.grace import on_early_exit
 from clusterboot.errors import ClusterbootError, NodeFailed, error_from, raise_problems
 from clusterboot.events import FollowProgress
+from clusterboot.nodes.views import Views
 from clusterboot.observe.setups import successor_warnings
 from clusterboot.operations.restore import Checked, Restore, RestoreRequest
 from clusterboot.plan.backlog import Backlog
@@ -42,7 +43,7 @@ from clusterboot.transfer.batches import Origin
 from clusterboot.transfer.feed import open_feed
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.live_source import live_source
-from clusterboot.transfer.session import Session, run_all, task_group
+from clusterboot.transfer.session import Session, run_all, running_alongside
 from clusterboot.transfer.shards import refuse_moving_slots
 from clusterboot.transfer.snapshot import check_backlog
 from clusterboot.wire.ask import round_trip_seconds
@@ -115,13 +116,16 @@ class _Migration:
                 return
             following = self._following = await self._attach(source, target, commands, checked, stack)
             await cutover.check_source(attached=True)  # another run may have attached at the same time
+            if request.discard:
+                latest = await members.read_roles(
+                    request.target, Views({view.name: view for view in target.owners})
+                )
+                raise_problems([migration.busy_target_refusal(target.views, latest)])
             await cutover.begin()
             request.before_write()
             try:
-                async with task_group() as group:
-                    watcher = group.create_task(cutover.watch())
+                async with running_alongside(cutover.watch(), following.report_progress()):
                     await self._copy_and_compare(source, target, checked, following)
-                    watcher.cancel()
                 session.begin_phase("cutover", "", "cutting over")
                 pause_seconds = await cutover.run(following, request.max_pause)
             except NodeFailed as failed:
@@ -192,14 +196,12 @@ class _Migration:
         session.begin_phase(
             "attach", f"waiting for {primaries} to send writes", "waiting for the source to fork"
         )
-        writer, followers = (
-            KeyWriter(session, checked.views, "replace", checked.inventory, self._big_keys),
-            [],
-        )
+        writer = KeyWriter(session, checked.views, "replace", checked.inventory, self._big_keys)
+        followers = []
 
         async def attach(origin: Origin) -> None:
             try:
-                feed = await stack.enter_async_context(open_feed(live.fleet, origin.view.name))
+                feed = await stack.enter_async_context(open_feed(live.fleet, origin.view))
             except NodeFailed as failed:
                 if failed.problems[0].cause not in Cause.FORBIDDEN:
                     raise NodeFailed(*map(live.reword, failed.problems)) from failed
@@ -226,7 +228,7 @@ class _Migration:
         comparison = Comparison(source, target, following.only_stable)
         async with following.in_background():
             await comparison.run()
-        self._result = self._result._replace(compared=comparison.keys)
+        self._result = self._result._replace(compared=comparison.compared)
         if comparison.named:
             key, _, kind = comparison.named[0]
             keys = count_of(comparison.counts.total(), "key differs", "keys differ")
@@ -235,16 +237,12 @@ class _Migration:
             )
         session.begin_phase("follow", "catching up", "catching up with the source")
         await following.catch_up(request.max_pause)
-        session.warn(migration.cross_slot_warnings(known := following.cross_slot))
+        following.warn_of_cross_slot_commands()
         session.begin_phase("follow", "ready to cut over", "waiting for the confirmation")
         async with following.in_background():
-            await request.confirm(lambda: following.progress)
+            await request.confirm(following.progress)
         await following.collect()
-        session.warn(
-            migration.cross_slot_warnings(
-                {name: calls for name, calls in following.cross_slot.items() if name not in known}
-            )
-        )
+        following.warn_of_cross_slot_commands()
 
 
 async def undo(session: Session, source: LiveSession) -> MigrateResult:

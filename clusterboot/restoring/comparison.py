@@ -110,12 +110,12 @@ async def _count_all(keys: set[bytes], differing: dict[bytes, str]) -> AsyncIter
 
 
 class Comparison:
-    """Counts the source's `keys`, and the differences by kind. `named` has the first differences."""
+    """Counts the source's `compared` keys, and the differences by kind. `named` has the first ones."""
 
     def __init__(self, source: Side, target: Side, only_stable: Filter = _count_all) -> None:
         """Take both sides, and a filter for the keys that are changing."""
         self._source, self._target, self._only_stable = source, target, only_stable
-        self.keys = self._size = 0
+        self.compared = self._listed = self._size = 0
         self.counts: Counter[str] = Counter()
         self.named: list[Difference] = []
         self._stack = AsyncExitStack()
@@ -138,10 +138,10 @@ class Comparison:
             await self._target.keys.for_each_batch(self._target.views, delete)
 
     async def _compare_source_keys(self, batch: Batch) -> None:
-        await self._compare(batch.database, batch.keys)
-        self.keys += len(batch.keys)
-        total = max(self.keys, sum(view.key_count for view in self._source.owners))
-        self._source.session.report(CopyProgress(self.keys, total, self._size, now() - self._start))
+        compared = await self._compare(batch.database, batch.keys)
+        self.compared, self._listed = self.compared + compared, self._listed + len(batch.keys)
+        total = max(self._listed, sum(view.key_count for view in self._source.owners))
+        self._source.session.report(CopyProgress(self._listed, total, self._size, now() - self._start))
 
     async def _compare_extra_keys(self, batch: Batch) -> None:
         if extra := await self._extra_keys(batch):
@@ -161,7 +161,8 @@ class Comparison:
         yield source, target
         idle.append((source, target))
 
-    async def _compare(self, database: int, keys: Sequence[bytes]) -> None:
+    async def _compare(self, database: int, keys: Sequence[bytes]) -> int:
+        """Record the differences, and return how many of the keys were stable enough to compare."""
         stable, differing = {*keys}, dict[bytes, str]()
         async with self._only_stable(stable, differing), self._readers(database) as readers:
             keys = [*stable]
@@ -172,6 +173,7 @@ class Comparison:
         self.counts.update(differing.values())
         first = [*differing.items()][: _MAX_NAMED - len(self.named)]
         self.named += (Difference(key, database, kind) for key, kind in first)
+        return len(stable)
 
 
 def _parts(keys: Sequence[bytes], sizes: Sequence[int]) -> Iterator[dict[bytes, int]]:

@@ -16,6 +16,7 @@ from clusterboot.plan.cutover import CatchUp, slow_round_problem
 from clusterboot.restoring.comparison import Side
 from clusterboot.restoring.follower import Follower
 from clusterboot.restoring.libraries import plan_libraries
+from clusterboot.safety.migration import cross_slot_warnings
 from clusterboot.transfer.counts import with_fresh_info
 from clusterboot.transfer.session import Session, run_all, task_group
 from clusterboot.wire.ask import ask_or_raise, now
@@ -25,6 +26,7 @@ from clusterboot.wire.replies import raise_errors
 _ROUND_PAUSE_SECONDS = 0.02
 # The write rate is measured over this many rounds.
 _RATE_ROUNDS = 50
+_REPORT_SECONDS = 0.25
 
 
 class Following:
@@ -45,17 +47,34 @@ class Following:
         self._watched: list[set[bytes]] = []
         self._next_collection = asyncio.Event()
         self._counts = deque([(now(), 0)], _RATE_ROUNDS)
-        self.progress = FollowProgress(0.0, 0.0)
+        self._synced_at = now()  # the target has all writes from before this time
+        self._cross_slot: set[str] = set()
 
     @property
     def writes(self) -> int:
         """How many writes were followed."""
         return sum(follower.backlog.writes for follower in self.followers)
 
-    @property
-    def cross_slot(self) -> Counter[str]:
-        """The commands that the target would have rejected."""
-        return sum((follower.backlog.cross_slot for follower in self.followers), Counter[str]())
+    def progress(self) -> FollowProgress:
+        """Return the recent write rate, and the lag."""
+        (first_at, first), (last_at, last) = self._counts[0], self._counts[-1]
+        return FollowProgress(
+            (last - first) / max(last_at - first_at, _ROUND_PAUSE_SECONDS), now() - self._synced_at
+        )
+
+    async def report_progress(self) -> None:
+        """Show the lag, also during the copy and during a long round. Never returns."""
+        while True:
+            await asyncio.sleep(_REPORT_SECONDS)
+            self._session.report(self.progress())
+
+    def warn_of_cross_slot_commands(self) -> None:
+        """Warn about the commands that the target would have rejected, once for each name."""
+        counts = sum((follower.backlog.cross_slot for follower in self.followers), Counter[str]())
+        self._session.warn(
+            cross_slot_warnings({name: counts[name] for name in counts.keys() - self._cross_slot})
+        )
+        self._cross_slot.update(counts)
 
     def slow_keys(self) -> dict[bytes, float]:
         """Return the huge keys that have yet to be copied, with the seconds that each needs."""
@@ -70,6 +89,7 @@ class Following:
         for keys in self._watched:
             self._drop_changing(keys)
         collected.set()
+        self._counts.append((now(), self.writes))
 
     async def apply(self, *, paused: bool = False) -> None:
         """Copy what has changed. While writes are `paused`, leave nothing for later."""
@@ -86,10 +106,7 @@ class Following:
         start = now()
         await self.collect()
         await self.apply()
-        self._counts.append((now(), self.writes))
-        (first_at, first), (last_at, last) = self._counts[0], self._counts[-1]
-        self.progress = FollowProgress((last - first) / max(last_at - first_at, 1e-3), now() - start)
-        self._session.report(self.progress)
+        self._synced_at = start
         self._session.deadline.note_progress()
         return now() - start
 

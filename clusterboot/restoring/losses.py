@@ -110,7 +110,7 @@ async def confirm_replicas(session: Session, before: Views, after: Views) -> Non
         with suppress(NodeFailed):
             latest = await with_fresh_info(session.fleet, replica)
             if increase(before.get(replica.name, replica), latest, *DRIFT_COUNTERS):
-                finding = f"the replica {replica.name} rejected or evicted keys during the restore"
+                finding = f"the replica {replica.name} rejected or evicted keys during the copy"
                 session.warn([drift_warning(finding, replica)])
             else:
                 await check_replica_keys(session, owner, replica)

@@ -127,5 +127,5 @@ class MemoryGuard:
 def full_problem(name: str, evicted: int = 0) -> Problem:
     """Return the problem for a primary that has no room for more keys."""
     lost = f" and evicted {evicted:,} keys" if evicted else ""
-    message = f"{name} reached its maxmemory{lost} during the restore."
+    message = f"{name} reached its maxmemory{lost} during the copy."
     return node_problem("too-little-memory", message, name, hint="raise its maxmemory", kind=Kind.MEMORY_FULL)

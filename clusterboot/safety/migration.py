@@ -123,7 +123,7 @@ def replica_refusal(view: View) -> Problem | None:
 def unreached_problem(failure: Problem, *, is_source: bool) -> Problem:
     """Return the refusal for a member that cannot be asked, given why. It could be promoted unnoticed."""
     code, side = ("cannot-fence", "source") if is_source else ("replica-behind", "target")
-    message = f"the {side} has a member that could take over unnoticed: {failure.message}"
+    message = f"a replica in the {side} could take over unnoticed: {failure.message}"
     hint = f"make it reachable from this machine and let it sync, or remove it from the {side}"
     return refusal(code, message, failure.node, hint=hint)
 
@@ -148,6 +148,24 @@ def target_keys_refusal(source: Iterable[View], target: Iterable[View], *, disca
     hint = "use an empty cluster. If these keys are only from an unfinished 'migrate', add '--existing "
     hint += "discard', which overwrites or deletes all of them"
     return refusal("target-has-keys", f"{message}.", hint=hint)
+
+
+def busy_target_refusal(before: Views, after: Views) -> Problem | None:
+    """Return a refusal if clients have written to the target between two looks. Its keys are not leftovers."""
+
+    def writes(view: View) -> int:
+        changes, fields = (
+            to_int(view.info.get(name, "")) for name in ("rdb_changes_since_last_save", "expired_fields")
+        )
+        return changes - fields
+
+    if not (busy := [name for name, view in after.items() if writes(view) > writes(before[name])]):
+        return None
+    message = (
+        f"clients are writing to {busy[0]} in the target, and '--existing discard' would delete their keys."
+    )
+    hint = "check the order of the arguments, and whether the clients have already switched"
+    return refusal("target-has-keys", message, busy[0], hint=hint)
 
 
 def role_changes(before: Views, after: Views, *, is_source: bool) -> Iterator[Problem]:

@@ -20,7 +20,7 @@ from clusterboot.transfer.session import Session
 from clusterboot.transfer.shards import look_at_nodes, look_at_shards, slot_owners, with_status_hint
 from clusterboot.transfer.source import KeyTotals
 from clusterboot.wire.ask import CLUSTER_NODES, poll_while
-from clusterboot.wire.replies import went_silent_problem
+from clusterboot.wire.replies import unreached_member_problem
 
 # A slot that stays open for this many seconds was probably left behind by an interrupted move.
 _MOVE_SECONDS = 10.0
@@ -112,7 +112,7 @@ class ClusterSource:
         with self._session.rewording_errors():
             views, away = await self._look_at_members(self._session)
         lines = (next(iter(listed.values())) for listed in views.outside_lines.values())
-        unknown = {line.id: went_silent_problem(line.address) for line in lines}
+        unknown = {line.id: unreached_member_problem(line.address) for line in lines}
         return views, [*(unknown | away).values()]
 
     async def look(self) -> Views:

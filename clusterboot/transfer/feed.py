@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Iterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import cast
 
 from clusterboot.base.deadline import note_progress
 from clusterboot.errors import ClusterbootError, NodeFailed, OutOfTime, node_problem
+from clusterboot.nodes.parsing import parse_fields
+from clusterboot.nodes.saves import save_progress
+from clusterboot.nodes.views import View
 from clusterboot.plan.cutover import overflow_problem
 from clusterboot.safety.migration import FEED_NAME
-from clusterboot.wire.ask import Asker
+from clusterboot.transfer.session import running_alongside
+from clusterboot.wire.ask import INFO_PERSISTENCE, Asker
 from clusterboot.wire.nested import parse_values
 from clusterboot.wire.raw import RawConnection, encode_command
 from clusterboot.wire.replies import raise_errors
@@ -19,8 +23,8 @@ from clusterboot.wire.replies import raise_errors
 _ACK_SECONDS = 0.25
 # Unread writes are kept here, because in the source's output buffer they would use its memory.
 _MAX_UNREAD_BYTES = 2**30
-# Parsing more at a time would keep the other connections waiting.
-_PARSE_BYTES = 2**18
+# The stream is read between two portions, and reading has to outrun parsing.
+_PARSE_BYTES = 2**15
 
 
 class Feed:
@@ -80,22 +84,34 @@ class Feed:
 
 
 @asynccontextmanager
-async def open_feed(fleet: Asker, name: str) -> AsyncIterator[Feed]:
+async def open_feed(fleet: Asker, primary: View) -> AsyncIterator[Feed]:
     """Yield the feed of a primary, which has all writes from this moment on. Raises NodeFailed."""
     # Ask for a file without keys. Redis 6.2 does not know that option, and sends all keys.
     # Valkey is not told a version, because it would then wait for this reader in CLUSTER SETSLOT.
     options = [b"capa eof capa psync2".split(), [b"rdb-filter-only", b""]]
     commands = [encode_command(b"REPLCONF", *words) for words in options]
-    async with fleet.raw(name) as connection:
+    async with fleet.raw(name := primary.name) as connection:
         naming = encode_command(b"CLIENT", b"SETNAME", FEED_NAME.encode())
         raise_errors(name, *await connection.ask("CLIENT SETNAME", naming, 1))
         raise_errors(name, (await connection.ask("REPLCONF", b"".join(commands), len(commands)))[0])
-        feed = Feed(connection, await connection.psync())
-        async for _ in connection.rdb_file():
-            note_progress()
+        async with running_alongside(_note_save_progress(fleet, primary)):
+            feed = Feed(connection, await connection.psync())
+            async for _ in connection.rdb_file():
+                note_progress()
         tasks = [asyncio.ensure_future(job) for job in (feed.receive(), feed.acknowledge())]
         try:
             yield feed
         finally:
             for task in tasks:
                 task.cancel()
+
+
+async def _note_save_progress(fleet: Asker, primary: View) -> None:
+    """Count a running save as progress. The stream starts only after it, which may take minutes."""
+    while True:
+        await asyncio.sleep(1)
+        with suppress(NodeFailed):  # a node is silent while it forks
+            fields = parse_fields(*await fleet.ask(primary.name, INFO_PERSISTENCE))
+            note_progress(
+                *save_progress(primary, fields), key=(primary.name, fields.get("rdb_last_save_time"))
+            )

@@ -17,7 +17,7 @@ from clusterboot.transfer.cluster_source import ClusterSource
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.source import KeyTotals
 from clusterboot.wire.ask import ask_or_raise
-from clusterboot.wire.replies import went_silent_problem
+from clusterboot.wire.replies import unreached_member_problem
 
 
 async def live_source(session: LiveSession) -> ServerSource | ClusterSource:
@@ -85,7 +85,7 @@ class ServerSource:
             for address in _replica_addresses(parse_fields(reply), session.topology.nodes[0].host):
                 session.fleet.add(Node(str(address), *address))
                 if str(address) in names:
-                    problems.append(went_silent_problem(str(address)))
+                    problems.append(unreached_member_problem(str(address)))
                 else:
                     names.append(str(address))
         return views, problems

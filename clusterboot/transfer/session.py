@@ -95,6 +95,16 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
         raise failed.exceptions[0] from None
 
 
+@asynccontextmanager
+async def running_alongside(*jobs: Coroutine[object, object, None]) -> AsyncIterator[None]:
+    """Run jobs until the block ends. An error in any of them cancels the block, and is raised."""
+    async with task_group() as group:
+        tasks = [*map(group.create_task, jobs)]
+        yield
+        for task in tasks:
+            task.cancel()
+
+
 async def run_all(jobs: Iterable[Coroutine[object, object, None]]) -> None:
     """Run jobs concurrently. The first error cancels the other jobs and is raised."""
     async with task_group() as group:

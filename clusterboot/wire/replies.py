@@ -325,6 +325,11 @@ def went_silent_problem(node: str) -> Problem:
     return node_problem("not-answering", message, node, hint=hint)
 
 
+def unreached_member_problem(address: str) -> Problem:
+    """Return the problem for a member that was not found at the address that others list for it."""
+    return node_problem("not-answering", f"the member at {address} cannot be reached.", address)
+
+
 def hide_secrets(secrets: Iterable[str], text: str) -> str:
     """Return `text` with asterisks in place of each secret."""
     # Longest first, because a shorter secret may be part of a longer one.

@@ -106,7 +106,7 @@ async def test_a_run_that_fails_for_another_reason_reports_evictions(world):
     world["b"].before("RESTORE", lambda: (world["b"].stop(), world["a"].info.update(evicted_keys="7")))
     first, second = (await error_of(world.restore("old"))).problems
     assert first.code == "connection-lost"
-    assert second.message == "a reached its maxmemory and evicted 7 keys during the restore."
+    assert second.message == "a reached its maxmemory and evicted 7 keys during the copy."
 
 
 @pytest.mark.parametrize("pattern", [None, "key*"])

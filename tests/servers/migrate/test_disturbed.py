@@ -184,6 +184,20 @@ def test_a_wrong_value_on_the_target_is_found_by_the_comparison(cluster):
     move.assert_source_serves(outcome)
 
 
+def test_discard_refuses_a_target_that_the_application_already_uses(cluster):
+    move = Move(server(cluster, "--repl-diskless-sync-delay", "1"), cluster(1).form())
+    move.source.ok(0, "SET", "order", "outdated")
+    with launch(*move.words("--yes", "--existing", "discard")) as process:
+        read_until(process, process.stderr, "attach")
+        move.target.ok(0, "SET", "order", "new")
+        outcome = finish(process)
+    assert (outcome.exit, outcome.codes(), move.target.ok(0, "GET", "order")) == (
+        3,
+        ["target-has-keys"],
+        "new",
+    )
+
+
 def test_a_huge_key_that_keeps_being_rewritten_is_named_and_writes_are_never_paused(cluster):
     move = Move(server(cluster), cluster(1).form())
     with Connection(move.source.address) as client:
@@ -217,13 +231,13 @@ def test_a_source_that_is_too_far_away_is_refused_with_a_pause_that_works(cluste
 
 def test_too_many_writes_stop_it_without_a_pause(cluster):
     move = Move(server(cluster), cluster(1).form())
-    script = "for number = 1, 20000 do redis.call('INCR', number) end"
+    script = "for _ = 1, 2000 do redis.call('INCR', redis.call('INCR', 'next') % 20000) end"
     with (
         move.ready("--max-pause", "0.1") as process,
         Connection(move.source.address) as client,
-        repeating(lambda: client.call("EVAL", script, 0)),
+        repeating(lambda: client.call("EVAL", script, 0), lambda: 0.03),
     ):
-        wait_until(lambda: move.target.keys() == 20_000, "the writes have begun")
+        wait_until(lambda: move.target.keys() > 20_000, "the writes have begun")
         outcome = confirm(process)
     assert (outcome.exit, outcome.codes()) == (4, ["too-many-writes"])
     assert "clusterboot restore" in hint(outcome)
