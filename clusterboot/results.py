@@ -360,6 +360,7 @@ class MigrateResult(NamedTuple):
     fenced: bool = False
     clients: tuple[str, ...] = ()
     unfenced: tuple[str, ...] = ()
+    keys: int = 0  # on the target, at the cutover
 
 
 class DownResult(NamedTuple):

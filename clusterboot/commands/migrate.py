@@ -19,7 +19,7 @@ from clusterboot.commands.process import guard_stderr, run_async, without_option
 from clusterboot.commands.restore import raise_file_limit, spawned_warnings
 from clusterboot.commands.shell import Shell
 from clusterboot.commands.sources import SourceAccess, check_live_arguments, live_access
-from clusterboot.control.user_command import run_command
+from clusterboot.control.user_command import check_interpreter, run_command
 from clusterboot.disk.topology_file import STDIN, display_name
 from clusterboot.errors import (
     SIGNAL_EXITS,
@@ -31,7 +31,6 @@ from clusterboot.errors import (
     OutOfTime,
     Problem,
     usage_error,
-    warning,
 )
 from clusterboot.events import FollowProgress
 from clusterboot.local.guardian_client import find_command
@@ -39,7 +38,7 @@ from clusterboot.operations import compare as comparing
 from clusterboot.operations import migrate as operation
 from clusterboot.render import words
 from clusterboot.results import CompareResult, MigrateResult, RestoreResult
-from clusterboot.safety.migration import RESTORE_LINE
+from clusterboot.safety.migration import CHECK_SOURCE, RESTORE_LINE
 from clusterboot.transfer.live_session import WatchedSession
 from clusterboot.transfer.session import Session
 
@@ -170,7 +169,7 @@ def _check_options(arguments: MigrateArguments) -> None:
         message = f"--max-pause must be at most {_MAX_PAUSE_SECONDS:g}."
         raise usage_error(message, "give it in seconds, as in --max-pause 0.5")
     if arguments.command:
-        find_command(arguments.command[0])
+        check_interpreter(find_command(arguments.command[0]))  # later, writes would be failing
     can_ask = sys.stdin.isatty() and STDIN not in map(str, (arguments.source, arguments.file))
     if not (can_ask or arguments.yes or arguments.dry_run):
         message = "'migrate' asks before it cuts over, but there is no terminal."
@@ -184,6 +183,8 @@ class _Run:
         self._shell, self._arguments, self._sides = shell, arguments, sides
         self._source = shlex.quote(sides[0].name)
         self._undo_line = f"clusterboot migrate {self._source}{arguments.login.flags()} --undo"
+        self._undo_note = "From the cutover on, even if this run is killed, the source refuses writes. "
+        self._undo_note += f"To undo that:\n{words.escape(self._undo_line)}"
         self._report: RunReporter
 
     async def work(self) -> MigrateResult:
@@ -203,14 +204,12 @@ class _Run:
 
     async def _confirm(self, progress: Callable[[], FollowProgress]) -> None:
         with self._report.paused():
-            self._shell.note(
-                "From the cutover on, even if this run is killed, the source refuses writes. To undo that:\n"
-                + words.escape(self._undo_line)
-            )
+            if self._undo_note:
+                self._shell.note(self._undo_note)
+            self._undo_note = ""
             while not self._arguments.yes:
-                answer = await _ask(
-                    f"Ready: {words.following(progress())}. Cut over now? [y/n, Enter to refresh] "
-                )
+                lag = words.following(progress()).capitalize()
+                answer = await _ask(f"{lag}. Cut over now? [y/n, Enter to refresh] ")
                 if answer in ("y", "yes"):
                     return
                 if answer in ("n", "no", None):
@@ -237,7 +236,7 @@ class _Run:
         if first.exit in SIGNAL_EXITS and result.fenced:
             first = first._replace(message=first.message.partition("; ")[0].removesuffix(".") + ".")
         if result.fenced and not self._arguments.undo:
-            return first.with_hint(), *others, self._still_fenced(result)
+            return first.with_hint(_fenced_hint(result), extra_lines=(self._undo_line,)), *others
         if self._shell.changed and not self._shell.json:
             self._shell.note("The source is not fenced. The target has an incomplete copy.")
         if not self._shell.changed or first.kind is Kind.NEEDS_RESTORE:
@@ -246,18 +245,8 @@ class _Run:
         if first.exit in SIGNAL_EXITS or not first.advice:
             return first.with_hint("start over with:", extra_lines=(line,)), *others
         lines = (*first.extra_lines, *first.unmentioned_commands, line)
-        return first.with_remarks("then start over with:")._replace(extra_lines=lines), *others
-
-    def _still_fenced(self, result: MigrateResult) -> Problem:
-        if result.pause_seconds is None:
-            message, hint = (
-                "the source may still refuse writes, and the target may be incomplete.",
-                "lift the fence:",
-            )
-        else:
-            message = "the target is complete, and the source refuses writes."
-            hint = "switch the clients yourself. Or go back to the source, without any writes to the target:"
-        return warning("source-fenced", message, hint=hint, extra_lines=(self._undo_line,))
+        check = CHECK_SOURCE if first.source == self._sides[0].name else ""
+        return first.with_remarks(check, "then start over with:")._replace(extra_lines=lines), *others
 
     def _reworded(self, problem: Problem) -> Problem:
         changed = self._shell.changed
@@ -274,6 +263,13 @@ class _Run:
             problem = problem._replace(extra_lines=(*emptying, *lines))
         # Exit status 3 would promise that nothing was changed.
         return problem._replace(exit=Exit.NODE) if changed and problem.exit is Exit.REFUSED else problem
+
+
+def _fenced_hint(result: MigrateResult) -> str:
+    if result.pause_seconds is None:
+        return "the source may still refuse writes, and the target may be incomplete. Lift the fence:"
+    hint = "the target is complete and the source refuses writes, so see that the clients switch. "
+    return hint + "Or go back to the source, without any writes to the target:"
 
 
 def _rerun_line(arguments: Sequence[str], error: ClusterbootError) -> str:

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import re
 import signal
 import subprocess
 import sys
 from collections.abc import Sequence
 from math import inf
+from pathlib import Path
 
 from clusterboot.errors import usage_error
 from clusterboot.topology import Node
@@ -38,6 +40,25 @@ def check_placeholders(command: Sequence[str], fields: Sequence[str] = _PLACEHOL
             *others, last = (f"{{{field}}}" for field in fields)
             hint = f"did you mean {{{meant[0]}}}?" if meant else f"use {', '.join(others)} or {last}"
             raise usage_error(f"{{{word}}} in the command is not a placeholder.", hint)
+
+
+def check_interpreter(path: str) -> None:
+    """Raise UsageError if a script cannot start without a shell, because of its first line."""
+    try:
+        with Path(path).open("rb") as file:
+            start = file.read(256)
+    except OSError:  # a program need not be readable
+        return
+    first_line = start.partition(b"\n")[0]
+    if not start.startswith(b"#!"):
+        if b"\0" not in start:
+            raise usage_error(
+                f"the script {path} does not name its interpreter.", "make '#!/bin/sh' its first line"
+            )
+    elif first_line.endswith(b"\r"):
+        raise usage_error(f"the script {path} has Windows line endings.", "save it with Unix line endings")
+    elif not os.access((*first_line[2:].split(), b"")[0], os.X_OK):
+        raise usage_error(f"the interpreter of the script {path} does not exist.", "correct its first line")
 
 
 async def run_command(

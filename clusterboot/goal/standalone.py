@@ -69,7 +69,8 @@ def conversion_report(
     row = NodeRow(name, node.address, None, None, None, NO_SLOTS, f"{view.kind} {view.version}")
     row = row._replace(keys=view.key_count, memory=used_memory, maxmemory=maxmemory)
     if is_fenced(view):
-        undo = f"clusterboot migrate {node.address}{login} --undo"
+        primary = view.sync_source if info.get("role") == "slave" else node.address
+        undo = f"clusterboot migrate {primary}{login} --undo"
         return StandaloneResult(topology, (row,), (fenced_problem([name], undo)._replace(exit=Exit.NODE),))
     needed = [f"'{setting}'" for setting in _needed_settings(view)]
     message = f"{name} is a standalone server, not a cluster node."

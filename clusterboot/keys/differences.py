@@ -19,6 +19,7 @@ Check = _Reads[str]
 MISSING, NO_TTL = -2, -1
 ONLY_IN_SOURCE, ONLY_IN_TARGET = "only in the source", "only in the target"
 VALUE_DIFFERS, TTL_DIFFERS = "the value differs", "the TTL differs"
+UNCOMPARABLE = "it cannot be compared: the dumps of its module type differ"
 # The RDB types of hashes with field TTLs, in Redis and in Valkey.
 FIELD_TTL_TYPES = range(22, 26)
 PIECE_BYTES, _PIECE_ELEMENTS = 2**20, 1000
@@ -51,15 +52,17 @@ def ttl_difference(source: int, target: int, tolerance: int) -> str:
 
 
 def check_value(key: Key) -> Check:
-    """Compare a key that both sides had a moment ago."""
-    kind, other_kind = yield from _ask_both(b"TYPE", key.name)
-    if kind != other_kind:
-        difference = "the type differs"
-    else:
+    """Compare a key that at least one side had a moment ago."""
+    kind, other_kind = kinds = yield from _ask_both(b"TYPE", key.name)
+    if kind == other_kind:
         difference = yield from _CHECKS.get(kind, _check_dump)(key)
+    elif {*kinds} == {b"hash", b"none"}:  # a hash may linger after its last field has expired
+        difference = yield from _check_hash(key)
+    else:
+        difference = "the type differs"
     if difference:
         ttls = yield from _ask_both(b"PTTL", key.name)
-        if MISSING in ttls:  # it expired while it was being read
+        if MISSING in ttls:  # it may have expired while it was being read
             return ttl_difference(*ttls, key.tolerance)
     return difference
 
@@ -203,7 +206,7 @@ def _fields(reply: list[Any]) -> dict[bytes, Any]:
 
 def _check_dump(key: Key) -> Check:
     source, target = yield from _ask_both(b"DUMP", key.name)
-    return "" if same_dump(source, target) else "the dump differs, and its type has no other comparison"
+    return "" if same_dump(source, target) else UNCOMPARABLE
 
 
 def same_dump(source: bytes | None, target: bytes | None) -> bool:

@@ -23,6 +23,7 @@ from clusterboot.control.fence import Fence
 from clusterboot.control.grace import on_early_exit
 from clusterboot.errors import ClusterbootError, NodeFailed, error_from, raise_problems
 from clusterboot.events import FollowProgress
+from clusterboot.goal.standalone import command_calls
 from clusterboot.nodes.views import Views
 from clusterboot.observe.setups import successor_warnings
 from clusterboot.operations.restore import Checked, Restore, RestoreRequest
@@ -46,7 +47,7 @@ from clusterboot.transfer.live_source import live_source
 from clusterboot.transfer.session import Session, run_all, running_alongside
 from clusterboot.transfer.shards import refuse_moving_slots
 from clusterboot.transfer.snapshot import check_backlog
-from clusterboot.wire.ask import round_trip_seconds
+from clusterboot.wire.ask import COMMAND_STATS, as_text, ask_each, round_trip_seconds
 
 # After the first three, each stands for the replayed commands of its type.
 _TARGET_WRITES = (
@@ -131,7 +132,7 @@ class _Migration:
             except NodeFailed as failed:
                 # A lost connection or a redirection is often only the symptom of a failover.
                 raise error_from(await cutover.primary_changes() or failed.problems) from None
-            self._result = self._result._replace(pause_seconds=pause_seconds)
+            self._result = self._result._replace(pause_seconds=pause_seconds, keys=cutover.target_keys)
         # The feeds are closed by now, so nothing can overwrite what the clients write to the target.
         try:
             await request.switch()
@@ -238,11 +239,13 @@ class _Migration:
         session.begin_phase("follow", "catching up", "catching up with the source")
         await following.catch_up(request.max_pause)
         following.warn_of_cross_slot_commands()
-        session.begin_phase("follow", "ready to cut over", "waiting for the confirmation")
-        async with following.in_background():
-            await request.confirm(following.progress)
-        await following.collect()
-        following.warn_of_cross_slot_commands()
+        session.begin_phase("follow", "ready to cut over", "following the source")
+        is_news = True
+        while is_news:  # ask again after a warning that came too late for the answer
+            async with following.in_background():
+                await request.confirm(following.progress)
+            await following.collect()
+            is_news = following.warn_of_cross_slot_commands()
 
 
 async def undo(session: Session, source: LiveSession) -> MigrateResult:
@@ -254,6 +257,10 @@ async def undo(session: Session, source: LiveSession) -> MigrateResult:
         fenced = [name for name, view in views.items() if is_fenced(view)]
         fence = Fence(source.fleet, fenced)
         problems = await fence.lift()
+        with suppress(NodeFailed):
+            stats = await ask_each(source.fleet, fenced, COMMAND_STATS)
+            calls = {name: command_calls(as_text(reply)) for name, reply in stats.items()}
+            session.warn(migration.saved_fence_warnings(calls))
     source.warn(migration.still_fenced_warning(problem) for problem in unreached)
     copy = RestoreResult(seconds=session.deadline.elapsed, warnings=tuple(session.warnings))
     result = MigrateResult(

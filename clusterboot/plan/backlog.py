@@ -87,7 +87,7 @@ class Backlog:
             if end - start >= BIG_KEY_BYTES:
                 self._sizes.setdefault(key, (end - start) // len(keys))
             if key in self._sizes or key in self.replayed:
-                self._add_big(key, *writes.plain_form(name, words), end)
+                self._add_big(key, *writes.plain_form(name, words, key), end)
             else:
                 self.changed.add(key)
         return None
@@ -158,11 +158,11 @@ class Backlog:
             self.changed.add(key)
             self._rewritten.add(key)
 
-    def forbid_replay(self, keys: Iterable[bytes]) -> None:
-        """Make sure that these keys are always copied."""
+    def cancel_replay(self, keys: Iterable[bytes], *, for_good: bool) -> None:
+        """Record that these keys get a plain copy after all."""
         for key in keys:
-            self._never_replayed.add(key)
             self.replayed.pop(key, None)
+            self._never_replayed.update([key] if for_good else ())
 
     def note_deleted(self, keys: set[bytes]) -> None:
         """Forget the sizes of keys that are gone."""

@@ -36,9 +36,8 @@ class CatchUp:
 
 
 def _longer_pause(round_seconds: float, max_pause: float) -> str:
-    return (
-        f"allow a longer pause with --max-pause {ceil(max(1.5 * round_seconds / ROUND_SHARE, 2 * max_pause))}"
-    )
+    seconds = ceil(max(1.5 * round_seconds / ROUND_SHARE, 2 * max_pause))
+    return f"add --max-pause {seconds}"
 
 
 def distance_refusal(source_seconds: float, target_seconds: float, max_pause: float) -> Problem | None:

@@ -29,6 +29,7 @@ _REPLAYABLE = {
     b"STRLEN": b"APPEND SETRANGE SETBIT BITFIELD",
 }
 LENGTH_COMMANDS = {name: length for length, names in _REPLAYABLE.items() for name in names.split()}
+_XADD_FLAGS = (b"NOMKSTREAM", b"KEEPREF", b"DELREF", b"ACKED")
 # Redis 6.2 can replicate a script itself, which may write to keys that it does not name.
 _SCRIPTS = (b"EVAL", b"EVALSHA")
 
@@ -92,13 +93,34 @@ def named_keys(name: bytes, words: Words, positions: KeyPositions) -> Words:
     )
 
 
-def plain_form(name: bytes, words: Words) -> tuple[bytes, Words]:
-    """Return HSET for the HSETEX that HINCRBYFLOAT becomes. A replayed hash has no field TTLs to keep."""
+def plain_form(name: bytes, words: Words, key: bytes) -> tuple[bytes, Words]:
+    """Return a command in the form in which a client can repeat its effect on `key`."""
+    # This is what HINCRBYFLOAT becomes. A replayed hash has no field TTLs to keep.
     if name == b"HSETEX" and words[2:4] == [b"KEEPTTL", b"FIELDS"]:
-        return b"HSET", [b"HSET", words[1], *words[5:]]
+        return b"HSET", [b"HSET", key, *words[5:]]
+    if name == b"SMOVE":
+        name = b"SREM" if key == words[1] else b"SADD"
+        return name, [name, key, words[3]]
+    # The server has made the threshold exact, and accepts a LIMIT with that only from its primary.
+    if name in (b"XADD", b"XTRIM"):
+        start = next(index for index in range(2, len(words)) if words[index].upper() not in _XADD_FLAGS)
+        if [word.upper() for word in words[start + 1 : start + 4 : 2]] == [b"=", b"LIMIT"] and words[
+            start
+        ].isalpha():
+            return name, [*words[: start + 3], *words[start + 5 :]]
     return name, words
 
 
 def pop_of(words: Words) -> Words:
     """Return what LMOVE or RPOPLPUSH does to its first list."""
     return [b"LPOP" if len(words) > 3 and words[3].upper() == b"LEFT" else b"RPOP", words[1]]
+
+
+def read_count_commands(stream: bytes, groups: Any) -> Iterator[Words]:
+    """Yield the commands that give a stream's groups the read counts in a reply to XINFO GROUPS."""
+    for row in groups if isinstance(groups, list) else ():
+        group = dict(zip(row[::2], row[1::2], strict=True))
+        count = b"%d" % (
+            -1 if group.get(b"entries-read") is None else group[b"entries-read"]
+        )  # -1: estimate it
+        yield b"XGROUP", b"SETID", stream, group[b"name"], group[b"last-delivered-id"], b"ENTRIESREAD", count

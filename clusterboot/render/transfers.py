@@ -102,7 +102,7 @@ def compare(page: Page, result: results.CompareResult, source: str, target: str)
 def migrate(page: Page, result: results.MigrateResult, source: str, target: str, *, switched: bool) -> None:
     """Add what was migrated and what is left to do, or for a dry run, whether the keys fit."""
     copy, direction = result.copy, sanitize(f"{source} into {target}", MAX_MESSAGE)
-    what = _copied(copy)
+    what = _copied(copy if copy.dry_run else copy._replace(keys=result.keys))
     if result.pause_seconds is None:
         page.line(("Would migrate", HEADING), f" {direction}: {what}; nothing was changed")
         _add_memory(page, copy)
@@ -120,7 +120,7 @@ def migrate(page: Page, result: results.MigrateResult, source: str, target: str,
         page.line(
             ("  → ", DIM), "switch the clients to the target now; their writes fail until you do", hang=4
         )
-    stop = "stop the source once no client uses it: it refuses writes, but only until it restarts"
+    stop = "stop the source once no client uses it: it refuses writes, but a restart can lift the fence"
     page.line(("  → ", DIM), stop, hang=4)
 
 

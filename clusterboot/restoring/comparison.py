@@ -187,16 +187,20 @@ async def _find_differences(readers: tuple[_Reader, _Reader], sizes: dict[bytes,
     start = now()
     ttls = await asyncio.gather(*(reader.per_key("PTTL", [*sizes]) for reader in readers))
     tolerance = _TOLERANCE_MS + int(1000 * (now() - start))
-    differing, in_both = {}, []
-    for key, source, target in zip(sizes, *ttls, strict=True):
-        if source != target and (difference := differences.ttl_difference(source, target, tolerance)):
-            differing[key] = difference
-        if MISSING not in (source, target):
-            in_both.append(key)
-    # A DUMP of a big key would block its server.
-    small = [key for key in in_both if sizes[key] <= PIECE_BYTES]
     field_ttls = readers[0].has_field_ttls, readers[1].has_field_ttls
-    unsettled = [Key(key, sizes[key], tolerance, field_ttls) for key in in_both if sizes[key] > PIECE_BYTES]
+    differing, small, unsettled = {}, [], []
+    for key, source, target in zip(sizes, *ttls, strict=True):
+        difference = differences.ttl_difference(source, target, tolerance) if source != target else ""
+        if MISSING in (source, target):
+            if difference and field_ttls[source == MISSING]:  # it may be a hash whose fields have all expired
+                unsettled.append(Key(key, sizes[key], tolerance, field_ttls))
+                continue
+        elif sizes[key] <= PIECE_BYTES:
+            small.append(key)
+        else:  # a DUMP would block its server
+            unsettled.append(Key(key, sizes[key], tolerance, field_ttls))
+        if difference:
+            differing[key] = difference
     dumps = await asyncio.gather(*(reader.per_key("DUMP", small) for reader in readers))
     for key, *pair in zip(small, *dumps, strict=True):
         if not differences.same_dump(*pair):

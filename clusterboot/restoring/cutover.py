@@ -60,6 +60,11 @@ class Cutover:
         raise_problems(migration.source_refusals(nodes, attached=attached))
         return nodes
 
+    @property
+    def target_keys(self) -> int:
+        """How many keys the target had at the last check."""
+        return sum(view.key_count for view in slot_owners(self._targets))
+
     async def begin(self) -> None:
         """Record what the target has been through before the first write."""
         self._flushes = await count_flushes(self._session.fleet, self._target.owners)

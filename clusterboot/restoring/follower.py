@@ -16,7 +16,7 @@ from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import to_int
 from clusterboot.plan.backlog import Backlog, Obstacle
 from clusterboot.plan.cutover import overflow_problem
-from clusterboot.plan.writes import Words
+from clusterboot.plan.writes import Words, read_count_commands
 from clusterboot.restoring.key_writer import KeyWriter
 from clusterboot.safety.migration import differing_problem, obstacle_problem
 from clusterboot.transfer.batches import Batch, BatchSize, Origin, Scan, Values
@@ -55,9 +55,8 @@ class Follower:
         self._source: RawConnection | None = None
 
     async def _connection(self) -> RawConnection:
-        if (
-            self._source is None or self._source.closed
-        ):  # a server closes idle connections after its `timeout`
+        # A server closes idle connections after its `timeout`.
+        if self._source is None or self._source.closed:
             self._source = await self._scan.connect(0, self._stack)
         return self._source
 
@@ -80,8 +79,7 @@ class Follower:
         """Apply the backlog to the target. While writes are `paused`, leave nothing for later."""
         work = self.backlog.take(now(), paused=paused)
         self.copying = {*chain(*work.batches, *work.groups)}
-        for start in range(0, len(work.replays), _REPLAYS_PER_REQUEST):
-            await self._replay(work.replays[start : start + _REPLAYS_PER_REQUEST])
+        await self._replay(work.replays)
         for copy, batches in ((self._copy, work.batches), (self._copy_for_replay, work.groups)):
             for keys in batches:
                 started = now()
@@ -112,10 +110,14 @@ class Follower:
         """Copy keys of one slot in a transaction, which also tells their replication offset."""
         dumps = encode_per_key(["DUMP"], batch.keys)
         commands = [encode_command(b"MULTI"), *dumps, _INFO_REPLICATION, encode_command(b"EXEC")]
-        *replies, info = (await self._ask("EXEC", commands))[len(commands) - 1 :]
-        if any(isinstance(dump, bytes) and dump[0] in FIELD_TTL_TYPES for dump in replies):
-            # Fields would expire on the target while commands that extend their TTLs are on the way.
-            self.backlog.forbid_replay(batch.keys)
+        answers = await self._ask(
+            "EXEC", commands, ignore="^OOM|^EXECABORT"
+        )  # a full server may queue nothing
+        *replies, info = answers[len(commands) - 1 :]
+        # Fields would expire on the target while commands that extend their TTLs are on the way.
+        has_field_ttls = any(isinstance(dump, bytes) and dump[0] in FIELD_TTL_TYPES for dump in replies)
+        if has_field_ttls or any_rejected(answers):
+            self.backlog.cancel_replay(batch.keys, for_good=has_field_ttls)
             return await self._copy(batch)
         # The same goes for whole keys, so they get their TTLs only at the cutover.
         values = Values(batch.keys, batch.slots, cast("list[bytes]", replies), [NO_TTL] * len(replies))
@@ -124,13 +126,14 @@ class Follower:
         return None
 
     async def _replay(self, replays: Sequence[tuple[Words, Words]]) -> None:
-        slots = [slot_of_bytes(keys[0]) for keys, _ in replays]
-        replies = await self._replayer.ask_once(
-            "replay", slots, [encode_command(*words) for _, words in replays]
-        )
-        if not any_rejected(replies):
-            return
-        for slot, reply, (keys, _) in zip(slots, replies, replays, strict=True):
+        slots, replies = [slot_of_bytes(keys[0]) for keys, _ in replays], []
+        for start in range(0, len(replays), _REPLAYS_PER_REQUEST):
+            part = slice(start, start + _REPLAYS_PER_REQUEST)
+            commands = [encode_command(*words) for _, words in replays[part]]
+            replies += await self._replayer.ask_once("replay", slots[part], commands)
+        for slot, reply, (keys, _) in (
+            zip(slots, replies, replays, strict=True) if any_rejected(replies) else ()
+        ):
             if isinstance(reply, Rejected) and reply.denied:
                 error = Rejected(reply, reply.user, "LSET")  # this stands for all replayed commands
                 raise NodeFailed(permission_problem(self._target.owners[slot], [error]))
@@ -156,6 +159,9 @@ class Follower:
             if at != MISSING and length != copied:
                 message = f"the key {quoted_key(key)} has a different length on the target."
                 raise NodeFailed(differing_problem(message))
+        await self._copy_read_counts(
+            [key for key, length in zip(keys, lengths, strict=True) if length == b"XLEN"]
+        )
         write = b"PEXPIRE" if read == "PTTL" else b"PEXPIREAT"  # a negative time deletes the key
         expiring = [(slot, key, at) for slot, key, at in zip(slots, keys, times, strict=True) if at != NO_TTL]
         commands = [encode_command(write, key, b"%d" % at) for _, key, at in expiring]
@@ -163,11 +169,25 @@ class Follower:
         for slot, reply in zip(slots, await self._target.ask(write.decode(), slots, commands), strict=True):
             raise_errors(self._target.owners[slot], reply)
 
-    async def _ask(self, label: str, commands: Sequence[bytes]) -> list[RawReply]:
+    async def _copy_read_counts(self, streams: Sequence[bytes]) -> None:
+        """Correct the lag that consumer groups report, because not all servers replicate its inputs."""
+        if not streams or any(view.version.major < 7 for view in self._writer.views.primaries):
+            return
+        queries = b"".join(encode_per_key(["XINFO GROUPS"], streams))
+        with self._origin.rewording_errors():
+            replies = await (await self._connection()).ask_nested("XINFO", queries, len(streams))
+        replays = [
+            ((key,), words)
+            for key, groups in zip(streams, replies, strict=True)
+            for words in read_count_commands(key, groups)
+        ]
+        await self._replay(replays)
+
+    async def _ask(self, label: str, commands: Sequence[bytes], ignore: str = "^WRONGTYPE") -> list[RawReply]:
         source = await self._connection()
         with self._origin.rewording_errors():
             replies = await source.ask(label, b"".join(commands), len(commands))
-            raise_errors(source.node, *replies, ignore="^WRONGTYPE")
+            raise_errors(source.node, *replies, ignore=ignore)
         return replies
 
 

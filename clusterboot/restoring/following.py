@@ -7,16 +7,17 @@ from collections import Counter, deque
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 
+from clusterboot.base.wording import quoted_key
 from clusterboot.errors import OutOfTime
-from clusterboot.events import FollowProgress
-from clusterboot.keys.differences import TTL_DIFFERS
+from clusterboot.events import FollowProgress, Note
+from clusterboot.keys.differences import TTL_DIFFERS, UNCOMPARABLE
 from clusterboot.keys.functions import Libraries, Library, read_libraries
 from clusterboot.nodes.views import to_int
 from clusterboot.plan.cutover import CatchUp, slow_round_problem
 from clusterboot.restoring.comparison import Side
 from clusterboot.restoring.follower import Follower
 from clusterboot.restoring.libraries import plan_libraries
-from clusterboot.safety.migration import cross_slot_warnings
+from clusterboot.safety.migration import UNCOMPARED_WARNING, cross_slot_warnings
 from clusterboot.transfer.counts import with_fresh_info
 from clusterboot.transfer.session import Session, run_all, task_group
 from clusterboot.wire.ask import ask_or_raise, now
@@ -68,13 +69,13 @@ class Following:
             await asyncio.sleep(_REPORT_SECONDS)
             self._session.report(self.progress())
 
-    def warn_of_cross_slot_commands(self) -> None:
-        """Warn about the commands that the target would have rejected, once for each name."""
+    def warn_of_cross_slot_commands(self) -> bool:
+        """Warn about the commands that the target would have rejected. Return whether any is new."""
         counts = sum((follower.backlog.cross_slot for follower in self.followers), Counter[str]())
-        self._session.warn(
-            cross_slot_warnings({name: counts[name] for name in counts.keys() - self._cross_slot})
-        )
-        self._cross_slot.update(counts)
+        new = {name: counts[name] for name in counts.keys() - self._cross_slot}
+        self._session.warn(cross_slot_warnings(new))
+        self._cross_slot.update(new)
+        return bool(new)
 
     def slow_keys(self) -> dict[bytes, float]:
         """Return the huge keys that have yet to be copied, with the seconds that each needs."""
@@ -116,7 +117,10 @@ class Following:
         while not attempt.is_ready(seconds := await self._round(), self.slow_keys(), now()):
             if attempt.is_hopeless(now()):
                 raise OutOfTime(slow_round_problem(seconds, self.slow_keys(), max_pause))
+            busy = next(iter(self.slow_keys()), None)
+            self._session.report(Note(f"waiting for the key {quoted_key(busy)} to be quiet" if busy else ""))
             await asyncio.sleep(_ROUND_PAUSE_SECONDS)
+        self._session.report(Note(""))
 
     @asynccontextmanager
     async def in_background(self, *, only_collect: bool = False) -> AsyncIterator[None]:
@@ -146,7 +150,9 @@ class Following:
             # Redis 6.2 tells only the remaining TTL, so a slow reply makes the copy's TTL too long.
             for follower in self.followers if kind == TTL_DIFFERS and key in keys else ():
                 follower.backlog.copy_again([key])
-            if kind == TTL_DIFFERS or key not in keys:
+            if kind == UNCOMPARABLE and key in keys:
+                self._session.warn([UNCOMPARED_WARNING])
+            if kind in (TTL_DIFFERS, UNCOMPARABLE) or key not in keys:
                 del differing[key]
 
     def _drop_changing(self, keys: set[bytes]) -> None:

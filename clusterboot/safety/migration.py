@@ -20,6 +20,13 @@ MAX_LAG_SETTING = "min-replicas-max-lag"
 # Earlier versions cannot pause only writes, or let scripts pass the fence.
 _OLDEST_SOURCE = Version(6, 2, 7)
 
+# After an accident on the source, the target may have the last copy, which starting over would delete.
+CHECK_SOURCE = "make sure that the source still has its keys"
+UNCOMPARED_WARNING = warning(
+    "not-compared",
+    "some keys of module types were copied, but cannot be compared, because their dumps vary.",
+    hint="check some of them with the module's own commands",
+)
 # `commands/migrate` fills in both arguments.
 RESTORE_LINE = "clusterboot restore SOURCE TARGET"
 needs_restore = partial(
@@ -75,26 +82,28 @@ def _module_writes(node: SourceNode) -> Problem | None:
 
 
 def _unfollowable(name: str, commands: Sequence[str]) -> Problem:
-    message = f"clients send {join_few(commands)} to {name}, which may change keys without naming them."
+    message = f"clients have sent {join_few(commands)} to {name}, which may change keys without naming them."
     return needs_restore("cannot-follow", message, name)
 
 
 def _other_databases(node: SourceNode) -> Problem | None:
     view = node.view
+    if problem := database_refusal(view.name, [number for number, keys in view.databases.items() if keys]):
+        return problem
     # A queue's database is often empty. A subscriber's database does not matter.
-    users = (client for client in node.clients if "P" not in client.get("flags", ""))
-    selected = {to_int(client.get("db", "")) for client in users if is_application(client)}
-    return database_refusal(view.name, selected | {number for number, keys in view.databases.items() if keys})
+    for client in filter(is_application, node.clients):
+        if (database := to_int(client.get("db", ""))) and "P" not in client.get("flags", ""):
+            return database_refusal(view.name, [0, database], f"the client {client.get('addr')}")
+    return None
 
 
-def database_refusal(name: str, used: Collection[int]) -> Problem | None:
-    """Return a refusal if any of the `used` databases is not database 0."""
+def database_refusal(name: str, used: Collection[int], user: str = "keys") -> Problem | None:
+    """Return a refusal if any of the `used` databases is not database 0. `user` says what is in them."""
     if not (others := sorted({*used} - {0})):
         return None
-    message = f"{name} has keys or clients in {describe_databases(others)}, and the cutover would stop their "
-    message += "writes too."
-    hint = "move them to another server first, or stop the writers and copy one database at a time:"
-    line = f"{RESTORE_LINE} --database {others[0]}"
+    message = f"{name} has {user} in {describe_databases(others)}, whose writes the cutover would stop too."
+    hint = "keep only database 0 on this server. Or stop the writers, and copy only one database:"
+    line = f"{RESTORE_LINE} --database {min(used)}"
     return needs_restore("other-databases", message, name, hint=hint, extra_lines=(line,))
 
 
@@ -108,8 +117,10 @@ def obstacle_problem(name: str, command: bytes, database: int) -> Problem:
     """Return the problem for a command in a node's replication stream that cannot be followed."""
     shown = command.decode(errors="replace")[:50]
     if command not in SWEEPING:
-        return database_refusal(name, [database]) or _unfollowable(name, [shown])
-    return node_problem("source-changed", f"{name} ran {shown} during the migration.", name)
+        return database_refusal(name, [0, database]) or _unfollowable(name, [shown])
+    return node_problem(
+        "source-changed", f"{name} ran {shown} during the migration.", name, hint=CHECK_SOURCE
+    )
 
 
 def replica_refusal(view: View) -> Problem | None:
@@ -136,6 +147,16 @@ def still_fenced_warning(failure: Problem) -> Problem:
     )
 
 
+def saved_fence_warnings(calls: Mapping[str, Collection[str]]) -> Iterator[Problem]:
+    """Yield a warning if a fence may be in a config file. `calls` has the commands that each node has run."""
+    # Redis 6.2 does not count subcommands, but Sentinel sends SLAVEOF along with each CONFIG REWRITE.
+    if names := [
+        name for name, commands in calls.items() if "config|rewrite" in commands or "slaveof" in commands
+    ]:
+        message = f"a restart may bring the fence back, if CONFIG REWRITE has saved it on {join_few(names)}."
+        yield warning("source-fenced", message, names[0], hint="run CONFIG REWRITE again on these nodes")
+
+
 def target_keys_refusal(source: Iterable[View], target: Iterable[View], *, discard: bool) -> Problem | None:
     """Return a refusal if the target has keys. An empty source suggests that the arguments are swapped."""
     keys, is_swapped = sum(view.key_count for view in target), not any(view.key_count for view in source)
@@ -151,7 +172,7 @@ def target_keys_refusal(source: Iterable[View], target: Iterable[View], *, disca
 
 
 def busy_target_refusal(before: Views, after: Views) -> Problem | None:
-    """Return a refusal if clients have written to the target between two looks. Its keys are not leftovers."""
+    """Return a refusal if clients have written to the target between two looks."""
 
     def writes(view: View) -> int:
         changes, fields = (
@@ -173,7 +194,12 @@ def role_changes(before: Views, after: Views, *, is_source: bool) -> Iterator[Pr
     code, side = ("source-changed", "source") if is_source else ("primary-changed", "target")
     for name, view in after.items():
         if change := _role_change(before.get(name), view):
-            yield node_problem(code, f"in the {side}, {name} {change} during the migration.", name)
+            yield node_problem(
+                code,
+                f"in the {side}, {name} {change} during the migration.",
+                name,
+                hint=CHECK_SOURCE if is_source else None,
+            )
 
 
 def _role_change(before: View | None, after: View) -> str:
@@ -222,7 +248,11 @@ def count_problem(
 
 def differing_problem(message: str) -> Problem:
     """Return the problem for a target that differs from the source, although it has all followed writes."""
-    return node_problem("keys-differ", message, hint="make sure that no client writes to the target")
+    return node_problem(
+        "keys-differ",
+        message,
+        hint="stop any client that writes to the target, and save its keys if they matter",
+    )
 
 
 def quorum_warnings(views: Iterable[View]) -> Iterator[Problem]:
@@ -238,5 +268,5 @@ def cross_slot_warnings(counts: Mapping[str, int]) -> Iterator[Problem]:
     if counts:
         calls = [f"{name} ({count_of(count, 'call')})" for name, count in sorted(counts.items())]
         message = f"clients send {join_few(calls)} with keys in different slots. The target will reject them."
-        hint = "before the cutover, give related keys the same hash tag, as in {user1}:name"
+        hint = "give related keys the same hash tag, as in {user1}:name"
         yield warning("commands-limited", message, hint=hint)

@@ -13,7 +13,7 @@ from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.saves import save_progress
 from clusterboot.nodes.views import View
 from clusterboot.plan.cutover import overflow_problem
-from clusterboot.safety.migration import FEED_NAME
+from clusterboot.safety.migration import CHECK_SOURCE, FEED_NAME
 from clusterboot.transfer.session import running_alongside
 from clusterboot.wire.ask import INFO_PERSISTENCE, Asker
 from clusterboot.wire.nested import parse_values
@@ -49,7 +49,7 @@ class Feed:
             self._failure = OutOfTime(overflow_problem(node))
         except NodeFailed:
             message = f"{node} stopped sending its writes."
-            hint = "check its log for the reason, such as client-output-buffer-limit"
+            hint = f"check its log, and {CHECK_SOURCE}"
             self._failure = NodeFailed(node_problem("feed-lost", message, node, hint=hint))
         self._arrived.set()
 

@@ -204,6 +204,13 @@ class WatchedSession(LiveSession):
     """The session for either `side` of a comparison or a migration, which notice missing keys themselves."""
 
     def _with_source_hint(self, problem: Problem) -> Problem:
+        by_address = [
+            side for side in self.run.sources if isinstance(side, LiveSession) and not side._has_file
+        ]
+        if self._login and by_address[1:] and problem.cause is Cause.WRONG_LOGIN:
+            return problem.with_hint(
+                "the login applies to both addresses; if theirs differ, name a topology file for one"
+            )
         is_usual = self.side == "target" and self._has_file  # a cluster that clusterboot manages
         return problem if is_usual else super()._with_source_hint(problem)
 

@@ -99,7 +99,9 @@ async def refuse_missing_commands(session: LiveSession, views: Views, *, try_psy
     following: list[Command] = [("REPLCONF",), ("COMMAND", "COUNT"), *[("PSYNC",)] * try_psync]
     fencing = [(name, command) for name in views for command in _FENCING]
     fencing += [(name, ("CLIENT", "PAUSE")) for name in owners]
-    transactions = [(name, (command,)) for name in owners for command in ("MULTI", "EXEC")]
+    # `status` would take a MULTI for the application's, so it is tried only for a user who may well lack it.
+    is_limited = any(node.auth and node.auth.username for node in session.topology.nodes)
+    transactions = [(name, (command,)) for name in owners for command in ("MULTI", "EXEC") if is_limited]
     with session.rewording_errors():
         unfenceable = await missing_permissions(
             session.fleet, fencing, [(name, _LIST_CLIENTS[0]) for name in views]

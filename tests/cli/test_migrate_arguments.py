@@ -30,3 +30,13 @@ def test_a_mistake_gets_a_usage_error(line, answer):
     outcome = run(*line.split(), exit=2)
     assert answer in outcome.err
     assert "hunter2" not in outcome.err
+
+
+@pytest.mark.parametrize(
+    ("script", "answer"),
+    [(b"true\n", "#!/bin/sh"), (b"#!/bin/sh\r\n", "line endings"), (b"#!/no/such/shell\n", "does not exist")],
+)
+def test_a_switch_script_that_cannot_start_is_refused_before_the_fence(script, answer):
+    Path("switch").write_bytes(script)
+    Path("switch").chmod(0o755)
+    assert answer in run("migrate", "127.0.0.1:1", "t.yaml", "--dry-run", "--", "./switch", exit=2).err

@@ -8,10 +8,10 @@ from clusterboot.plan.backlog import Backlog, Obstacle
 from clusterboot.plan.cutover import CatchUp, distance_refusal, slow_round_problem
 from clusterboot.plan.writes import command_table
 
-_ONE_KEY = "SET RPUSH LPOP HSET HSETEX HPEXPIREAT PEXPIREAT SPUBLISH RESTORE"
+_ONE_KEY = "SET RPUSH LPOP HSET HSETEX HPEXPIREAT PEXPIREAT SPUBLISH XADD XTRIM"
 _ROWS = {
     **dict.fromkeys(_ONE_KEY.split(), ("", 1, 1, 1)),
-    **dict.fromkeys(("RENAME", "LMOVE", "RPOPLPUSH", "COPY"), ("", 1, 2, 1)),
+    **dict.fromkeys(("RENAME", "LMOVE", "RPOPLPUSH", "COPY", "SMOVE"), ("", 1, 2, 1)),
     **dict.fromkeys(("DEL", "SUNIONSTORE"), ("", 1, -1, 1)),
     **dict.fromkeys(("SORT", "ZUNIONSTORE"), ("movablekeys", 1, 1, 1)),
     **dict.fromkeys(("EVAL", "MSETEX"), ("movablekeys", 0, 0, 0)),
@@ -107,6 +107,22 @@ def test_a_big_key_is_replayed_from_the_offset_of_its_copy_until_a_command_canno
     assert stream.add("RPUSH $q 4").round() == ([], "", "$q")
 
 
+@pytest.mark.parametrize(
+    ("command", "replayed"),
+    [
+        ("SMOVE $k $other a", "SREM $k a"),
+        ("SMOVE $other $k a", "SADD $k a"),
+        ("XADD $k NOMKSTREAM MAXLEN = 5 limit 9 1-1 a b", "XADD $k NOMKSTREAM MAXLEN = 5 1-1 a b"),
+        ("XTRIM $k MINID = 1-1 LIMIT 9", "XTRIM $k MINID = 1-1"),
+        ("XADD $k 1-1 = 5 LIMIT 9", "XADD $k 1-1 = 5 LIMIT 9"),
+    ],
+)
+def test_some_commands_are_replayed_in_another_form(command, replayed):
+    stream = Stream(k=BIG).add("PEXPIREAT $k 1")
+    stream.round()
+    assert stream.add(command).round()[0] == [replayed]
+
+
 def test_a_key_that_gets_a_plain_copy_is_no_longer_replayed():
     stream = Stream(q=BIG).add("RPUSH $q 1")
     stream.backlog.take(0)
@@ -134,7 +150,7 @@ def test_a_move_out_of_a_big_list_is_a_pop_and_a_move_into_it_replays_both_lists
 
 def test_a_hash_with_field_ttls_is_never_replayed():
     stream = Stream(h=BIG)
-    stream.backlog.forbid_replay([b"{t}h"])
+    stream.backlog.cancel_replay([b"{t}h"], for_good=True)
     assert stream.add("HSET $h a 1").round() == ([], "$h", "")
 
 

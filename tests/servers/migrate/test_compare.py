@@ -97,6 +97,20 @@ def test_field_ttls_count_but_idle_consumers_and_cached_counts_do_not(cluster):
         ]
 
 
+@pytest.mark.parametrize("kind", ["redis810", "valkey91"])
+def test_a_hash_whose_fields_have_all_expired_counts_as_missing(cluster, kind):
+    source, target = server(cluster, kind=kind), server(cluster, kind=kind)
+    send(
+        source,
+        [("DEBUG", "SET-ACTIVE-EXPIRE", 0), ("HSET", "h", "a", 1), ("HPEXPIRE", "h", 1, "FIELDS", 1, "a")],
+    )
+    send(source, [("HSET", "lasting", "a", 1), ("HEXPIRE", "lasting", 100, "FIELDS", 1, "a")])
+    for sides, side in (((source, target), "source"), ((target, source), "target")):
+        assert compare(*sides, 6)["differences"] == [
+            {"key": "lasting", "database": 0, "difference": f"only in the {side}"}
+        ]
+
+
 @pytest.mark.about("moving")
 def test_a_restored_cluster_is_equal_and_nothing_is_written(server_kind, cluster):
     source, target = cluster(3, kind=server_kind).form(), cluster(4, kind=server_kind).form(replicas=1)

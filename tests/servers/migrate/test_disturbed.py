@@ -231,7 +231,7 @@ def test_a_source_that_is_too_far_away_is_refused_with_a_pause_that_works(cluste
 
 def test_too_many_writes_stop_it_without_a_pause(cluster):
     move = Move(server(cluster), cluster(1).form())
-    script = "for _ = 1, 2000 do redis.call('INCR', redis.call('INCR', 'next') % 20000) end"
+    script = "for _ = 1, 2000 do redis.call('INCR', '{a}' .. redis.call('INCR', '{a}') % 20000) end"
     with (
         move.ready("--max-pause", "0.1") as process,
         Connection(move.source.address) as client,

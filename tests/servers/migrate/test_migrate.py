@@ -9,13 +9,13 @@ import pytest
 from tests.harness.cli import launch, run
 from tests.harness.distance import Distance
 from tests.harness.marked import wait_until
-from tests.harness.resp import Connection, Error
+from tests.harness.resp import Connection, Error, pairs
 from tests.harness.servers import AOF
 from tests.harness.terminal import answered
 from tests.servers.acl_users import SECRET, SECURITY
 from tests.servers.backups import LIBRARY
 from tests.servers.backups import cluster as cluster
-from tests.servers.migrate.moves import FENCE, Move, confirm, printed, quorums, server
+from tests.servers.migrate.moves import FENCE, Move, answer, confirm, printed, quorums, server
 from tests.servers.pool import finish, read_until
 
 PAIRS = [("redis62", "redis810"), ("redis70", "valkey91"), ("redis810", "redis810"), ("valkey91", "valkey91")]
@@ -135,6 +135,51 @@ def test_ttls_functions_and_rare_commands_that_come_during_the_run_arrive(cluste
     assert target.on_primaries("FCALL", "answer", 0) == [43, 43]
 
 
+@pytest.mark.parametrize("old", ["redis62", "redis70"])
+def test_a_capped_stream_is_replayed_and_its_group_reports_the_true_lag(cluster, old):
+    move = Move(server(cluster, kind=old), cluster(1, kind="redis810").form())
+    add = ("XADD", "events", "MAXLEN", "~", 5000, "LIMIT", 1000, "*", "n")
+    read = ("XREADGROUP", "GROUP", "g", "a", "STREAMS", "events", ">")
+    with Connection(move.source.address) as client:
+        client.call_all(
+            [*((*add, number**5) for number in range(5000)), ("XGROUP", "CREATE", "events", "g", "$")]
+        )
+        with move.ready() as process:
+            for _ in range(5):
+                last = client.call_all([(*add, 1), read])[0]
+                wait_until(lambda last=last: move.target.ok(0, "XRANGE", "events", last, last), "followed")
+            assert confirm(process).exit == 0
+    assert "calls=4," in move.target.info(0, "commandstats")["cmdstat_xadd"]
+    assert pairs(move.target.ok(0, "XINFO", "GROUPS", "events")[0])["lag"] == 0
+    run("compare", move.source.path, move.target.path)
+
+
+def test_a_full_source_whose_queue_is_being_drained_is_migrated(cluster):
+    move = Move(server(cluster, kind="redis70"), cluster(1, kind="redis70").form())
+    move.source.ok(0, "RPUSH", "jobs", *(number**5 for number in range(5000)))
+    with move.ready() as process:
+        move.source.ok(0, "CONFIG", "SET", "maxmemory", 1)
+        move.source.ok(0, "LPOP", "jobs")
+        assert confirm(process).exit == 0
+    assert move.target.ok(0, "LLEN", "jobs") == 4999
+
+
+def test_vector_sets_that_nobody_writes_to_are_copied_with_a_warning(cluster):
+    move = Move(server(cluster, kind="redis810"), cluster(1, kind="redis810").form())
+    for number in range(50):
+        move.source.ok(0, "VADD", "vectors", "VALUES", 2, number, 1, f"element {number}")
+    move.source.ok(0, "CONFIG", "RESETSTAT")
+    assert move.run().codes("warnings") == ["not-compared"]
+    assert move.target.ok(0, "VCARD", "vectors") == 50
+
+
+def test_undo_warns_if_the_fence_may_have_been_saved(cluster):
+    move = Move(server(cluster), cluster(1).form())
+    move.run()
+    move.source.call(0, "CONFIG", "REWRITE")  # as Sentinel does in a failover
+    assert "run CONFIG REWRITE again" in run("migrate", move.source.path, "--undo").err
+
+
 def test_it_warns_about_what_the_application_will_miss_before_it_asks(cluster):
     move = Move(server(cluster, *AOF), cluster(2).form())
     move.source.ok(0, "ACL", "SETUSER", "shop", "on", ">secret", "~*", "+@all")
@@ -142,6 +187,8 @@ def test_it_warns_about_what_the_application_will_miss_before_it_asks(cluster):
         client.call("AUTH", "shop", "secret")
         with move.ready() as process:
             client.call_all([("MSET", "a", 1, "b", 2), ("MULTI",), ("INCR", "a"), ("INCR", "b"), ("EXEC",)])
+            answer(process)
+            read_until(process, process.stderr, "different slots")  # so it asks again
             outcome = confirm(process)
     assert outcome.codes("warnings") == ["settings-differ", "users-differ", "commands-limited"]
     assert "MSET (1 call) and MULTI or a script (1 call)" in outcome.json()["warnings"][2]["message"]
@@ -154,7 +201,7 @@ def test_on_a_terminal_it_shows_the_lag_and_asks(cluster):
     words = ("migrate", move.source.path, move.target.path)
     status, screen = answered(*words, prompt="Cut over now?", text="\nn\n")
     assert (status, screen.count("Cut over now?"), quorums(move.source)) == (4, 2, [0]), screen
-    assert re.search(r"lag [\d.,]+ ms", screen)
+    assert re.search(r"Lag [\d.,]+ ms", screen)
     with Connection(move.source.address):
         status, screen = answered(
             *printed(screen.replace("\r", ""), "migrate"), prompt="Cut over now?", text="y\n"
@@ -169,7 +216,7 @@ def test_a_failed_switch_leaves_the_fence_and_a_complete_target(cluster):
     move = Move(server(cluster), cluster(1).form())
     move.source.ok(0, "SET", "order", "1")
     outcome = run("migrate", move.source.path, move.target.path, "--yes", "-o", "json", "--", "false", exit=5)
-    assert (outcome.codes(), outcome.json()["fenced"]) == (["switch-failed", "source-fenced"], True)
+    assert (outcome.codes(), outcome.json()["fenced"]) == (["switch-failed"], True)
     assert quorums(move.source) == [FENCE]
     run("compare", move.source.path, move.target.path)
 
