@@ -131,29 +131,22 @@ def migrate(shell: Shell, arguments: MigrateArguments, options: ConnectOptions) 
     _check_options(arguments)
     run = _Run(shell, arguments, _load(paths, options, arguments.login))
     names = str(source), str(file) if file else None
-    try:
-        result = run_async(run.work())
-    except ClusterbootError as error:
-        so_far = error.partial_result
-        outcome = (
-            so_far
-            if isinstance(so_far, MigrateResult)
-            else MigrateResult(RestoreResult(dry_run=arguments.dry_run))
-        )
-        problems = run.explain(error, outcome)
-        outcome = outcome._replace(
-            fenced=outcome.fenced or any(problem.kind is Kind.FENCED for problem in problems)
-        )
-        return shell.fail("migrate", problems, render.json.migrate(outcome, *names, problems))
 
     def text(page: render.page.Page) -> None:
         if arguments.undo or file is None:
-            render.transfers.undo(page, result, display_name(source))
+            render.transfers.undo(page, run.result, display_name(source))
         else:
             shown = display_name(source), display_name(file)
-            render.transfers.migrate(page, result, *shown, switched=bool(arguments.command))
+            render.transfers.migrate(page, run.result, *shown, switched=bool(arguments.command))
 
-    shell.show(lambda: render.json.migrate(result, *names), text)
+    try:
+        run_async(run.work())
+        shell.show(lambda: render.json.migrate(run.result, *names), text)
+    except ClusterbootError as error:
+        problems = run.explain(error)
+        fenced = run.result.fenced or any(problem.kind is Kind.FENCED for problem in problems)
+        document = render.json.migrate(run.result._replace(fenced=fenced), *names, problems)
+        return shell.fail("migrate", problems, document)
     return Exit.DONE
 
 
@@ -185,19 +178,29 @@ class _Run:
         self._undo_line = f"clusterboot migrate {self._source}{arguments.login.flags()} --undo"
         self._undo_note = "From the cutover on, even if this run is killed, the source refuses writes. "
         self._undo_note += f"To undo that:\n{words.escape(self._undo_line)}"
+        self.result = MigrateResult(RestoreResult(dry_run=arguments.dry_run))
         self._report: RunReporter
 
-    async def work(self) -> MigrateResult:
-        arguments = self._arguments
+    async def work(self) -> None:
+        """Run the operation. Its result is kept at once, because a signal may still come after it."""
         async with _connect(self._shell, *self._sides) as (self._report, run, sessions):
-            if arguments.undo or arguments.file is None:
-                return await operation.undo(run, sessions[0])
-            run.warn(spawned_warnings(arguments.file, run.topology))
-            options = arguments.discard, arguments.max_pause, arguments.dry_run
-            request = operation.MigrateRequest(
-                sessions[0], sessions[1], *options, self._before_write, self._confirm, self._switch
-            )
-            return await operation.migrate(run, request)
+            try:
+                self.result = await self._operate(run, *sessions)
+            except ClusterbootError as error:
+                if isinstance(error.partial_result, MigrateResult):
+                    self.result = error.partial_result
+                raise
+
+    async def _operate(
+        self, run: Session, source: WatchedSession, target: WatchedSession | None = None
+    ) -> MigrateResult:
+        arguments = self._arguments
+        if target is None:
+            return await operation.undo(run, source)
+        run.warn(spawned_warnings(Path(target.name), run.topology))
+        options = arguments.discard, arguments.max_pause, arguments.dry_run
+        hooks = self._before_write, self._confirm, self._switch
+        return await operation.migrate(run, operation.MigrateRequest(source, target, *options, *hooks))
 
     def _before_write(self) -> None:
         self._shell.changed = True
@@ -230,9 +233,9 @@ class _Run:
                 "switch-failed", f"the command that switches the clients exited with status {status}."
             )
 
-    def explain(self, error: ClusterbootError, result: MigrateResult) -> tuple[Problem, ...]:
+    def explain(self, error: ClusterbootError) -> tuple[Problem, ...]:
         """Return why the run has failed, with the state of the source and the next step."""
-        first, *others = (self._reworded(problem) for problem in error.problems)
+        result, (first, *others) = self.result, map(self._reworded, error.problems)
         if first.exit in SIGNAL_EXITS and result.fenced:
             first = first._replace(message=first.message.partition("; ")[0].removesuffix(".") + ".")
         if result.fenced and not self._arguments.undo:

@@ -14,6 +14,7 @@ from clusterboot.base.wording import duration, join_few
 from clusterboot.control.fence import Fence, pause_writes, resume_writes
 from clusterboot.errors import NodeFailed, OutOfTime, Problem, node_problem, not_ready, raise_problems
 from clusterboot.events import Note
+from clusterboot.nodes.memory import is_full
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.cutover import ROUND_SHARE, slow_round_problem
 from clusterboot.plan.writes import CommandTable
@@ -21,6 +22,7 @@ from clusterboot.restoring.comparison import Side
 from clusterboot.restoring.following import Following
 from clusterboot.restoring.losses import confirm_replicas
 from clusterboot.restoring.memory_guard import full_problem
+from clusterboot.restoring.target_checks import unwritable_problems
 from clusterboot.safety import migration
 from clusterboot.safety.fence import fenced_problem, is_fenced
 from clusterboot.transfer.counts import count_flushes, increase
@@ -101,7 +103,7 @@ class Cutover:
         self._sources, self._targets = sources, targets
 
     async def check_members(self) -> None:
-        """Raise unless all members of both sides answer, and the target's replicas are in sync."""
+        """Raise unless all members of both sides answer, and the target is in sync and accepts writes."""
 
         async def unreached() -> list[Problem]:
             (sources, silent), (targets, missing) = [
@@ -116,6 +118,8 @@ class Cutover:
 
         raise_problems(await poll_while(unreached, _MEMBER_SECONDS, _WATCH_SECONDS))
         await self._read_all()
+        raise_problems(unwritable_problems(self._targets))
+        raise_problems(full_problem(name) for name, view in self._targets.items() if is_full(view))
         await self._wait_for_replicas(_MEMBER_SECONDS)
         await confirm_replicas(self._session, self._target.views, self._targets)
         await self.check_source(attached=True)

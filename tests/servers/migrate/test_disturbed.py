@@ -172,6 +172,19 @@ def test_an_accident_before_the_cutover_leaves_the_source_serving(cluster, accid
     run("compare", move.source.path, move.target.path)
 
 
+@pytest.mark.parametrize(
+    ("setting", "code"),
+    [("min-replicas-to-write", "target-not-writable"), ("maxmemory", "too-little-memory")],
+)
+def test_there_is_no_cutover_to_a_target_that_has_begun_to_reject_writes(cluster, setting, code):
+    move = Move(server(cluster), cluster(1).form())
+    with move.ready() as process:
+        move.target.ok(0, "CONFIG", "SET", setting, 1)
+        outcome = confirm(process)
+    assert outcome.codes() == [code]
+    move.assert_source_serves(outcome)
+
+
 def test_a_wrong_value_on_the_target_is_found_by_the_comparison(cluster):
     move = Move(server(cluster, "--repl-diskless-sync-delay", "1"), cluster(1).form())
     move.source.ok(0, "SET", "order", "right")
