@@ -60,9 +60,8 @@ def slow_round_problem(round_seconds: float, slow_keys: Mapping[bytes, float], m
         message = f"the key {quoted_key(key)} keeps being rewritten, and copying it takes "
         message += f"{duration(slow_keys[key])}."
         return not_ready("key-too-busy", message, hint=f"stop its writer, or {longer}")
-    message = (
-        f"the target stays {duration(round_seconds)} behind, too far for a pause of {duration(max_pause)}."
-    )
+    message = f"the target stays {duration(round_seconds)} behind, but a pause of {duration(max_pause)} "
+    message += f"allows only {duration(ROUND_SHARE * max_pause)}."
     return not_ready("too-many-writes", message, hint=f"{_QUIETER}, or {longer}")
 
 

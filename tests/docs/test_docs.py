@@ -132,6 +132,11 @@ def test_the_speed_of_a_restore_is_that_of_the_benchmark() -> None:
         assert " | ".join(restoring.Restored(**row).comparison) in PAGES["compare"]
 
 
+def test_the_speed_of_a_migration_is_that_of_the_benchmark() -> None:
+    for row in json.loads((ROOT / "benchmarks/results/migrating.json").read_text())["migrating"]:
+        assert f"| {row['rate']:,} | {row['compared']:,} | {row['wait']} |" in PAGES["migrate"]
+
+
 def test_the_speed_of_a_live_copy_is_that_of_the_benchmark() -> None:
     runs = json.loads((ROOT / "benchmarks/results/importing.json").read_text())["importing"]
     for _, *figures in importing.rows(importing.Imported(**run) for run in runs):

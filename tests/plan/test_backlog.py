@@ -178,7 +178,7 @@ def test_the_reason_for_giving_up_names_the_slowest_key_or_the_lag():
     )
     assert (
         slow_round_problem(2, {b"a": 0.2}, 0.5).message
-        == "the target stays 2 s behind, too far for a pause of 0.5 s."
+        == "the target stays 2 s behind, but a pause of 0.5 s allows only 0.12 s."
     )
     assert distance_refusal(0.005, 0.005, 0.5) is None
     assert distance_refusal(0.08, 0.001, 0.5).hint.endswith("--max-pause 1")
