@@ -44,11 +44,8 @@ def ttl_difference(source: int, target: int, tolerance: int) -> str:
         return ""
     if MISSING in (source, target):
         return ONLY_IN_SOURCE if target == MISSING else ONLY_IN_TARGET
-    return (
-        ""
-        if source == target or (min(source, target) >= 0 and abs(source - target) <= tolerance)
-        else TTL_DIFFERS
-    )
+    is_close = source == target or (min(source, target) >= 0 and abs(source - target) <= tolerance)
+    return "" if is_close else TTL_DIFFERS
 
 
 def check_value(key: Key) -> Check:

@@ -76,15 +76,13 @@ class Backlog:
         self.writes += 1
         keys = named = words[positions.keys]
         if len(keys) != 1 or positions.movable:
-            keys, named = (
-                writes.changed_keys(name, words, positions),
-                writes.named_keys(name, words, positions),
-            )
+            keys = writes.changed_keys(name, words, positions)
+            named = writes.named_keys(name, words, positions)
             self._count_cross_slot(name.decode(), named)
         if self._transaction is not None:
             self._transaction.append((name, named))
         for key in keys:
-            if end - start >= BIG_KEY_BYTES:
+            if end - start >= BIG_KEY_BYTES * len(keys):
                 self._sizes.setdefault(key, (end - start) // len(keys))
             if key in self._sizes or key in self.replayed:
                 self._add_big(key, *writes.plain_form(name, words, key), end)

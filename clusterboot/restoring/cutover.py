@@ -106,9 +106,8 @@ class Cutover:
         """Raise unless all members of both sides answer, and the target is in sync and accepts writes."""
 
         async def unreached() -> list[Problem]:
-            (sources, silent), (targets, missing) = [
-                await side.keys.members() for side in (self._source, self._target)
-            ]
+            sources, silent = await self._source.keys.members()
+            targets, missing = await self._target.keys.members()
             self._sources, self._targets = self._sources.with_views(sources), targets
             raise_problems((*self._changes(self._source, sources), *self._changes(self._target, targets)))
             problems = [migration.unreached_problem(problem, is_source=True) for problem in silent]
@@ -203,9 +202,8 @@ class Cutover:
         """Raise unless the target has all writes, on its replicas too, and the source takes no more."""
         await self._read_all()
         for view in self._sources.values():
-            if (
-                "min_slaves_good_slaves" not in view.info
-            ):  # INFO has this field only while the setting applies
+            # INFO has this field only while the setting applies.
+            if "min_slaves_good_slaves" not in view.info:
                 message = f"in the source, {view.name} lost its fence during the migration."
                 raise NodeFailed(node_problem("source-changed", message, view.name))
         flushes = await count_flushes(self._session.fleet, self._target.owners)
