@@ -196,7 +196,10 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
             member = connect.read_node_access(seed_topology, login.username, options)
             answers = process.run_async(member.with_fleet(look, on_exchange=shell.on_exchange))
     except NodeFailed as error:
-        if error.problems[0].cause is not Cause.CLUSTER_DISABLED:
+        if (
+            error.problems[0].cause is not Cause.CLUSTER_DISABLED
+            and error.problems[0].kind is not Kind.FENCED
+        ):
             raise
         # A topology file without a password cannot have a username either.
         flags = login.flags() if login.password_env else ""

@@ -15,6 +15,7 @@ from clusterboot.nodes.borrowed import SETTINGS
 from clusterboot.nodes.replication_history import AOF_PREAMBLE, started_without_aof, was_promoted
 from clusterboot.nodes.views import View, to_int
 from clusterboot.plan.restart_order import needs_unprotected_bus
+from clusterboot.safety.fence import fenced_problem, is_fenced
 from clusterboot.safety.preflight import describe_databases
 from clusterboot.wire import ask, replies
 from clusterboot.wire.ask import Asker, as_text
@@ -112,6 +113,10 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
     view, message = View(name, "", (), fields), problem.message
     if view.hides_info:
         return problem.as_server_step()
+    if "min_slaves_good_slaves" in fields:  # the restart that the usual hint advises would lift a fence
+        view = replace(view, config=parse_config(*await fleet.ask(name, _MIN_REPLICAS)))
+        if is_fenced(view):
+            return fenced_problem([name])._replace(exit=problem.exit)
     settings, first = ["'cluster-enabled yes'"], ""
     if needs_unprotected_bus(view):
         settings.append(f"'{BUS_PROTECTED_MODE} no'")

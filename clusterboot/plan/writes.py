@@ -120,7 +120,6 @@ def read_count_commands(stream: bytes, groups: Any) -> Iterator[Words]:
     """Yield the commands that give a stream's groups the read counts in a reply to XINFO GROUPS."""
     for row in groups if isinstance(groups, list) else ():
         group = dict(zip(row[::2], row[1::2], strict=True))
-        count = b"%d" % (
-            -1 if group.get(b"entries-read") is None else group[b"entries-read"]
-        )  # -1: estimate it
+        read = group.get(b"entries-read")
+        count = b"-1" if read is None else b"%d" % read  # with -1, the server estimates it
         yield b"XGROUP", b"SETID", stream, group[b"name"], group[b"last-delivered-id"], b"ENTRIESREAD", count

@@ -110,9 +110,8 @@ class Follower:
         """Copy keys of one slot in a transaction, which also tells their replication offset."""
         dumps = encode_per_key(["DUMP"], batch.keys)
         commands = [encode_command(b"MULTI"), *dumps, _INFO_REPLICATION, encode_command(b"EXEC")]
-        answers = await self._ask(
-            "EXEC", commands, ignore="^OOM|^EXECABORT"
-        )  # a full server may queue nothing
+        # A server that is over its maxmemory may refuse to queue commands.
+        answers = await self._ask("EXEC", commands, ignore="^OOM|^EXECABORT")
         *replies, info = answers[len(commands) - 1 :]
         # Fields would expire on the target while commands that extend their TTLs are on the way.
         has_field_ttls = any(isinstance(dump, bytes) and dump[0] in FIELD_TTL_TYPES for dump in replies)

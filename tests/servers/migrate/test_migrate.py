@@ -73,6 +73,7 @@ def test_the_source_is_fenced_until_undo_and_status_says_so(cluster):
     assert source.call(0, "SET", "order", "2").startswith("NOREPLICAS")
     status = run("status", source.path, exit=5)
     assert "'migrate' has fenced this source" in status.out
+    assert run("status", source.file("old.yaml"), "-o", "json", exit=5).codes("reasons") == ["source-fenced"]
     refused = move.run("--existing", "discard", exit=3)
     assert (refused.codes(), refused.json()["fenced"]) == (["source-fenced"], True)
     assert "not copied back" in run(*printed(status.out, "migrate")).out
