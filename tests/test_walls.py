@@ -167,10 +167,10 @@ def test_only_the_owner_of_a_package_imports_it() -> None:
 
 
 def test_a_module_imports_modules_and_not_whole_rooms() -> None:
-    """`import room` does not import the modules of the room, except for `render`."""
+    """`import room` does not import its modules, except for `render`. `results` has names of its own."""
     for module, path in ALL:
         rooms = {name for name in imported(path) if (ROOT.parent / Path(*name.split("."))).is_dir()}
-        assert rooms <= {"clusterboot.render"}, module
+        assert rooms <= {"clusterboot.render", "clusterboot.results"}, module
 
 
 def test_a_pure_module_touches_nothing_outside() -> None:

@@ -10,6 +10,7 @@ from clusterboot.application.odd_nodes import name_group, odd_groups
 from clusterboot.base.command_lines import call_line
 from clusterboot.base.wording import join_few, with_verb
 from clusterboot.errors import Problem, refusal, warning
+from clusterboot.nodes.parsing import parse_client
 from clusterboot.nodes.views import Views, group_pairs, to_int
 from clusterboot.topology import Auth, Node, Topology
 
@@ -74,13 +75,9 @@ def is_data_command(command: str) -> bool:
     return command.lower().partition("|")[0] not in _NOT_DATA
 
 
-def _parse_client(line: str) -> dict[str, str]:
-    return dict(field.partition("=")[::2] for field in line.split(" "))
-
-
 def is_from_application(line: str) -> bool:
     """Return whether a line of CLIENT LIST looks like an application's connection, however long idle."""
-    client = _parse_client(line)
+    client = parse_client(line)
     flags, command = {*client.get("flags", "")}, client.get("cmd", "null").lower()
     if flags & {*"MSO"} or command in _MOVING_KEYS:  # a primary, a replica, or MONITOR
         return False
@@ -92,7 +89,7 @@ def active_users(client_list: str) -> set[str]:
     """Return the users who are running data commands, according to a reply to CLIENT LIST."""
     active = set()
     for line in client_list.splitlines():
-        client = _parse_client(line)
+        client = parse_client(line)
         flags = {*client.get("flags", "")}
         has_data_command = is_data_command(client.get("cmd", "null"))
         recent = "b" in flags or to_int(client.get("idle", "")) <= _MAX_IDLE_SECONDS  # b: blocked

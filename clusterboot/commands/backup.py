@@ -11,7 +11,7 @@ from clusterboot.commands.process import run_async
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit, Interrupted, usage_error
 from clusterboot.operations import backup as operation
-from clusterboot.results import BackupResult
+from clusterboot.results.transfers import BackupResult
 from clusterboot.transfer.new_backup import NewBackup
 from clusterboot.transfer.session import Session
 

@@ -12,11 +12,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from clusterboot import render
-from clusterboot.base.command_lines import call_line
 from clusterboot.commands.connect import ConnectOptions, limit_only_stalls, open_fleet
 from clusterboot.commands.node_arguments import Login
 from clusterboot.commands.process import guard_stderr, run_async, without_option
-from clusterboot.commands.restore import raise_file_limit, spawned_warnings
+from clusterboot.commands.restore import problem_after_writes, raise_file_limit, spawned_warnings
 from clusterboot.commands.shell import Shell
 from clusterboot.commands.sources import SourceAccess, check_live_arguments, live_access
 from clusterboot.control.user_command import check_interpreter, run_command
@@ -37,7 +36,7 @@ from clusterboot.local.guardian_client import find_command
 from clusterboot.operations import compare as comparing
 from clusterboot.operations import migrate as operation
 from clusterboot.render import words
-from clusterboot.results import CompareResult, MigrateResult, RestoreResult
+from clusterboot.results.transfers import CompareResult, MigrateResult, RestoreResult
 from clusterboot.safety.migration import CHECK_SOURCE, RESTORE_LINE
 from clusterboot.transfer.live_session import WatchedSession
 from clusterboot.transfer.session import Session
@@ -50,8 +49,6 @@ _MAX_PAUSE_SECONDS = 60.0
 _HINTS = {
     "functions-differ": "change or delete that library on one side",
     "versions-cannot-load": "use a target with the source's server, in the same or a newer version",
-    "out-of-memory": "raise the node's maxmemory",
-    "refused": "correct this on the node",
 }
 
 
@@ -129,7 +126,9 @@ def migrate(shell: Shell, arguments: MigrateArguments, options: ConnectOptions) 
     paths = [source] if arguments.undo or file is None else [source, file]
     check_live_arguments(paths, arguments.login, target_is_file=len(paths) > 1)
     _check_options(arguments)
-    run = _Run(shell, arguments, _load(paths, options, arguments.login))
+    # --ask-pass is for the target, which --undo does not contact.
+    options = options._replace(ask_pass=options.ask_pass and not arguments.undo)
+    run = _Run(shell, arguments, _load(paths, options, arguments.login), ask_pass=options.ask_pass)
     names = str(source), str(file) if file else None
 
     def text(page: render.page.Page) -> None:
@@ -172,8 +171,10 @@ def _check_options(arguments: MigrateArguments) -> None:
 class _Run:
     """One run of `migrate`: its questions, the user's command, and the command lines in its hints."""
 
-    def __init__(self, shell: Shell, arguments: MigrateArguments, sides: Sequence[SourceAccess]) -> None:
-        self._shell, self._arguments, self._sides = shell, arguments, sides
+    def __init__(
+        self, shell: Shell, arguments: MigrateArguments, sides: Sequence[SourceAccess], *, ask_pass: bool
+    ) -> None:
+        self._shell, self._arguments, self._sides, self._ask_pass = shell, arguments, sides, ask_pass
         self._source = shlex.quote(sides[0].name)
         self._undo_line = f"clusterboot migrate {self._source}{arguments.login.flags()} --undo"
         self._undo_note = "From the cutover on, even if this run is killed, the source refuses writes. "
@@ -252,27 +253,29 @@ class _Run:
         return first.with_remarks(check, "then start over with:")._replace(extra_lines=lines), *others
 
     def _reworded(self, problem: Problem) -> Problem:
-        changed = self._shell.changed
         if (hint := _HINTS.get(problem.code)) and not problem.commands:
             problem = problem.with_hint(hint)
         if problem.kind is Kind.FENCED:
             problem = problem._replace(extra_lines=(self._undo_line,))
         if problem.kind is Kind.NEEDS_RESTORE:
-            restore = f"clusterboot restore {self._source} {shlex.quote(self._sides[-1].name)}"
-            restore += self._arguments.login.flags()
-            lines = [line.replace(RESTORE_LINE, restore) for line in problem.extra_lines]
-            # The partial copy has keys that the source has deleted since.
-            emptying = [call_line((), "FLUSHALL").replace(" --", " --primaries --")] * changed
-            problem = problem._replace(extra_lines=(*emptying, *lines))
-        # Exit status 3 would promise that nothing was changed.
-        return problem._replace(exit=Exit.NODE) if changed and problem.exit is Exit.REFUSED else problem
+            problem = problem._replace(extra_lines=self._restore_lines(problem.extra_lines))
+        return problem_after_writes(problem) if self._shell.changed else problem
+
+    def _restore_lines(self, templates: Sequence[str]) -> tuple[str, ...]:
+        target = shlex.quote(self._sides[-1].name) + " --ask-pass" * self._ask_pass
+        restore = f"clusterboot restore {self._source} {target}{self._arguments.login.flags()}"
+        lines = tuple(line.replace(RESTORE_LINE, restore) for line in templates)
+        if not self._shell.changed:
+            return lines
+        # The incomplete copy has keys that the source has deleted since.
+        return f"clusterboot call {target} --primaries -- FLUSHALL  # deletes the incomplete copy", *lines
 
 
 def _fenced_hint(result: MigrateResult) -> str:
     if result.pause_seconds is None:
         return "the source may still refuse writes, and the target may be incomplete. Lift the fence:"
-    hint = "the target is complete and the source refuses writes, so see that the clients switch. "
-    return hint + "Or go back to the source, without any writes to the target:"
+    hint = "the target is complete and the source refuses writes, so make sure that the clients switch. "
+    return hint + "Or go back to the source; writes to the target are not copied back:"
 
 
 def _rerun_line(arguments: Sequence[str], error: ClusterbootError) -> str:

@@ -29,7 +29,7 @@ from clusterboot.local.binary import find_server, installed_servers
 from clusterboot.local.spawned import cluster_key, read_cluster
 from clusterboot.operations import restore as operation
 from clusterboot.render import words
-from clusterboot.results import OnExisting, RestoreResult
+from clusterboot.results.transfers import OnExisting, RestoreResult
 from clusterboot.topology import Topology
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.rdb_files import backup_senders, rdb_files
@@ -169,14 +169,15 @@ def _with_direction(problems: Sequence[Problem], direction: str) -> tuple[Proble
 
 def _with_resume_command(problems: Sequence[Problem], resume: str) -> tuple[Problem, ...]:
     """Return why a run failed after its first write, with the command that resumes it."""
-    first, *others = map(_problem_after_writes, problems)
+    first, *others = map(problem_after_writes, problems)
     fix, undo = first.extra_lines[: len(first.commands)], first.extra_lines[len(first.commands) :]
     if fix and fix == first.commands:  # a temporary setting has to last until the resumed run is over
         first = first._replace(extra_lines=(*fix, resume, *undo))
     return first.with_resume_command(resume)._replace(commands=(*first.commands, resume)), *others
 
 
-def _problem_after_writes(problem: Problem) -> Problem:
+def problem_after_writes(problem: Problem) -> Problem:
+    """Return a problem as it is reported once the target has been written to."""
     # The usual hints end with "rerun the same command", but the rerun would be refused because the cluster
     # has keys by then.
     problem = problem.with_hint(_HINTS[problem.cause]) if problem.cause in _HINTS else problem

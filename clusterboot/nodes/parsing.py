@@ -195,6 +195,11 @@ def parse_fields(*replies: object) -> dict[str, str]:
     return {name: value for name, colon, value in lines if colon}
 
 
+def parse_client(line: str) -> dict[str, str]:
+    """Return the fields in a line of CLIENT LIST."""
+    return dict(field.partition("=")[::2] for field in line.split(" "))
+
+
 def parse_info(*replies: object) -> tuple[dict[str, str], dict[int, int]]:
     """Return the fields of INFO that clusterboot uses, and the number of keys by database.
 

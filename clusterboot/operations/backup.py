@@ -19,7 +19,7 @@ from clusterboot.base.wording import count_of
 from clusterboot.errors import Refused
 from clusterboot.goal.describe import describe_with_access
 from clusterboot.nodes.views import Views
-from clusterboot.results import BackupResult
+from clusterboot.results.transfers import BackupResult
 from clusterboot.topology.writer import live_cluster_yaml
 from clusterboot.transfer.new_backup import NewBackup
 from clusterboot.transfer.session import Session, run_all

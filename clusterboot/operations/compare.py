@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from clusterboot.errors import Refused, refusal
 from clusterboot.restoring.comparison import Comparison, look_at_side
-from clusterboot.results import CompareResult
+from clusterboot.results.transfers import CompareResult
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.session import Session
 

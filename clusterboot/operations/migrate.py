@@ -36,7 +36,7 @@ from clusterboot.restoring.follower import Follower, Target
 from clusterboot.restoring.following import Following
 from clusterboot.restoring.key_writer import KeyWriter
 from clusterboot.restoring.target_checks import same_server_refusal
-from clusterboot.results import MigrateResult, OnExisting, RestoreResult
+from clusterboot.results.transfers import MigrateResult, OnExisting, RestoreResult
 from clusterboot.safety import migration
 from clusterboot.safety.fence import is_fenced
 from clusterboot.transfer import members
@@ -240,12 +240,12 @@ class _Migration:
         await following.catch_up(request.max_pause)
         following.warn_of_cross_slot_commands()
         session.begin_phase("follow", "ready to cut over", "following the source")
-        is_news = True
-        while is_news:  # ask again after a warning that came too late for the answer
+        must_ask = True
+        while must_ask:  # ask again after a warning that came too late for the answer
             async with following.in_background():
                 await request.confirm(following.progress)
             await following.collect()
-            is_news = following.warn_of_cross_slot_commands()
+            must_ask = following.warn_of_cross_slot_commands()
 
 
 async def undo(session: Session, source: LiveSession) -> MigrateResult:

@@ -30,7 +30,7 @@ from clusterboot.restoring.key_checks import KeyChecks
 from clusterboot.restoring.key_writer import KeyWriter
 from clusterboot.restoring.libraries import plan_libraries
 from clusterboot.restoring.losses import confirm_keys, with_evictions
-from clusterboot.results import OnExisting, RestoreResult
+from clusterboot.results.transfers import OnExisting, RestoreResult
 from clusterboot.transfer.batches import Origin
 from clusterboot.transfer.counts import count_flushes
 from clusterboot.transfer.live_session import LiveSession

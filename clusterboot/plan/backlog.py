@@ -67,7 +67,7 @@ class Backlog:
         self._transaction: list[tuple[bytes, Words]] | None = None
 
     def add(self, words: Words, start: int, end: int) -> None:
-        """Add the command that lies between two offsets of the stream. Raises Obstacle."""
+        """Add a command, given the offsets at which it starts and ends. Raises Obstacle."""
         name = words[0].upper()
         if (positions := self._positions.get(name)) is None or name in writes.HARMLESS:
             return self._add_keyless(name, words)
@@ -156,11 +156,11 @@ class Backlog:
             self.changed.add(key)
             self._rewritten.add(key)
 
-    def cancel_replay(self, keys: Iterable[bytes], *, for_good: bool) -> None:
+    def cancel_replay(self, keys: Iterable[bytes], *, permanently: bool) -> None:
         """Record that these keys get a plain copy after all."""
         for key in keys:
             self.replayed.pop(key, None)
-            self._never_replayed.update([key] if for_good else ())
+            self._never_replayed.update([key] if permanently else ())
 
     def note_deleted(self, keys: set[bytes]) -> None:
         """Forget the sizes of keys that are gone."""

@@ -52,7 +52,7 @@ def command_table(rows: Iterable[Any]) -> CommandTable:
     """Return the table for a reply to COMMAND. It omits the commands whose writes cannot be followed."""
     positions, module_writes = {}, set()
     for name, flags, first, last, step in _with_subcommands(rows):
-        # Redis 6.2 has no flag for modules, but their commands have a dot by convention.
+        # Redis 6.2 does not flag module commands, but nearly all are named like JSON.SET.
         if b"module" in flags or b"." in name:
             module_writes |= {name} if b"write" in flags else set()
         elif name not in _SCRIPTS and (first or b"movablekeys" in flags):

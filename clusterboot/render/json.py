@@ -19,6 +19,7 @@ from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Step
 from clusterboot.render import words
 from clusterboot.render.troubleshooting import Entry
+from clusterboot.results.transfers import BackupResult, CompareResult, MigrateResult, RestoreResult
 from clusterboot.topology import Topology
 
 SCHEMA_VERSION = 1
@@ -186,7 +187,7 @@ def call(result: results.CallResult) -> Document:
     return _document("call", result.errors, changed=result.changed, answers=answers)
 
 
-def backup(result: results.BackupResult) -> Document:
+def backup(result: BackupResult) -> Document:
     """Return the document of `backup`."""
     shards = [shard.fields for shard in result.shards]
     fields: Document = {"changed": True, "folder": result.directory, "shards": shards}
@@ -195,7 +196,7 @@ def backup(result: results.BackupResult) -> Document:
 
 
 def restore(
-    result: results.RestoreResult, source: Sequence[str], target: str | None, errors: Sequence[Problem] = ()
+    result: RestoreResult, source: Sequence[str], target: str | None, errors: Sequence[Problem] = ()
 ) -> Document:
     """Return the document of `restore`, with the `errors` that stopped it."""
     counts = _fields(result, "keys", "expired", "outdated", "kept", "replaced", "libraries")
@@ -211,7 +212,7 @@ def restore(
     return _document("restore", errors, result.warnings, **fields)
 
 
-def compare(result: results.CompareResult, source: str, target: str) -> Document:
+def compare(result: CompareResult, source: str, target: str) -> Document:
     """Return the document of `compare`."""
     differences = [
         {"key": key.decode(errors="surrogateescape"), "database": database, "difference": kind}
@@ -223,7 +224,7 @@ def compare(result: results.CompareResult, source: str, target: str) -> Document
 
 
 def migrate(
-    result: results.MigrateResult, source: str, target: str | None, errors: Sequence[Problem] = ()
+    result: MigrateResult, source: str, target: str | None, errors: Sequence[Problem] = ()
 ) -> Document:
     """Return the document of `migrate`, with the `errors` that stopped it."""
     document: Document = restore(result.copy, [source], target, errors) | {"command": "migrate"}

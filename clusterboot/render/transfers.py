@@ -5,7 +5,6 @@ from __future__ import annotations
 import shlex
 from collections import Counter
 
-from clusterboot import results
 from clusterboot.base.wording import count_of, milliseconds, quoted_key
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, Page
 from clusterboot.render.words import (
@@ -17,12 +16,13 @@ from clusterboot.render.words import (
     large_count,
     sanitize,
 )
+from clusterboot.results.transfers import BackupResult, CompareResult, MigrateResult, RestoreResult
 
 _SUCCESS = f"bold {GOOD}"
 _MAX_NAMES = 5
 
 
-def backup(page: Page, result: results.BackupResult) -> None:
+def backup(page: Page, result: BackupResult) -> None:
     """Add what a backup contains, where it is, and how to restore it."""
     keys, size = (sum(getattr(shard, field) for shard in result.shards) for field in ("keys", "bytes"))
     what = f"{large_count(keys, 'key')} from {count_of(len(result.shards), 'shard')}, {format_size(size)}"
@@ -31,7 +31,7 @@ def backup(page: Page, result: results.BackupResult) -> None:
     page.line(("  → ", DIM), f"to restore it into a cluster: {restore_it}", hang=4)
 
 
-def restore(page: Page, result: results.RestoreResult, direction: str) -> None:
+def restore(page: Page, result: RestoreResult, direction: str) -> None:
     """Add how many keys were restored and why others were not. A dry run also says whether they fit.
 
     `direction` names the source and the target.
@@ -61,7 +61,7 @@ def restore(page: Page, result: results.RestoreResult, direction: str) -> None:
         page.line("  writes made to the source after the copy began may be missing", hang=4)
 
 
-def _copied(result: results.RestoreResult) -> str:
+def _copied(result: RestoreResult) -> str:
     what = (
         f"{large_count(result.keys, 'key')} from {count_of(result.shards, 'shard')} into {result.primaries}"
     )
@@ -70,14 +70,14 @@ def _copied(result: results.RestoreResult) -> str:
     return what
 
 
-def _add_memory(page: Page, result: results.RestoreResult) -> None:
+def _add_memory(page: Page, result: RestoreResult) -> None:
     fits = f"they fit: the fullest primary would use {result.fullest_percent}% of its maxmemory"
     fits = "no primary has maxmemory set" if result.fullest_percent is None else fits
     memory = f"{format_size(result.memory)} {'more' if result.replaced else 'of'} memory"
     page.line(f"  the keys need about {memory}; {fits}", hang=4)
 
 
-def compare(page: Page, result: results.CompareResult, source: str, target: str) -> None:
+def compare(page: Page, result: CompareResult, source: str, target: str) -> None:
     """Add whether the two sides are equal and, if not, the first differences."""
     source, target = sanitize(source, MAX_MESSAGE), sanitize(target, MAX_MESSAGE)
     compared = f"{large_count(result.keys, 'key')} compared in {format_seconds(result.seconds)}"
@@ -99,7 +99,7 @@ def compare(page: Page, result: results.CompareResult, source: str, target: str)
         page.line(f"  in total, {totals}", hang=4)
 
 
-def migrate(page: Page, result: results.MigrateResult, source: str, target: str, *, switched: bool) -> None:
+def migrate(page: Page, result: MigrateResult, source: str, target: str, *, switched: bool) -> None:
     """Add what was migrated and what is left to do, or for a dry run, whether the keys fit."""
     copy, direction = result.copy, sanitize(f"{source} into {target}", MAX_MESSAGE)
     what = _copied(copy if copy.dry_run else copy._replace(keys=result.keys))
@@ -124,7 +124,7 @@ def migrate(page: Page, result: results.MigrateResult, source: str, target: str,
     page.line(("  → ", DIM), stop, hang=4)
 
 
-def undo(page: Page, result: results.MigrateResult, source: str) -> None:
+def undo(page: Page, result: MigrateResult, source: str) -> None:
     """Add which nodes accept writes again."""
     source = sanitize(source, MAX_MESSAGE)
     if not result.unfenced:

@@ -27,7 +27,8 @@ if TYPE_CHECKING:
     from clusterboot.events import FollowProgress, StepDone
     from clusterboot.plan.placement import Placement
     from clusterboot.plan.steps import Step
-    from clusterboot.results import CompareResult, UpResult
+    from clusterboot.results import UpResult
+    from clusterboot.results.transfers import CompareResult
     from clusterboot.topology import Topology
 
 MAX_MESSAGE = 4000

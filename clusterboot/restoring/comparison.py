@@ -15,7 +15,7 @@ from clusterboot.events import CopyProgress
 from clusterboot.keys import differences
 from clusterboot.keys.differences import MISSING, PIECE_BYTES, Check, Key, Words
 from clusterboot.nodes.views import View, Views
-from clusterboot.results import Difference
+from clusterboot.results.transfers import Difference
 from clusterboot.transfer.batches import Batch
 from clusterboot.transfer.cluster_source import ClusterSource
 from clusterboot.transfer.live_session import LiveSession

@@ -116,7 +116,7 @@ class Follower:
         # Fields would expire on the target while commands that extend their TTLs are on the way.
         has_field_ttls = any(isinstance(dump, bytes) and dump[0] in FIELD_TTL_TYPES for dump in replies)
         if has_field_ttls or any_rejected(answers):
-            self.backlog.cancel_replay(batch.keys, for_good=has_field_ttls)
+            self.backlog.cancel_replay(batch.keys, permanently=has_field_ttls)
             return await self._copy(batch)
         # The same goes for whole keys, so they get their TTLs only at the cutover.
         values = Values(batch.keys, batch.slots, cast("list[bytes]", replies), [NO_TTL] * len(replies))

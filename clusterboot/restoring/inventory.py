@@ -21,7 +21,7 @@ from clusterboot.restoring.encodings import lower_limits, read_encodings, sizes_
 from clusterboot.restoring.key_checks import KeyChecks
 from clusterboot.restoring.libraries import conflicting_library
 from clusterboot.restoring.module_data import search_index_warnings
-from clusterboot.results import OnExisting
+from clusterboot.results.transfers import OnExisting
 from clusterboot.safety.preflight import databases_needed
 from clusterboot.transfer.batches import Batch, Origin
 from clusterboot.transfer.counts import expiring_keys

@@ -19,7 +19,7 @@ from clusterboot.restoring.clocks import Clocks, compare_clocks
 from clusterboot.restoring.dumps import FOOTER_BYTES, common_footer
 from clusterboot.restoring.inventory import Inventory
 from clusterboot.restoring.memory_guard import MemoryGuard
-from clusterboot.results import OnExisting
+from clusterboot.results.transfers import OnExisting
 from clusterboot.transfer.batches import Batch, Scan, Values
 from clusterboot.transfer.session import Session
 from clusterboot.transfer.source import Source

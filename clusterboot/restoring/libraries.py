@@ -8,7 +8,7 @@ from clusterboot.base.command_lines import call_line
 from clusterboot.errors import Problem, Refused, raise_problems, refusal, warning
 from clusterboot.keys.functions import Libraries, Library, read_libraries, taken_functions
 from clusterboot.nodes.views import View, Views
-from clusterboot.results import OnExisting
+from clusterboot.results.transfers import OnExisting
 from clusterboot.transfer.session import Session
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import MAX_SHOWN_LENGTH, Command, Rejected, raise_errors

@@ -210,7 +210,7 @@ def _role_change(before: View | None, after: View) -> str:
     if after.me.is_replica or was_demoted(before, after):
         return "failed over"
     is_moving = after.me.has_open_slots or after.in_atomic_move
-    return "gave or got slots" if is_moving or before.me.slots != after.me.slots else ""
+    return "gained or lost slots" if is_moving or before.me.slots != after.me.slots else ""
 
 
 def was_demoted(before: View, after: View) -> bool:

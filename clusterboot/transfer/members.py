@@ -9,7 +9,7 @@ from typing import Any, TypeVar, cast
 from clusterboot.base.causes import Cause
 from clusterboot.errors import Exit, NodeFailed, Problem, raise_problems
 from clusterboot.goal.standalone import command_calls
-from clusterboot.nodes.parsing import parse_info
+from clusterboot.nodes.parsing import parse_client, parse_info
 from clusterboot.nodes.views import View, Views
 from clusterboot.observe.survey import with_peers
 from clusterboot.plan.writes import CommandTable, command_table
@@ -71,9 +71,7 @@ async def read_source_nodes(session: LiveSession, views: Views, table: CommandTa
         module_writes = [
             command for command in used if command.encode(errors="replace") in table.module_writes
         ]
-        lines = as_text(listed).splitlines()
-        clients = [dict(field.partition("=")[::2] for field in line.split(" ")) for line in lines]
-        return SourceNode(views[name], clients, module_writes)
+        return SourceNode(views[name], [*map(parse_client, as_text(listed).splitlines())], module_writes)
 
     return await _read_all(session, views, read)
 

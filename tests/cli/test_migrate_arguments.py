@@ -40,3 +40,9 @@ def test_a_switch_script_that_cannot_start_is_refused_before_the_fence(script, a
     Path("switch").write_bytes(script)
     Path("switch").chmod(0o755)
     assert answer in run("migrate", "127.0.0.1:1", "t.yaml", "--dry-run", "--", "./switch", exit=2).err
+
+
+def test_undo_does_not_ask_for_the_password_of_the_target_and_send_it_to_the_source():
+    Path("old.yaml").write_text("version: 1\nnodes: [127.0.0.1:1]\n")
+    outcome = run("migrate", "old.yaml", "t.yaml", "--ask-pass", "--undo", "-o", "json", exit=5)
+    assert outcome.codes() == ["connection-refused"]

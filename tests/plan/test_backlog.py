@@ -150,7 +150,7 @@ def test_a_move_out_of_a_big_list_is_a_pop_and_a_move_into_it_replays_both_lists
 
 def test_a_hash_with_field_ttls_is_never_replayed():
     stream = Stream(h=BIG)
-    stream.backlog.cancel_replay([b"{t}h"], for_good=True)
+    stream.backlog.cancel_replay([b"{t}h"], permanently=True)
     assert stream.add("HSET $h a 1").round() == ([], "$h", "")
 
 

@@ -18,20 +18,22 @@ from clusterboot.render import json
 from clusterboot.render.troubleshooting import Entry
 from clusterboot.results import (
     Answer,
-    BackupResult,
     CallResult,
     ClusterRow,
-    CompareResult,
-    Difference,
     DownResult,
     FaultResult,
     InitResult,
     LsResult,
-    MigrateResult,
-    RestoreResult,
     RollResult,
     ServerRow,
     StatusResult,
+)
+from clusterboot.results.transfers import (
+    BackupResult,
+    CompareResult,
+    Difference,
+    MigrateResult,
+    RestoreResult,
 )
 from tests.render import moving
 from tests.render.paper import NOT_SEEN, REASONS, broken, formed, local, node_rows, valid, verdict

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from clusterboot.base.slots import Slots, slot_of
-from clusterboot.results import OnExisting
+from clusterboot.results.transfers import OnExisting
 from tests.transfer.model import KEYS, LOW_KEY, LOW_KEYS, SERVER_TIME, KeyWorld, Value, after
 from tests.transfer.outcomes import code_of, error_of
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.results import OnExisting
+from clusterboot.results.transfers import OnExisting
 from tests.transfer.model import DENIED, KeyWorld
 from tests.transfer.outcomes import code_of, warning_codes
 

@@ -55,8 +55,8 @@ def _with_line(**fields):
         (node(), node(role="slave"), "failed over"),
         (node(), node(master_replid2="ab"), "failed over"),
         (node(role="slave"), node(), "became a primary"),
-        (node(), _with_line(slots=Slots.of([(0, 5)])), "gave or got slots"),
-        (node(), _with_line(migrating=((1, "b"),)), "gave or got slots"),
+        (node(), _with_line(slots=Slots.of([(0, 5)])), "gained or lost slots"),
+        (node(), _with_line(migrating=((1, "b"),)), "gained or lost slots"),
     ],
 )
 def test_any_change_of_a_primary_stops_it(before, after, change):

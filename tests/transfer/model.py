@@ -29,7 +29,7 @@ from clusterboot.local.binary import Binary
 from clusterboot.operations.backup import backup
 from clusterboot.operations.restore import RestoreRequest, restore
 from clusterboot.plan.steps import Failover, MoveSlots
-from clusterboot.results import BackupResult, OnExisting, RestoreResult
+from clusterboot.results.transfers import BackupResult, OnExisting, RestoreResult
 from clusterboot.topology import Node, Topology
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.new_backup import NewBackup

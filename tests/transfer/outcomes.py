@@ -5,7 +5,7 @@ from collections.abc import Awaitable
 import pytest
 
 from clusterboot.errors import ClusterbootError
-from clusterboot.results import BackupResult, RestoreResult
+from clusterboot.results.transfers import BackupResult, RestoreResult
 
 
 async def error_of(operation: Awaitable[object]) -> ClusterbootError:

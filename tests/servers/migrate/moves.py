@@ -37,7 +37,7 @@ def quorums(nodes):
 
 def printed(text, start):
     """Return the arguments of the last line in a text that begins with `clusterboot START`."""
-    return shlex.split(re.findall(rf"^\s*clusterboot ({start} .*)$", text, re.MULTILINE)[-1])
+    return shlex.split(re.findall(rf"^\s*clusterboot ({start} .*)$", text, re.MULTILINE)[-1], comments=True)
 
 
 class Move:

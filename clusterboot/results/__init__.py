@@ -1,4 +1,4 @@
-"""The results that commands return. Pure.
+"""The results that commands return; `transfers` has those of the commands that copy keys. Pure.
 
 Results are frozen data, and only `clusterboot.render` turns them into text or JSON. Other subpackages are
 imported only for type checking, so that commands that do not contact a cluster start quickly.
@@ -13,7 +13,6 @@ from clusterboot.base.slots import Slots
 from clusterboot.errors import Exit, Kind, Problem
 
 if TYPE_CHECKING:
-    from clusterboot.base.manifest import Shard
     from clusterboot.diagnosis.verdict import Verdict
     from clusterboot.events import StepDone
     from clusterboot.plan.contents import BalanceTotals
@@ -276,91 +275,6 @@ class CallResult(NamedTuple):
     answers: tuple[Answer, ...]
     errors: tuple[Problem, ...] = ()
     changed: bool = False
-
-
-class BackupResult(NamedTuple):
-    """A complete backup in `directory`."""
-
-    directory: str
-    shards: tuple[Shard, ...]
-    seconds: float
-    warnings: tuple[Problem, ...] = ()
-
-
-OnExisting = Literal["keep", "replace"]
-"""What `restore` does with a key that already exists in the cluster."""
-
-
-class RestoreResult(NamedTuple):
-    """What was restored, or with `dry_run` would be.
-
-    `shards` counts the source's shards, and `primaries` the target's primaries. `live` is true if a source
-    was a running server or cluster. `libraries` counts the function libraries loaded.
-
-    `keys` and `size` count the keys and bytes written, and `replaced` counts those keys that overwrote an
-    existing key. A skipped key counts as `expired`, as `outdated` (the shard that held it did not own its
-    slot), or as `kept` (the target kept its own key of that name).
-
-    `memory` is roughly how many more bytes the primaries need, and `fullest_percent` is the highest
-    percentage of maxmemory that any primary reaches.
-    """
-
-    shards: int = 0
-    primaries: int = 0
-    keys: int = 0
-    size: int = 0
-    expired: int = 0
-    outdated: int = 0
-    kept: int = 0
-    replaced: int = 0
-    libraries: int = 0
-    memory: int = 0
-    fullest_percent: int | None = None
-    seconds: float = 0.0
-    live: bool = False
-    dry_run: bool = False
-    warnings: tuple[Problem, ...] = ()
-
-
-class Difference(NamedTuple):
-    """How a key differs between two servers or clusters. `kind` is a phrase such as "only in the source"."""
-
-    key: bytes
-    database: int
-    kind: str
-
-
-class CompareResult(NamedTuple):
-    """How many of the source's `keys` were read, the `counts` of differences by kind, and the first ones."""
-
-    keys: int = 0
-    counts: Mapping[str, int] = {}
-    differences: tuple[Difference, ...] = ()
-    seconds: float = 0.0
-    warnings: tuple[Problem, ...] = ()
-
-    @property
-    def exit(self) -> Exit:
-        """The exit status: 6 if any key differs."""
-        return Exit.MISSING if self.counts else Exit.DONE
-
-
-class MigrateResult(NamedTuple):
-    """What a migration did: its `copy`, the writes that it `followed`, and the keys that it `compared`.
-
-    `pause_seconds` is how long writes had to wait until the target was complete, and None before that.
-    `fenced` is whether the source may be refusing writes. `clients` has the host of each connection that the
-    source still had at the end. `unfenced` names the nodes whose fence --undo has lifted.
-    """
-
-    copy: RestoreResult = RestoreResult()
-    followed: int = 0
-    compared: int = 0
-    pause_seconds: float | None = None
-    fenced: bool = False
-    clients: tuple[str, ...] = ()
-    unfenced: tuple[str, ...] = ()
-    keys: int = 0  # on the target, at the cutover
 
 
 class DownResult(NamedTuple):
