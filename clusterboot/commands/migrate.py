@@ -35,6 +35,7 @@ from clusterboot.events import FollowProgress
 from clusterboot.local.guardian_client import find_command
 from clusterboot.operations import compare as comparing
 from clusterboot.operations import migrate as operation
+from clusterboot.plan.cutover import LONGEST_PAUSE
 from clusterboot.render import words
 from clusterboot.results.transfers import CompareResult, MigrateResult, RestoreResult
 from clusterboot.safety.migration import CHECK_SOURCE, RESTORE_LINE
@@ -44,7 +45,6 @@ from clusterboot.transfer.session import Session
 if TYPE_CHECKING:
     from clusterboot.render.reporter import RunReporter
 
-_MAX_PAUSE_SECONDS = 60.0
 # These replace hints that name options of `restore`.
 _HINTS = {
     "functions-differ": "change or delete that library on one side",
@@ -157,8 +157,8 @@ def _check_options(arguments: MigrateArguments) -> None:
         return
     if arguments.file is None:
         raise usage_error("the target is missing.", "add the topology file of the cluster to write to")
-    if arguments.max_pause > _MAX_PAUSE_SECONDS:
-        message = f"--max-pause must be at most {_MAX_PAUSE_SECONDS:g}."
+    if arguments.max_pause > LONGEST_PAUSE:
+        message = f"--max-pause must be at most {LONGEST_PAUSE}."
         raise usage_error(message, "give it in seconds, as in --max-pause 0.5")
     if arguments.command:
         check_interpreter(find_command(arguments.command[0]))  # later, writes would be failing

@@ -10,6 +10,7 @@ from clusterboot.errors import Problem, not_ready, refusal
 
 # A cutover takes two rounds of copying and a few checks, so one round may need this share of the pause.
 ROUND_SHARE = 1 / 4
+LONGEST_PAUSE = 60
 # Give up after this many seconds and rounds in which the remaining work has not shrunk by a tenth.
 _PATIENCE_SECONDS, _PATIENCE_ROUNDS, _SHRUNK = 10.0, 5, 0.9
 _QUIETER = "if the writers can stop, use 'clusterboot restore' instead. Otherwise, wait for a quieter time"
@@ -35,9 +36,10 @@ class CatchUp:
         return self._rounds >= _PATIENCE_ROUNDS and now - self._shrunk_at >= _PATIENCE_SECONDS
 
 
-def _longer_pause(round_seconds: float, max_pause: float) -> str:
-    seconds = ceil(max(1.5 * round_seconds / ROUND_SHARE, 2 * max_pause))
-    return f"add --max-pause {seconds}"
+def _or_longer_pause(round_seconds: float, max_pause: float) -> str:
+    """Return the end of a hint, if a longer pause can help. The next run's rounds may take twice as long."""
+    seconds = ceil(max(2 * round_seconds / ROUND_SHARE, 2 * max_pause))
+    return f", or add --max-pause {seconds}" if seconds <= LONGEST_PAUSE else ""
 
 
 def distance_refusal(source_seconds: float, target_seconds: float, max_pause: float) -> Problem | None:
@@ -48,21 +50,21 @@ def distance_refusal(source_seconds: float, target_seconds: float, max_pause: fl
         f"a round trip takes {milliseconds(source_seconds)} to the source and {milliseconds(target_seconds)} "
     )
     message += f"to the target, too long for a pause of {duration(max_pause)}."
-    hint = f"run clusterboot closer to them, or {_longer_pause(needed, max_pause)}"
+    hint = f"run clusterboot closer to them{_or_longer_pause(needed, max_pause)}"
     return refusal("cannot-follow", message, hint=hint)
 
 
 def slow_round_problem(round_seconds: float, slow_keys: Mapping[bytes, float], max_pause: float) -> Problem:
     """Return why the remaining work does not fit in the pause."""
-    longer = _longer_pause(round_seconds + sum(slow_keys.values()), max_pause)
+    longer = _or_longer_pause(round_seconds + sum(slow_keys.values()), max_pause)
     if sum(slow_keys.values()) > round_seconds:
         key = max(slow_keys, key=slow_keys.__getitem__)
         message = f"the key {quoted_key(key)} keeps being rewritten, and copying it takes "
         message += f"{duration(slow_keys[key])}."
-        return not_ready("key-too-busy", message, hint=f"stop its writer, or {longer}")
+        return not_ready("key-too-busy", message, hint=f"stop its writer{longer}")
     message = f"the target stays {duration(round_seconds)} behind, but a pause of {duration(max_pause)} "
     message += f"allows only {duration(ROUND_SHARE * max_pause)}."
-    return not_ready("too-many-writes", message, hint=f"{_QUIETER}, or {longer}")
+    return not_ready("too-many-writes", message, hint=f"{_QUIETER}{longer}")
 
 
 def overflow_problem(node: str) -> Problem:

@@ -181,4 +181,5 @@ def test_the_reason_for_giving_up_names_the_slowest_key_or_the_lag():
         == "the target stays 2 s behind, but a pause of 0.5 s allows only 0.12 s."
     )
     assert distance_refusal(0.005, 0.005, 0.5) is None
-    assert distance_refusal(0.08, 0.001, 0.5).hint.endswith("--max-pause 1")
+    assert distance_refusal(0.08, 0.001, 0.5).hint.endswith("--max-pause 2")
+    assert slow_round_problem(0.01, {b"a": 9}, 0.5).hint == "stop its writer"
