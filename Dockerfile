@@ -8,8 +8,6 @@ FROM python:3.13-alpine AS build
 WORKDIR /src
 COPY pyproject.toml README.md LICENSE ./
 COPY clusterboot clusterboot
-# The package has a symlink to this file.
-COPY docs/troubleshooting.md docs/
 RUN pip install --no-cache-dir --prefix /install .
 
 FROM python:3.13-alpine AS command

@@ -85,7 +85,7 @@ RIDDLES = {"each", "found", "one", "mine", "them", "its", "theirs", "those", "it
 MOST_LINES = 60
 # The rooms that may read a problem's code. The rest decide by its cause, or by the data it was made from.
 CODE_READERS = {"errors", "render"}
-# Here `code` belongs to other things: entries in docs/troubleshooting.md, and function libraries.
+# Here `code` belongs to other things: entries in clusterboot/explain.md, and function libraries.
 OTHER_CODES = {"commands/explain", "keys/functions"}
 SIDE_EFFECTS = {"open", "print", "input", "exec", "eval", "breakpoint"}
 

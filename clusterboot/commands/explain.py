@@ -7,13 +7,13 @@ from difflib import get_close_matches
 from clusterboot import render
 from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit, usage_error
-from clusterboot.render import troubleshooting
+from clusterboot.render import explanations
 
 
 def explain(shell: Shell, code: str | None) -> Exit:
     """Print the entry for a code, which may be given in brackets. Without a code, list all codes."""
     shell.ignore_env_default("quiet")
-    entries = troubleshooting.read_entries()
+    entries = explanations.read_entries()
     if code is None:
         shell.show(lambda: render.json.explain(entries), lambda to: render.problems.add_codes(to, entries))
         return Exit.DONE
@@ -31,5 +31,5 @@ def explain(shell: Shell, code: str | None) -> Exit:
 
 def complete_codes(prefix: str) -> list[str]:
     """Return the codes that begin with `prefix`, for completion."""
-    entries = troubleshooting.read_entries()
+    entries = explanations.read_entries()
     return [entry.code for entry in entries if entry.code.startswith(prefix) and not entry.code_prefix]

@@ -18,7 +18,7 @@ from clusterboot.errors import Exit, Location, Problem, worst_exit
 from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Step
 from clusterboot.render import words
-from clusterboot.render.troubleshooting import Entry
+from clusterboot.render.explanations import Entry
 from clusterboot.results.transfers import BackupResult, CompareResult, MigrateResult, RestoreResult
 from clusterboot.topology import Topology
 

@@ -15,9 +15,9 @@ from itertools import groupby
 from rich.console import Console
 
 from clusterboot.errors import Exit, Problem
+from clusterboot.render.explanations import Entry
 from clusterboot.render.grouping import Group, group_problems
 from clusterboot.render.page import BAD, DIM, HEADING, WARN, Page, Part
-from clusterboot.render.troubleshooting import Entry
 from clusterboot.render.words import (
     MAX_HINT,
     MAX_MESSAGE,

@@ -26,7 +26,7 @@ from clusterboot.commands.shell import Shell
 from clusterboot.errors import Exit, NodeFailed
 from clusterboot.local.clusters import SpawnResult
 from clusterboot.operations import up as up_operation
-from clusterboot.render import troubleshooting
+from clusterboot.render import explanations
 from clusterboot.results import UpResult
 from clusterboot.topology import Node
 from tests.docs.pages import ENTRIES
@@ -481,7 +481,7 @@ def test_a_code_is_explained_with_the_entry_of_the_docs() -> None:
     listed = clusterboot("explain").out
     [explained] = clusterboot("explain", "keys-unserved", "-o", "json").json()["entries"]
     assert "(values-kept ('clusterboot explain values-kept'))" in explained["text"]
-    entries = troubleshooting.read_entries()
+    entries = explanations.read_entries()
     assert {entry.code for entry in entries} - {"topology-…"} == {code for code, _, _ in ENTRIES}
     for entry in entries:
         assert f"  {entry.code}," in listed or f" {entry.code}" in listed

@@ -11,7 +11,10 @@ from tests.harness.cli import ROOT
 
 README = (ROOT / "README.md").read_text()
 PAGES = {page.stem: page.read_text() for page in sorted((ROOT / "docs").glob("*.md"))}
-_READ = ("*.md", "docs/*.md", "examples/**/*", "topologies/*", "*.toml", "*.yml", "clusterboot/**/*.py")
+_READ = (
+    *("*.md", "docs/*.md", "clusterboot/*.md", "examples/**/*", "topologies/*", "*.toml", "*.yml"),
+    "clusterboot/**/*.py",
+)
 # Every documentation file, by its path from the root.
 TEXTS = {
     str(file.relative_to(ROOT)): file.read_text()
@@ -20,7 +23,7 @@ TEXTS = {
     # Skip the environment and caches that running the example leaves behind.
     if file.is_file() and not re.search(r"/(\.|__pycache__|node_modules)", str(file.relative_to(ROOT)))
 }
-_MESSAGES = PAGES["troubleshooting"]
+_MESSAGES = TEXTS["clusterboot/explain.md"]
 # Short entries are rows of a table: code, message, next step. The others have a heading.
 ENTRIES = [
     *re.findall(r"^\| `([a-z-]+)` \| (.+) \| (.+) \|$", _MESSAGES, re.MULTILINE),

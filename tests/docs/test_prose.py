@@ -28,7 +28,7 @@ PHRASES = {
     r"host names?": "hostname",
     r"time to live": "TTL",
 }
-SOURCES = {name: text for name, text in TEXTS.items() if name.startswith("clusterboot/")}
+SOURCES = {name: text for name, text in TEXTS.items() if re.fullmatch(r"clusterboot/.*\.py", name)}
 _COMMENT = re.compile(r'""".*?"""|(?:^|  )# [^\n]*', re.DOTALL | re.MULTILINE)
 _CODE = set(re.findall(r"(?=\b(\w+\.\w+))", "".join(_COMMENT.sub("", text) for text in SOURCES.values())))
 _REFERENCE = re.compile(r"`(?:clusterboot[./])?([A-Za-z_]\w*(?:[./][A-Za-z_]\w*)*)`")

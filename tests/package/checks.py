@@ -105,7 +105,7 @@ def try_install(command: str, repository: Path, place: str, folder: Path) -> Non
         output = run(FORM, folder, fails=True, **env)
         assert "choose a server with --server PATH" in output
         run(output.splitlines()[-1], folder, **env)
-    # `explain` reads the only docs page that is installed.
+    # `explain` reads a Markdown file, which has to be in the package.
     assert "nothing is listening at" in run("clusterboot explain connection-refused", folder, **env)
     assert FORMED.search(run(FORM, folder, **env))
     if place != ".":

@@ -15,7 +15,7 @@ from clusterboot.errors import SIGNAL_EXITS, Exit, Location, Problem
 from clusterboot.plan.restart_order import Restart
 from clusterboot.plan.steps import Failover, Plan
 from clusterboot.render import json
-from clusterboot.render.troubleshooting import Entry
+from clusterboot.render.explanations import Entry
 from clusterboot.results import (
     Answer,
     CallResult,

@@ -38,7 +38,7 @@ ADDING: Command = ("CLUSTER", "ADDSLOTSRANGE", "0", "5460")
 MEET: Command = ("CLUSTER", "MEET", "x", "0")
 
 
-# docs/troubleshooting.md has the message of each code.
+# clusterboot/explain.md has the message of each code.
 @pytest.mark.parametrize(
     ("text", "sent", "code"),
     [

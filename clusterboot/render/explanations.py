@@ -1,7 +1,4 @@
-"""The entries of docs/troubleshooting.md, one for each problem code, as plain text.
-
-troubleshooting.md in this directory is a symlink to that page. Built packages contain a copy instead.
-"""
+"""The entries of clusterboot/explain.md, one for each problem code, as plain text."""
 
 from __future__ import annotations
 
@@ -9,15 +6,15 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-_PAGE = Path(__file__).with_name("troubleshooting.md")
+_PAGE = Path(__file__).parents[1] / "explain.md"
 _MARKDOWN_TO_TEXT = (
     (r"\n+\*\*Do:\*\*", "\n\nDo:"),
     # A line break within a paragraph or a list item.
     (r"(?<!\n)\n(?!\n|- |\d+\. |[|>#]|\Z) *", " "),
     # Links to an entry, to a page, and to a section of a page.
     (r"\[`(.*?)`\]\(#.*?\)", r"\1 ('clusterboot explain \1')"),
-    (r"\[\S+\.md\]\((.*?)\)", r"docs/\1"),
-    (r"\[([^]]*)\]\((\w.*?)\)", r"\1 (docs/\2)"),
+    (r"\[\S+\.md\]\(\.\./(.*?)\)", r"\1"),
+    (r"\[([^]]*)\]\(\.\./(.*?)\)", r"\1 (\2)"),
     (r"\*\*(.*?)\*\*", r"\1"),
     (r"`(.*?)`", r"'\1'"),
     (r"\\\|", "|"),
