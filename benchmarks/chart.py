@@ -24,6 +24,7 @@ Rows = Sequence[Mapping[str, Any]]
 Panels = dict[str, dict[str, dict[str, float | None]]]
 
 RESULTS = Path(__file__).parent / "results"
+FORMING_SIZES = (6, 60)
 _GREY, _GREEN, _BLUE = "#848d97", "#238636", "#1f6feb"
 _COLORS = {"redis-cli": _GREY, "clusterboot": _GREEN, "servers": _BLUE, "agreed": _GREEN, "ready": _BLUE}
 # Narrow, so that the text can still be read on a phone.
@@ -37,10 +38,11 @@ _STYLE = (
 
 
 def forming(rows: Rows) -> str:
-    """Return the chart of all sizes that both tools formed."""
+    """Return the chart of a small and a large cluster. docs/compare.md has the other sizes."""
     panels: Panels = defaultdict(lambda: defaultdict(dict))
     for row in sorted(rows, key=lambda row: (row["nodes"], row["server"])):
-        panels[f"{row['nodes']} nodes"][_server(row)][row["tool"]] = row["ready"]
+        if row["nodes"] in FORMING_SIZES:
+            panels[f"{row['nodes']} nodes"][_server(row)][row["tool"]] = row["ready"]
     return _seconds(
         "Seconds from starting the command until the cluster is Ready",
         "One replica per primary. Each cluster size has its own scale.",

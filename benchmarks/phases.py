@@ -27,13 +27,13 @@ from tests.harness.servers import Servers
 
 # The phases in order. The chart colors each by whether the time is clusterboot's or the servers'.
 PHASES = {
-    "startup": "clusterboot",
-    "first poll": "clusterboot",
-    "settings, MEETs": "clusterboot",
-    "handshakes": "servers",
-    "gossip, roles": "servers",
-    "first sync": "servers",
-    "restoring": "clusterboot",
+    "startup": "clusterboot",  # importing redis-py, typer and rich
+    "first poll": "clusterboot",  # one connection and two round trips per node
+    "settings, MEETs": "clusterboot",  # five round trips
+    "handshakes": "servers",  # two of the servers' 100 ms ticks
+    "gossip, roles": "servers",  # each ping carries only part of what a node knows
+    "first sync": "servers",  # a primary checks its child process every 100 ms
+    "restoring": "clusterboot",  # three round trips
     "end": "clusterboot",
 }
 

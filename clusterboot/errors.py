@@ -1,6 +1,6 @@
 """The problems that clusterboot reports, and the exceptions that carry them. Pure.
 
-An exception stops a command, and its worst problem decides the exit status (docs/json.md lists them all).
+An exception stops a command, and its worst problem decides the exit status (see docs/commands.md).
 """
 
 from __future__ import annotations

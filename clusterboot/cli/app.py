@@ -142,7 +142,7 @@ class Group(TyperGroup, ConvertingCommand):
 app = typer.Typer(
     cls=Group,
     name="clusterboot",
-    help="Create, resize and check Redis and Valkey clusters from one YAML file.",
+    help="Create, resize, upgrade, back up and migrate Redis and Valkey clusters from one YAML file.",
     # The examples come last because a 24-row terminal shows only the end of the help.
     epilog="Global options can be given before or after the command.\n\n\b\nExamples:\n"
     "  clusterboot init local.yaml\n  clusterboot up local.yaml --spawn\n  clusterboot down local.yaml",

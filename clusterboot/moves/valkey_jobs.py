@@ -187,9 +187,10 @@ def _join_messages(source: str, target: str) -> str:
 class ValkeyPace(JobPace):
     """Limits the size of a job according to how long it blocks the source's clients.
 
-    Every job waits about 100 ms for the servers' ticks. At the end, the source pauses all writes for about
-    15 ms and then deletes the keys in one go. That takes 1 to 2 ms per 1,000 keys, or 9 ms if the source
-    lists 1,000 finished jobs.
+    The source forks, which blocks it for 3 ms with 2 million small keys and for 20 ms with 20 million. It
+    serves clients during the snapshot: 1.3 ms per 1,000 keys, plus 100 ms for the servers' ticks. At the end,
+    it pauses all writes for about 15 ms and then deletes the keys in one go. That takes 1 to 2 ms per 1,000
+    keys, or 9 ms if the source lists 1,000 finished jobs.
 
     If slots have few keys, jobs are kept so small that clients hardly notice them. If slots have many keys, a
     move made of such small jobs would take minutes and delay requests ten times a second, so it uses fewer,

@@ -1,6 +1,6 @@
 """The commands that each member's ACL user needs for a rebalance, checked before the first change.
 
-All members need the same permissions, because any member may replace another in a failover. docs/security.md
+All members need the same permissions, because any member may replace another in a failover. docs/acl.md
 has the ACL rules. Each command is tested with a "probe", a harmless form of the command that a server in any
 state either rejects or runs without changing anything.
 """

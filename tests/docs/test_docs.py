@@ -10,6 +10,7 @@ import shutil
 import subprocess
 import sys
 import tomllib
+from itertools import groupby
 from operator import itemgetter
 from pathlib import Path
 from random import randrange
@@ -19,7 +20,7 @@ import pytest
 import yaml
 from typer.main import get_command
 
-from benchmarks import copying, importing, millions, restoring
+from benchmarks import chart, copying, importing, millions
 from clusterboot.cli.main import app
 from clusterboot.pytest_plugin import _OPTIONS
 from clusterboot.topology import load
@@ -30,6 +31,8 @@ from tests.harness.servers import Servers, binary
 from tests.throwaway.plugin import LOAD
 
 EVERY = {"README": README, **PAGES}
+REFERENCE = {"acl", "api", "application", "commands", "compare", "effects", "json", "servers", "topology"}
+TASKS = sorted(PAGES.keys() - REFERENCE - {"architecture", "decisions"})
 COMMANDS = get_command(app).commands  # type: ignore[attr-defined]
 
 
@@ -54,6 +57,21 @@ def test_every_link_within_the_repository_leads_somewhere() -> None:
             assert not heading or heading in headings(target.read_text()), (file, link)
 
 
+def test_every_page_that_a_hint_or_a_comment_names_exists() -> None:
+    for file, text in TEXTS.items():
+        assert set(re.findall(r"\bdocs/([\w-]+)\.md", text)) <= PAGES.keys(), file
+
+
+def test_the_manual_is_short() -> None:
+    assert sum(len(text.split()) for text in EVERY.values()) <= 40_000
+
+
+@pytest.mark.parametrize("page", TASKS)
+def test_a_task_page_is_short_and_begins_with_what_to_type(page: str) -> None:
+    assert len(PAGES[page].split()) <= 1500
+    assert len(PAGES[page].partition("```")[0].split()) <= 110
+
+
 def test_nothing_leads_to_a_place_or_a_package_that_is_not_published() -> None:
     """Anyone could register an unclaimed name, and readers of the docs would run their code."""
     unpublished = re.compile(
@@ -71,8 +89,8 @@ def test_each_page_is_linked_from_the_readme_and_has_valid_files() -> None:
     files = {file.name for file in (ROOT / "topologies").glob("*.yaml")}
     assert files == set(re.findall(r"\(\.\./topologies/([^)]+)\)", PAGES["form"]))
     assert all(yaml.safe_load(block) for text in EVERY.values() for block in blocks(text, "yaml"))
-    examples = blocks(PAGES["life"] + PAGES["balance"], "yaml")
-    assert [load(block, "example").warnings for block in examples] == [()] * 8
+    examples = blocks(PAGES["form"] + PAGES["resize"] + PAGES["replace"] + PAGES["balance"], "yaml")
+    assert [load(block, "example").warnings for block in examples] == [()] * 7
 
 
 def test_every_command_has_the_options_that_the_pages_use_and_can_be_pasted_into_zsh() -> None:
@@ -104,8 +122,13 @@ def test_every_option_and_every_input_of_the_action_is_documented() -> None:
 def test_the_times_to_form_a_cluster_are_those_of_the_benchmark() -> None:
     rows = json.loads((ROOT / "benchmarks/results/forming.json").read_text())["forming"]
     rows.sort(key=itemgetter("nodes", "server"))
-    figures = [f"{row['ready']:.1f}" for row in rows]
-    assert re.findall(r">(\d+\.\d) s", (ROOT / "benchmarks/results/forming.svg").read_text()) == figures
+    figures = {
+        size: [f"{row['ready']:.1f}" for row in group] for size, group in groupby(rows, itemgetter("nodes"))
+    }
+    drawn = [figure for size in chart.FORMING_SIZES for figure in figures.pop(size)]
+    assert re.findall(r">(\d+\.\d) s", (ROOT / "benchmarks/results/forming.svg").read_text()) == drawn
+    for size, others in figures.items():
+        assert f"| {size} | {' | '.join(others)} |" in PAGES["compare"]
 
 
 def test_the_times_to_move_slots_are_those_of_the_benchmark() -> None:
@@ -118,23 +141,21 @@ def test_the_times_to_move_slots_are_those_of_the_benchmark() -> None:
 def test_the_cost_of_measuring_slots_is_that_of_the_benchmark() -> None:
     rows = json.loads((ROOT / "benchmarks/results/balancing.json").read_text())["balancing"]
     rows.sort(key=itemgetter("by", "server"))
-    table = PAGES["balance"].rpartition("| `balance` |")[2].partition("\n\n")[0]
+    table = PAGES["compare"].rpartition("| `balance` |")[2].partition("\n\n")[0]
     figures = [number for row in rows for number in (row["seconds"], row["measuring"][-1])]
     assert re.findall(r"(\d+\.\d) m?s", table) == [f"{number:.1f}" for number in figures]
 
 
 def test_the_speed_of_a_restore_is_that_of_the_benchmark() -> None:
-    table = PAGES["backup"].partition("## Performance")[2]
     for row in json.loads((ROOT / "benchmarks/results/restoring.json").read_text())["restoring"]:
         seconds = [f"{row[command]:.1f}" for command in ("backup", "dry_run", "restore")]
         calls = [f"{ms:.1f}" for ms in (row["idle"][2], *row["restoring"][2:])]
-        assert " | ".join([*seconds, f"{row['keys_per_second']:,}", *calls]) in table
-        assert " | ".join(restoring.Restored(**row).comparison) in PAGES["compare"]
+        assert " | ".join([*seconds, f"{row['keys_per_second']:,}", *calls]) in PAGES["compare"]
 
 
 def test_the_speed_of_a_migration_is_that_of_the_benchmark() -> None:
     for row in json.loads((ROOT / "benchmarks/results/migrating.json").read_text())["migrating"]:
-        assert f"| {row['rate']:,} | {row['compared']:,} | {row['wait']} |" in PAGES["migrate"]
+        assert f"| {row['rate']:,} | {row['compared']:,} | {row['wait']} |" in PAGES["compare"]
 
 
 def test_the_speed_of_a_live_copy_is_that_of_the_benchmark() -> None:
@@ -180,7 +201,7 @@ def shell(script: str, folder: Path) -> str:
     program(folder / "valkey-server", f'exec {binary("valkey91")} "$@"')
     program(folder / "pytest", f'exec "{sys.executable}" -m pytest {" ".join(LOAD)} -W error "$@"')
     (folder / "test_orders.py").write_text(blocks(PAGES["testing"], "python")[0])
-    examples = blocks(PAGES["testing"], "python")[1:]
+    examples = blocks(PAGES["faults"], "python")
     (folder / "examples.py").write_text("".join(examples))
     env = environment() | {"PATH": f"{folder}:{os.environ['PATH']}"}
     command = ["sh", "-ec", re.sub(r"^pipx? install .*$", "", script, flags=re.MULTILINE)]
@@ -198,7 +219,7 @@ def alike(text: str) -> str:
 
 
 _, ONE, SEVERAL = blocks(PAGES["ci"], "sh")
-CONSOLE = "".join(blocks(PAGES["form"], "console"))
+CONSOLE = "".join(blocks(PAGES["local"], "console"))
 _TYPED = re.sub(r"(?m)^(?!\$ ).*\n", "", CONSOLE)
 
 
@@ -209,12 +230,14 @@ _TYPED = re.sub(r"(?m)^(?!\$ ).*\n", "", CONSOLE)
         (next(block for block in blocks(README, "sh") if "--spawn" in block), "● Ready in "),
         (next(block for block in blocks(PAGES["testing"], "sh") if "\npytest\n" in block), "1 passed"),
         (f'"{sys.executable}" -W error examples.py', "127.0.0.1:"),
-        (blocks(PAGES["testing"], "sh")[0], "\n127.0.0.1:"),
+        (blocks(PAGES["testing"], "sh")[0], ",127.0.0.1:"),
+        (blocks(PAGES["faults"], "sh")[0], "\n127.0.0.1:"),
+        (blocks(PAGES["local"], "sh")[0], "6 spawned servers stopped"),
         (re.sub(r"\$ (.*)", r"echo '$ \1'; \1 2>&1", _TYPED), alike(CONSOLE)),
         pytest.param(ONE, "tests run against redis://127.0.0.1:", marks=pytest.mark.soak),
         pytest.param(SEVERAL, "● Ready: 6 nodes, 3 primaries, 3 replicas", marks=pytest.mark.soak),
     ],
-    ids=["README", "pytest", "Python", "run", "console", "CI, one command", "CI, several"],
+    ids=["README", "pytest", "Python", "run", "fault", "local", "console", "CI, one command", "CI, several"],
 )
 def test_the_examples_of_the_pages_run(tmp_path: Path, script: str, expected: str) -> None:
     assert expected in alike(shell(script, tmp_path))

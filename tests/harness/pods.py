@@ -22,7 +22,7 @@ from tests.harness.servers import AOF
 
 PASSWORD = "a password of the pods"
 USER = "clusterboot"
-# The rules from docs/security.md for a user that may not read or change settings.
+# The rules from docs/acl.md for a user that may not read or change settings.
 _RULES = ["on", f">{PASSWORD}", "~*", "&*", "+@all", "-config"]
 # Only this process sees the mounts, so this machine's hosts file and directories do not change.
 _CONTAINED = """

@@ -20,8 +20,8 @@ from tests.docs.pages import INSTALL, PAGES, README, TEXTS, blocks
 from tests.harness.cli import ROOT, program
 
 PYTHON = Path(sys.base_prefix, "bin")
-# The README's URL prefix for a local repository. pip before 24 rejects a URL that has no host.
-(HOST,) = re.findall(r"`(file://\S*)/PATH` for a local", README)
+# The documented URL prefix for a local repository. pip before 24 rejects a URL that has no host.
+(HOST,) = re.findall(r"`(file://\S*)/PATH` for a local", PAGES["install"])
 # No server is available, because PATH contains only the environment's own directory.
 FORM = "clusterboot run --primaries 1 --replicas 0 -- python -c 'import os; print(os.environ[\"REDIS_URL\"])'"
 FORMED = re.compile(r"redis://127\.0\.0\.1:\d+\n$")
@@ -125,12 +125,12 @@ def test_every_install_command_works(repository: Path, tmp_path: Path, command: 
     try_install(command, repository, place, tmp_path)
 
 
-def test_pip_23_takes_the_url_of_a_local_repository_as_the_readme_writes_it(
+def test_pip_23_takes_the_url_of_a_local_repository_as_the_docs_write_it(
     repository: Path, tmp_path: Path
 ) -> None:
     env = environment(tmp_path)
     run("pip install pip==23.2.1", tmp_path, **env)
-    (package,) = re.findall(r"`('clusterboot\S* @ git\+URL')`", README)
+    (package,) = re.findall(r"`('clusterboot\S* @ git\+URL')`", PAGES["install"])
     refused = run(f"pip install {package.replace('URL', repository.as_uri())}", tmp_path, fails=True, **env)
     assert "Invalid requirement" in refused
     run(f"pip install {package.replace('URL', f'{HOST}{repository}')}", tmp_path, **env)
@@ -165,7 +165,7 @@ def test_the_action_installs_itself_or_a_release(repository: Path, tmp_path: Pat
 
 
 def test_the_hook_of_pre_commit_finds_a_wrong_topology(repository: Path, tmp_path: Path) -> None:
-    (config,) = (block for block in blocks(PAGES["commands"], "yaml") if "hooks:" in block)
+    (config,) = (block for block in blocks(PAGES["install"], "yaml") if "hooks:" in block)
     config = config.replace("https://github.com/OWNER/REPOSITORY", repository.as_uri())
     (tmp_path / ".pre-commit-config.yaml").write_text(config.replace("COMMIT", f"v{__version__}"))
     (tmp_path / "topologies").mkdir()

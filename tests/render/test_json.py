@@ -45,7 +45,7 @@ CLUSTERS = LsResult((ClusterRow("local", "local.yaml", "valkey 9.1.2", (ServerRo
 DRY = formed()._replace(dry_run=True, steps=(), boost=None, verdict=verdict(local(6), NOT_SEEN))
 DRY = DRY._replace(forecast=moving.dry().forecast)
 
-# One document of each kind, under the heading of docs/json.md that has its example.
+# One document of each kind.
 DOCUMENTS: dict[str, Any] = {
     "Common fields": json.failure("validate", [WRONG]),
     "init": json.init(InitResult("t.yaml", "version: 1\n", local(6), valid(local(6)).placement, "")),
@@ -72,16 +72,32 @@ DOCUMENTS: dict[str, Any] = {
 }
 
 
+def added(document: str, base: str = "") -> dict[str, Any]:
+    """The part of a document that follows the common fields, or the keys of another document."""
+    known = DOCUMENTS[base] if base else ("schema", "command", "ok", "exit", "errors", "warnings", "changed")
+    return {key: value for key, value in DOCUMENTS[document].items() if key not in known}
+
+
+# What the example under each heading of docs/json.md stands for. test_page.py checks the steps.
+SHAPES = [
+    ("Common fields", DOCUMENTS["Common fields"]),
+    ("Nodes", DOCUMENTS["up"]["nodes"][0]),
+    *(("validate and plan", added(name)) for name in ("validate", "plan")),
+    *(("up --dry-run", added(name, "up")) for name in ("up --dry-run", "up --rebalance --dry-run")),
+    ("migrate", added("migrate", "restore")),
+    *(
+        (name, added(name))
+        for name in DOCUMENTS
+        if " " not in name and name not in ("validate", "plan", "migrate")
+    ),
+]
+
+
 def examples() -> dict[str, Any]:
     documents: dict[str, Any] = {}
     for section in re.split(r"^## ", (ROOT / "docs/json.md").read_text(), flags=re.MULTILINE)[1:]:
-        heading = section.partition("\n")[0]
-        if heading == "Steps":  # test_steps checks these separately
-            continue
-        for text in re.findall(r"```json\n(.*?)```", section, re.DOTALL):
-            flags = ("", " --dry-run", " --rebalance --dry-run")
-            name = next(name for flag in flags if (name := f"{heading}{flag}") not in documents)
-            documents[name] = standard.loads(text)
+        [text] = re.findall(r"```json\n(.*?)```", section, re.DOTALL)
+        documents[section.partition("\n")[0]] = standard.loads(text)
     return documents
 
 
@@ -104,19 +120,24 @@ def keys_at(value: Any, path: str = "") -> dict[str, set[tuple[str, ...]]]:
     return places
 
 
-def test_every_kind_of_document_has_an_example() -> None:
-    assert list(examples()) == list(DOCUMENTS)
+def test_every_shape_has_one_example() -> None:
+    assert examples().keys() == {heading for heading, _ in SHAPES} | {"Steps", "The log"}
 
 
-@pytest.mark.parametrize("heading", DOCUMENTS)
-def test_the_example_has_the_keys_of_the_document(heading: str) -> None:
-    example, document = examples()[heading], standard.loads(json.dumps(DOCUMENTS[heading]))
+@pytest.mark.parametrize("name", ["validate", "plan", "up --dry-run", "status", "roll"])
+def test_nodes_have_the_same_keys_in_every_document(name: str) -> None:
+    extra = ("ops_per_second", "response_ms") if name == "status" else ()
+    assert keys_at(DOCUMENTS[name])["nodes[]"] == {(*examples()["Nodes"], *extra)}
+
+
+@pytest.mark.parametrize(("heading", "shape"), SHAPES)
+def test_the_example_has_the_keys_of_the_document(heading: str, shape: dict[str, Any]) -> None:
+    example, document = examples()[heading], standard.loads(json.dumps(shape))
     assert list(example) == list(document)
     shown, made = keys_at(example), keys_at(document)
-    # A late dry run lacks some kinds of step, and an example lacks warnings. The shared parts must agree.
+    # Either side may have empty lists. The shared parts must agree.
     both = shown.keys() & made.keys()
     assert {where: shown[where] for where in both} == {where: made[where] for where in both}
-    assert {where for where in shown if "<" not in where} >= {"", *(key for key in made if key == "nodes[]")}
 
 
 def test_every_key_is_explained() -> None:
@@ -132,6 +153,10 @@ def test_every_key_is_explained() -> None:
     every_key = set().union(*(keys(document) for document in DOCUMENTS.values()))
     every_key -= {"cluster-node-timeout", "repl-diskless-sync-delay", "clusters", "pid", "running"}
     assert sorted(key for key in every_key if f"`{key}`" not in prose) == []
+
+
+def test_every_exit_status_is_explained() -> None:
+    prose = (ROOT / "docs/commands.md").read_text()
     rows = set(re.findall(r"^\| (\d+(?: \+ n)?) \|", prose, re.MULTILINE))
     assert rows >= {*(str(int(status)) for status in Exit if status not in SIGNAL_EXITS), "128 + n"}
 

@@ -10,19 +10,19 @@ from tests.servers.pool import Nodes
 
 SECRET = "a-secret-of-ops"
 OPS = {"username": "ops", "password": SECRET}
-SECURITY = (ROOT / "docs" / "security.md").read_text()
+ACL_PAGE = (ROOT / "docs" / "acl.md").read_text()
 
 
 def documented(kind: str) -> list[str]:
-    """The minimal set of rules from docs/security.md."""
-    sets = re.findall(r"^ACL SETUSER clusterboot on >PASSWORD -@all (.+)$", SECURITY, re.MULTILINE)
+    """The minimal set of rules from docs/acl.md."""
+    sets = re.findall(r"^ACL SETUSER clusterboot on >PASSWORD -@all (.+)$", ACL_PAGE, re.MULTILINE)
     assert len(sets) == 2
     return sets[kind == "redis62"].split()
 
 
 def for_rebalance(kind: str) -> list[str]:
     """The documented rules for a user that also moves slots: for all servers, functions and atomic jobs."""
-    every, functions, jobs = re.findall(r"^ACL SETUSER clusterboot ([~+].+)$", SECURITY, re.MULTILINE)
+    every, functions, jobs = re.findall(r"^ACL SETUSER clusterboot ([~+].+)$", ACL_PAGE, re.MULTILINE)
     optional = {"redis62": "", "valkey91": f" {functions} {jobs}"}.get(kind, f" {functions}")
     return [*documented(kind), *f"{every}{optional}".split()]
 

@@ -9,7 +9,7 @@ import pytest
 
 from tests.harness.cli import Outcome, clusterboot
 from tests.harness.terminal import answered, connect
-from tests.servers.acl_users import OPS, SECRET, SECURITY, allow, documented, for_rebalance
+from tests.servers.acl_users import ACL_PAGE, OPS, SECRET, allow, documented, for_rebalance
 from tests.servers.conftest import Start, Take
 from tests.servers.pool import Nodes, problems, run
 from tests.servers.trio import fill
@@ -18,8 +18,8 @@ pytestmark = [pytest.mark.about("clusterboot"), pytest.mark.server]
 
 
 def quoted(pattern: str) -> list[str]:
-    """The rules in docs/security.md that match `…` in the pattern, verbatim."""
-    match = re.search(re.escape(pattern).replace("…", "([^`]+)"), " ".join(SECURITY.split()))
+    """The rules in docs/acl.md that match `…` in the pattern, verbatim."""
+    match = re.search(re.escape(pattern).replace("…", "([^`]+)"), " ".join(ACL_PAGE.split()))
     assert match, pattern
     # Markdown tables need a backslash before a pipe character.
     return [rule for group in match.groups() for rule in group.replace("\\|", "|").split()]
@@ -219,7 +219,7 @@ def test_the_user_of_valkeys_jobs_gets_a_line_before_a_slot_moves(user: str, tri
     """
     for command in _WRITES:
         trio.ok(1, *command.split())
-    replicating, jobs = re.findall(r"^ACL SETUSER replication (.+)$", SECURITY, re.MULTILINE)
+    replicating, jobs = re.findall(r"^ACL SETUSER replication (.+)$", ACL_PAGE, re.MULTILINE)
     allow(trio, for_rebalance(trio.kind))
     file = trio.file(auth=OPS) if user == "ops" else trio.file()
     try:

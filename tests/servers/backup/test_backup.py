@@ -191,7 +191,7 @@ def backup_with_patience(nodes, seconds, **login):
 
 def backup_user(nodes):
     """Create the user from the docs, who cannot read the sync delay, and return the login."""
-    rules = re.search(r"ACL SETUSER backup .*", (ROOT / "docs/security.md").read_text())[0]
+    rules = re.search(r"ACL SETUSER backup .*", (ROOT / "docs/acl.md").read_text())[0]
     nodes.ok(0, *rules.split())
     return {"username": "backup", "password": "PASSWORD"}
 

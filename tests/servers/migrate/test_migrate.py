@@ -12,7 +12,7 @@ from tests.harness.marked import wait_until
 from tests.harness.resp import Connection, Error, pairs
 from tests.harness.servers import AOF
 from tests.harness.terminal import answered
-from tests.servers.acl_users import SECRET, SECURITY
+from tests.servers.acl_users import ACL_PAGE, SECRET
 from tests.servers.backups import LIBRARY
 from tests.servers.backups import cluster as cluster
 from tests.servers.migrate.moves import FENCE, Move, answer, confirm, printed, quorums, server
@@ -247,7 +247,7 @@ def test_nothing_is_written_to_the_target_once_the_clients_switch(cluster):
 
 
 def documented_rules(user):
-    [rules] = re.findall(rf"^ACL SETUSER {user} on >PASSWORD -@all (.+)$", SECURITY, re.MULTILINE)
+    [rules] = re.findall(rf"^ACL SETUSER {user} on >PASSWORD -@all (.+)$", ACL_PAGE, re.MULTILINE)
     return rules.split()
 
 

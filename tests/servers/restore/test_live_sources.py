@@ -111,7 +111,7 @@ def test_a_cluster_is_only_read_and_is_copied_into_other_shapes(server_kind, clu
 def test_each_side_has_its_own_login_and_the_users_of_the_docs_are_enough(server_kind, cluster):
     source, target, data = cluster(2, kind=server_kind).form(), cluster(2, kind=server_kind).form(), Data(500)
     data.fill(source.address)
-    page = (ROOT / "docs/security.md").read_text()
+    page = (ROOT / "docs/acl.md").read_text()
     for nodes, user, secret in ((source, "source", "old-secret"), (target, "restore", "new-secret")):
         rules = re.search(rf"ACL SETUSER {user} on >PASSWORD (.*)", page)[1].split()
         rules = ["+pttl" if (rule, server_kind) == ("+pexpiretime", "redis62") else rule for rule in rules]

@@ -102,7 +102,7 @@ def test_a_backup_goes_into_newer_servers_but_not_back(server_kind, cluster, tmp
 def test_the_smallest_users_of_the_docs_are_enough_over_tls(server_kind, cluster, tmp_path):
     nodes, data = cluster(4, kind=server_kind).form(replicas=1), Data(500)
     data.fill(nodes.address)
-    page = (ROOT / "docs/security.md").read_text()
+    page = (ROOT / "docs/acl.md").read_text()
 
     def log_in_for(command, without=""):
         rules = re.search(rf"ACL SETUSER {command} on >PASSWORD (.*)", page)[1].split()

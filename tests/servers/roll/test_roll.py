@@ -20,7 +20,7 @@ from tests.servers.pool import Nodes, finish, problems, run
 from tests.servers.roll.service_manager import Unit
 from tests.servers.trio import keys_in
 
-SECURITY = (ROOT / "docs/security.md").read_text()
+ACL_PAGE = (ROOT / "docs/acl.md").read_text()
 # Without this, each full sync waits for other replicas.
 QUICK = ["--repl-diskless-sync-delay", "0"]
 
@@ -142,8 +142,8 @@ def test_a_signal_stops_roll_but_not_its_command(start: Start, number: signal.Si
 def test_the_documented_rules_are_enough_for_roll(start: Start) -> None:
     two = start(2, kind="redis70", node_timeout=2000, extra=QUICK)
     two.ready_up(two.file(replicas=1))
-    smallest, *_ = re.findall(r"-@all (.*)", SECURITY)
-    optional = re.findall(r"`roll` needs `(.*?)`", SECURITY)[0]
+    smallest, *_ = re.findall(r"-@all (.*)", ACL_PAGE)
+    optional = re.findall(r"`roll` needs `(.*?)`", ACL_PAGE)[0]
     file, unit = two.file("ops.yaml", replicas=1, auth=two.user("-@all", *smallest.split())), Unit(two)
     assert run("roll", file, "-o", "json", *unit.command, exit=5).codes() == ["no-permission"]
     rules = ("ACL", "SETUSER", "ops", "on", ">pw", "-@all", *smallest.split(), *optional.split())
