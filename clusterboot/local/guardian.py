@@ -23,7 +23,7 @@ It writes these lines back, each with two numbers. A negative STATUS is the sign
 
 Other processes restart a server by writing "start PORT" to the FIFO `REQUESTS` in the cluster's directory
 (see `own_servers`). They get no reply. Instead, the file `STATE` in each server's directory has its latest
-"started" or "ended" line.
+"started" or "ended" line. A socket would not do, because its path may be too long.
 """
 
 from __future__ import annotations

@@ -48,7 +48,7 @@ def test_each_documented_rule_is_needed_and_named_before_anything_is_changed(nod
 
 def test_without_info_a_cluster_forms_with_role_and_dbsize(nodes: Take) -> None:
     two = nodes(2)
-    without = [rule for rule in documented(two.kind) if rule != "+info"] + quoted("| `+info`, but with `…`")
+    without = [rule for rule in documented(two.kind) if rule != "+info"] + quoted("| `+info` (grant `…`")
     two.join([0], [(0, 16383)])
     two.until(lambda: two.call(0, "SET", "k", "v") == "OK", "a lone node takes a key", 20)
     two.ok(0, "CLUSTER", "DELSLOTS", *range(16384))
