@@ -128,10 +128,14 @@ def _member_as_node(peer: Peer, answer: tuple[Endpoint, View] | None) -> Node:
 
 
 def _replicas_per_primary(nodes: Collection[Node]) -> int:
-    """Return how many replicas each primary has, or 0 if the numbers differ."""
+    """Return how many replicas each primary has, or 0 if the numbers differ.
+
+    A dead primary that has been replaced is a replica without `replica_of`. It fills a gap in any shard.
+    """
     replicas = Counter(node.replica_of for node in nodes)
-    counts = {replicas[node.name] for node in nodes if node.role != "replica"}
-    return counts.pop() if len(counts) == 1 else 0
+    counts = [replicas[node.name] for node in nodes if node.role != "replica"]
+    average = len(nodes) // len(counts) - 1 if counts else 0
+    return average if all(count <= average for count in counts) else 0
 
 
 def _slots_to_declare(owned: Mapping[str, Slots]) -> Mapping[str, Slots | None]:

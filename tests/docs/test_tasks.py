@@ -107,6 +107,20 @@ def test_the_health_check_fails_until_a_dead_node_is_replaced(reader):
     assert reader.read_keys() == KEYS
 
 
+@pytest.mark.parametrize("entry", ["10.0.0.9:6379", "{host: 10.0.0.9, port: 6379, role: replica}"])
+def test_replace_a_dead_node_in_a_file_that_is_generated_after_its_death(reader, entry):
+    reader.run("ssh 10.0.0.1 sudo systemctl stop redis-server")
+    retire = reader.run("until clusterboot status orders.yaml 2>&1 | grep -o 'retire: .*]'; do :; done")
+    [init] = re.findall(r"`(clusterboot init .*?)`", PAGES["replace"])
+    reader.run(f"rm orders.yaml; {init} --password-env REDIS_PASSWORD")
+    reader.run(f"sed -i.bak 's/{{host: 10.0.0.1,.*/{entry}/' orders.yaml; echo '{retire}' >> orders.yaml")
+    if "role" in entry:  # what the page says for a file without `replicas`
+        reader.run("sed -i.bak /^replicas:/d orders.yaml")
+    assert re.search("Ready in .*: 6 nodes, 3 primaries, 3 replicas", reader.follow("replace"))
+    assert reader.servers[9].call(0, "ROLE")[1] == f"{reader.network}4"
+    assert reader.read_keys() == KEYS
+
+
 def test_restart_all_nodes(reader):
     def run_ids():
         return {re.search(r"run_id:\w+", reader.servers[number].call(0, "INFO"))[0] for number in range(1, 7)}

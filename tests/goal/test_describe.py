@@ -170,7 +170,7 @@ def test_a_failed_primary_without_slots_is_a_replica_unless_it_still_has_a_repli
     )
     topology = written(describe_cluster(answers(world, ["c", "d"])))
     assert [(node.port, node.role, node.replica_of) for node in topology.nodes] == [
-        (7004, "primary", None),
+        (7004, None, None),  # a primary, because the file has replicas: 1
         (7001, "replica", None),
         (7002, "primary", None),
         (7003, "replica", "10.0.0.1:7002"),
@@ -181,3 +181,20 @@ def test_slots_that_no_node_serves_yet_are_not_written_if_shares_are_even() -> N
     """A standalone server that has just become a cluster node serves the slots of its keys only."""
     world = cluster(Server("a", slots=slots("0-99,200-16383")))
     assert [node.slots for node in written(describe_cluster(answers(world))).nodes] == [None]
+
+
+@pytest.mark.parametrize(
+    ("replicas", "replaced", "expected"),
+    [("bc", 1, 1), ("", 3, 1), ("abbcc", 1, 2), ("abc", 1, 1), ("c", 1, 0), ("bb", 1, 0), ("aab", 0, 0)],
+)
+def test_a_dead_former_primary_counts_toward_the_replicas(
+    replicas: str, replaced: int, expected: int
+) -> None:
+    """Without `replicas` in the file, the node that replaces it would become an additional primary."""
+    shares = split_by_weight(ALL_SLOTS, [1, 1, 1])
+    world = cluster(
+        *(Server(name, slots=share) for name, share in zip("abc", shares, strict=True)),
+        *(Server(f"r{index}", primary=name) for index, name in enumerate(replicas)),
+        *(Server(f"dead{index}", flags=frozenset({"fail"})) for index in range(replaced)),
+    )
+    assert written(describe_cluster(answers(world, ["a"]))).replicas == expected
