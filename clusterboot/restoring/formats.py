@@ -101,9 +101,9 @@ def choose_loader(
         if too_recent := next(
             (file for file in foreign if not readable_if_relaxed(file.format, local)), None
         ):
-            reasons.append(f"{binary.title} cannot load {too_recent.path}")
+            reasons.append(f"the local {binary.title} cannot load {too_recent.path}")
         elif node := next(nodes, None):
-            reasons.append(f"{binary.title} writes a format that {server_title(node)} cannot read")
+            reasons.append(f"the local {binary.title} writes a format that {server_title(node)} cannot read")
         elif foreign:
             fallback = fallback or Loader(binary, {**settings, VERSION_CHECK: "relaxed"})
         else:
