@@ -218,10 +218,9 @@ def standalone(page: Page, result: results.StandaloneResult) -> None:
         page.line(("What will change", HEADING))
         problems.add(page, result.warnings, problems.REASON)
         page.line()
-    page.line(("To turn it into a cluster", HEADING))
+    page.line(("To turn it into a cluster", HEADING), " (or move its keys with 'clusterboot migrate')")
     for number, step in enumerate((first, *others), 1):
         page.line(f"  {number}. {step}", hang=5)
-    page.line("  To move its keys to a separate cluster, see 'clusterboot migrate --help'", hang=2)
 
 
 def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) -> None:
