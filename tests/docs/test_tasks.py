@@ -89,6 +89,18 @@ def test_add_and_remove_nodes_and_change_the_number_of_primaries(reader):
         assert reader.read_keys() == KEYS
 
 
+def test_promote_a_replica_and_switch_back(reader):
+    [entry] = re.findall(r"list it as `(.*?)`", PAGES["resize"])
+    for chosen, former in ((4, 1), (1, 4)):
+        others = ", ".join(f"10.0.0.{number}:6379" for number in range(1, 7) if number != chosen)
+        nodes = f"[{others}, {entry.replace('.4,', f'.{chosen},')}]"
+        rest = "replicas: 1, auth: {password_env: REDIS_PASSWORD}"
+        reader.run(f"echo '{{version: 1, nodes: {nodes}, {rest}}}' > orders.yaml")
+        reader.follow("resize")
+        assert reader.servers[former].call(0, "ROLE")[1] == f"{reader.network}{chosen}"
+        assert reader.read_keys() == KEYS
+
+
 def test_replace_a_running_node(reader):
     reader.edit("replace", 1)
     assert "retired and stopped" in reader.follow("replace", 1)
