@@ -307,6 +307,7 @@ async def test_settings_that_cannot_be_restored_are_an_error_that_names_the_next
     assert problem.kind is Kind.NOT_REVERTED
     why = f"b rejected CONFIG SET {NODE_TIMEOUT}: ERR no"
     assert problem.message == f"b may still have lowered settings, with elections off: {why}."
+    assert boost.report().reason == why
     assert problem.hint.startswith("wait while a helper process retries") == helped
     assert problem.hint.endswith("run 'clusterboot up TOPOLOGY' to restore the settings")
     assert helper is None or helper.dismissed == []

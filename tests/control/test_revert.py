@@ -11,6 +11,7 @@ from contextlib import suppress
 
 import pytest
 
+from clusterboot.control.boost import Boost
 from clusterboot.control.revert import STABLE_WAIT_SECONDS, Configurator, Reverter
 from clusterboot.nodes.borrowed import (
     ALLOW_MIGRATION,
@@ -365,3 +366,21 @@ class Redis6:
 def test_servers_that_take_one_setting_in_a_command_tell_all_of_them() -> None:
     settings, more = asyncio.run(Configurator(Redis6()).read("a"))
     assert (settings, more) == (dict.fromkeys(SETTINGS, "7"), [])
+
+
+def test_a_sync_that_never_ends_does_not_keep_elections_off_forever(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("clusterboot.control.revert._MAX_SYNC_SECONDS", 20.0)
+    fleet = holding("d", syncing={"d": ALWAYS}, receiving={"d": ALWAYS})
+    restore(fleet, within=30.0)
+    assert 20 <= fleet.when("d", NO_FAILOVER) < 20.3
+
+
+@pytest.mark.parametrize(("options", "waits"), [({}, True), ({"after_sync": False}, False)])
+async def test_a_run_waits_for_the_sync_unless_it_asks_not_to(options: dict[str, bool], waits: bool) -> None:
+    fleet = holding("", syncing={"d": (0.0, 4.0)})
+    boost = Boost(fleet, PRIMARIES, None)
+    await boost.borrow("d", elections=True)
+    start = now()
+    await boost.revert_borrowed("d", **options)
+    assert fleet.configs["d"] == OWN_HELD
+    assert (now() - start > 3) == waits

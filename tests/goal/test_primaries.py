@@ -215,10 +215,11 @@ def test_a_shard_may_not_be_without_the_replicas_that_it_needs_even_for_a_while(
     views = Views({name: replace(view, config=config) for name, view in world.views().items()})
     views["n1"] = world.view("n1")
     top = resized(world, 5, p1_1=P, p1_2=P)
-    assert (
-        shown(adopt_cluster(top, views, rebalance=True).refusals)
-        == REFUSALS["a shard loses all its replicas"]
-    )
+    [refusal] = adopt_cluster(top, views, rebalance=True).refusals
+    assert shown([refusal]) == REFUSALS["a shard loses all its replicas"]
+    lower, rerun = refusal.commands
+    assert lower.endswith("CONFIG SET min-replicas-to-write 0")
+    assert rerun.endswith("--rebalance")
 
 
 def test_replicas_stay_if_their_primaries_would_refuse_writes_without_them():

@@ -490,3 +490,23 @@ def test_stale_reads_and_only_the_default_delay_are_borrowed(
     assert borrowed.original_settings(pinned) == config
     hold = {SYNC_DELAY: "3600"}
     assert borrowed.original_settings(pinned | hold) == config | hold
+
+
+def test_a_run_takes_over_a_pinned_sync_delay_but_not_the_delay_of_a_boost() -> None:
+    config = {**SERVING, SYNC_DELAY: "5"}
+    pinned = borrowed.pinned_values(borrowed.originals_to_pin(config, sync_delay=True), config, "")
+    assert borrowed.originals_to_pin(config | pinned, migration=True)[SYNC_DELAY] == "5"
+    lowered = borrowed.lowered_values({**OWN, SYNC_DELAY: "5"}, 337)
+    assert SYNC_DELAY not in borrowed.originals_to_pin(config | lowered, migration=True)
+
+
+@pytest.mark.parametrize(("also", "ending"), [({}, ""), ({NO_FAILOVER: "no"}, " and elections off")])
+def test_elections_are_named_with_stale_reads_only_if_they_are_off(also: dict[str, str], ending: str) -> None:
+    described = leftover_settings.describe_borrowed({borrowed.SERVE_STALE: "yes", **also})
+    assert described == f"replica-serve-stale-data no{ending}"
+
+
+def test_the_promotion_of_a_barred_replica_names_the_node_and_the_setting() -> None:
+    warning = leftover_settings.barred_promotion_warning("d")
+    assert (warning.code, warning.node) == ("barred-promoted", "d")
+    assert warning.message.startswith("d is promoted despite cluster-replica-no-failover yes")

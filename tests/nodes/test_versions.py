@@ -318,3 +318,12 @@ def test_a_placement_in_which_all_can_replicate_is_found(
         name for name, primary in primary_of.items() if not versions.rdb_readable(known[primary], known[name])
     ]
     assert set(Counter(primary_of.values()).values()) <= {top.replicas, top.replicas + 1}
+
+
+@pytest.mark.parametrize(
+    ("sent", "reader", "readable"), [(12, "9.0.0", True), (12, "8.1.1", False), (81, "9.0.0", False)]
+)
+def test_a_relaxed_check_only_lets_valkey_9_read_the_formats_of_redis(
+    sent: int, reader: str, readable: bool
+) -> None:
+    assert versions.readable_if_relaxed(sent, View("a", "", (), {"valkey_version": reader})) == readable

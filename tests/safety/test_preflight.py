@@ -24,6 +24,8 @@ from clusterboot.safety.held_syncs import OLD_KEYS_CAUTION, hold_warnings
 from clusterboot.safety.preflight import (
     database_refusals,
     databases_needed,
+    describe_databases,
+    missing_databases,
     node_refusals,
     node_warnings,
     replication_refusals,
@@ -488,3 +490,17 @@ def test_a_replica_is_emptied_only_if_its_primary_has_the_keys(
     [problem] = database_refusals({}, views)
     assert problem.message.startswith("b lacks databases 2 and 5, ")
     assert ("dump.rdb" in problem.advice, "last copy" in problem.advice) == (emptied, not emptied)
+
+
+@pytest.mark.parametrize(
+    ("config", "missing"),
+    [
+        ({"cluster-databases": "2"}, "databases 2 and 5"),
+        ({"save": ""}, "databases 1, 2 and 5"),
+        ({}, "database 5"),
+    ],
+    ids=["fewer databases", "no such setting", "CONFIG refused"],
+)
+def test_only_databases_that_are_certainly_missing_are_named(config: dict[str, str], missing: str) -> None:
+    source = View("a", "", (), databases={0: 1, 1: 1, 2: 1, 5: 1})
+    assert describe_databases(missing_databases([source], View("b", "", (), config=config))) == missing

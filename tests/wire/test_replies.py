@@ -26,6 +26,7 @@ from clusterboot.wire.replies import (
     raise_errors,
     slow_reply_problem,
     too_long_problem,
+    unreached_member_problem,
     went_silent_problem,
     with_command,
 )
@@ -341,3 +342,9 @@ def test_replies_of_the_wrong_type_have_no_items_and_no_words() -> None:
 def test_settings_of_several_replies_are_one_mapping() -> None:
     replies = (["port", "6379", "maxclients", "0"], Rejected("ERR no"), ["bind", "", "odd"])
     assert parse_config(*replies) == {"port": "6379", "maxclients": "0", "bind": ""}
+
+
+def test_a_member_that_cannot_be_reached_is_named_by_its_address() -> None:
+    problem = unreached_member_problem("10.0.0.1:6379")
+    assert (problem.code, problem.node, problem.exit) == ("not-answering", "10.0.0.1:6379", Exit.NODE)
+    assert problem.message == "the member at 10.0.0.1:6379 cannot be reached."
