@@ -70,8 +70,10 @@ def test_a_new_primary_does_not_replay_its_former_shard_even_if_the_run_is_kille
 ) -> None:
     nodes = pair(start, server_kind, *AOF)
     file = two_primaries(nodes)
-    assert up_with_signal(file, 1, "sent", "--rebalance").exit == -9
-    nodes.until(lambda: nodes.ok(1, "ROLE")[0] == "master", "the first change has emptied the replica")
+    # The other versions need a hard reset, and the primary forgets the replica first.
+    emptying_change = 1 if nodes.servers.kind in ("redis62", "redis70", "valkey91") else 2
+    assert up_with_signal(file, emptying_change, "sent", "--rebalance").exit == -9
+    nodes.until(lambda: nodes.ok(1, "ROLE")[0] == "master", "the last change has emptied the replica")
     for key in KEYS[:10]:
         nodes.ok(0, "DEL", key)
     nodes.ok(0, "SET", KEYS[10], "new")
