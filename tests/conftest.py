@@ -19,7 +19,7 @@ from typing import Any
 
 import pytest
 from _pytest.mark import ParameterSet
-from hypothesis import HealthCheck, settings
+from hypothesis import HealthCheck, Phase, settings
 
 from tests.harness import servers as harness
 from tests.harness.servers import DIFFER, KINDS, Missing, Servers
@@ -40,6 +40,10 @@ for _name in ("OUTPUT", "TIMEOUT", "QUIET", "VERBOSE", "DEBUG", "WAIT", "LOG"):
 # By default, Hypothesis fails a test whose examples are slow, as they are on a busy machine.
 settings.register_profile("untimed", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("untimed")
+# For tests/mutants, where failures are expected. Shrinking one can take minutes.
+settings.register_profile(
+    "unshrunk", settings.get_profile("untimed"), phases=[Phase.explicit, Phase.generate]
+)
 
 _STARTS_SERVERS = {"server_kind", "any_server", "servers", "require"}
 

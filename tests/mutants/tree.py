@@ -32,8 +32,9 @@ def environment(folder: Path) -> Mapping[str, str]:
 
 def pytest(folder: Path, tests: Iterable[str], *, seconds: float) -> subprocess.CompletedProcess[str]:
     """Run tests in a copy up to the first failure. Raises TimeoutExpired after `seconds`."""
+    options = ["-x", "-q", "--tb=line", "-p", "no:cacheprovider", "--hypothesis-profile=unshrunk"]
     return subprocess.run(
-        [sys.executable, "-m", "pytest", "-x", "-q", "--tb=line", "-p", "no:cacheprovider", *tests],
+        [sys.executable, "-m", "pytest", *options, *tests],
         cwd=folder,
         env=environment(folder),
         capture_output=True,
