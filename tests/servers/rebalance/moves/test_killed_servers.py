@@ -122,6 +122,9 @@ class Cluster:
         stale = [answer for key, answer in self._witness.stale.items() if key not in kept_keys]
         if stale and (stale[0][0] < died or stale[-1][0] - stale[0][0] > _GAP):
             problems += _brief("old answers", [text for _, text in stale])
+        if problems:  # a race may not recur, and the logs are removed with the servers
+            logs = [(self._servers.home(index) / "log").read_text() for index in VICTIMS.values()]
+            print(*problems, *outcomes, *logs, sep="\n\n")
         return problems
 
 
