@@ -244,13 +244,18 @@ def test_a_source_that_is_too_far_away_is_refused_with_a_pause_that_works(cluste
 
 def test_too_many_writes_stop_it_without_a_pause(cluster):
     move = Move(server(cluster), cluster(1).form())
-    script = "for _ = 1, 2000 do redis.call('INCR', '{a}' .. redis.call('INCR', '{a}') % 20000) end"
+    # Few writes, to keys that are slow to copy but too small to be replayed. With a flood of writes, each
+    # round would be longer than the last, by a factor that depends on the machine.
+    move.source.ok(0, "ZADD", "{a}0", *range(2000))
+    for key in range(1, 301):
+        move.source.ok(0, "COPY", "{a}0", f"{{a}}{key}")
+    script = "for key = 1, 300 do redis.call('ZINCRBY', '{a}' .. key, 1, 1) end"
     with (
         move.ready("--max-pause", "0.1") as process,
         Connection(move.source.address) as client,
         repeating(lambda: client.call("EVAL", script, 0), lambda: 0.03),
     ):
-        wait_until(lambda: move.target.keys() > 20_000, "the writes have begun")
+        wait_until(lambda: move.target.ok(0, "ZSCORE", "{a}1", 1) != "0", "the writes have begun")
         outcome = confirm(process)
     assert (outcome.exit, outcome.codes()) == (4, ["too-many-writes"])
     assert "clusterboot restore" in hint(outcome)
