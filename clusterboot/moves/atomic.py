@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, replace
 from typing import ClassVar
@@ -71,6 +71,7 @@ class JobMover:
     report_progress: ReportProgress
     pace: JobPace
     reserve_target: Callable[[], AbstractAsyncContextManager[None]]
+    awaits_former_primary: Callable[[View], Awaitable[bool]]
     # There are no slots to reopen: if a job's source or target dies, the other node cleans up.
     opens_slots: ClassVar = False
 
@@ -87,6 +88,9 @@ class JobMover:
 
         On cancellation, the job gets a few seconds to finish before it is canceled.
         """
+        if source.kind == "valkey" and await self.awaits_former_primary(source):
+            await self._copy_after_failover(source, target, slots, state)
+            return
         before = await read_keyspace(self.fleet, target)
 
         async def count_arrived() -> int:
@@ -161,6 +165,20 @@ class JobMover:
                 raise NodeFailed(problem)
             await asyncio.sleep(pause)
         return job
+
+    async def _copy_after_failover(
+        self, source: View, target: View, slots: Slots, state: WindowState
+    ) -> None:
+        """Copy slots that the source's former primary will claim when it restarts.
+
+        During a job's handover, a Valkey source accepts any node's claim (clusterSlotFailoverGranted). The
+        job then fails, and both ends delete the keys.
+        """
+        sizes = await measure_copy(self.fleet, source, target, slots)
+        if sizes.refusals:
+            raise NodeFailed(*sizes.refusals)  # the run waits for the former primary, and plans again
+        pace = CopyPace(sizes.key_bytes, await count_keys(self.fleet, source, slots))
+        await self._copy(source, target, slots, state, pace)
 
     async def _copy(
         self, source: View, target: View, slots: Slots, state: WindowState, pace: CopyPace

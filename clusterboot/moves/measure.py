@@ -164,7 +164,7 @@ async def _missing_command_reason(fleet: Asker, source: View, target: View) -> s
 
 
 async def measure_copy(fleet: Asker, source: View, target: View, slots: Slots) -> KeySizes:
-    """Check whether `slots` can be copied after their job has failed. Raises NodeFailed."""
+    """Check whether `slots` can be copied if no job can move them. Raises NodeFailed."""
     if problem := move_version_refusal(source, target, "copy"):
         return KeySizes(refusals=[problem])
     if problems := await missing_permissions(fleet, _probes_for(source, target, "copy")):

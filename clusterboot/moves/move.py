@@ -168,7 +168,8 @@ class Mover:
         step, shared = move.step, (self._fleet, self.conflicts, self._report_progress)
         if move.method == "copy":
             return CopyMover(*shared, CopyPace(move.key_bytes, move.keys_by_slot))
-        return JobMover(*shared, job_pace, partial(self._schedule.reserve_target, step.peer))
+        reserve_target = partial(self._schedule.reserve_target, step.peer)
+        return JobMover(*shared, job_pace, reserve_target, self._members.awaits_former_primary)
 
     async def _run_move(self, move: PlannedMove, mover: CopyMover | JobMover) -> bool:
         """Move slots to one target, highest number first. Returns False if the run stops before the end."""

@@ -141,6 +141,13 @@ class Successors:
         finally:
             replicated.cancel()
 
+    async def awaits_former_primary(self, primary: View) -> bool:
+        """Return whether a node has replaced a primary that has not come back as a replica yet."""
+        listed = {peer.id for peer in primary.peers if not (peer.myself or peer.is_replica)}
+        former = [view for view in self._shards[primary.id] if view.id in listed]
+        latest = await slot_owners.read_peers(self._fleet, primary, primary, *former) if former else []
+        return any(not (peer.myself or peer.is_replica) for peer in latest)
+
     def in_same_shard(self, name: str, other: str) -> bool:
         """Return whether two members were in the same shard at the start."""
         return any({name, other} <= {view.name for view in shard} for shard in self._shards.values())

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -32,6 +33,7 @@ async def move(fleet: Asker, source: View, target: View, slots: Slots, pace: Job
             lambda keys: nullcontext(),
             pace or running.pace_for(source),
             nullcontext,
+            AsyncMock(return_value=False),
         )
     )
     with pytest.MonkeyPatch.context() as patch:

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from clusterboot.base.slots import SLOT_COUNT
-from clusterboot.moves import redis_jobs
+from clusterboot.moves import redis_jobs, valkey_jobs
 from clusterboot.moves.job import Job
 from clusterboot.nodes.parsing import parse_fields
 from tests.harness import shards
@@ -23,6 +23,7 @@ _GIVEN, _KEYS, _DELAY = 200, 100, "10000"
 _BEFORE = ("0-7999", "8000-15999", "16000-16383")
 _AFTER = ("200-7999", "8200-15999", "0-199,8000-8199,16000-16383")
 _with_tasks = pytest.mark.parametrize("server_kind", ["redis810"], indirect=True)
+_with_jobs = pytest.mark.parametrize("server_kind", ["valkey91"], indirect=True)
 
 
 def _sends(nodes: Nodes, index: int) -> bool:
@@ -74,6 +75,37 @@ def test_all_slots_arrive_although_a_source_dies(server_kind: str, start: Start,
         six.until(lambda: process.poll() is not None or (atomic and _sends(six, victim)), "it sends slots")
         six.servers.kill(victim)
         _finish(six, run, keys, victim)
+
+
+def _exports(nodes: Nodes, index: int) -> list[Job]:
+    return [job for job in valkey_jobs.parse("", nodes.ok(index, *valkey_jobs.LIST_JOBS)) if job.exports]
+
+
+@_with_jobs
+def test_no_job_starts_while_the_former_primary_may_come_back(server_kind, start) -> None:
+    """If it restarted during the handover, both ends of the job would delete the keys."""
+    six, keys, up = _prepare(start, server_kind, 1500)
+    with launch(*up) as run:
+        six.until(lambda: _sends(six, 0), "it sends slots")
+        six.servers.kill(0)
+        _finish(six, run, keys, 0)
+    assert _exports(six, 3) == []
+
+
+@_with_jobs
+def test_slots_that_cannot_be_copied_wait_for_the_former_primary(server_kind, start) -> None:
+    six, keys, up = _prepare(start, server_kind, 1500)
+    six.ok(3, "ACL", "SETUSER", "default", "-migrate")
+    with launch(*up) as run:
+        six.until(lambda: _sends(six, 0), "it sends slots")
+        six.ok(3, "ACL", "LOG", "RESET")
+        six.servers.kill(0)
+        six.until(lambda: "migrate" in str(six.ok(3, "ACL", "LOG")), "copying is refused", 60)
+        assert _exports(six, 3) == []
+        six.servers.restart(0)
+        _, err = run.communicate(timeout=90)
+    assert run.returncode == 0, err
+    assert [six.ok(2, "GET", key) for key in keys] == [f"value of {key}" for key in keys]
 
 
 def _replace_source(six: Nodes, retries: int) -> None:
