@@ -10,7 +10,7 @@ promoted, and losing the slots would make it delete the keys that clients have w
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from math import inf
 
 from clusterboot.base.causes import Cause
@@ -21,6 +21,7 @@ from clusterboot.base.wording import duration
 from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
 from clusterboot.keys.node_keys import setslot_commands
 from clusterboot.nodes.parsing import parse_fields, parse_nodes
+from clusterboot.nodes.replication_history import is_in_sync_with
 from clusterboot.nodes.views import UNHEALTHY_FLAGS, Peer, View, Views, to_int
 from clusterboot.wire import ask
 from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, ask_or_raise, now, poll_while
@@ -116,48 +117,60 @@ async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
     """Wait until `target`'s replicas have all its writes so far, and return how many seconds that took.
 
     Only replicas that are in sync according to `views` count. They are queried directly, because a primary
-    learns their offsets only once a second. Raises NodeFailed if a replica does not answer, is no longer a
-    replica, or makes no progress for ten seconds.
+    learns their offsets only once a second. The servers may move a replica to another shard at any time
+    (clusterHandleSlaveMigration), and it then stops counting.
+
+    Raises NodeFailed if a replica does not answer, is no longer a replica, or makes no progress for ten
+    seconds. Also raises it if all replicas have left the shard.
     """
     synced = (view for view in views.values() if view.me.is_replica and view.in_sync)
-    replicas = [view.name for view in synced if view.me.primary_id == target.id]
+    replicas = [view for view in synced if view.me.primary_id == target.id]
     if not replicas:
         return 0.0
     start = now()
     fields = await read_replication(fleet, target.name)
     if fields.get("role") != "master":
-        raise _role_changed_error(target.name, "a primary")
+        raise role_changed_error(target.name, "a primary")
     written = to_int(fields.get("master_repl_offset", ""))
 
-    async def wait_for_replica(name: str) -> None:
+    async def catches_up(replica: View) -> bool:
         deadline = Deadline(_STALL_SECONDS, bounded=False)
-        while (offset := await _replica_offset(fleet, name)) < written:
+        while (offset := await _replica_offset(fleet, replica.name, fields)) < written:
+            if offset < 0 and await _follows_another(fleet, replica, target):
+                return False
             deadline.note_progress(offset)
-            note_progress(offset, key=("replicate", name))
+            note_progress(offset, key=("replicate", replica.name))
             if deadline.expired:
-                raise NodeFailed(_lag_problem(name, target.name))
+                raise NodeFailed(_lag_problem(replica.name, target.name))
             await asyncio.sleep(FAST_POLL_SECONDS)
+        return True
 
-    await asyncio.gather(*map(wait_for_replica, replicas))
+    if not any(await asyncio.gather(*map(catches_up, replicas))):
+        raise role_changed_error(replicas[0].name, f"a replica of {target.name}")
     return now() - start
 
 
-async def _replica_offset(fleet: Asker, name: str) -> int:
-    """Return a replica's offset, or -1 if it is disconnected, as the offset may be from another primary."""
+async def _replica_offset(fleet: Asker, name: str, primary: Mapping[str, str]) -> int:
+    """Return a replica's offset, or -1 unless it is connected to the primary with these INFO fields."""
     fields = await read_replication(fleet, name)
     if fields.get("role") != "slave":
-        raise _role_changed_error(name, "a replica")
-    return to_int(fields.get("slave_repl_offset", "")) if fields.get("master_link_status") == "up" else -1
+        raise role_changed_error(name, "a replica")
+    return to_int(fields.get("slave_repl_offset", "")) if is_in_sync_with(fields, primary) else -1
 
 
-def _role_changed_error(name: str, role: str) -> NodeFailed:
-    message = f"{name} is no longer {role}: its role changed while slots were moving."
+async def _follows_another(fleet: Asker, replica: View, primary: View) -> bool:
+    [own_line] = await read_peers(fleet, replica, replica)
+    return own_line.primary_id not in (None, primary.id)
+
+
+def role_changed_error(name: str, role: str) -> NodeFailed:
+    """Return the error for a node that no longer has this role."""
+    message = f"{name} is no longer {role}: its role changed during the run."
     return NodeFailed.of("role-changed", message, node=name, hint=_RESUME_HINT)
 
 
 def _lag_problem(name: str, primary: str) -> Problem:
-    what = f"the moved keys from its primary {primary}"
-    message = f"{name} has made no progress replicating {what} for {duration(_STALL_SECONDS)}."
+    message = f"{name} has made no progress replicating its primary {primary} for {duration(_STALL_SECONDS)}."
     hint = f"check the replication link and load of {name}, then rerun the same command"
     return node_problem("replica-lags", message, name, primary, hint)
 

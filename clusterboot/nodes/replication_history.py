@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from math import inf
 
 from clusterboot.nodes.views import View, to_int
@@ -54,6 +55,16 @@ def started_without_aof(view: View) -> bool:
         if written or not view.config.get("save"):
             return False
     return len(view.peers) > 1 and not has_exchanged_meet(view)
+
+
+def is_in_sync_with(replica: Mapping[str, str], primary: Mapping[str, str]) -> bool:
+    """Whether a replica follows this very primary, given both nodes' INFO replication fields.
+
+    A link that is up may lead to another shard. A restarted primary also has a new replication ID, even
+    before its replica notices the restart.
+    """
+    same_history = replica.get("master_replid") == primary.get("master_replid")
+    return same_history and replica.get("master_link_status") == "up"
 
 
 def shares_history(replica: View, primary: View) -> bool:

@@ -14,6 +14,7 @@ from clusterboot.control.act import Actor
 from clusterboot.control.write_disks import commands_after_reset, persist, read_persistence, wait_for_saves
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.moves.slot_owners import read_replication
+from clusterboot.nodes.replication_history import is_in_sync_with
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import Detach, Forget
 from clusterboot.rebalance.role_changes import send_or_fail
@@ -67,10 +68,7 @@ async def _check_spare(fleet: Asker, step: Detach) -> None:
         primary = await read_replication(fleet, step.peer)
         if (replica.get("role"), primary.get("role")) != ("slave", "master"):
             return f"it is no longer a replica of {step.peer}"
-        # A restarted primary has a new replication ID, even before its replica notices the restart.
-        same_history = replica.get("master_replid") == primary.get("master_replid")
-        in_sync = same_history and replica.get("master_link_status") == "up"
-        return None if in_sync else f"it is not in sync with {step.peer}"
+        return None if is_in_sync_with(replica, primary) else f"it is not in sync with {step.peer}"
 
     if reason := await poll_while(reason_to_keep, _SYNC_SECONDS):
         message = f"{step.node} was not made a primary and still has its keys, because {reason}."

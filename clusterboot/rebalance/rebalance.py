@@ -382,8 +382,8 @@ class Rebalance(NoRebalance):
 
 
 def _identities(views: Views) -> dict[str, object]:
-    """Return each node's process, role and ID. A change shows that a node was lost and has come back."""
-    return {name: (view.run_id, view.me.is_replica, view.id) for name, view in views.items()}
+    """Return each node's process, primary and ID. A change shows a restart, a failover or a moved replica."""
+    return {name: (view.run_id, view.me.primary_id, view.id) for name, view in views.items()}
 
 
 def _takeover_steps(goal: Goal) -> list[TakeOver]:

@@ -21,9 +21,10 @@ from clusterboot.control.boost import Boost, Helper
 from clusterboot.control.grace import revert_on_failure
 from clusterboot.errors import NodeFailed, Problem, not_ready
 from clusterboot.goal.examine import Goal
-from clusterboot.moves.slot_owners import read_replication
+from clusterboot.moves.slot_owners import read_replication, role_changed_error
 from clusterboot.nodes.borrowed import DEFAULTS, SYNC_DELAY
 from clusterboot.nodes.parsing import parse_fields
+from clusterboot.nodes.replication_history import is_in_sync_with
 from clusterboot.nodes.saves import save_progress
 from clusterboot.nodes.views import View, Views, group_pairs, to_int
 from clusterboot.nodes.waiting_replicas import rejects_reads
@@ -33,7 +34,7 @@ from clusterboot.plan.open_slots import needs_settling
 from clusterboot.plan.steps import CommandStep, Failover, MoveSlots, Replicate
 from clusterboot.wire import ask
 from clusterboot.wire.ask import POLL_SECONDS, Asker, as_text, now, poll_while
-from clusterboot.wire.replies import Command
+from clusterboot.wire.replies import Command, Rejected
 
 # Max seconds that a sync may go without progress. A busy primary needs a long time for its snapshot.
 _STALL_SECONDS = 60.0
@@ -149,7 +150,7 @@ async def _lag_reason(fleet: Asker, step: Failover) -> str | None:
     """Return why a replica is not ready to take over, or None if it is."""
     names = step.node, step.peer
     replica, primary = await asyncio.gather(*(read_replication(fleet, name) for name in names))
-    if replica.get("master_link_status", "down") != "up":
+    if not is_in_sync_with(replica, primary):  # it would otherwise take over whichever shard it is in by now
         return f"{step.node} is not in sync with {step.peer}"
     lag = to_int(primary.get("master_repl_offset", "")) - to_int(replica.get("slave_repl_offset", ""))
     return f"{step.node} is {lag} bytes behind {step.peer}" if lag > _MAX_LAG_BYTES else None
@@ -278,13 +279,18 @@ async def send_or_fail(
 
 
 async def _wait_for_sync(fleet: Asker, step: Replicate, primary: View, progress: OnProgress) -> None:
-    """Wait until a replica has its new primary's data, for as long as the sync makes progress."""
+    """Wait until a replica has its new primary's data, for as long as the sync makes progress.
+
+    Raises NodeFailed if it stalls, or if a failover or the servers' own replica migration has overtaken it.
+    """
     # Allow for repl-diskless-sync-delay, the time that a primary waits for more replicas before a full sync.
     deadline = Deadline(_STALL_SECONDS + to_int(primary.config.get(SYNC_DELAY, "")), bounded=False)
     while True:
         reason, stage, counters = await _sync_state(fleet, step, primary)
         if reason is None:
             return
+        if stage == "elsewhere":
+            raise role_changed_error(step.node, f"a replica of {step.primary}")
         if deadline.note_progress(*counters, key=stage):
             progress()
         if deadline.expired:
@@ -313,7 +319,8 @@ async def wait_for_resync(fleet: Asker, replica: View, views: Views, helper: Hel
         reason, stage, counters = await _sync_state(fleet, step, primary)
         deadline.note_progress(*counters, key=stage)
         history = (await read_replication(fleet, primary.name)).get("master_replid")
-        return reason is not None and history == primary.info.get("master_replid") and not deadline.expired
+        unchanged = stage != "elsewhere" and history == primary.info.get("master_replid")
+        return reason is not None and unchanged and not deadline.expired
 
     async def same_error(error: BaseException) -> BaseException:
         return error
@@ -342,7 +349,9 @@ async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str
         return failed.problems[0].message.removesuffix("."), "no answer", [0]
     fields = parse_fields(link, load)
     own_lines = (line.split(" ") for line in as_text(nodes).splitlines() if "myself" in line)
-    if fields.get("master_link_status") == "up" and any(line[3:4] == [primary.id] for line in own_lines):
+    if any(line[3:4] != [primary.id] for line in own_lines):
+        return f"it does not follow {step.primary}", "elsewhere", [0]
+    if fields.get("master_link_status") == "up" and not isinstance(nodes, Rejected):
         return None, "done", []
     # A replica gets no data while its primary saves, so the save counts as progress too. Until the sync has
     # started, that is another save, which the sync has to wait for.
