@@ -34,6 +34,7 @@ PhaseName = Literal[
     "attach",
     "follow",
     "cutover",
+    "save",
 ]
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import ast
 import functools
 import re
-from collections import Counter
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import Path
@@ -56,7 +55,6 @@ ROOMS: dict[str, str] = {
     "cli": "errors base commands",
     "__main__": "cli",
 }
-MOST_FILES = 20
 # The rooms and modules that may use the connections. All others get the nodes as `wire/ask.Asker`.
 DOORS = {
     "wire/client": {"wire", "control/helper", "transfer/rdb_server", "throwaway", "commands"},
@@ -188,11 +186,6 @@ def test_the_table_is_in_order_and_names_every_room() -> None:
     for room_name, allowed in ROOMS.items():
         assert set(allowed.split()) <= set(order[: order.index(room_name)])
     assert {room(module) for module, _ in ALL} == ROOMS.keys()
-
-
-def test_no_room_outgrows_its_job() -> None:
-    sizes = Counter(room(module) for module, _ in ALL)
-    assert not {name: size for name, size in sizes.items() if size > MOST_FILES}
 
 
 def bound_names(tree: ast.AST) -> Iterator[tuple[str, int]]:

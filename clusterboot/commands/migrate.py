@@ -239,6 +239,8 @@ class _Run:
         result, (first, *others) = self.result, map(self._reworded, error.problems)
         if first.exit in SIGNAL_EXITS and result.fenced:
             first = first._replace(message=first.message.partition("; ")[0].removesuffix(".") + ".")
+        if result.saving:
+            return _with_saving_hint(first), *others
         if result.fenced and not self._arguments.undo:
             return first.with_hint(_fenced_hint(result), extra_lines=(self._undo_line,)), *others
         if self._shell.changed and not self._shell.json:
@@ -269,6 +271,12 @@ class _Run:
             return lines
         # The incomplete copy has keys that the source has deleted since.
         return f"clusterboot call {target} --primaries -- FLUSHALL  # deletes the incomplete copy", *lines
+
+
+def _with_saving_hint(problem: Problem) -> Problem:
+    """Return a problem from after the switch, when neither the fence nor the copy must be undone."""
+    advice = "the cutover is done, so use the target, but keep the source until the target has saved"
+    return problem.with_remarks(advice) if problem.commands else problem.with_hint(advice)
 
 
 def _fenced_hint(result: MigrateResult) -> str:

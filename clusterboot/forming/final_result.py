@@ -109,6 +109,7 @@ async def final_error(run: Run, error: BaseException) -> BaseException:
     """
     if run.dry_run:
         run.warn(borrowed_setting_warnings(run.views))
+    await run.rebalance.warn_of_unsaved()
     if isinstance(error, TimeoutError):
         error = await _deadline_error(run)
     if run.rebalance.moved.slots and run.goal is not None:

@@ -123,6 +123,9 @@ class NoRebalance:
         """Return the next piece of work once the cluster is formed."""
         return None
 
+    async def warn_of_unsaved(self) -> None:
+        """Warn about moved keys that are not on disk when the run stops early."""
+
     def stops(self) -> StopReport:
         """Return the state of the retired nodes' servers."""
         return StopReport()

@@ -18,6 +18,7 @@ from clusterboot.control.write_disks import read_persistence
 from clusterboot.errors import ClusterbootError, Exit, Kind, Problem, Refused, warning
 from clusterboot.keys.big_keys import max_dump_bytes
 from clusterboot.keys.node_keys import add_missing_keys, ask_in_db, ask_per_key, batches
+from clusterboot.moves.migrate import BeforeMove, ignore_move
 from clusterboot.nodes.replication_history import has_exchanged_meet, was_promoted
 from clusterboot.nodes.views import View, Views, group_pairs
 from clusterboot.results import RecordAddedKeys
@@ -49,8 +50,7 @@ async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -
             joined = gave_up or read_file or len(view.peers) == 1
         # With nodes.conf, it loads keys that have moved since its file was written. Before Redis 8.4, it
         # keeps them, and sets their slots to importing. A move's target has received keys since it started.
-        received = disk.has_executed("restore-asking", "cluster|syncslots")
-        stale = (read_file or disk.has_aof) and not (received or gave_up)
+        stale = (read_file or disk.has_aof) and not (disk.may_have_received_keys or gave_up)
         return joined or (stale and (bool(view.me.importing) or view.version.major >= 7))
 
     candidates = [
@@ -79,8 +79,11 @@ class Merge:
     Other nodes' keys are not copied, because a move left them behind and the owner has had them since.
     """
 
-    def __init__(self, fleet: Asker, record_added: RecordAddedKeys | None = None) -> None:
+    def __init__(
+        self, fleet: Asker, record_added: RecordAddedKeys | None = None, before_move: BeforeMove = ignore_move
+    ) -> None:
         self._fleet = fleet
+        self._before_move = before_move
         self._record_added = record_added or (lambda node_id, keys: None)
         self._added: Counter[str] = Counter()
         self.nodes: frozenset[str] = frozenset()
@@ -102,6 +105,7 @@ class Merge:
                 if exists != 1 and isinstance(size, int) and size <= max_dump_bytes(owner)
             }
             self._record_keys(view, database, missing)
+            self._before_move(view, owner)
             requests = (total // _REQUEST_BYTES for total in accumulate(missing.values()))
             for part in group_pairs(zip(requests, missing, strict=True)).values():
                 reading: list[Command] = [(command, key) for key in part for command in ("PTTL", "DUMP")]

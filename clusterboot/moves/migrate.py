@@ -5,7 +5,7 @@ See migrateCommand in cluster.c.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
@@ -49,6 +49,13 @@ _SAFETY_FACTOR = 4
 _TARGET_ERROR_PREFIX = "ERR Target instance replied with error: "
 # Seconds to wait for a reply, on top of the timeouts of the MIGRATEs ahead of it.
 _REPLY_MARGIN_SECONDS = 5.0
+
+BeforeMove = Callable[[View, View], None]
+"""Is told the source and the target just before keys go from one primary to another."""
+
+
+def ignore_move(source: View, target: View) -> None:
+    """Do nothing, as the default `BeforeMove`."""
 
 
 @dataclass

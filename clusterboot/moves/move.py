@@ -27,7 +27,7 @@ from clusterboot.moves.conflicting_values import ConflictingValues
 from clusterboot.moves.copying import CopyMover
 from clusterboot.moves.job import JobPace
 from clusterboot.moves.merge import Merge
-from clusterboot.moves.migrate import WindowState
+from clusterboot.moves.migrate import BeforeMove, WindowState, ignore_move
 from clusterboot.moves.resurrected_keys import warn_of_resurrected
 from clusterboot.moves.running_jobs import pace_for
 from clusterboot.moves.schedule import Schedule
@@ -51,7 +51,8 @@ _MAX_RETRIES = 5
 class Mover:
     """Moves slots. `keys` and `seconds` are the totals so far.
 
-    `stuck` maps each slot that has to stay open to the reason.
+    `stuck` maps each slot that has to stay open to the reason. `before_move` is called before each window,
+    and before keys are merged.
     """
 
     def __init__(
@@ -60,11 +61,13 @@ class Mover:
         report: Reporter,
         save_value: SaveValue | None = None,
         record_added: RecordAddedKeys | None = None,
+        before_move: BeforeMove = ignore_move,
     ) -> None:
         self._fleet = fleet
+        self._before_move = before_move
         self.report = report
         self.conflicts = ConflictingValues(fleet, save_value, self.warn)
-        self.merge = Merge(fleet, record_added)
+        self.merge = Merge(fleet, record_added, before_move)
         self._received: Counter[str] = Counter()  # number of slots received, by target ID
         self._schedule = Schedule()
         self._first_window_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by target
@@ -228,6 +231,7 @@ class Mover:
         source, target = members.current(step.node), members.current(step.peer)
         self._unconfirmed[step.node, step.peer] = slots
         while remaining:
+            self._before_move(source, target)
             try:
                 await mover.move(source, target, remaining, state)
                 break

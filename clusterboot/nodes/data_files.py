@@ -12,7 +12,7 @@ FLUSHALL, or if it ignored dump.rdb at its start.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from clusterboot.errors import Kind, Problem, warning
@@ -21,6 +21,7 @@ from clusterboot.nodes.views import View, to_int
 from clusterboot.topology import Tls
 
 SAVE, REWRITE_AOF = "SAVE", "BGREWRITEAOF"
+STOP_WRITES = "stop-writes-on-bgsave-error"
 
 
 class Persistence(NamedTuple):
@@ -36,6 +37,17 @@ class Persistence(NamedTuple):
         return self.info.get("aof_enabled") == "1"
 
     @property
+    def needs_bgsave(self) -> bool:
+        """Whether it keeps its keys in dump.rdb: it has save points, and no AOF."""
+        return self.info.get("aof_enabled") == "0" and bool(self.config.get("save"))
+
+    @property
+    def hides_persistence(self) -> bool:
+        """Whether it may keep its keys in dump.rdb, but does not allow the commands that would tell."""
+        known = "aof_enabled" in self.info and "save" in self.config
+        return not (known or self.has_aof or self.config.get("save") == "")
+
+    @property
     def has_functions(self) -> bool:
         """Whether it has function libraries in memory."""
         return to_int(self.info.get("number_of_libraries", "")) > 0
@@ -48,6 +60,16 @@ class Persistence(NamedTuple):
             if to_int(stats.get("calls", "")) > to_int(stats.get("failed_calls", "")):
                 return True
         return False
+
+    @property
+    def may_have_received_keys(self) -> bool:
+        """Whether it has been a move's target since it started. An atomic move's source looks the same."""
+        return self.has_executed("restore-asking", "cluster|syncslots")
+
+    @property
+    def may_have_sent_keys(self) -> bool:
+        """Whether it has given up keys since it started, in a move or a merge."""
+        return self.has_executed("migrate", "cluster|syncslots", "cluster|migrateslots", "del")
 
     @property
     def has_unsaved_writes(self) -> bool:
@@ -100,6 +122,16 @@ def outdated_disk_warning(disk: Persistence, reason: str, tls: Tls | None = None
     if not disk.has_aof and disk.config.get("save") == "":
         step = f"before {view.name} restarts, delete its dump.rdb if it has one"
         return problem.with_hint(server_steps=step)
-    client = redis_cli_line(view.ip, peer_port(view, tls=tls is not None), None, tls)
-    hint = "before it restarts, run this, with an administrator's login (--user NAME --askpass) if needed:"
-    return problem.with_hint(hint, commands=(f"{client} {REWRITE_AOF if disk.has_aof else 'BGSAVE'}",))
+    return with_admin_commands(problem, "before it restarts", [disk], tls)
+
+
+def with_admin_commands(
+    problem: Problem, when: str, disks: Iterable[Persistence], tls: Tls | None
+) -> Problem:
+    """Return the problem with the lines by which an administrator writes these nodes' files."""
+    lines = []
+    for disk in disks:
+        client = redis_cli_line(disk.view.ip, peer_port(disk.view, tls=tls is not None), None, tls)
+        lines.append(f"{client} {REWRITE_AOF if disk.has_aof else 'BGSAVE'}")
+    hint = f"{when}, run this, with an administrator's login (--user NAME --askpass) if needed:"
+    return problem.with_hint(hint, commands=tuple(lines))

@@ -21,6 +21,27 @@ def is_saving(persistence: Mapping[str, str]) -> bool:
     return any(persistence.get(running) == "1" for running in _CHILD_PROCESS_FIELDS)
 
 
+def is_writing_aof(persistence: Mapping[str, str]) -> bool:
+    """Return whether a node's AOF may be incomplete, because a rewrite is running or has yet to start.
+
+    INFO does not tell the rewrite after a full sync from later ones. But if that one fails, it is scheduled
+    again, whereas a later one that fails leaves a complete AOF (backgroundRewriteDoneHandler).
+    """
+    return "1" in map(persistence.get, ("aof_rewrite_in_progress", "aof_rewrite_scheduled"))
+
+
+def describe_save(name: str, persistence: Mapping[str, str]) -> str:
+    """Return what a run is waiting for while a node saves or rewrites its AOF, and how far that has got."""
+    if persistence.get("rdb_bgsave_in_progress") == "1":
+        goal, seconds = "saved its keys", persistence.get("rdb_current_bgsave_time_sec", "")
+    else:
+        goal, seconds = "written its AOF", persistence.get("aof_current_rewrite_time_sec", "")
+    done = to_int(persistence.get("current_save_keys_processed", ""))
+    total = to_int(persistence.get("current_save_keys_total", ""))
+    progress = f": {done:,} of {total:,} keys after {to_int(seconds)} s" if total else ""
+    return f"waiting until {name} has {goal}{progress}"
+
+
 def save_progress(node: View, persistence: Mapping[str, str]) -> list[int]:
     """Return numbers that rise while a node's save or AOF rewrite is healthy, and stop if it is stuck.
 

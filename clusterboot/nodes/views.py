@@ -368,6 +368,15 @@ class Views(dict[str, View]):
         """Return the lines about a node, by the name of the lister."""
         return {name: line for name, view in self.items() if (line := view.line_for(node_id)) is not None}
 
+    def primary_of(self, view: View) -> View:
+        """Return the view of a replica's primary, or `view` itself if it has no primary among these nodes."""
+        return self.get(self.name_by_id.get(view.me.primary_id or "", ""), view)
+
+    def shard_of(self, view: View) -> set[str]:
+        """Return the names of a node's primary and of that primary's replicas."""
+        primary = self.primary_of(view)
+        return {primary.name, *(name for name, other in self.items() if other.me.primary_id == primary.id)}
+
     def with_views(self, newer: Mapping[str, View]) -> Views:
         """Return these views, with the `newer` ones replacing them or added."""
         return Views({**self, **newer})

@@ -5,8 +5,10 @@
     copy     all keys, as `restore` does. Changed keys wait, so that no old value overwrites a newer one
     follow   the changes, until one round of copying fits in the pause
     compare  all keys by value, while following
+    save     the target's primaries, so that clients do not switch to nodes with nothing on disk
     cutover  pause writes, fence the source, copy the last changes, and check both sides
     switch   the clients with the user's command
+    save     all nodes of the target, because users delete the source afterward. Writes do not wait for this
 
 Nothing is stored. Until the fence, the source is only read. After the cutover, only `undo` lifts the fence.
 """
@@ -26,9 +28,10 @@ from clusterboot.events import FollowProgress
 from clusterboot.goal.standalone import command_calls
 from clusterboot.nodes.views import Views
 from clusterboot.observe.setups import successor_warnings
-from clusterboot.operations.restore import Checked, Restore, RestoreRequest
+from clusterboot.operations.restore import Checked, Restore, RestoreRequest, save_target
 from clusterboot.plan.backlog import Backlog
 from clusterboot.plan.cutover import distance_refusal
+from clusterboot.plan.keepers import serving_nodes
 from clusterboot.plan.writes import CommandTable
 from clusterboot.restoring.comparison import Comparison, Side, look_at_side
 from clusterboot.restoring.cutover import Cutover
@@ -138,12 +141,22 @@ class _Migration:
             await request.switch()
         finally:
             await cutover.resume_writes()
+        await self._save_last_writes(cutover.target_views)
         with suppress(NodeFailed):  # the command may have stopped the source
             nodes = await members.read_source_nodes(request.source, source.views, commands)
             clients = (
                 client for node in nodes for client in node.clients if migration.is_application(client)
             )
             self._result = self._result._replace(clients=tuple(client.get("addr", "") for client in clients))
+
+    async def _save_last_writes(self, views: Views) -> None:
+        session = self._session
+        self._result = self._result._replace(saving=True)
+        session.deadline.note_progress()  # the user's command has no time limit
+        async with session.running():
+            shards = views.only(serving_nodes(views))
+            await save_target(session, shards, "the cutover is done, so clients can use the target now")
+        self._result = self._result._replace(saving=False)
 
     async def _look(self) -> tuple[Side, Side]:
         """Return both sides, with the views of all their members."""
@@ -236,6 +249,8 @@ class _Migration:
             raise NodeFailed(
                 migration.differing_problem(f"{keys} after the copy, such as {quoted_key(key)}: {kind}.")
             )
+        async with following.in_background():
+            await save_target(session, Views({view.name: view for view in target.owners}))
         session.begin_phase("follow", "catching up", "catching up with the source")
         await following.catch_up(request.max_pause)
         following.warn_of_cross_slot_commands()

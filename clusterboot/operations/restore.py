@@ -6,9 +6,10 @@
     refuse   anything that would stop the restore halfway, before making any change
     copy     the functions to all primaries, and each key to its slot's owner with DUMP and RESTORE
     confirm  that the primaries have gained as many keys as were written, and that the replicas have them too
+    save     the nodes that have received keys, because users delete the source afterward
 
-The target receives only ordinary client commands, and a live source is only read. So a killed run leaves
-nothing behind but keys, which the next run can skip.
+The target receives only ordinary client commands and BGSAVE, and a live source is only read. So a killed
+run leaves nothing behind but keys, which the next run can skip.
 """
 
 from __future__ import annotations
@@ -22,6 +23,7 @@ from clusterboot.base.wording import count_of
 from clusterboot.control.grace import on_early_exit
 from clusterboot.errors import ClusterbootError, Refused, raise_problems
 from clusterboot.local.binary import Binary
+from clusterboot.moves.on_disk import Saver, failed_save_refusals
 from clusterboot.nodes.views import Views
 from clusterboot.restoring import formats, target_checks
 from clusterboot.restoring.encodings import read_encodings
@@ -31,6 +33,7 @@ from clusterboot.restoring.key_writer import KeyWriter
 from clusterboot.restoring.libraries import plan_libraries
 from clusterboot.restoring.losses import confirm_keys, with_evictions
 from clusterboot.results.transfers import OnExisting, RestoreResult
+from clusterboot.safety.unsaved_keys import stopped_early_warning
 from clusterboot.transfer.batches import Origin
 from clusterboot.transfer.counts import count_flushes
 from clusterboot.transfer.live_session import LiveSession
@@ -92,6 +95,27 @@ async def restore(session: Session, request: RestoreRequest) -> RestoreResult:
     return run.result
 
 
+async def save_target(session: Session, views: Views, detail: str = "") -> None:
+    """Return once these nodes have their keys on disk. `views` must have each replica's primary.
+
+    `detail` is shown in place of the number of nodes. Raises NodeFailed.
+    """
+    saver = Saver(session.fleet, session.report, session.warn)
+    disks = await saver.read_disks(views.values())
+    if not disks:
+        return
+    session.begin_phase("save", detail or count_of(len(disks), "node"), "saving the keys to disk")
+    try:
+        await saver.save(disks, views)
+    except BaseException:
+        attempted = saver.done | saver.failed
+        if unsaved := [
+            disk.view.name for disk in disks if disk.needs_bgsave and disk.view.name not in attempted
+        ]:
+            session.warn([stopped_early_warning(unsaved)])
+        raise
+
+
 class Restore:
     """One restore. `migrate` runs its two steps, `check` and `copy`, with work of its own in between."""
 
@@ -124,7 +148,7 @@ class Restore:
                 self._request.before_write()
                 writer = await self.copy(checked)
                 session.warn(empty_slot_warnings(checked.sources))
-            await confirm_keys(session, writer, flushes)
+            await save_target(session, await confirm_keys(session, writer, flushes))
 
     async def check(self, stack: AsyncExitStack) -> Checked:
         """Raise anything that would stop the copy halfway. Closing `stack` stops the local servers."""
@@ -155,6 +179,8 @@ class Restore:
         session.begin_phase("copy", f"into {targets}", "loading the functions")
         for name, commands in functions.items():
             await ask_or_raise(session.fleet, name, *commands)
+            if commands:
+                writer.receivers.add(name)
         for source in reversed(sources):  # the file that was checked last is still loaded
             session.activity = f"restoring {source.name}"
             await writer.copy(source)
@@ -167,6 +193,7 @@ class Restore:
         only_source = live if len(request.live_sources) == 1 and not request.files else ()
         await refuse_moving_slots(session.fleet, views)
         restores = [(view.name, ("RESTORE",)) for view in slot_owners(views)]
+        writable = [view for view in target_checks.receivers(views) if view.writable or view.me.is_replica]
         files = {file.format: file for file in reversed(request.files)}.values()  # the first of each format
         problems = (
             *[await formats.file_format_refusal(session.fleet, file, views) for file in files],
@@ -176,6 +203,7 @@ class Restore:
                 else target_checks.existing_keys_refusals(views, only_source, session.selection)
             ),
             *target_checks.unwritable_problems(views),
+            *await failed_save_refusals(session.fleet, writable),
             *await missing_permissions(session.fleet, restores),
         )
         raise_problems(problems)

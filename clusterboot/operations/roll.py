@@ -2,8 +2,10 @@
 
     look       the cluster must be Ready, and no other run may be active
     save       keys that a node holds in slots that it does not serve, because a restart would delete them
-    step       fail over, or restart a node with the user's command; a former primary first redirects clients
-    wait       until the server is a new process and has loaded its data, and the cluster is Ready again
+    step       fail over once the replica has its keys on disk, or restart a node with the user's command;
+               a former primary first redirects clients
+    wait       until the server is a new process and has loaded its data, the cluster is Ready again, and the
+               node's AOF is complete
     compare    the node's users and settings with those from before its restart
 
 After each step, `roll` polls the nodes again, and stops if anything seems wrong. `plan/restart_order` chooses
@@ -12,7 +14,7 @@ the next step. `roll` calls `up` to wait for Ready, and to move the slots off a 
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 
@@ -24,11 +26,12 @@ from clusterboot.control.act import Actor
 from clusterboot.control.boost import Helper
 from clusterboot.control.grace import on_early_exit
 from clusterboot.control.lock import Lock, cluster_lock, find_other_run
-from clusterboot.control.write_disks import persist, read_persistence, wait_for_saves
+from clusterboot.control.write_disks import persist, read_persistence, wait_for_aof
 from clusterboot.diagnosis.verdict import Verdict
-from clusterboot.errors import Exit, Kind, NodeFailed, Problem, Refused, raise_problems
+from clusterboot.errors import Exit, Kind, NodeFailed, Refused, raise_problems
 from clusterboot.events import Event, MoveProgress, Note, Phase, Reporter, Warned, Warnings
 from clusterboot.keys.unserved_keys import count_unserved_keys, unserved_warnings
+from clusterboot.moves.on_disk import Saver
 from clusterboot.nodes.data_files import REWRITE_AOF
 from clusterboot.nodes.replication_history import started_without_aof
 from clusterboot.nodes.views import View, Views, to_int
@@ -232,6 +235,9 @@ async def _fail_over(
     request: RollRequest, step: Failover, views: Views, log: RestartLog, usage: Usage
 ) -> Usage:
     """Fail over, and return `usage` with an entry for the former primary."""
+    saver = Saver(request.fleet, request.report, log.warnings.add)
+    if disks := await saver.read_disks([views[step.node]]):
+        await saver.save(disks, views)
     if step.peer not in usage:  # it has become a primary since the run began
         usage = {**usage, **await read_usage(request.fleet, [step.peer])}
     await check_users(request.fleet, request.topology, views, [step], log.warnings.add, acted=True)
@@ -248,6 +254,9 @@ async def _drain(
 
     `usage` has the nodes that clients may still take for primaries.
     """
+    # The others have the keys during the restart. The node itself would refuse to shut down while it writes
+    # the AOF after a full sync.
+    await _wait_for_aofs(request, views.only(views.shard_of(views[step.node])))
     if step.emptied:
         # Read this again, because slots that the node has imported since count as usage.
         usage = await read_usage(request.fleet, [step.node])
@@ -292,21 +301,22 @@ async def _run_restart(
     await log.after(setup, restarted)
     await wait_for_resync(request.fleet, views[step.node], views, request.helper)
     up_result = await _up(request, request.topology)
-    if others := restarted_since(views, await _current_views(request)).keys() - {step.node}:
+    latest = await _current_views(request)
+    if others := restarted_since(views, latest).keys() - {step.node}:
         message = f"{join_few(sorted(others))} {inflect('was', others)} restarted along with {step.node}."
         hint = "make the command restart only one server by including {port} in it"
         raise NodeFailed.of("restarted-too", message, node=step.node, hint=hint)
-    if started_without_aof(restarted):
-        log.warnings.add(await _finish_first_aof(request.fleet, restarted))
+    await _wait_for_aofs(request, latest.only([step.node]))
+    if started_without_aof(restarted) and not restarted.me.is_replica:
+        # No full sync rewrites its new AOF. Once it owns slots, it would seem to have lost its keys.
+        disk = await read_persistence(request.fleet, restarted)
+        log.warnings.add(await persist(request.fleet, disk, [REWRITE_AOF]))
     return up_result
 
 
-async def _finish_first_aof(fleet: Asker, view: View) -> Iterable[Problem]:
-    """Get a new AOF rewritten before its node owns slots, or the node would seem to have lost its keys."""
-    if view.me.is_replica:
-        await wait_for_saves(fleet, view)  # its full sync has started the rewrite
-        return ()
-    return await persist(fleet, await read_persistence(fleet, view), [REWRITE_AOF])
+async def _wait_for_aofs(request: RollRequest, views: Views) -> None:
+    for view in views.values():
+        await wait_for_aof(request.fleet, view, request.report)
 
 
 async def _refuse_other_run(request: RollRequest) -> None:

@@ -6,13 +6,22 @@ If a stage stops early because a node was lost, the next look finds whatever is 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 from itertools import chain
 
 from clusterboot.base.slots import union
 from clusterboot.base.wording import count_of
-from clusterboot.errors import ClusterbootError, Kind, NodeFailed, Problem, Refused, error_from
+from clusterboot.control.write_disks import wait_for_aof
+from clusterboot.errors import (
+    ClusterbootError,
+    Kind,
+    NodeFailed,
+    Problem,
+    Refused,
+    error_from,
+    raise_problems,
+)
 from clusterboot.events import Event, Note, Phase, StepDone, Warned
 from clusterboot.forming.first_goal import first_goal
 from clusterboot.forming.run import (
@@ -26,6 +35,7 @@ from clusterboot.forming.run import (
     poll_goal,
 )
 from clusterboot.goal.examine import Goal
+from clusterboot.goal.forecast import apply_steps
 from clusterboot.goal.stages import balances_by_contents
 from clusterboot.keys.functions import copy_functions
 from clusterboot.keys.unserved_keys import count_unserved_keys
@@ -34,6 +44,7 @@ from clusterboot.moves.half_moved_slots import settle_slots
 from clusterboot.moves.measure import measure_moves
 from clusterboot.moves.merge import merge_warnings
 from clusterboot.moves.move import Mover
+from clusterboot.moves.on_disk import failed_save_refusals
 from clusterboot.moves.running_jobs import foreign_job_refusals, running_jobs
 from clusterboot.moves.slot_owners import wait_for_agreement
 from clusterboot.nodes.memory import without_keys
@@ -57,6 +68,7 @@ from clusterboot.rebalance.balance import measure_slots
 from clusterboot.rebalance.detach import detach, was_interrupted
 from clusterboot.rebalance.epoch_bump import resolve_disputes
 from clusterboot.rebalance.new_owners import check_new_owners
+from clusterboot.rebalance.pending_saves import PendingSaves
 from clusterboot.rebalance.permissions import needed_permissions
 from clusterboot.rebalance.remaining_work import describe_stage, slot_count, unfinished_problem
 from clusterboot.rebalance.retire import retire
@@ -87,9 +99,13 @@ class Rebalance(NoRebalance):
         super().__init__(run)
         self._takeover_stage = TakeoverStage(run) if run.request.take_over else None
         self._begun = False
-        self._mover = Mover(run.fleet, self._report, run.request.save_value, run.request.record_added)
+        request = run.request
+        self._mover = Mover(
+            run.fleet, self._report, request.save_value, request.record_added, self._before_move
+        )
         self._failed_stages = 0
-        self._disk_update = DiskUpdate(run)
+        self._saves = PendingSaves(run)
+        self._disk_update = DiskUpdate(run, self._saves)
         self._retired_servers = RetiredServers(run)
         # Both have each node's count of keys that clients cannot reach. `_unserved` is set if the keys were
         # counted at the first look. `_unserved_task` is set while they are counted in the background.
@@ -104,6 +120,9 @@ class Rebalance(NoRebalance):
             return
         self.moved = self._mover.moved
         self._run.report(event)
+
+    def _before_move(self, source: View, target: View) -> None:
+        self._saves.note_move(source, target)
 
     def suggest(self, warnings: Iterable[Problem]) -> None:
         """Report nothing, because the user has already asked for --rebalance."""
@@ -147,11 +166,13 @@ class Rebalance(NoRebalance):
             return self._take_over
         if self._begun and any(was_interrupted(step, goal.views) for step in _detach_steps(*goal.stages[:1])):
             return self._run_stage
-        if self._begun or not self.has_work(goal):
-            return None
-        loaded = open_slots.lone_nodes_with_keys(goal.views)
-        self._mover.merge.nodes |= loaded
-        return None if loaded or needs_sync_first(goal) else self.begin
+        if not self._begun and self.has_work(goal):
+            loaded = open_slots.lone_nodes_with_keys(goal.views)
+            self._mover.merge.nodes |= loaded
+            if not (loaded or needs_sync_first(goal)):
+                return self.begin
+        # Forming turns drained primaries into replicas, and their syncs overwrite their files.
+        return self._saves.work_before(goal.plan.steps, goal.views)
 
     async def count_unserved(self, goal: Goal) -> Mapping[str, int]:
         """Count the keys that clients cannot reach, by node.
@@ -195,6 +216,8 @@ class Rebalance(NoRebalance):
                 # This run balances by slot count, even if clients start writing.
                 self.contents = SlotUsage(run.topology.balance, {})
         if moves := _move_steps(chain(*goal.stages)):
+            receiving = _receiving_nodes(moves, goal, run.topology.leaving)
+            raise_problems(await failed_save_refusals(run.fleet, receiving))
             emptied = {step.node: without_keys(goal.views[step.node]) for step in _detach_steps(*goal.stages)}
             views = goal.views.with_views(emptied)
             self.planned_moves = await measure_moves(run.fleet, moves, views, self.contents)
@@ -275,9 +298,19 @@ class Rebalance(NoRebalance):
         first = goal.stages[0] if goal.stages else ()
         if stuck and all(isinstance(step, MoveSlots) and stuck.keys() >= {*step.slots} for step in first):
             raise error_from(dict.fromkeys(stuck.values()))
-        if self._disk_update.due and not _move_steps(chain(*goal.stages)):
-            return self._disk_update
-        return self._run_stage if goal.stages else self._retired_servers.next_work()
+        self._saves.check_targets(goal.views)
+        if not _move_steps(chain(*goal.stages)):
+            if work := self._saves.work_after_moves(goal.views):
+                return work
+            if self._disk_update.due:
+                return self._disk_update
+        if goal.stages:
+            return self._saves.work_before(first, goal.views) or self._run_stage
+        return self._retired_servers.next_work()
+
+    async def warn_of_unsaved(self) -> None:
+        """Warn about moved keys that are not on disk when the run stops early."""
+        await self._saves.warn_of_unsaved()
 
     def stops(self) -> StopReport:
         """Return the state of the retired nodes' servers."""
@@ -338,7 +371,9 @@ class Rebalance(NoRebalance):
             self.new_ids |= {step.node for step in _detach_steps(stage) if step.changes_id}
             await detach(run.fleet, run.actor, _detach_steps(stage), views, run.warn)
         elif isinstance(first, Replicate):
-            steps = [step for step in stage if isinstance(step, Replicate)]
+            steps = _replicate_steps(stage)
+            for step in steps:
+                self._saves.note_received(step.node)
             progress, boosted = run.deadline.note_progress, run.request.boost and run.topology.boost
             await move_replicas(run.fleet, run.actor, run.boost, steps, views, progress, skip_delay=boosted)
         elif isinstance(first, MoveSlots):
@@ -360,6 +395,7 @@ class Rebalance(NoRebalance):
             run.deadline.note_progress(self._mover.moved.slots, key="measure")
             moves = await measure_moves(run.fleet, steps, views, self.contents)
         for source, target in dict.fromkeys((step.node, step.peer) for step in steps):
+            await wait_for_aof(run.fleet, views[target], run.report)  # the source's AOF drops each moved key
             await copy_functions(run.fleet, views[source], views[target])
         # A primary that loses its last slot would start replicating the node that got that slot, and so would
         # its replicas. To prevent that, turn off replica migration on these nodes during the move.
@@ -386,12 +422,24 @@ def _identities(views: Views) -> dict[str, object]:
     return {name: (view.run_id, view.me.primary_id, view.id) for name, view in views.items()}
 
 
+def _receiving_nodes(moves: Iterable[MoveSlots], goal: Goal, leaving: Container[str]) -> list[View]:
+    """Return the targets of `moves`, and the replicas that they have in the end."""
+    targets = {step.peer for step in moves}
+    places = apply_steps(goal.target.places, chain(*goal.stages))
+    names = (name for name, place in places.items() if (place.primary or name) in targets)
+    return [goal.views[name] for name in names if name not in leaving]
+
+
 def _takeover_steps(goal: Goal) -> list[TakeOver]:
     return [step for step in goal.plan.steps if isinstance(step, TakeOver)]
 
 
 def _move_steps(steps: Iterable[Step]) -> list[MoveSlots]:
     return [step for step in steps if isinstance(step, MoveSlots)]
+
+
+def _replicate_steps(*stages: Iterable[Step]) -> list[Replicate]:
+    return [step for step in chain(*stages) if isinstance(step, Replicate)]
 
 
 def _detach_steps(*stages: Iterable[Step]) -> list[Detach]:

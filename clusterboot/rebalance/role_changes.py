@@ -19,7 +19,9 @@ from clusterboot.base.wording import duration
 from clusterboot.control.act import Actor
 from clusterboot.control.boost import Boost, Helper
 from clusterboot.control.grace import revert_on_failure
+from clusterboot.control.write_disks import wait_for_aof
 from clusterboot.errors import NodeFailed, Problem, not_ready
+from clusterboot.events import Event, Note
 from clusterboot.goal.examine import Goal
 from clusterboot.moves.slot_owners import read_replication, role_changed_error
 from clusterboot.nodes.borrowed import DEFAULTS, SYNC_DELAY
@@ -62,9 +64,10 @@ async def fail_over(
 ) -> None:
     """Make a replica take over from its primary, and return once all nodes in `views` agree.
 
-    The replica must be in sync, and FORCE and TAKEOVER are never used. While it is too early for the
-    failover, `report_waiting` is called every second with the reason. Raises NodeFailed if the replica is not
-    in sync, rejects the command, or has not taken over after two attempts.
+    The replica must be in sync, and FORCE and TAKEOVER are never used. The caller has saved it
+    (`moves/on_disk`). While it is too early for the failover, `report_waiting` is called with the reason.
+    Raises NodeFailed if the replica is not in sync, rejects the command, or has not taken over after two
+    attempts.
     """
     seconds, reason = await _failover_delay(fleet, step, views[step.node])
     end = now() + seconds
@@ -72,7 +75,7 @@ async def fail_over(
         report_waiting(f"waiting {duration(seconds)} {reason}")
         await asyncio.sleep(1.0)
     for _ in range(_FAILOVER_ATTEMPTS):
-        await _wait_or_fail(lambda: _lag_reason(fleet, step), step, _LAG_SECONDS)
+        await _wait_until_fit(fleet, step, views[step.node], report_waiting)
         if await actor.send([step], views):
             raise NodeFailed(actor.rejections[step])
         if step.node in actor.unreachable:
@@ -87,6 +90,20 @@ async def fail_over(
     hint = f"{_retry_hint(views[step.node], 'shard')}. If it fails again, check both nodes' logs and "
     hint += "bus ports"
     raise NodeFailed.of("failover-dropped", message, node=step.node, hint=hint)
+
+
+async def _wait_until_fit(
+    fleet: Asker, step: Failover, replica: View, report_waiting: Callable[[str], None]
+) -> None:
+    """Wait until a replica has nearly all writes, and a complete AOF. It may have synced since it saved."""
+
+    def report(event: Event) -> None:
+        if isinstance(event, Note):
+            report_waiting(event.text)
+
+    await _wait_or_fail(lambda: _lag_reason(fleet, step), step, _LAG_SECONDS)
+    if await wait_for_aof(fleet, replica, report):
+        await _wait_or_fail(lambda: _lag_reason(fleet, step), step, _LAG_SECONDS)
 
 
 def _retry_hint(replica: View, scope: str) -> str:

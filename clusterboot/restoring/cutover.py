@@ -63,6 +63,11 @@ class Cutover:
         return nodes
 
     @property
+    def target_views(self) -> Views:
+        """The target's members at the last check."""
+        return self._targets
+
+    @property
     def target_keys(self) -> int:
         """How many keys the target had at the last check."""
         return sum(view.key_count for view in slot_owners(self._targets))

@@ -40,8 +40,11 @@ _GAP_HINT = (
 )
 
 
-async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, int]) -> None:
-    """Raise NodeFailed if the cluster has lost keys, and warn if it may have. `flushes` is from the start."""
+async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, int]) -> Views:
+    """Raise NodeFailed if the cluster has lost keys, and warn if it may have. `flushes` is from the start.
+
+    Returns the nodes that have restored keys: primaries, and the replicas that have caught up.
+    """
     session.activity = "counting the keys"
     before, after = writer.views, await look_at_shards(session)
     gained = {view.name: view.me.slots - _shard_slots(view, before) for view in slot_owners(after)}
@@ -61,7 +64,9 @@ async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, i
     elif moved and await _left_keys_behind(session, writer, after, moved):
         message = f"restored keys are missing in {moved.phrase}, whose owner changed during the restore."
         session.warn([warning("keys-missing", message, hint=f"run '{STATUS}' for the next step")])
-    await confirm_replicas(session, before, after)
+    behind = await confirm_replicas(session, before, after)
+    shards = {name for holder in holders for name in after.shard_of(after[holder])}
+    return after.only(shards.difference(behind))
 
 
 def _shard_slots(view: View, before: Views) -> Slots:
@@ -100,8 +105,8 @@ async def _left_keys_behind(session: Session, writer: KeyWriter, views: Views, m
     return missing > checked / 2
 
 
-async def confirm_replicas(session: Session, before: Views, after: Views) -> None:
-    """Wait for the replicas, and warn about those that lack keys."""
+async def confirm_replicas(session: Session, before: Views, after: Views) -> list[str]:
+    """Wait for the replicas, and warn about those that lack keys. Returns those that are still behind."""
     session.activity = "waiting for the replicas"
 
     async def catches_up(owner: View, replica: View) -> bool:
@@ -124,6 +129,7 @@ async def confirm_replicas(session: Session, before: Views, after: Views) -> Non
         message = f"{with_verb(behind, 'has')} not caught up yet. A failover now would lose restored keys."
         hint = f"keep the source until '{STATUS}' reports Ready"
         session.warn([warning("replica-behind", message, behind[0], hint=hint)])
+    return behind
 
 
 async def with_evictions(fleet: Asker, before: Views, problems: Iterable[Problem]) -> tuple[Problem, ...]:

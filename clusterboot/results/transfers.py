@@ -83,7 +83,8 @@ class MigrateResult(NamedTuple):
 
     `pause_seconds` is how long writes had to wait until the target was complete, and None before that.
     `fenced` is whether the source may be refusing writes. `clients` has the host of each connection that the
-    source still had at the end. `unfenced` names the nodes whose fence --undo has lifted.
+    source still had at the end. `unfenced` names the nodes whose fence --undo has lifted. `saving` means
+    that the clients may have switched, but the target does not have all keys on disk yet.
     """
 
     copy: RestoreResult = RestoreResult()
@@ -94,3 +95,4 @@ class MigrateResult(NamedTuple):
     clients: tuple[str, ...] = ()
     unfenced: tuple[str, ...] = ()
     keys: int = 0  # on the target, at the cutover
+    saving: bool = False

@@ -37,7 +37,8 @@ _REPLAY_RULES = ("+@list", "+@set", "+@hash", "+@sortedset", "+@stream", "+@bitm
 # Commands with the same properties share a row.
 _TABLE = {
     "CONNECT": _PUBLIC,  # stands for opening a connection
-    "PING, INFO, ROLE, DBSIZE, SELECT, FLUSHALL, SAVE, BGREWRITEAOF, CLIENT GETNAME, CLIENT KILL": _PUBLIC,
+    "PING, INFO, ROLE, DBSIZE, SELECT, FLUSHALL, CLIENT GETNAME, CLIENT KILL": _PUBLIC,
+    "SAVE, BGSAVE, BGREWRITEAOF": _PUBLIC,
     "ASKING, READONLY, MULTI, CLUSTER MYID, CLUSTER GETSLOTMIGRATIONS": Spec("all", ""),
     "EXEC": Spec("command", ""),
     "CLUSTER INFO, CLUSTER NODES, CLUSTER LINKS, CLUSTER SLOTS, CLUSTER COUNTKEYSINSLOT, WAIT": _PUBLIC,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from types import SimpleNamespace
-from unittest.mock import AsyncMock, Mock
+from unittest.mock import AsyncMock, MagicMock, Mock
 
 import pytest
 
@@ -114,8 +114,9 @@ def test_the_cluster_must_still_be_ready_after_the_wait_for_clients(monkeypatch:
     monkeypatch.setattr(roll, "wait_until_unused", AsyncMock(return_value=True))
     monkeypatch.setattr(roll, "_up", AsyncMock(side_effect=NodeFailed.of("connection-lost", "It fails.")))
     monkeypatch.setattr(roll, "_current_views", AsyncMock())
+    monkeypatch.setattr(roll, "_wait_for_aofs", AsyncMock())
     with pytest.raises(NodeFailed):
-        virtual_clock.run(roll._drain(Mock(), Restart("a"), {}, {"a": {}}))
+        virtual_clock.run(roll._drain(Mock(), Restart("a"), MagicMock(), {"a": {}}))
 
 
 def test_a_node_counts_as_restarted_as_soon_as_it_is_back(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -69,7 +69,7 @@ class KeyServer(Server):
     databases: defaultdict[int, dict[str, Value]] = field(default_factory=lambda: defaultdict(dict))
     database_count: int = 1
     libraries: dict[str, str] = field(default_factory=dict)
-    config: dict[str, str] = field(default_factory=lambda: {"cluster-node-timeout": "15000"})
+    config: dict[str, str] = field(default_factory=lambda: {"cluster-node-timeout": "15000", "save": ""})
     errors: dict[str, str] = field(default_factory=dict)  # the error reply, by the command's first words
     replies: dict[str, Callable[..., Reply]] = field(default_factory=dict)  # further commands, by name
     expansion: int = 1  # bytes of memory per byte of a dump
