@@ -5,22 +5,24 @@ The caller sets the time limit.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 
 from clusterboot.base.wording import count_of
-from clusterboot.errors import error_from
+from clusterboot.errors import error_from, raise_problems
 from clusterboot.events import Phase
 from clusterboot.forming.follow import follow_plan
 from clusterboot.forming.new_primaries import NewPrimaries
 from clusterboot.forming.new_replicas import pin_new_replicas
 from clusterboot.forming.replica_listing import ReplicaListing
-from clusterboot.forming.run import Run, poll_goal
+from clusterboot.forming.run import RETRY_SECONDS, Run, poll_goal
 from clusterboot.forming.standstill import Standstill
 from clusterboot.goal.examine import Goal, mid_run_problems
 from clusterboot.nodes.borrowed import handshake_seconds, no_boost_reason
 from clusterboot.observe.clone_search import find_clones
 from clusterboot.observe.look import restarted_since
 from clusterboot.plan.steps import Meet, MoveSlots, Plan, Replicate
+from clusterboot.safety.ownerless_slots import ownerless_slots_problem
 
 
 async def form(run: Run, goal: Goal) -> Goal:
@@ -40,6 +42,7 @@ async def form(run: Run, goal: Goal) -> Goal:
     again, stuck = False, True
     standstill = Standstill(run, wait)
     while True:
+        goal = await _check_owners(run, goal)
         views = goal.views
         if skip_reason is not None:
             await pin_new_replicas(run, goal)
@@ -73,6 +76,16 @@ async def form(run: Run, goal: Goal) -> Goal:
         assert run.verdict is not None, "accept_goal has judged"
         relaxed = await boost.relax_timeouts() if stuck and not run.verdict.mesh else None
         wait = wait if relaxed is None else handshake_seconds(relaxed)
+
+
+async def _check_owners(run: Run, goal: Goal) -> Goal:
+    """Return the goal to follow. Raises NodeFailed if it would assign slots that have lost their owner."""
+    if ownerless_slots_problem(goal.plan.steps, run.served):
+        # Nodes are not read at the same moment, so a slot may only have been on its way to another owner.
+        await asyncio.sleep(RETRY_SECONDS)
+        goal = await poll_goal(run)
+        raise_problems([ownerless_slots_problem(goal.plan.steps, run.served)])
+    return goal
 
 
 def boost_skip_reason(run: Run, goal: Goal) -> str | None:

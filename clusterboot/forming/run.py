@@ -9,6 +9,7 @@ from contextlib import AsyncExitStack, suppress
 
 from clusterboot import events
 from clusterboot.base.addresses import Endpoint
+from clusterboot.base.slots import NO_SLOTS
 from clusterboot.control.act import Actor
 from clusterboot.control.boost import Boost
 from clusterboot.control.lock import cluster_lock, find_other_run
@@ -155,6 +156,7 @@ class Run:
         self.verdict: Verdict | None = None
         self.goal: Goal | None = None
         self.initial_plan = Plan((), 1)  # the steps that were missing at the start
+        self.served = NO_SLOTS  # the slots that had an owner in any look
         self.given_up: tuple[Problem, ...] = ()  # warnings about redundancy that the run gives up
         self.rebalance = NoRebalance(self)
         self.lock = request.lock  # set once this run or its caller has locked the cluster
@@ -276,6 +278,7 @@ def accept_goal(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
         goal = goal._replace(plan=Plan((*goal.plan.steps, *meets), 1))
     if first or goal.plan.steps:
         run.report(events.Planned(goal.target, goal.full_plan if first else goal.plan))
+    run.served |= views.served_slots
     run.record_look(views, {}, goal.judge.verdict(views))
     run.set_goal(goal)
     return goal

@@ -1,7 +1,8 @@
 """Plans the stages that `--rebalance` goes through to make a cluster match its topology. Pure.
 
-    failovers → spare replicas become primaries → replicas change primaries → slots move
-    → drained primaries and their replicas follow other primaries → retiring members are removed
+    failovers → spare replicas become primaries → replicas change primaries → on Valkey 9, dead primaries are
+    forgotten → slots move → drained primaries and their replicas follow other primaries → retiring members
+    are removed
 
 Each stage is planned from a new look, once all nodes agree on the previous stage, so no state has to be kept.
 
@@ -12,13 +13,13 @@ before the stages: live nodes stay as they are, and new nodes go straight to the
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, Slots, union
 from clusterboot.goal.primaries import additional_primaries, spare_replicas, surplus_primaries
 from clusterboot.nodes.versions import RdbFormats, rdb_readable
-from clusterboot.nodes.views import Views
+from clusterboot.nodes.views import View, Views
 from clusterboot.plan.contents import SlotUsage, moves_by_contents
 from clusterboot.plan.placement import (
     Place,
@@ -241,8 +242,11 @@ def plan_stages(
     if contents is not None or not balances_by_contents(topology, views):
         moving = _move_steps(owned, wanted, contents) if owned else ()
         later += _demotions(current, final) if owned else ()
+        dead = [leaver for leaver in leavers if moving and _could_disturb_jobs(leaver, views)]
+        others = [leaver for leaver in leavers if leaver not in dead]
+        steps += (tuple(_forget_steps(views.values(), dead)),)
         steps += tuple(_move_stages(moving, owned, final.drained))
-        steps += (tuple(later), _retire_steps(topology, leavers, views))
+        steps += (tuple(later), _retire_steps(topology, others, views))
     return tuple(stage for stage in steps if stage)
 
 
@@ -328,12 +332,29 @@ def slots_owned_and_wanted(
 def _retire_steps(topology: Topology, leavers: Sequence[Leaver], views: Views) -> tuple[Step, ...]:
     """Return steps that FORGET retiring members everywhere, then immediately RESET them, replicas first."""
     staying = [views[node.name] for node in topology.without_leaving.nodes]
-    forgets = [
-        Forget(view.name, leaver.name, leaver.id)
-        for leaver in leavers
-        for view in staying
-        if view.line_for(leaver.id) is not None
-    ]
     replicas_first = sorted(leavers, key=lambda leaver: not leaver.replica)
     resets = [Reset(leaver.name, leaver.id) for leaver in replicas_first if leaver.node is not None]
-    return (*forgets, *resets)
+    return (*_forget_steps(staying, leavers), *resets)
+
+
+def _forget_steps(members: Collection[View], leavers: Iterable[Leaver]) -> list[Forget]:
+    return [
+        Forget(view.name, leaver.name, leaver.id)
+        for leaver in leavers
+        for view in members
+        if view.line_for(leaver.id) is not None
+    ]
+
+
+def _could_disturb_jobs(leaver: Leaver, views: Views) -> bool:
+    """Return whether a member is a dead primary that has been replaced, in a cluster with Valkey's jobs.
+
+    If it restarted while a job hands over one of its former slots, the slot's keys would be lost (see
+    `moves/atomic`). Members ignore a node that they have forgotten. But as long as any of them lists it with
+    slots or replicas, forgetting it would prevent the election, or leave those slots without an owner.
+    """
+    lines = views.lines_about(leaver.id).values()
+    is_dead_primary = leaver.node is None and any(not line.is_replica for line in lines)
+    is_needed = any(line.slots for line in lines) or any(line.primary_id == leaver.id for line in views.lines)
+    has_jobs = any(view.kind == "valkey" and view.version.major >= 9 for view in views.values())
+    return is_dead_primary and has_jobs and not is_needed

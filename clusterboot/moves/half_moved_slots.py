@@ -15,9 +15,10 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain
 
 from clusterboot.base.deadline import note_progress, progress_counter
-from clusterboot.base.slots import ALL_SLOTS, Slots
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots
 from clusterboot.base.wording import duration
 from clusterboot.errors import Problem, Refused, error_from, raise_problems
 from clusterboot.events import StepDone
@@ -46,6 +47,7 @@ from clusterboot.plan.open_slots import (
     was_slot_opened,
 )
 from clusterboot.results import PlannedMove
+from clusterboot.safety.ownerless_slots import ownerless_slots_problem
 from clusterboot.wire.ask import POLL_SECONDS, Asker, now
 from clusterboot.wire.replies import as_strings
 
@@ -61,11 +63,13 @@ async def settle_slots(
     views: Views,
     mover: Mover,
     unserved_keys: Mapping[str, int] | None = None,
+    served: Slots = NO_SLOTS,
 ) -> bool:
     """Finish all open slots, and rescue keys that clients cannot reach. Returns whether there was any work.
 
     If there was, the caller has to look at the nodes again. `views` belong to the members in `names`.
-    `unserved_keys` has each node's count of unreachable keys (from `count_unserved_keys`), if known.
+    `unserved_keys` has each node's count of unreachable keys (from `count_unserved_keys`), if known. `served`
+    has the slots that had an owner earlier in the run, which are never assigned to a node without their keys.
 
     First waits for migration jobs, then watches for three seconds to see whether slots are still moving.
     Raises Refused if they are, or if it is unclear which of a slot's keys are the valid ones. Raises
@@ -79,15 +83,20 @@ async def settle_slots(
     views = await _watch_for_moves(fleet, names)
     unserved_keys = await count_unserved_keys(fleet, views.values())
     if needs_settling(views) or unserved_keys:
-        await finish_slots(fleet, views, mover, unserved_keys)
+        await finish_slots(fleet, views, mover, unserved_keys, served)
     return True
 
 
-async def finish_slots(fleet: Asker, views: Views, mover: Mover, unserved_keys: Mapping[str, int]) -> None:
+async def finish_slots(
+    fleet: Asker, views: Views, mover: Mover, unserved_keys: Mapping[str, int], served: Slots = NO_SLOTS
+) -> None:
     """Do the work of `settle_slots`, once it is certain that no other tool is moving slots."""
     mover.merge.nodes |= await nodes_to_merge(fleet, views, unserved_keys)
-    todo = plan_settlement(views, await _count_unsettled_keys(fleet, views, unserved_keys), mover.merge.nodes)
+    keys = await _count_unsettled_keys(fleet, views, unserved_keys)
+    todo = plan_settlement(views, keys, mover.merge.nodes)
     raise_problems(todo.problems)
+    with_keys = Slots.from_numbers(chain(*keys.values()))
+    raise_problems([ownerless_slots_problem(todo.add_slots, served - with_keys)])
     for give in todo.add_slots:
         await _assign_slots(fleet, views, views[give.node], give.slots)
         mover.report(StepDone(give))

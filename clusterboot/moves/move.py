@@ -37,7 +37,7 @@ from clusterboot.nodes.views import View, Views, group_pairs
 from clusterboot.plan.copy_pace import CopyPace, first_window
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.results import MoveReport, PlannedMove, RecordAddedKeys, SaveValue
-from clusterboot.wire.ask import Asker, finish_tasks, now
+from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, finish_tasks, now, poll_while
 
 # Seconds that a window in progress gets to finish when the run is stopping, before it is canceled.
 _GRACE_SECONDS = 5.0
@@ -100,6 +100,7 @@ class Mover:
         problems of all sources.
         """
         self._stopping = False
+        self._unconfirmed.clear()  # the caller has looked at the nodes since
         self._members = Successors(self._fleet, views, self.report)
         self._start = now() - self.seconds
         self._all_slots = len(self._moved) + sum(len(move.step.slots) for move in moves)
@@ -131,6 +132,26 @@ class Mover:
                 if not await self._members.wait_if_dead(view for view in primaries if view.id != target.id):
                     raise
                 self.failed_over = True
+
+    @asynccontextmanager
+    async def idle_primary(self, first: View, others: Sequence[View]) -> AsyncIterator[View]:
+        """Wait until neither `first` nor one of the `others` is sending slots, and yield that other primary.
+
+        Within the block, both shards may get a new epoch (see `Schedule`). The source of a failed window
+        stays busy, because its target may have claimed the slots.
+        """
+
+        def is_idle(view: View) -> bool:
+            busy = {source for source, _ in self._unconfirmed}
+            return view.name not in busy and not self._schedule.is_exporting(view.name)
+
+        async def is_busy() -> bool:
+            return not (is_idle(first) and any(map(is_idle, others)))
+
+        await poll_while(is_busy, pause=FAST_POLL_SECONDS)
+        other = next(filter(is_idle, others))
+        async with self._schedule.keep_from_exporting(first.name, other.name):
+            yield other
 
     def count_arrived(self, views: Views) -> None:
         """Count the slots that arrived even though their window failed. `views` must be fresh."""

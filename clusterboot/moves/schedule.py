@@ -51,6 +51,21 @@ class Schedule:
                 self._changed.notify_all()
             await asyncio.sleep(0)  # let waiting windows go first
 
+    def is_exporting(self, name: str) -> bool:
+        """Return whether a node is the source of a window right now."""
+        return self._exports[name] > 0
+
+    @asynccontextmanager
+    async def keep_from_exporting(self, *names: str) -> AsyncIterator[None]:
+        """Let none of these nodes start an export within the block."""
+        self._imports.update(names)
+        try:
+            yield
+        finally:
+            self._imports.subtract(names)
+            async with self._changed:
+                self._changed.notify_all()
+
     @asynccontextmanager
     async def reserve_target(self, target: str) -> AsyncIterator[None]:
         """Within `reserve`, wait until `target` has no other imports, and allow none within the block."""

@@ -53,6 +53,7 @@ class Successors:
         self._report = report
         self.views = dict(views)
         self._primaries = [view.name for view in views.values() if not view.me.is_replica]
+        self._member_ids = {view.id for view in views.values()}
         self._successors: dict[str, str] = {}
         # Each shard's nodes at the start, under the ID of every primary that the shard has had since.
         self._shards = group_pairs((view.me.primary_id or view.id, view) for view in views.values())
@@ -142,8 +143,10 @@ class Successors:
             replicated.cancel()
 
     async def awaits_former_primary(self, primary: View) -> bool:
-        """Return whether a node has replaced a primary that has not come back as a replica yet."""
-        listed = {peer.id for peer in primary.peers if not (peer.myself or peer.is_replica)}
+        """Return whether a node may have replaced a primary that has not come back as a replica yet."""
+        listed = {peer.id for peer in primary.peers if not (peer.myself or peer.is_replica or peer.handshake)}
+        if listed - self._member_ids:  # a dead primary under `retire` that could not be forgotten first
+            return True
         former = [view for view in self._shards[primary.id] if view.id in listed]
         latest = await slot_owners.read_peers(self._fleet, primary, primary, *former) if former else []
         return any(not (peer.myself or peer.is_replica) for peer in latest)

@@ -24,6 +24,13 @@ def was_promoted(view: View) -> bool:
     return view.info.get("role") == "master" and second_id and has_replicated(view)
 
 
+def was_demoted(before: View, after: View) -> bool:
+    """Return whether a primary has been a replica in between. Each promotion sets master_replid2."""
+    previous_id = after.info.get("master_replid2", "")
+    is_new = previous_id.strip("0") != "" and previous_id != before.info.get("master_replid2")
+    return is_new and not before.me.is_replica
+
+
 def took_over(view: View) -> bool:
     """Whether a primary got its slots in a failover, and has not restarted since.
 

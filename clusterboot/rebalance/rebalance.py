@@ -67,6 +67,7 @@ from clusterboot.rebalance.after_moves import DiskUpdate
 from clusterboot.rebalance.balance import measure_slots
 from clusterboot.rebalance.detach import detach, was_interrupted
 from clusterboot.rebalance.epoch_bump import resolve_disputes
+from clusterboot.rebalance.frozen_targets import FrozenTargets
 from clusterboot.rebalance.new_owners import check_new_owners
 from clusterboot.rebalance.pending_saves import PendingSaves
 from clusterboot.rebalance.permissions import needed_permissions
@@ -106,6 +107,7 @@ class Rebalance(NoRebalance):
         self._failed_stages = 0
         self._saves = PendingSaves(run)
         self._disk_update = DiskUpdate(run, self._saves)
+        self._frozen_targets = FrozenTargets(run, self._mover)
         self._retired_servers = RetiredServers(run)
         # Both have each node's count of keys that clients cannot reach. `_unserved` is set if the keys were
         # counted at the first look. `_unserved_task` is set while they are counted in the background.
@@ -123,6 +125,7 @@ class Rebalance(NoRebalance):
 
     def _before_move(self, source: View, target: View) -> None:
         self._saves.note_move(source, target)
+        self._frozen_targets.watch(target)
 
     def suggest(self, warnings: Iterable[Problem]) -> None:
         """Report nothing, because the user has already asked for --rebalance."""
@@ -160,6 +163,7 @@ class Rebalance(NoRebalance):
         Nodes that have keys but are not members yet join before `begin`, so that `begin` can examine their
         keys. If a killed run was detaching a replica, that step is finished before any node joins.
         """
+        self._frozen_targets.check(goal.views)
         self._disk_update.note_keys(goal.views)
         self._retired_servers.check_command()
         if _takeover_steps(goal):
@@ -274,6 +278,7 @@ class Rebalance(NoRebalance):
     async def _settle(self, goal: Goal, unserved_keys: Mapping[str, int] | None = None) -> Goal:
         """Finish open slots. `unserved_keys` has the counts of keys that clients cannot reach, if known."""
         run = self._run
+        self._frozen_targets.check(goal.views)
         if slots := open_slots.half_moved_slots(goal.views):
             opened = count_of(len(slots), "open slot")
             run.report(Note(f"found {opened}: checking whether another tool is moving slots"))
@@ -282,7 +287,7 @@ class Rebalance(NoRebalance):
         if unserved_keys:
             run.report(Note("clients cannot reach some keys: checking whether another tool is moving slots"))
         self._mover.joined = frozenset()
-        if await settle_slots(run.fleet, run.names, goal.views, self._mover, unserved_keys):
+        if await settle_slots(run.fleet, run.names, goal.views, self._mover, unserved_keys, run.served):
             await resolve_disputes(run.fleet, run.actor, run.names)
             self.planned_moves, self.repaired, self._disk_update.due = (), True, True
             return await poll_goal(run)
@@ -349,6 +354,7 @@ class Rebalance(NoRebalance):
         except NodeFailed as failed:
             views = await look_again(run)
             self._mover.count_arrived(views)
+            self._frozen_targets.check(views)
             self._failed_stages += 1
             # SETSLOT is rejected if another tool is moving, or has moved, the same slots.
             setslots = _SETSLOT_KINDS & {problem.kind for problem in failed.problems}
@@ -379,7 +385,7 @@ class Rebalance(NoRebalance):
         elif isinstance(first, MoveSlots):
             await self._move(_move_steps(stage), views)
         else:
-            names = await retire(run, self._retired_servers)
+            names = await retire(run, self._retired_servers, stage)
             self.retired += tuple(name for name in names if name not in self.retired)
 
     def _report_waiting(self, reason: str) -> None:

@@ -27,7 +27,7 @@ from clusterboot.nodes.saves import is_saving
 from clusterboot.nodes.views import View, Views
 from clusterboot.observe.look import Look, look_at
 from clusterboot.observe.redirects import wait_until_unused
-from clusterboot.plan.steps import Forget, Reset
+from clusterboot.plan.steps import Forget, Reset, Step
 from clusterboot.rebalance.stop_servers import RetiredServers
 from clusterboot.safety.leaving import Leaver
 from clusterboot.safety.rescue import merged_cluster_problems
@@ -50,8 +50,8 @@ _KILL_CLIENTS: Command = ("CLIENT", "KILL", "TYPE", "normal")
 _MYID: Command = ("CLUSTER", "MYID")
 
 
-async def retire(run: Run, servers: RetiredServers) -> tuple[str, ...]:
-    """Make all members forget the retiring nodes, reset and stop these nodes, and return their names.
+async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tuple[str, ...]:
+    """Make all members forget the retiring nodes of `steps`, reset and stop them, and return their names.
 
     A retiring node whose ID has changed was reset by an earlier run, so only its old ID is forgotten.
 
@@ -59,8 +59,8 @@ async def retire(run: Run, servers: RetiredServers) -> tuple[str, ...]:
     are not retiring, or is in another cluster. Raises NodeFailed if a node does not answer, rejects a
     command, or keeps rejoining.
     """
-    fleet, actor, staying = run.fleet, run.actor, run.members.listed.names
-    leavers = sorted(run.members.leaving.leavers, key=lambda leaver: leaver.node is None)
+    fleet, actor = run.fleet, run.actor
+    leavers, staying = _split_members(run, steps)
     look = await _look_and_check(fleet, staying, leavers)
     names = {leaver.id: leaver.name for leaver in leavers}
     running = _running_leavers(leavers)
@@ -106,6 +106,15 @@ async def retire(run: Run, servers: RetiredServers) -> tuple[str, ...]:
             await asyncio.sleep(FAST_POLL_SECONDS if new_ids else POLL_SECONDS)
         look = await look_at(fleet, (*staying, *ids))
     return tuple(leaver.name for leaver in leavers)
+
+
+def _split_members(run: Run, steps: Iterable[Step]) -> tuple[list[Leaver], list[str]]:
+    """Return the members that `steps` remove, and the names of the others, which may retire later."""
+    ids = {step.id for step in steps if isinstance(step, Forget | Reset)}
+    leavers = [leaver for leaver in run.members.leaving.leavers if leaver.id in ids]
+    leavers.sort(key=lambda leaver: leaver.node is None)
+    names = {leaver.name for leaver in leavers}
+    return leavers, [name for name in run.names if name not in names]
 
 
 async def _look_and_check(fleet: Asker, staying: Sequence[str], leavers: Sequence[Leaver]) -> Look:

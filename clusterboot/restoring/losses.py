@@ -13,10 +13,10 @@ from clusterboot.base.command_lines import STATUS
 from clusterboot.base.slots import Slots, union
 from clusterboot.base.wording import with_verb
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, warning
+from clusterboot.nodes.replication_history import was_demoted
 from clusterboot.nodes.views import View, Views
 from clusterboot.restoring.key_writer import KeyWriter
 from clusterboot.restoring.memory_guard import full_problem
-from clusterboot.safety.migration import was_demoted
 from clusterboot.transfer.counts import (
     DRIFT_COUNTERS,
     EXPIRY_COUNTERS,

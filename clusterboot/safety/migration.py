@@ -9,6 +9,7 @@ from typing import NamedTuple
 
 from clusterboot.base.wording import count_of, join_few, with_verb
 from clusterboot.errors import Kind, Problem, node_problem, refusal, warning
+from clusterboot.nodes.replication_history import was_demoted
 from clusterboot.nodes.views import Version, View, Views, to_int
 from clusterboot.plan.writes import SWEEPING
 from clusterboot.safety.fence import FENCE_SETTING
@@ -211,13 +212,6 @@ def _role_change(before: View | None, after: View) -> str:
         return "failed over"
     is_moving = after.me.has_open_slots or after.in_atomic_move
     return "gained or lost slots" if is_moving or before.me.slots != after.me.slots else ""
-
-
-def was_demoted(before: View, after: View) -> bool:
-    """Return whether a primary has been a replica in between. Each promotion sets master_replid2."""
-    previous_id = after.info.get("master_replid2", "")
-    is_new = previous_id.strip("0") != "" and previous_id != before.info.get("master_replid2")
-    return is_new and not before.me.is_replica
 
 
 def _lasting_keys(views: Iterable[View]) -> tuple[int, int]:
