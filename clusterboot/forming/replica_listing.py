@@ -12,14 +12,16 @@ import asyncio
 from collections.abc import Iterable
 from contextlib import suppress
 
+from clusterboot.errors import NodeFailed
 from clusterboot.forming.run import Run
 from clusterboot.goal.examine import Goal
+from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.replication_history import was_promoted
 from clusterboot.nodes.timeouts import high_timeout
 from clusterboot.nodes.views import View, to_int
 from clusterboot.observe.watch import Watch
 from clusterboot.plan.steps import Replicate
-from clusterboot.wire.ask import ask_all, poll_while
+from clusterboot.wire.ask import INFO_REPLICATION, ask_all, ask_each, poll_while
 from clusterboot.wire.replies import Command, Rejected, Reply
 
 # No primary has this many replicas, so the command blocks, with a timeout of 1 ms.
@@ -83,8 +85,29 @@ class ReplicaListing:
                 await self._advance(views.values())
                 if replicas and seconds and not self._done:
                     await poll_while(is_pending, pause=_POLL_SECONDS)
+                    early = (views[name] for name in self._planned if (name, False) in self._sent)
+                    await asyncio.gather(*map(self._wait_for_stream, early))
         self._done = True
         return not failed
+
+    async def _wait_for_stream(self, primary: View) -> None:
+        """Wait until replicas whose offset came with their snapshot also get the writes after it.
+
+        After a diskless sync, the stream can start a second late. A crash in that second would lose every
+        write since the run ended.
+        """
+        fleet, views = self._run.fleet, self._run.views
+        replicas = [name for name, view in views.items() if view.me.primary_id == primary.id]
+        with suppress(NodeFailed):  # the cluster was Ready a moment ago
+            _, info = await fleet.ask(primary.name, _WAIT, INFO_REPLICATION)
+            written = to_int(parse_fields(info).get("master_repl_offset", ""))
+
+            async def is_behind() -> bool:
+                replies = await ask_each(fleet, replicas, INFO_REPLICATION)
+                offsets = (parse_fields(reply).get("slave_repl_offset", "") for reply in replies.values())
+                return any(to_int(offset) < written for offset in offsets)
+
+            await poll_while(is_behind, pause=_POLL_SECONDS)
 
     def _max_seconds(self, *, boosted: bool) -> float:
         count = len(self._run.views)

@@ -152,7 +152,7 @@ class _Migration:
     async def _save_last_writes(self, views: Views) -> None:
         session = self._session
         self._result = self._result._replace(saving=True)
-        session.deadline.note_progress()  # the user's command has no time limit
+        session.deadline.note_progress()  # the user's command had no time limit
         async with session.running():
             shards = views.only(serving_nodes(views))
             await save_target(session, shards, "the cutover is done, so clients can use the target now")

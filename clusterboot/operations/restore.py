@@ -100,6 +100,7 @@ async def save_target(session: Session, views: Views, detail: str = "") -> None:
 
     `detail` is shown in place of the number of nodes. Raises NodeFailed.
     """
+    session.deadline.note_progress()  # a wait for replicas may have used up the time
     saver = Saver(session.fleet, session.report, session.warn)
     disks = await saver.read_disks(views.values())
     if not disks:

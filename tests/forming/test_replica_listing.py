@@ -10,7 +10,7 @@ from clusterboot.errors import NodeFailed
 from clusterboot.forming.replica_listing import ReplicaListing
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, Views
-from clusterboot.plan.steps import Plan
+from clusterboot.plan.steps import Plan, Replicate
 from clusterboot.wire.ask import now
 from clusterboot.wire.replies import Rejected
 from tests.models import virtual_clock
@@ -65,3 +65,32 @@ async def wait(*, slots=UNLISTED, acks=1, info=(), local=False, boosted=True, re
 )
 def test_the_wait_is_bounded_and_optional(facts: dict, expected: tuple) -> None:
     assert virtual_clock.run(wait(**facts)) == expected
+
+
+@pytest.mark.parametrize(("late", "waited"), [(0, 0), (0.9, 0.9), (60, 1.5)])
+async def test_a_listed_replica_must_also_get_the_stream(late: float, waited: float) -> None:
+    """Its offset came with the snapshot. Servers cannot be made to start the stream late."""
+    start = now()
+
+    async def ask(name, *commands):
+        received = 74 if now() - start >= late else 37
+        replies = {
+            "WAIT": 0,
+            "CLUSTER": LISTED,
+            "INFO": f"master_repl_offset:74\nslave_repl_offset:{received}",
+        }
+        return [replies[command[0]] for command in commands]
+
+    primary = parse_nodes(f"{A} :1@2 myself,master - 0 0 1 connected 0-16383")
+    replica = parse_nodes(f"{B} :2@3 myself,slave {A} 0 0 1 connected")
+    run = SimpleNamespace(
+        views=Views(
+            {"a": View("a", "", primary, INFO | {"connected_slaves": "0"}), "b": View("b", "", replica)}
+        ),
+        fleet=SimpleNamespace(ask=ask),
+        request=SimpleNamespace(local=False),
+        deadline=SimpleNamespace(remaining=lambda: 60),
+        mesh_only=False,
+    )
+    assert await ReplicaListing(run, SimpleNamespace(plan=Plan((Replicate("b", "a"),), 1))).wait(boosted=True)
+    assert now() - start == pytest.approx(waited, abs=0.03)
