@@ -1,6 +1,6 @@
 """Plans the stages that `--rebalance` goes through to make a cluster match its topology. Pure.
 
-    failovers → spare replicas become primaries → replicas change primaries → on Valkey 9, dead primaries are
+    failovers → spare replicas become primaries → replicas change primaries → on Valkey, dead primaries are
     forgotten → slots move → drained primaries and their replicas follow other primaries → retiring members
     are removed
 
@@ -242,7 +242,7 @@ def plan_stages(
     if contents is not None or not balances_by_contents(topology, views):
         moving = _move_steps(owned, wanted, contents) if owned else ()
         later += _demotions(current, final) if owned else ()
-        dead = [leaver for leaver in leavers if moving and _could_disturb_jobs(leaver, views)]
+        dead = [leaver for leaver in leavers if moving and _must_go_before_moves(leaver, views)]
         others = [leaver for leaver in leavers if leaver not in dead]
         steps += (tuple(_forget_steps(views.values(), dead)),)
         steps += tuple(_move_stages(moving, owned, final.drained))
@@ -346,15 +346,15 @@ def _forget_steps(members: Collection[View], leavers: Iterable[Leaver]) -> list[
     ]
 
 
-def _could_disturb_jobs(leaver: Leaver, views: Views) -> bool:
-    """Return whether a member is a dead primary that has been replaced, in a cluster with Valkey's jobs.
+def _must_go_before_moves(leaver: Leaver, views: Views) -> bool:
+    """Return whether a member is a dead primary that has been replaced, in a cluster with Valkey nodes.
 
-    If it restarted while a job hands over one of its former slots, the slot's keys would be lost (see
-    `moves/atomic`). Members ignore a node that they have forgotten. But as long as any of them lists it with
-    slots or replicas, forgetting it would prevent the election, or leave those slots without an owner.
+    If it restarted during the moves, its claims could cost keys (`moves/atomic`, `claims_abandoned_imports`).
+    Members ignore a node that they have forgotten. But as long as any of them lists it with slots or
+    replicas, forgetting it would prevent the election, or leave those slots without an owner.
     """
     lines = views.lines_about(leaver.id).values()
     is_dead_primary = leaver.node is None and any(not line.is_replica for line in lines)
     is_needed = any(line.slots for line in lines) or any(line.primary_id == leaver.id for line in views.lines)
-    has_jobs = any(view.kind == "valkey" and view.version.major >= 9 for view in views.values())
-    return is_dead_primary and has_jobs and not is_needed
+    has_valkey = any(view.kind == "valkey" for view in views.values())
+    return is_dead_primary and has_valkey and not is_needed

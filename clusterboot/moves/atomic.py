@@ -191,7 +191,7 @@ class JobMover:
                 copying = CopyMover(self.fleet, self.conflicts, self.report_progress, pace)
                 await copying.move(source, target, batch, state)
 
-    async def has_stale_job(self, source: View, target: View) -> bool:
+    async def must_wait(self, source: View, old_target: View, target: View) -> bool:
         """Wait for a Valkey target to end its job with a dead source. Returns True if the job still runs.
 
         Until that job ends, the target deletes the keys it has received, and would delete the next job's too.

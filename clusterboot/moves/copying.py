@@ -30,7 +30,7 @@ from clusterboot.keys.node_keys import (
 )
 from clusterboot.moves.conflicting_values import ConflictingValues
 from clusterboot.moves.migrate import KeySender, WindowState, migrate_address
-from clusterboot.moves.slot_owners import Handover, send_setslot
+from clusterboot.moves.slot_owners import Handover, claims_abandoned_imports, send_setslot
 from clusterboot.moves.successors import Successors
 from clusterboot.moves.target_losses import STATS, TargetLosses
 from clusterboot.nodes.views import View
@@ -181,9 +181,9 @@ class CopyMover:
         async with self.report_progress(moved_keys):
             await WindowCopy(sender, slots).move()
 
-    async def has_stale_job(self, source: View, target: View) -> bool:
-        """Return False: unlike a job, copying leaves nothing running on the target if the source dies."""
-        return False
+    async def must_wait(self, source: View, old_target: View, target: View) -> bool:
+        """Return whether a window has to stay open after a failover, until the former target is back."""
+        return target.id != old_target.id and claims_abandoned_imports(old_target)
 
     async def confirm_move(self, members: Successors, source: View, target: View, slots: Slots) -> None:
         """Wait until all primaries know the new owner and its replicas have the keys, and update the pace."""

@@ -243,9 +243,9 @@ class Mover:
     async def _move_window(self, step: MoveSlots, slots: Slots, mover: CopyMover | JobMover) -> None:
         """Move one window, and wait until all primaries and the target's replicas have caught up.
 
-        If the source or target dies, the window is finished with the primary that replaces it. If the target
-        died, NodeFailed is raised afterward, because the new primary must get no more keys until it has a
-        replica.
+        If the source or target dies, the window is finished with the primary that replaces it, where that is
+        safe. If the target died, NodeFailed is raised afterward, because the new primary must get no more
+        keys until it has a replica.
         """
         state, target_lost, remaining, retries = WindowState(), None, slots, 0
         members = self._members
@@ -275,7 +275,7 @@ class Mover:
                 self.failed_over = True
                 if pair[1].name != target.name:
                     target_lost = failed
-                if await mover.has_stale_job(source, pair[1]):
+                if await mover.must_wait(source, target, pair[1]):
                     raise
                 source, target = pair
                 remaining -= target.me.slots

@@ -180,6 +180,16 @@ def replicates_setslot(node: View) -> bool:
     return node.kind == "valkey" and node.version.major >= 8
 
 
+def claims_abandoned_imports(node: View) -> bool:
+    """Return whether a primary claims a slot that it is importing as soon as the source has given it up.
+
+    It takes the highest epoch for that (clusterUpdateSlotsConfigWith). A former target that comes back may
+    hear from the source before it hears of its own failover, and then wins its whole shard back. So the slots
+    stay open until it is back. Clients can use them, because its replicas were told of the import.
+    """
+    return replicates_setslot(node)
+
+
 async def send_setslot(
     fleet: Asker,
     node: View,

@@ -46,8 +46,9 @@ from clusterboot.moves.merge import merge_warnings
 from clusterboot.moves.move import Mover
 from clusterboot.moves.on_disk import failed_save_refusals
 from clusterboot.moves.running_jobs import foreign_job_refusals, running_jobs
-from clusterboot.moves.slot_owners import wait_for_agreement
+from clusterboot.moves.slot_owners import claims_abandoned_imports, wait_for_agreement
 from clusterboot.nodes.memory import without_keys
+from clusterboot.nodes.replication_history import was_promoted
 from clusterboot.nodes.views import View, Views, group_pairs
 from clusterboot.plan import open_slots
 from clusterboot.plan.contents import SlotUsage
@@ -244,6 +245,9 @@ class Rebalance(NoRebalance):
         ids = away_node_ids(own, views, away, run.fleet.ip)
         one_cluster = len(connected_groups(views, connected=False)) == 1 and know_only_members(views, ids)
         is_open = any(view.me.has_open_slots for view in views.primaries)
+        successors = (view for view in views.primaries if view.me.importing and was_promoted(view))
+        if any(map(claims_abandoned_imports, successors)):
+            return  # the former target may be among the unreachable members
         if one_cluster and is_open and not preflight.node_refusals(present, views, ids.values()):
             with suppress(ClusterbootError):  # the run should report the unreachable members instead
                 await run.acquire_lock(views)

@@ -64,6 +64,8 @@ DIFFER = {
 # For servers that a test kills. With the default, `everysec`, a server delays writing to its file while the
 # last fsync is running. On a busy disk, a kill would lose writes that it has already confirmed.
 AOF = ("--appendonly", "yes", "--appendfsync", "no")
+# The default save points. In a test, they never lead to a save.
+RDB = ("--save", "3600 1", "--save", "300 100", "--save", "60 10000")
 
 # Commands that only read. Any other subcommand counts as a change, so a test that says 'nothing was changed'
 # also notices new ways to change a node.
@@ -409,6 +411,17 @@ class Servers:
         """Kill node `index` (SIGKILL) and wait until it is gone."""
         self.processes[index].kill()
         self.processes[index].wait()
+
+    def crash(self, index: int) -> None:
+        """Kill node `index` and any child that is saving, as a power cut does."""
+        with suppress(ProcessLookupError):
+            os.killpg(self.processes[index].pid, signal.SIGKILL)
+        self.processes[index].wait()
+
+    def children(self, index: int) -> list[int]:
+        """Return the processes that node `index` has forked. Only Linux lists them."""
+        files = Path(f"/proc/{self.processes[index].pid}/task").glob("*/children")
+        return [int(pid) for file in files for pid in file.read_text().split()]
 
     def restart(self, index: int) -> None:
         """Restart node `index` with the same directory and port, and wait until it answers."""

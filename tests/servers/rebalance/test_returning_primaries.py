@@ -1,0 +1,164 @@
+"""A primary that was dead or frozen comes back in the middle of a move."""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import threading
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from select import select
+from socketserver import BaseRequestHandler, ThreadingTCPServer
+
+import pytest
+
+from clusterboot.errors import NodeFailed
+from clusterboot.events import StepDone
+from tests.harness import shards
+from tests.harness.asking import failing_rebalance
+from tests.harness.cli import launch
+from tests.harness.servers import AOF, Servers, free_ports
+from tests.servers.conftest import Start
+from tests.servers.disks import QUICK
+from tests.servers.pool import Nodes, finish, read_until
+from tests.servers.trio import fill, layout
+
+pytestmark = pytest.mark.about("clusterboot copying")
+
+SOURCE, THIRD = 2, 3
+
+
+@contextmanager
+def freezing_relay(nodes: Nodes, index: int) -> Iterator[int]:
+    """Yield a port that leads to a node, and freezes it just before it reads a move's CLUSTER BUMPEPOCH."""
+    frozen = threading.Event()
+
+    class Relay(BaseRequestHandler):
+        def handle(self):
+            with suppress(OSError), socket.create_connection(("127.0.0.1", nodes.ports[index])) as server:
+                other = {server: self.request, self.request: server}
+                while data := (sender := select([*other], [], [])[0][0]).recv(2**16):
+                    if re.search(rb"\*2\r\n\S+\r\nCLUSTER\r\n\S+\r\nBUMPEPOCH", data) and not frozen.is_set():
+                        frozen.set()
+                        nodes.servers.stop(index)
+                        os.waitpid(nodes.servers.processes[index].pid, os.WUNTRACED)
+                    other[sender].sendall(data)
+
+    with ThreadingTCPServer(("127.0.0.1", free_ports(1)[0]), Relay) as relay:
+        relay.daemon_threads = True
+        threading.Thread(target=relay.serve_forever, args=(0.01,)).start()
+        try:
+            yield relay.server_address[1]
+        finally:
+            relay.shutdown()
+
+
+class FrozenTarget:
+    """Three shards. The target has a replica, and the lower ID, which wins if their epochs are equal."""
+
+    def __init__(self, start: Start, kind: str) -> None:
+        self.nodes = start(4, kind=kind, extra=(*QUICK, *AOF), node_timeout=2000)
+        self.target, self.replica = sorted((0, 1), key=self.nodes.id)
+
+    def topology(self, port: int, moved: str):
+        nodes, announced = self.nodes, {"host": "127.0.0.1", "port": self.nodes.ports[self.target]}
+        entries = [
+            {"name": "target", "port": port, "announce": announced, "slots": f"{moved}10923-16383"},
+            {"name": "replica", "port": nodes.ports[self.replica], "replica_of": "target"},
+            {"name": "source", "port": nodes.ports[SOURCE], "slots": f"{1 if moved else 0}-5460"},
+            {"name": "third", "port": nodes.ports[THIRD], "slots": "5461-10922"},
+        ]
+        return nodes.file(nodes=[{"host": "127.0.0.1", **entry} for entry in entries])
+
+    @contextmanager
+    def elected(self, *, denied: Sequence[int] = ()):
+        """Yield the run once the replica has taken over from the frozen target, and has accepted a write."""
+        nodes = self.nodes
+        with freezing_relay(nodes, self.target) as port:
+            nodes.ready_up(self.topology(port, ""))
+            nodes.ok(THIRD, "CLUSTER", "BUMPEPOCH")
+            fill(nodes, SOURCE, range(1), 20)
+            nodes.ok(self.target, "SET", "{a}old", "x")
+            nodes.wait_replicated(self.target)
+            for index in denied:
+                nodes.ok(index, "ACL", "SETUSER", "default", "-cluster|bumpepoch")
+            with launch("up", self.topology(port, "0,"), "--rebalance", "-o", "json") as process:
+                nodes.until(lambda: nodes.call(self.replica, "SET", "{a}new", "x") == "OK", "it is elected")
+                yield process
+
+    def epoch(self, index: int) -> int:
+        return int(re.search(r"my_epoch:(\d+)", self.nodes.ok(index, "CLUSTER", "INFO"))[1])
+
+
+@pytest.mark.parametrize(
+    ("server_kind", "comes_back"),
+    [("redis70", Servers.cont), ("valkey80", Servers.cont), ("valkey80", Servers.restart)],
+    indirect=["server_kind"],
+)
+def test_a_target_that_comes_back_does_not_take_its_shard_back(start, server_kind, comes_back) -> None:
+    scene = FrozenTarget(start, server_kind)
+    nodes = scene.nodes
+    with scene.elected() as process:
+        read_until(process, process.stderr, "not answering: target")
+        assert scene.epoch(scene.replica) > scene.epoch(THIRD) > scene.epoch(SOURCE)
+        # Valkey would claim a slot that its source has given up, with the highest epoch.
+        assert bool(shards.open_slots([nodes.addresses[SOURCE]])) == (server_kind == "valkey80")
+        comes_back(nodes.servers, scene.target)
+        outcome = finish(process, 120)
+    assert outcome.exit == 0, outcome
+    nodes.until(lambda: [nodes.ok(index, "DBSIZE") for index in (0, 1)] == [22, 22], "both have all keys")
+
+
+def test_the_run_fails_if_the_target_has_taken_its_shard_back(start: Start, server_kind: str) -> None:
+    scene = FrozenTarget(start, server_kind)
+    with scene.elected(denied=(SOURCE, THIRD)) as process:
+        read_until(process, process.stderr, "epoch-not-raised")
+        scene.nodes.servers.cont(scene.target)
+        outcome = finish(process, 120)
+    assert scene.nodes.ok(scene.target, "GET", "{a}new") is None
+    assert (outcome.exit, outcome.named()) == (5, [("writes-lost", "target", "replica")]), outcome
+
+
+@pytest.mark.parametrize("server_kind", ["valkey91"], indirect=True)
+def test_a_dead_primary_is_forgotten_before_a_job_moves_its_former_slots(start, server_kind) -> None:
+    nodes = start(4, kind=server_kind, extra=(*QUICK, *AOF), node_timeout=1500)
+    nodes.ready_up(layout(nodes, "0-5460", "5461-10922", "10923-16383", 0))
+    fill(nodes, 0, range(1), 50)
+    nodes.wait_replicated(0)
+    dead = nodes.id(0)
+    nodes.servers.kill(0)
+
+    def is_replaced(index: int) -> bool:
+        return bool(re.search(rf"(?m)^{dead}.*,fail[ ,].*connected$", nodes.ok(index, "CLUSTER", "NODES")))
+
+    nodes.until(lambda: all(map(is_replaced, (1, 2, 3))), "its replica has taken over")
+    entries = nodes.entries(slots=[None, "0,5461-10922", "10923-16383", "1-5460"])[1:]
+    nodes.ok(1, "DEBUG", "SLOTMIGRATION", "PREVENT-FAILOVER", 1)
+    with launch("up", nodes.file(nodes=entries, retire=[dead]), "--rebalance") as process:
+        nodes.until(
+            lambda: "failover-granted" in str(nodes.ok(3, "CLUSTER", "GETSLOTMIGRATIONS")), "handover"
+        )
+        nodes.servers.restart(0)
+        nodes.until(lambda: nodes.ok(0, "ROLE")[0] == "slave", "it has talked to the members")
+        nodes.ok(1, "DEBUG", "SLOTMIGRATION", "PREVENT-FAILOVER", 0)
+        outcome = finish(process)
+    assert outcome.exit == 0, outcome
+    assert nodes.ok(1, "DBSIZE") == 50
+
+
+@pytest.mark.about("moving")
+def test_a_slot_that_loses_its_owner_during_a_run_is_not_assigned(start: Start, server_kind: str) -> None:
+    nodes = start(2, kind=server_kind)
+    nodes.ready_up(layout(nodes, "0-8000", "8001-16383"))
+
+    def drop_slot(event, task) -> None:
+        if isinstance(event, StepDone):
+            for index in range(2):
+                nodes.ok(index, "CLUSTER", "DELSLOTS", 5)
+
+    file = layout(nodes, "0-7999", "8000-16383")
+    error = failing_rebalance(file, NodeFailed, drop_slot)
+    assert [problem.code for problem in error.problems] == ["slots-ownerless"]
+    assert 5 not in shards.owners(nodes.addresses[0])
+    nodes.ready_up(file, "--rebalance")
