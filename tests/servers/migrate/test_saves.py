@@ -1,0 +1,78 @@
+"""After 'Restored' or 'Migrated', the source may be deleted: the target has the keys on disk."""
+
+from __future__ import annotations
+
+from tests.harness.cli import launch, run
+from tests.harness.servers import RDB
+from tests.servers.backups import cluster as cluster
+from tests.servers.disks import bgsaves, break_disk, is_saving, keys_after_crash, repair_disk, slow_down
+from tests.servers.migrate.moves import Move, answer, server
+from tests.servers.pool import finish, problems, read_until
+
+KEYS = 40
+
+
+def source_with_keys(cluster):
+    source = server(cluster)
+    source.ok(0, "DEBUG", "POPULATE", KEYS)
+    return source
+
+
+def test_restored_keys_are_on_the_disks_of_primary_and_replica(cluster):
+    source, target = source_with_keys(cluster), cluster(2, *RDB).form(replicas=1)
+    run("restore", source.path, target.path, "--dry-run")
+    assert bgsaves(target) == [0, 0]
+    assert run("restore", source.path, target.path, "-o", "json").codes("warnings") == []
+    assert keys_after_crash(target) == [KEYS, KEYS]
+
+
+def test_a_restore_whose_save_fails_is_refused_until_its_hint_is_followed(cluster):
+    source = source_with_keys(cluster)
+    target = cluster(1, *RDB, "--stop-writes-on-bgsave-error", "no").form()
+    break_disk(target, 0)
+    [error] = problems(run("restore", source.path, target.path, "-o", "json", exit=5))
+    assert error["code"] == "save-failed"
+    resume = ("restore", source.path, target.path, "--existing", "keep", "-o", "json")
+    assert run(*resume, exit=3).codes() == ["save-failed"]
+    repair_disk(target, 0)
+    target.obey(target.path, {**error, "commands": error["commands"][:1]})
+    target.until(lambda: target.info(0, "persistence")["rdb_last_bgsave_status"] == "ok", "it has saved")
+    run(*resume)
+    assert bgsaves(target) == [3], "a resumed run saves although it has written nothing"
+
+
+def test_a_migration_saves_before_the_cutover_and_again_after_the_switch(cluster):
+    move = Move(source_with_keys(cluster), cluster(2, *RDB).form(replicas=1))
+    target = move.target
+    with move.ready() as process:
+        assert bgsaves(target) == [1, 0]
+        move.source.ok(0, "SET", "last", "write")
+        slow_down(target, 0, 50_000)
+        answer(process)
+        target.until(lambda: is_saving(target, 0), "it saves again")
+        assert move.switched.exists(), "the switch does not wait for the save"
+        assert target.ok(0, "SET", "last", "client's write") == "OK"
+        outcome = finish(process)
+    assert outcome.exit == 0, outcome
+    assert keys_after_crash(target) == [KEYS + 1, KEYS + 1]
+
+
+def test_without_a_command_the_user_is_told_to_switch_before_the_last_save(cluster):
+    source, target = source_with_keys(cluster), cluster(1, *RDB).form()
+    slow_down(target, 0, 30_000)
+    with launch("migrate", source.path, target.path, "--yes") as process:
+        read_until(process, process.stderr, "clients can use the target now")
+        target.until(lambda: is_saving(target, 0), "it saves")
+        assert finish(process).exit == 0
+
+
+def test_a_save_that_fails_after_the_switch_does_not_send_the_user_back(cluster):
+    move = Move(source_with_keys(cluster), cluster(1, *RDB).form())
+    with move.ready() as process:
+        break_disk(move.target, 0)
+        answer(process)
+        outcome = finish(process)
+    [error] = problems(outcome)
+    assert (outcome.exit, error["code"], outcome.json()["fenced"]) == (5, "save-failed", True)
+    assert "keep the source" in error["hint"]
+    assert "--undo" not in error["hint"]
