@@ -5,8 +5,9 @@ from __future__ import annotations
 import random
 import threading
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from itertools import chain
 from typing import NamedTuple
 
 from redis.crc import key_slot
@@ -14,7 +15,7 @@ from redis.crc import key_slot
 from tests.harness.resp import Connection, Error, pairs
 from tests.harness.shards import shards
 
-_KEYS = 1500
+_KEYS, _COLD_KEYS = 1500, 300
 # Milliseconds by which an expiry time may be late. MIGRATE sends the remaining time, not the time of expiry.
 _DRIFT = 2000
 _PATIENCE = 120.0
@@ -32,14 +33,19 @@ def _now() -> int:
 
 
 class ExactClient:
-    """Each write is idempotent and is repeated until it is acknowledged, so `keys` is never in doubt."""
+    """Each write is idempotent and is repeated until it is acknowledged, so `keys` is never in doubt.
+
+    `written` has the time of each key's last write since `write_cold_keys`.
+    """
 
     def __init__(self, members: Callable[[], Sequence[str]], seed: int) -> None:
         self.keys: dict[str, Entry] = {}
+        self.written: dict[str, float] = {}
         self.libraries: dict[str, str] = {}
         self.writes = self.deletions = 0
         self.paused = threading.Lock()
         self._members, self._random = members, random.Random(seed)
+        self._ever_written: set[str] = set()
         self._owners: dict[int, str] = {}
         self._connections: dict[str, Connection] = {}
         self._failure: list[BaseException] = []
@@ -68,13 +74,34 @@ class ExactClient:
 
     def change_key(self, ended: threading.Event) -> None:
         """Write or delete one key. Odd keys are hashes, and one in ten shares its slot with others."""
-        number, dice = self._random.randrange(_KEYS), self._random.random()
-        key, value = f"{{{number // 100}}}{number}" if number % 10 < 1 else f"key:{number}", str(self.writes)
+        number = self._random.randrange(_KEYS)
+        self._change(ended, f"{{{number // 100}}}{number}" if number % 10 < 1 else f"key:{number}")
+
+    def write_cold_keys(self) -> None:
+        """Write or delete keys that nothing else changes. The client must be paused."""
+        for number in range(_COLD_KEYS):
+            self._change(threading.Event(), f"cold:{number}")
+        self.written.clear()
+
+    def repair(self, keys: Iterable[str] | None = None) -> None:
+        """Make these keys, or all, equal to the model again after a loss. The client must be paused."""
+        never = threading.Event()
+        for key in [*(self._ever_written if keys is None else keys)]:
+            self._send(never, "DEL", key)
+            value, expires = self.keys.get(key, Entry({}))
+            if isinstance(value, str):
+                self._send(never, "SET", key, value, *(("PXAT", expires) if expires else ()))
+            elif value:
+                self._send(never, "HSET", key, *chain(*value.items()))
+            self.written[key] = time.monotonic()
+
+    def _change(self, ended: threading.Event, key: str) -> None:
+        dice, value = self._random.random(), str(self.writes)
         if dice < 0.3:
             self._send(ended, "DEL", key)
             self.keys.pop(key, None)
             self.deletions += 1
-        elif number % 2:
+        elif int(key[-1]) % 2:
             field = self._random.choice("abc")
             self._send(ended, "HSET", key, field, value)
             self.keys[key] = Entry({**self.keys.get(key, Entry({})).value, field: value})
@@ -83,6 +110,8 @@ class ExactClient:
             self._send(ended, "SET", key, value, *(("PXAT", expires) if expires else ()))
             self.keys[key] = Entry(value, expires)
         self.writes += 1
+        self.written[key] = time.monotonic()
+        self._ever_written.add(key)
 
     def _send(self, ended: threading.Event, *command: object) -> None:
         slot, end = key_slot(str(command[1]).encode()), time.monotonic() + _PATIENCE
@@ -132,10 +161,24 @@ class ExactClient:
                         wrong.append(f"{address} has the libraries {libraries}, not {self.libraries}")
         return wrong
 
+    def lost_saved_keys(self) -> list[str]:
+        """Return how the keys that were not written since `write_cold_keys` differ on their primaries."""
+        wrong = []
+        for shard in shards(self._members()[0]):
+            quiet = self._ever_written - self.written.keys()
+            keys = sorted(key for key in quiet if key_slot(key.encode()) in shard.slots)
+            with Connection(shard.address, timeout=30) as node:
+                wrong += [f"{shard.address} {text}" for text in _compare_keys(node, keys, self.keys)]
+        return wrong
+
 
 def _compare(node: Connection, expected: dict[str, Entry]) -> Iterator[str]:
     node.call("READONLY")
-    keys, start = sorted({*node.call("KEYS", "*"), *expected}), _now()
+    return _compare_keys(node, sorted({*node.call("KEYS", "*"), *expected}), expected)
+
+
+def _compare_keys(node: Connection, keys: Sequence[str], expected: dict[str, Entry]) -> Iterator[str]:
+    start = _now()
     reads = [("HGETALL" if int(key[-1]) % 2 else "GET", key) for key in keys]
     values = node.call_all(reads)
     # Redis 6.2 lacks PEXPIRETIME. TIME comes after each PTTL, so the sum is never too early.

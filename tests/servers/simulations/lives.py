@@ -5,6 +5,10 @@
 A life is a sequence of operations on real servers. After each one, all keys, expiry times and functions are
 compared on every node. They are compared again after all servers have restarted from their disks. Some
 operations follow each other without a restart, because a restart erases what a server knows about its past.
+
+Saves are slow, and servers crash: one in the middle of an operation, or all of them right after it. With an
+AOF, every acknowledged write must survive, apart from the last ones before a failover. With RDB files and
+after exit status 0, so must every key that was saved before the operation and not written since.
 """
 
 from __future__ import annotations
@@ -13,12 +17,14 @@ import argparse
 import random
 import re
 import shlex
+import shutil
 import sys
+import threading
 import time
 import traceback
 from collections import Counter
 from collections.abc import Sequence
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import ThreadPoolExecutor, wait
 from contextlib import ExitStack, suppress
 from itertools import product
 from typing import NamedTuple
@@ -27,7 +33,7 @@ from tests.clients.exact_client import ExactClient
 from tests.harness.cli import Outcome, run
 from tests.harness.marked import wait_until
 from tests.harness.ready import wait_ready
-from tests.harness.servers import AOF, Servers
+from tests.harness.servers import AOF, RDB, Servers
 from tests.harness.shards import shards
 from tests.servers.pool import Nodes, problems
 from tests.servers.roll.service_manager import Unit
@@ -36,13 +42,14 @@ from tests.servers.simulations.robot import Advice, from_json, seeds_or_cases
 
 PERSISTENCE = {
     "AOF": AOF,
-    "RDB": ("--save", "3600 1"),
+    "RDB": RDB,
     "AOF without preamble": (*AOF, "--aof-use-rdb-preamble", "no", "--auto-aof-rewrite-min-size", "30kb"),
-    "AOF and RDB": (*AOF, "--save", "3600 1"),
+    "AOF and RDB": (*AOF, *RDB),
 }
+_SLOW_SAVES = 2000  # microseconds per key, so that a save takes about a second
 _SERVERS, _FEWEST_PRIMARIES, _NODE_TIMEOUT = 8, 3, 3000
 _CHANGES = ("add", "retire", "replace", "primaries", "weights")
-_OPERATIONS = (*_CHANGES, "killed", "killed", "roll", "crash", "crash")
+_OPERATIONS = (*_CHANGES, "killed", "killed", "roll", "crash", "crash", "disturbed", "disturbed", "disturbed")
 
 
 class Life:
@@ -56,7 +63,9 @@ class Life:
         self.retired: set[int] = set()
         self.client = ExactClient(lambda: [nodes.addresses[index] for index in self.members], seed)
         self.unit = Unit(nodes)
-        self.unit.restart = lambda index: (self.stop(index), self.servers.restart(index))
+        self.unit.restart = self.restart
+        self.has_aof = "AOF" in persistence
+        self.restarting = threading.Lock()
         self.file = nodes.folder / "topology.yaml"
         self.journal: list[str] = []
         self.counts: Counter[str] = Counter()
@@ -95,6 +104,12 @@ class Life:
 
     def change(self, what: str, *, killed: bool = False) -> None:
         """Edit the topology and apply it."""
+        leaving = self.edit(what)
+        self.rebalance(killed=killed)
+        self.release(leaving)
+
+    def edit(self, what: str) -> list[int]:
+        """Edit the topology, and return the servers that it retires."""
         dice, leaving = self.random, []
         if what in ("retire", "replace"):
             leaving = dice.sample(self.members, min(dice.randint(1, 2), len(self.members) - 3))
@@ -113,7 +128,9 @@ class Life:
             self.counts["primaries down"] += self.primaries < before
         self.primaries = min(self.primaries, len(self.members))
         self.write_file([self.nodes.addresses[index] for index in leaving])
-        self.rebalance(killed=killed)
+        return leaving
+
+    def release(self, leaving: list[int]) -> None:
         self.spares[:0] = leaving
         self.retired |= {*leaving}
 
@@ -126,6 +143,96 @@ class Life:
         with self.unit.working():
             self.run("roll", self.file, *self.unit.command)
 
+    def restart(self, index: int) -> None:
+        with self.restarting:
+            self.stop(index)
+            self.servers.restart(index)
+
+    def disturbed(self, what: str) -> bool:
+        """Crash a server during an operation, and start it again. Returns whether the run exited with 0."""
+        leaving = [] if what == "roll" else self.edit(what)
+        words = (
+            ["roll", self.file, "-o", "json", *self.unit.command]
+            if what == "roll"
+            else ["up", self.file, "--rebalance", "-o", "json"]
+        )
+        victim = self.random.choice([*self.members, *leaving])
+        delay = self.random.uniform(0.2, 30 if what == "roll" else 5)
+        with self.unit.working(), ThreadPoolExecutor(1) as pool:
+            running = pool.submit(self.run, *words, exit=None)
+            wait([running], delay)
+            self.counts["crashes during a run"] += not running.done()
+            with self.restarting:
+                crashed_at = time.monotonic()
+                self.servers.crash(victim)
+                last_writes = [key for key, at in self.client.written.copy().items() if at > crashed_at - 0.2]
+                downtime = self.random.choice((0, 2 * _NODE_TIMEOUT / 1000))
+                time.sleep(downtime)
+                self.servers.restart(victim)
+            outcome = running.result()
+        self.journal.append(f"  {self.nodes.addresses[victim]} crashed after {delay:.1f} s, for {downtime} s")
+        self.journal.append(f"  {what}: exit {outcome.exit}, {outcome.named()}")
+        assert outcome.exit in (0, 3, 4, 5), outcome
+        self.counts.update(f"stopped with {code}" for code in outcome.codes()[:1])
+        with self.client.paused:
+            if outcome.exit == 0 and not self.has_aof:
+                self.compare_saved_keys()
+            wait_until(self.finish_run, "a rerun finishes the operation", 180)
+            if not self.has_aof:
+                self.client.repair(None if outcome.exit else self.client.written)
+            elif downtime:
+                self.client.repair(last_writes)
+        self.release(leaving)
+        return outcome.exit == 0
+
+    def finish_run(self) -> bool:
+        """Run `up --rebalance`, and return whether it has succeeded."""
+        outcome = self.run("up", self.file, "--rebalance", "--wait", 30, "-o", "json", exit=None)
+        if (
+            outcome.exit
+            and (line := f"  rerun: exit {outcome.exit}, {outcome.json()['errors']}") != self.journal[-1]
+        ):
+            self.journal.append(line)
+        # A source's old file has older values, which the run keeps in files. Later runs would warn of them.
+        shutil.rmtree(self.nodes.folder / "state" / "kept", ignore_errors=True)
+        return outcome.exit == 0
+
+    def save(self, *, replicas: bool) -> None:
+        """Write the keys that stay unchanged during an operation and, with RDB files, save all keys."""
+        with self.client.paused:
+            self.client.write_cold_keys()
+            if self.has_aof:
+                return
+            self.settle()
+            for index in self.members:
+                if replicas or self.nodes.ok(index, "ROLE")[0] == "master":
+                    self.nodes.ok(index, "CONFIG", "SET", "rdb-key-save-delay", 0)
+                    wait_until(lambda index=index: self.nodes.call(index, "SAVE") == "OK", "it has saved", 60)
+                    self.nodes.ok(index, "CONFIG", "SET", "rdb-key-save-delay", _SLOW_SAVES)
+
+    def cut_power(self) -> None:
+        """Crash all servers at once, whatever they are writing, and start them again."""
+        with self.client.paused:
+            for index in range(_SERVERS):
+                self.servers.stop(index)
+            for index in range(_SERVERS):
+                self.servers.crash(index)
+            self.journal.append("  power cut")
+            for index in range(_SERVERS):
+                self.servers.restart(index)
+            if not self.has_aof:
+                self.compare_saved_keys()
+                # Before Redis 8.4, a source loads the keys that have moved since its last save.
+                wait_until(self.finish_run, "the sources have dropped the moved keys", 180)
+                self.client.repair(self.client.written)
+        self.counts["power cuts"] += 1
+
+    def compare_saved_keys(self) -> None:
+        wait_ready([self.nodes.addresses[index] for index in self.members])
+        wrong = self.client.lost_saved_keys()
+        assert not wrong, f"{len(wrong)} saved keys differ: {wrong[:5]}"
+        self.counts["comparisons of saved keys"] += 1
+
     def crash(self) -> None:
         """Kill a server, let the client carry on, and follow the advice of `status`."""
         nodes = self.nodes
@@ -134,7 +241,7 @@ class Life:
         time.sleep(max(0, 9 - min(uptimes)))
         layout = shards(nodes.addresses[self.members[0]])
         # Without a replica or an AOF, a crash loses writes whatever anybody does.
-        victims = [shard.address for shard in layout if shard.replicas or "AOF" in self.persistence]
+        victims = [shard.address for shard in layout if shard.replicas or self.has_aof]
         victims = victims * 2 + [replica for shard in layout for replica in shard.replicas]
         if not victims:
             return
@@ -249,15 +356,29 @@ class Life:
             self.check(restart=False)
             for number, operation in enumerate(operations, 1):
                 self.journal.append(operation)
-                if operation in ("roll", "crash"):
-                    getattr(self, operation)()
-                elif operation == "killed":
-                    self.change(self.random.choice(_CHANGES), killed=True)
-                else:
-                    self.change(operation)
+                # An unplanned failover promotes a replica with whatever it has on disk.
+                self.save(replicas=operation in ("crash", "disturbed"))
+                is_durable = self.operate(operation)
                 self.counts[operation] += 1
-                self.check(restart=number == len(operations) or self.random.random() < 0.6)
+                if is_durable and (number == 1 or self.random.random() < 0.6):
+                    self.cut_power()
+                self.check(restart=number == len(operations) or self.random.random() < 0.3)
         self.counts.update(writes=self.client.writes, deletions=self.client.deletions)
+
+    def operate(self, operation: str) -> bool:
+        """Run an operation, and return whether its keys have to survive a power cut right afterward."""
+        if operation == "roll":
+            self.roll()
+        elif operation == "crash":
+            self.crash()
+        elif operation == "disturbed":
+            return self.disturbed(self.random.choice((*_CHANGES, "roll"))) or self.has_aof
+        elif operation == "killed":
+            self.change(self.random.choice(_CHANGES), killed=True)
+            return self.has_aof  # the rerun may have had nothing to do
+        else:
+            self.change(operation)
+        return True
 
 
 class Result(NamedTuple):
@@ -270,7 +391,13 @@ class Result(NamedTuple):
 def live(seed: int, kind: str, operations: list[str] | None = None) -> Result:
     """Play one life. The seed chooses the persistence and, unless they are given, six operations."""
     persistence = [*PERSISTENCE][seed % len(PERSISTENCE)]
-    own = [*PERSISTENCE[persistence], "--repl-diskless-sync-delay", "0"]
+    own = [
+        *PERSISTENCE[persistence],
+        "--repl-diskless-sync-delay",
+        "0",
+        "--rdb-key-save-delay",
+        str(_SLOW_SAVES),
+    ]
     options = {index: [*own] for index in range(_SERVERS)}
     with ExitStack() as stack:
         settings = {"ports": own_ports(stack, _SERVERS), "node_timeout": _NODE_TIMEOUT, "slowlog": False}

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.server
     ("seed", "kind", "operations"),
     [
         (0, "valkey91", "primaries replace killed"),
-        (1, "redis810", "retire add crash"),
+        (1, "redis810", "retire disturbed crash"),
         (2, "redis70", "weights roll primaries"),
     ],
 )
@@ -28,6 +28,7 @@ def test_a_short_life(seed: int, kind: str, operations: str, require: Callable[[
     result = live(seed, require(kind), operations.split())
     assert not result.failure, result.failure
     assert result.counts["restarts from disk"] > 0
+    assert result.counts["power cuts"] > 0
 
 
 @pytest.mark.soak
