@@ -54,12 +54,18 @@ class Saver:
 
     async def read_disks(self, nodes: Iterable[View]) -> list[Persistence]:
         """Return the state of those nodes that `save` has work on. Warns if that cannot be known."""
-        disks = await asyncio.gather(*(read_persistence(self._fleet, view) for view in nodes))
+        disks = await asyncio.gather(*map(self._read_disk, nodes))
         if unknown := [disk for disk in disks if disk.hides_persistence]:
             self._warn([unsaved_keys.unknown_persistence_warning(unknown, self._fleet.tls)])
         persistent = [disk for disk in disks if disk.has_aof or disk.needs_bgsave]
         self.done |= {disk.view.name for disk in disks} - {disk.view.name for disk in persistent}
         return persistent
+
+    async def _read_disk(self, view: View) -> Persistence:
+        disk = await read_persistence(self._fleet, view)
+        if view.info.get("aof_enabled") == "1" and not disk.has_aof:  # a full sync turns the AOF off
+            raise_problems([unsaved_keys.interruption_problem(view, disk.info)])
+        return disk
 
     async def save(self, disks: Sequence[Persistence], views: Views) -> None:
         """Return once these nodes have on disk all that their shards had at the call. `views` has the shards.

@@ -37,6 +37,8 @@ def _nodes_with_same_keys(view: View, views: Views) -> set[str]:
 
 
 def _may_have_had_keys(view: View) -> bool:
-    """Return whether a node without slots is a member that has owned some, or whose keys were merged."""
+    """Return whether a node is a primary without slots that has owned some, or whose keys were merged."""
+    if view.me.is_replica or len(view.peers) == 1:
+        return False
     has_changed = to_int(view.info.get("rdb_changes_since_last_save", "")) > 0
-    return len(view.peers) > 1 and (view.me.epoch > 0 or has_changed)
+    return view.me.epoch > 0 or has_changed

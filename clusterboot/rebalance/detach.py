@@ -13,6 +13,7 @@ from clusterboot.base.command_lines import STATUS
 from clusterboot.control.act import Actor
 from clusterboot.control.write_disks import commands_after_reset, persist, read_persistence, wait_for_saves
 from clusterboot.errors import NodeFailed, Problem
+from clusterboot.events import Reporter
 from clusterboot.moves.slot_owners import read_replication
 from clusterboot.nodes.replication_history import is_in_sync_with
 from clusterboot.nodes.views import Views
@@ -30,11 +31,12 @@ async def detach(
     steps: Iterable[Detach],
     views: Views,
     warn: Callable[[Iterable[Problem]], None] = lambda problems: None,
+    report: Reporter = lambda event: None,
 ) -> None:
     """Turn replicas into empty primaries. Raises NodeFailed if a replica is not spare or a node fails."""
     members = dict(views)
     for step in steps:
-        await wait_for_saves(fleet, views[step.node])
+        await wait_for_saves(fleet, views[step.node], report)
         disk = await read_persistence(fleet, views[step.node])
         await _check_spare(fleet, step)
         if step.changes_id:

@@ -379,7 +379,7 @@ class Rebalance(NoRebalance):
             await fail_over(run.fleet, run.actor, first, views, self._report_waiting)
         elif isinstance(first, Detach):
             self.new_ids |= {step.node for step in _detach_steps(stage) if step.changes_id}
-            await detach(run.fleet, run.actor, _detach_steps(stage), views, run.warn)
+            await detach(run.fleet, run.actor, _detach_steps(stage), views, run.warn, run.report)
         elif isinstance(first, Replicate):
             steps = _replicate_steps(stage)
             for step in steps:

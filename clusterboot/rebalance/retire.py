@@ -66,7 +66,7 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
     running = _running_leavers(leavers)
     ids = {leaver.name: leaver.id for leaver in running if look.views[leaver.name].id == leaver.id}
     saving = [view for view in look.views.only(ids).values() if is_saving(view.info)]
-    await asyncio.gather(*(write_disks.wait_for_saves(fleet, view) for view in saving))
+    await asyncio.gather(*(write_disks.wait_for_saves(fleet, view, run.report) for view in saving))
     idle = _IDLE_SECONDS if run.request.stop else _IDLE_SECONDS_WITHOUT_STOP
     # Waiting for clients must not use up a short --timeout.
     limit = min(_MAX_DRAIN_SECONDS + idle, run.deadline.remaining() / 2)

@@ -16,8 +16,8 @@ def ownerless_slots_problem(steps: Iterable[Step], served: Slots) -> Problem | N
     slots = union(step.slots for step in steps if isinstance(step, AddSlots)) & served
     if not slots:
         return None
-    its = inflect("its", slots)
-    message = f"{slots.phrase} lost {its} owner during the run, so {its} keys may be lost."
+    pronoun = inflect("its", slots)
+    message = f"{slots.phrase} lost {pronoun} owner during the run, so {pronoun} keys may be lost."
     step = (
         "copy the data files of the former owner and its replicas now, because they may still have the keys"
     )

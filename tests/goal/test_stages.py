@@ -374,3 +374,28 @@ def test_every_warning_of_an_interrupted_shrink_says_to_resume_it() -> None:
     hints = {warning.code: warning.advice for warning in warnings}
     assert [*hints] == ["primaries-differ", "replicas-fewer"]
     assert all(hint.startswith("run 'clusterboot up TOPOLOGY --rebalance'") for hint in hints.values())
+
+
+@pytest.mark.parametrize(
+    ("version", "line", "has_replica", "first"),
+    [
+        ("valkey_version", {}, False, "forget"),
+        ("redis_version", {}, False, "slots-move"),
+        ("valkey_version", {"slots": Slots.parse("0")}, False, "slots-move"),
+        ("valkey_version", {}, True, "slots-move"),
+    ],
+    ids=["replaced", "Redis", "a member lists its slots", "a member lists its replica"],
+)
+def test_valkey_forgets_a_dead_primary_before_the_moves_if_no_member_needs_it(
+    version: str, line: dict[str, object], has_replica: bool, first: str
+) -> None:
+    world = running(3, 0)
+    dead = world.peer("p1", "p2")._replace(id="d" * 40, port=7009, flags=frozenset({"master", "fail"}))
+    dead = dead._replace(slots=NO_SLOTS, connected=False)
+    replica = dead._replace(id="e" * 40, port=7010, flags=frozenset({"slave", "fail"}), primary_id=dead.id)
+    for server in world.servers.values():
+        server.info, server.lines = {version: "9.1.2"}, (dead,)
+    world["p3"].lines = (dead._replace(**line), *([replica] if has_replica else []))
+    top = file(world, world.servers, p1={"weight": 2})
+    adopted, _ = assess(world, top._replace(replicas=0, retire=(RetireEntry(dead.id, dead.id),)))
+    assert [stage[0].kind for stage in adopted.stages] == [first, *{"forget", "slots-move"} - {first}]

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import signal
 import socket
 import threading
 from collections.abc import Iterator, Sequence
@@ -162,3 +163,22 @@ def test_a_slot_that_loses_its_owner_during_a_run_is_not_assigned(start: Start, 
     assert [problem.code for problem in error.problems] == ["slots-ownerless"]
     assert 5 not in shards.owners(nodes.addresses[0])
     nodes.ready_up(file, "--rebalance")
+
+
+@pytest.mark.parametrize("server_kind", ["valkey80"], indirect=True)
+def test_slots_that_wait_for_a_dead_target_are_finished_once_it_is_retired(start, server_kind) -> None:
+    scene = FrozenTarget(start, server_kind)
+    nodes = scene.nodes
+    ids = [nodes.id(index) for index in range(2)]
+    with scene.elected() as process:
+        read_until(process, process.stderr, "not answering: target")
+        nodes.servers.kill(scene.target)
+        process.send_signal(signal.SIGINT)
+        finish(process)
+        nodes.up(nodes.folder / "topology.yaml", "--rebalance", exit=5)
+    assert shards.open_slots([nodes.addresses[SOURCE]]), "it may still come back"
+    entries = nodes.entries(slots=["0,10923-16383", "0,10923-16383", "1-5460", "5461-10922"])
+    del entries[scene.target]
+    nodes.up(nodes.file(nodes=entries, retire=[ids[scene.target]]), "--rebalance")
+    assert nodes.ok(scene.replica, "DBSIZE") == 22
+    assert shards.open_slots([nodes.addresses[SOURCE]]) == []
