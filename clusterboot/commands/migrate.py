@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
 from clusterboot import render
+from clusterboot.base.causes import Cause
 from clusterboot.commands.connect import ConnectOptions, limit_only_stalls, open_fleet
 from clusterboot.commands.node_arguments import Login
 from clusterboot.commands.process import guard_stderr, run_async, without_option
@@ -276,7 +277,9 @@ class _Run:
 def _with_saving_hint(problem: Problem) -> Problem:
     """Return a problem from after the switch, when neither the fence nor the copy must be undone."""
     advice = "the cutover is done, so use the target, but keep the source until the target has saved"
-    return problem.with_remarks(advice) if problem.commands else problem.with_hint(advice)
+    # The hints for signals, timeouts and lost connections are about a rerun, which the fence would refuse.
+    has_remedy = problem.exit is Exit.NODE and problem.cause is Cause.OTHER
+    return problem.with_remarks(advice) if has_remedy else problem.with_hint(advice)
 
 
 def _fenced_hint(result: MigrateResult) -> str:

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, NamedTuple
 
+from clusterboot.base.slots import NO_SLOTS, Slots
 from clusterboot.results import RecordAddedKeys, SaveValue
 
 if TYPE_CHECKING:
@@ -45,6 +46,7 @@ class UpRequest:
     `recorded_settings`: the original settings of nodes that an earlier version of clusterboot left lowered
         (`borrowed.with_marks`). A dry run warns about these nodes.
     `lock`: the cluster's lock, if the caller has already acquired it.
+    `served`: the slots that the caller has seen with an owner. The run fails rather than assign them.
     """
 
     topology: Topology
@@ -64,3 +66,4 @@ class UpRequest:
     recorded_settings: Mapping[str, Settings] = field(default_factory=dict)
     lock: Lock | None = None
     stop: StopCommand | None = None
+    served: Slots = NO_SLOTS

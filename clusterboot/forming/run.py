@@ -9,7 +9,6 @@ from contextlib import AsyncExitStack, suppress
 
 from clusterboot import events
 from clusterboot.base.addresses import Endpoint
-from clusterboot.base.slots import NO_SLOTS
 from clusterboot.control.act import Actor
 from clusterboot.control.boost import Boost
 from clusterboot.control.lock import cluster_lock, find_other_run
@@ -156,7 +155,7 @@ class Run:
         self.verdict: Verdict | None = None
         self.goal: Goal | None = None
         self.initial_plan = Plan((), 1)  # the steps that were missing at the start
-        self.served = NO_SLOTS  # the slots that had an owner in any look
+        self.served = request.served  # the slots that had an owner in any look
         self.given_up: tuple[Problem, ...] = ()  # warnings about redundancy that the run gives up
         self.rebalance = NoRebalance(self)
         self.lock = request.lock  # set once this run or its caller has locked the cluster

@@ -41,8 +41,8 @@ async def failed_save_refusals(fleet: Asker, nodes: Iterable[View]) -> list[Prob
 class Saver:
     """Saves nodes for one run.
 
-    `done` has the nodes that it has saved, need not save, or has warned about. `failed` has those that an
-    error has named.
+    `done` has the nodes that it has saved, need not save, or has warned about. `failed` has those whose
+    error shows the command that saves them.
     """
 
     def __init__(self, fleet: Asker, report: Reporter, warn: Warn) -> None:
@@ -96,7 +96,7 @@ class Saver:
         if rejected:
             self._warn([unsaved_keys.rejected_save_warning(rejected, self._fleet.tls)])
         problems = [*chain(*failures)]
-        self.failed = {problem.node for problem in problems}
+        self.failed = {problem.node for problem in problems if problem.commands}
         raise_problems(problems)
 
     async def _catch_up(self, view: View, views: Views) -> None:

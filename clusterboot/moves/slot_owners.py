@@ -159,7 +159,10 @@ async def _replica_offset(fleet: Asker, name: str, primary: Mapping[str, str]) -
 
 
 async def _follows_another(fleet: Asker, replica: View, primary: View) -> bool:
-    [own_line] = await read_peers(fleet, replica, replica)
+    [reply] = await fleet.ask(replica.name, ask.CLUSTER_NODES)
+    if isinstance(reply, Rejected):  # it is loading a full sync
+        return False
+    [own_line] = _parse_peers(reply, replica, replica)
     return own_line.primary_id not in (None, primary.id)
 
 

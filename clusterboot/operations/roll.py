@@ -21,6 +21,7 @@ from dataclasses import dataclass, replace
 from clusterboot import errors
 from clusterboot.base.command_lines import REBALANCE, UP
 from clusterboot.base.deadline import Deadline
+from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.base.wording import count_of, inflect, join_few
 from clusterboot.control.act import Actor
 from clusterboot.control.boost import Helper
@@ -369,6 +370,7 @@ async def _up(
         save_value=request.save_value,
         record_added=request.record_added,
         lock=request.lock,
+        served=ALL_SLOTS,  # or the first look would have refused
     )
     return await (up.dry_run if dry_run else up.up)(up_request)
 

@@ -3,6 +3,7 @@
     look        at all nodes once they answer, and refuse anything unsafe before making any change
     take over*  promote the replicas of permanently lost primaries (--take-over)
     begin*      acquire the cluster lock, so that no other run moves slots, and finish interrupted moves
+    save        the nodes that keep the keys, before any step that gives up another copy
     form        briefly lower the timers on new nodes, so that they find each other sooner; send the missing
                 steps, such as MEET, and track them until the cluster is Ready
     revert      set the timers back to their original values
@@ -31,6 +32,7 @@ from clusterboot.forming.form import form
 from clusterboot.forming.request import UpRequest
 from clusterboot.forming.run import Run, Work, adopt_lowered, poll_goal
 from clusterboot.goal.examine import Goal
+from clusterboot.plan.keepers import keepers
 from clusterboot.results import UpResult
 
 __all__ = ["UpRequest", "dry_run", "up"]
@@ -44,6 +46,11 @@ async def up(request: UpRequest) -> UpResult:
     """
     async with start_run(request) as run:
         goal = await first_goal(run)
+        if not request.rebalance and keepers(goal.plan.steps, goal.views):
+            # An unfinished rebalance has drained a primary, whose files may be the only ones with the keys.
+            from clusterboot.rebalance.pending_saves import save_keepers
+
+            goal = await save_keepers(run, goal)
         while work := next_work(run, goal):
             goal = await work(goal)
         await warn_about_access(run, goal)

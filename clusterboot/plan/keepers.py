@@ -11,6 +11,8 @@ from clusterboot.plan.steps import Detach, Failover, Replicate, Reset, Step
 def keepers(steps: Sequence[Step], views: Views) -> set[str]:
     """Return the nodes whose files count once `steps` are done, in place of those that count now."""
     successors = {step.node for step in steps if isinstance(step, Failover)}
+    if not any(view.key_count for view in views.values()):
+        return successors
     emptied = {step.node for step in steps if _empties_node(step, views)}
     others = {name for node in emptied for name in _nodes_with_same_keys(views[node], views)}
     return successors | (others - emptied)

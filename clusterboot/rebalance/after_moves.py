@@ -79,7 +79,7 @@ class DiskUpdate:
             if disk.view.name in self._had_keys:
                 return True
             # No field shows that a SAVE came after an atomic move, but a rerun must not save again and again.
-            unsaved = disk.has_unsaved_writes or not disk.has_executed("save")
+            unsaved = disk.has_unsaved_writes or "cmdstat_save" not in disk.info
             return views.primary_of(disk.view).name in senders and disk.has_stale_rdb and unsaved
 
         return [*filter(is_stale, drained)]

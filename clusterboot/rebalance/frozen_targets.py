@@ -27,6 +27,9 @@ from clusterboot.wire.ask import CLUSTER_INFO, ask_or_raise, poll_while
 
 # Seconds between two looks at a target's replica. An election takes longer.
 _WATCH_SECONDS = 0.25
+# Max seconds for raising an epoch. The other primaries may all be waiting for a reply from the target, for up
+# to 30 s. The user has to hear of a failure before the run times out.
+_PROTECT_SECONDS = 35.0
 
 
 class FrozenTargets:
@@ -70,14 +73,22 @@ class FrozenTargets:
         await asyncio.sleep(_WATCH_SECONDS)
         await poll_while(is_waiting, pause=_WATCH_SECONDS)
         self._candidates[replica.name] = Candidate(replica, target, elected=True)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_PROTECT_SECONDS):
+                if await self._protect(replica, target, views):
+                    return
+        self._run.warn([low_epoch_warning(replica.name, target.name)])
+
+    async def _protect(self, elected: View, target: View, views: Views) -> bool:
+        """Raise the epoch of `elected` with the help of another primary. Returns whether that worked."""
         others = [view for view in views.primaries if view.id != target.id]
         while others:
             async with self._mover.idle_primary(target, others) as other:
                 with suppress(NodeFailed):
-                    if await self._raise_epoch_twice(replica, other):
-                        return
+                    if await self._raise_epoch_twice(elected, other):
+                        return True
             others.remove(other)
-        self._run.warn([low_epoch_warning(replica.name, target.name)])
+        return False
 
     async def _is_primary(self, view: View) -> bool:
         try:

@@ -33,6 +33,14 @@ _MAX_RETRIES = 5
 _LAST_LOOK_SECONDS = 0.5
 
 
+async def save_keepers(run: Run, goal: Goal) -> Goal:
+    """Save the nodes that the plan depends on, in a run without --rebalance. Returns the next goal."""
+    saves = PendingSaves(run)
+    while work := saves.work_before(goal.plan.steps, goal.views):
+        goal = await work(goal)
+    return goal
+
+
 class PendingSaves:
     """The saves of one run."""
 
@@ -66,7 +74,9 @@ class PendingSaves:
 
     def work_before(self, steps: Sequence[Step], views: Views) -> Work | None:
         """Return the work that saves the nodes which `steps` depend on, or None if there are none."""
-        return self.work_for(keepers(steps, views), views)
+        names = keepers(steps, views)
+        # A keeper may be a source whose file is the only one with moved keys, so the targets save first.
+        return self.work_for(names | self._receivers, views) if self._unsaved(names, views) else None
 
     def work_after_moves(self, views: Views) -> Work | None:
         """Return the work that saves the nodes which have received keys, or None if they have saved."""
@@ -88,12 +98,11 @@ class PendingSaves:
             waited = await self._save(names, goal.views)
         except NodeFailed as failed:
             self._retries += 1
-            is_lasting = any(problem.lasting is Lasting.UNTIL_FIXED for problem in failed.problems)
-            if is_lasting or self._retries > _MAX_RETRIES:
-                problems = (
-                    problem.with_remarks("then rerun the same command") for problem in failed.problems
-                )
-                raise NodeFailed(*problems) from failed
+            if lasting := [problem for problem in failed.problems if problem.lasting is Lasting.UNTIL_FIXED]:
+                resume = "then rerun the same command"
+                raise NodeFailed(*(problem.with_remarks(resume) for problem in lasting)) from failed
+            if self._retries > _MAX_RETRIES:
+                raise
             waited = True
         return await poll_goal(self._run) if waited else goal
 

@@ -18,9 +18,7 @@ def ownerless_slots_problem(steps: Iterable[Step], served: Slots) -> Problem | N
         return None
     pronoun = inflect("its", slots)
     message = f"{slots.phrase} lost {pronoun} owner during the run, so {pronoun} keys may be lost."
-    step = (
-        "copy the data files of the former owner and its replicas now, because they may still have the keys"
-    )
+    step = "copy the data files of the former owner and its replicas now, which may still have the keys"
     hint = f"run '{REBALANCE}', which assigns {it_or_them(slots)} even if no node has the keys. Then restore "
     hint += "any missing keys"
     return node_problem("slots-ownerless", message, hint=hint, server_steps=step, commands=(REBALANCE,))

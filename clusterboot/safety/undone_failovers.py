@@ -31,14 +31,10 @@ def lost_writes_problem(candidate: Candidate, views: Views) -> Problem | None:
     has_stepped_down = was_promoted(primary) and was_demoted(candidate.primary, primary)
     if has_stepped_down or not (candidate.elected or _has_won_election(candidate.replica, replica)):
         return None
-    message = (
-        f"writes to this shard are lost: {replica.name} had replaced {primary.name}, which then came back "
-    )
-    message += "with its older keys and took the shard again."
-    hint = (
-        f"the log of {replica.name} shows when it was the primary. Repeat that time's writes and deletions, "
-    )
-    hint += "then rerun the same command"
+    message = f"writes to this shard are lost: {replica.name} had replaced {primary.name}, "
+    message += "which then came back with its older keys and took the shard again."
+    hint = f"see in the log of {replica.name} when it was the primary. Repeat the writes and deletions "
+    hint += "of that time, then rerun the same command"
     return node_problem("writes-lost", message, primary.name, replica.name, hint, kind=Kind.KEYS_AT_RISK)
 
 

@@ -32,6 +32,7 @@ EVERY_SHARD = "p1 p1-1 p1-2 p2 p2-1 p2-2"
 )
 def test_the_nodes_that_keep_the_keys(steps, expected: str) -> None:
     world = running(2, 2)
+    world["p2"].keys = 5
     world.add(Server("drained", epoch=3))
     world.add(Server("drained-1", primary="drained"))
     world.add(Server("merged", info={"rdb_changes_since_last_save": "9"}))

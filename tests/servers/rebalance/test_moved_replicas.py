@@ -14,7 +14,7 @@ from tests.harness.asking import with_views
 from tests.harness.cli import launch
 from tests.servers.conftest import Start
 from tests.servers.pool import Nodes, finish, read_until
-from tests.servers.trio import layout
+from tests.servers.trio import fill, layout
 
 QUICK = ("--repl-diskless-sync-delay", "0")
 
@@ -79,3 +79,18 @@ def test_a_replica_that_has_left_does_not_take_over_its_new_shard(
 
     with_views(nodes.addresses, fail_over)
     assert nodes.sent("CLUSTER", "FAILOVER") == []
+
+
+def test_a_replica_that_is_loading_a_full_sync_is_waited_for(start: Start, server_kind: str) -> None:
+    nodes = two_shards(start, server_kind)
+    fill(nodes, 1, range(16000, 16001), 200)
+    nodes.ok(2, "CONFIG", "SET", "key-load-delay", 10_000, "loading-process-events-interval-bytes", 1024)
+
+    async def wait(fleet, views) -> None:
+        nodes.ok(1, "DEBUG", "CHANGE-REPL-ID")
+        nodes.ok(1, "CLIENT", "KILL", "TYPE", "replica")
+        nodes.until(lambda: nodes.info(2, "persistence")["loading"] == "1", "it loads")
+        await wait_for_replicas(fleet, views[nodes.addresses[1]], views)
+
+    with_views(nodes.addresses, wait)
+    assert nodes.ok(2, "DBSIZE") == 201

@@ -11,6 +11,7 @@ import pytest
 
 from clusterboot.control import write_disks
 from clusterboot.errors import NodeFailed
+from clusterboot.events import MoveProgress
 from tests.harness.asking import failing_rebalance
 from tests.harness.cli import launch
 from tests.harness.servers import AOF, RDB
@@ -116,7 +117,28 @@ def test_a_drained_primary_becomes_a_replica_only_after_the_target_has_saved(sta
     break_disk(nodes, 0)
     file = nodes.file(primaries=1, replicas=1, nodes=nodes.entries(role=["primary", None]))
     assert nodes.up(file, "--rebalance", "-o", "json", exit=5).codes() == ["save-failed"]
+    assert nodes.up(file, "-o", "json", exit=5).codes() == ["save-failed"], "plain up must not do it either"
     assert nodes.ok(1, "ROLE")[0] == "master"
+
+
+def test_a_source_that_has_to_save_in_the_middle_of_the_moves_waits_for_its_target(
+    start, server_kind
+) -> None:
+    """The target's replica goes to the source's shard, which saves before the run takes it back."""
+    nodes = saved_source(start, server_kind, 0)
+    nodes.ready_up(layout(nodes, "4000-16383", "0-3999", 0), "--rebalance")
+    fill(nodes, 1, range(3990, 4000), KEYS)
+    nodes.ok(0, "CONFIG", "SET", "stop-writes-on-bgsave-error", "no")
+    break_disk(nodes, 0)
+    before = bgsaves(nodes)[1]
+
+    def move_replica(event, task) -> None:
+        if isinstance(event, MoveProgress) and event.slots > 10:
+            nodes.call(2, "CLUSTER", "REPLICATE", nodes.id(1))
+
+    error = failing_rebalance(layout(nodes, "10-16383", "0-9", 0), NodeFailed, move_replica)
+    assert [problem.code for problem in error.problems] == ["save-failed"]
+    assert bgsaves(nodes)[1] == before
 
 
 @pytest.mark.about("moving")
@@ -162,6 +184,7 @@ def test_a_stalled_save_ends_the_run(start: Start, server_kind: str, monkeypatch
     monkeypatch.setattr(write_disks, "_STUCK_SECONDS", 1.0)
     error = failing_rebalance(retiring_source(nodes), NodeFailed, lambda event, task: None)
     assert [problem.code for problem in error.problems] == ["save-stuck"]
+    assert ("disk-outdated", "n0") in [(warning.code, warning.node) for warning in error.warnings]
     assert keys_after_crash(nodes, [0]) == [0]
     assert (nodes.servers.home(1) / "dump.rdb").stat().st_size > 20 * KEYS
 

@@ -88,3 +88,16 @@ def test_the_keys_of_a_primary_without_a_replica_are_on_a_disk_all_along(start, 
     roll(nodes, unit, "--node", "n0")
     assert saves == [1]
     assert keys_after_crash(nodes, [0]) == [KEYS]
+
+
+def test_a_slot_that_loses_its_owner_during_a_restart_is_not_assigned(start: Start, server_kind: str) -> None:
+    nodes = shard(start, server_kind)
+    unit = Unit(nodes)
+
+    def restart(index: int) -> None:
+        nodes.servers.restart(index)
+        for member in range(2):
+            nodes.ok(member, "CLUSTER", "DELSLOTS", 500)
+
+    unit.restart = restart
+    assert roll(nodes, unit, "--node", "n1", "-o", "json", exit=5).codes() == ["slots-ownerless"]
