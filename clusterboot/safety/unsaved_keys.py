@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from clusterboot.base.command_lines import call_line
-from clusterboot.base.wording import inflect, join_few, with_verb
+from clusterboot.base.wording import inflect, join_few, join_words, with_verb
 from clusterboot.errors import Exit, Kind, Lasting, Problem, node_problem, warning
 from clusterboot.nodes.data_files import STOP_WRITES, Persistence, with_admin_commands
 from clusterboot.nodes.replication_history import was_promoted
@@ -103,7 +103,7 @@ def restarted_from_dump(before: View, views: Views) -> bool:
 def moved_keys_lost_problem(name: str, sources: Sequence[str]) -> Problem:
     """Return the problem for a target that has restarted before it saved the keys from these `sources`."""
     message = f"{name} restarted before it had saved the moved keys, so they may be lost."
-    step = f"copy any dump.rdb of {join_few(sources)} now, before a save overwrites it"
+    step = f"copy any dump.rdb of {join_words(sources)} now, before a save overwrites it"
     hint = "rerun the same command. Then run 'clusterboot restore COPY TOPOLOGY --existing keep', "
     hint += "which also brings back keys deleted since that file was saved"
     return node_problem("moved-keys-lost", message, name, hint=hint, server_steps=step)
