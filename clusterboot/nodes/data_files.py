@@ -16,6 +16,7 @@ from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 
 from clusterboot.errors import Kind, Problem, warning
+from clusterboot.nodes.parsing import has_succeeded
 from clusterboot.nodes.ports import peer_port, redis_cli_line
 from clusterboot.nodes.views import View, to_int
 from clusterboot.topology import Tls
@@ -54,12 +55,7 @@ class Persistence(NamedTuple):
 
     def has_executed(self, *commands: str) -> bool:
         """Whether any of these commands has succeeded since the node started. Probes do not count."""
-        for command in commands:
-            line = self.info.get(f"cmdstat_{command}", "")
-            stats = dict(pair.partition("=")[::2] for pair in line.split(","))
-            if to_int(stats.get("calls", "")) > to_int(stats.get("failed_calls", "")):
-                return True
-        return False
+        return any(has_succeeded(self.info, command) for command in commands)
 
     @property
     def may_have_received_keys(self) -> bool:

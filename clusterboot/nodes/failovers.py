@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 
-from clusterboot.nodes.replication_history import took_over
+from clusterboot.nodes.replication_history import VOTES, took_over
 from clusterboot.nodes.views import View, Views, to_int
 
 # `View.last_heard` stays below this for a peer that has been silent since the node started.
@@ -59,7 +59,7 @@ def was_elected(primary: View) -> bool:
 
     Redis 6.2 does not count CLUSTER FAILOVER, so there the offset has to show that it had synced.
     """
-    voted = "cluster_stats_messages_auth-ack_received" in primary.cluster
+    voted = VOTES in primary.cluster
     automatic = not primary.info.keys() & {"told_to_fail_over", "stats_reset"}
     checked = primary.config.get("cluster-replica-validity-factor", "0") != "0"
     synced = primary.version.major >= 7 or to_int(primary.info.get("second_repl_offset", "")) > 1

@@ -195,6 +195,13 @@ def parse_fields(*replies: object) -> dict[str, str]:
     return {name: value for name, colon, value in lines if colon}
 
 
+def has_succeeded(stats: Mapping[str, str], command: str) -> bool:
+    """Return whether the fields of INFO commandstats show a call of `command` that did not fail."""
+    line = stats.get(f"cmdstat_{command}", "")
+    counts = dict(pair.partition("=")[::2] for pair in line.split(","))
+    return to_int(counts.get("calls", "")) > to_int(counts.get("failed_calls", ""))
+
+
 def parse_client(line: str) -> dict[str, str]:
     """Return the fields in a line of CLIENT LIST."""
     return dict(field.partition("=")[::2] for field in line.split(" "))

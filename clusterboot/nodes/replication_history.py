@@ -8,6 +8,8 @@ from math import inf
 from clusterboot.nodes.views import View, to_int
 
 AOF_PREAMBLE = "aof-use-rdb-preamble"
+# The field of CLUSTER INFO that counts the votes a node has received in elections.
+VOTES = "cluster_stats_messages_auth-ack_received"
 
 
 def has_replicated(view: View) -> bool:
@@ -18,10 +20,16 @@ def has_replicated(view: View) -> bool:
 def was_promoted(view: View) -> bool:
     """Whether a primary was previously a replica.
 
-    A server that starts from an RDB file also has a second replication ID, but has received nothing.
+    A server that starts from an RDB file also has a second replication ID, but has received nothing. Redis
+    also counts the slots that it imports in a task as received. So after a task, the promotion must have left
+    a trace. `observe/survey` records "ran_slot_task" and "promoted_by_command".
     """
     second_id = to_int(view.info.get("second_repl_offset", "")) > 0
-    return view.info.get("role") == "master" and second_id and has_replicated(view)
+    if view.info.get("role") != "master" or not second_id:
+        return False
+    if view.kind == "redis" and "ran_slot_task" in view.info:
+        return has_replicated(view) and (VOTES in view.cluster or "promoted_by_command" in view.info)
+    return has_replicated(view)
 
 
 def was_demoted(before: View, after: View) -> bool:

@@ -66,7 +66,7 @@ def is_superseded(replica: View, primary: View) -> bool:
     # The uptimes are whole seconds, and a rolling restart can do both nodes within one.
     restarted_later = link_down_seconds(replica) is None and primary.uptime >= replica.uptime - 1
     follows = replica.me.primary_id == primary.id and not (replica.shard_keys or replica.reassigned_keys)
-    elected = "cluster_stats_messages_auth-ack_received" in primary.cluster
+    elected = history.VOTES in primary.cluster
     by_operator = "told_to_fail_over" in primary.info or not elected
     protected = has_hold_delay(primary) and by_operator and replica.info.get("sync_full") != "0"
     return follows and restarted_later and history.took_over(primary) and not protected

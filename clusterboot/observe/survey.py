@@ -47,7 +47,9 @@ _HISTORY_COMMANDS = {
     "stats_reset": "config|resetstat",
     "given_slots": "cluster|delslots",
     "told_to_fail_over": "cluster|failover",
+    "ran_slot_task": "cluster|syncslots",
 }
+_PROMOTING_COMMANDS = ("cluster|failover", "cluster|reset")
 _MIN_REPLICAS: Command = ("CONFIG", "GET", "min-replicas-to-write")
 
 
@@ -82,10 +84,12 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
 
 
 async def _with_history(fleet: Asker, view: View) -> View:
-    """Return the view with the extra facts that `started_without_aof` and `took_over` need."""
+    """Return the view with the facts that `started_without_aof`, `was_promoted` and `took_over` need."""
     reads = [("CONFIG", "GET", setting) for setting in (AOF_PREAMBLE, "save") if started_without_aof(view)]
     stats, *config = await fleet.ask(view.name, ask.COMMAND_STATS, *reads)
     facts = {fact: "1" for fact, command in _HISTORY_COMMANDS.items() if command in as_text(stats)}
+    if any(parsing.has_succeeded(parsing.parse_fields(stats), command) for command in _PROMOTING_COMMANDS):
+        facts["promoted_by_command"] = "1"
     return replace(view, info={**view.info, **facts}, config={**view.config, **parse_config(*config)})
 
 

@@ -8,10 +8,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from clusterboot.errors import Kind, Problem, node_problem, warning
-from clusterboot.nodes.replication_history import was_demoted, was_promoted
+from clusterboot.nodes.replication_history import VOTES, was_demoted, was_promoted
 from clusterboot.nodes.views import View, Views, to_int
-
-_VOTES = "cluster_stats_messages_auth-ack_received"
 
 
 class Candidate(NamedTuple):
@@ -40,7 +38,7 @@ def lost_writes_problem(candidate: Candidate, views: Views) -> Problem | None:
 
 def _has_won_election(before: View, after: View) -> bool:
     """Return whether most primaries have voted for a replica between two views of it."""
-    votes = to_int(after.cluster.get(_VOTES, "")) - to_int(before.cluster.get(_VOTES, ""))
+    votes = to_int(after.cluster.get(VOTES, "")) - to_int(before.cluster.get(VOTES, ""))
     return votes > to_int(before.cluster.get("cluster_size", "")) // 2
 
 

@@ -9,8 +9,8 @@ import pytest
 from clusterboot.diagnosis.priority import prioritize
 from clusterboot.errors import node_problem
 from clusterboot.nodes.borrowed import encode_mark
-from clusterboot.nodes.replication_history import was_promoted
-from clusterboot.nodes.views import KeyDifference
+from clusterboot.nodes.replication_history import VOTES, was_promoted
+from clusterboot.nodes.views import KeyDifference, View
 from clusterboot.nodes.waiting_replicas import may_be_newer
 from clusterboot.safety.held_syncs import blocking_hold_problems, hold_warnings
 from clusterboot.safety.newer_replicas import newer_replica_problems
@@ -150,6 +150,21 @@ def test_a_restart_with_an_rdb_file_is_not_a_promotion() -> None:
     """Its old values would be mistaken for those of an unfinished move to it."""
     assert not was_promoted(waiting(None)["a"])
     assert was_promoted(waiting(None, {"total_net_repl_input_bytes": "70"})["a"])
+
+
+@pytest.mark.parametrize(
+    ("info", "cluster", "promoted"),
+    [
+        ({}, {}, False),
+        ({}, {VOTES: "2"}, True),
+        ({"promoted_by_command": "1"}, {}, True),
+        ({"valkey_version": "9.1.0"}, {}, True),
+    ],
+)
+def test_slots_that_redis_has_imported_since_a_restart_are_not_a_promotion(info, cluster, promoted) -> None:
+    imported = {"total_net_repl_input_bytes": "70", "ran_slot_task": "1", "redis_version": "8.10.0"}
+    view = View("a", "", (), {"role": "master"} | RESTARTED | imported | info)
+    assert was_promoted(replace(view, cluster=cluster)) == promoted
 
 
 def test_a_replica_that_rejects_reads_is_neither_released_nor_merged_unseen() -> None:

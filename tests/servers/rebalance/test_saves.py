@@ -248,6 +248,28 @@ def test_a_target_that_crashes_before_its_save_stops_the_run_while_the_source_ha
     assert keys_after_crash(nodes) == [KEYS, 0]
 
 
+@pytest.mark.about("moving")
+def test_a_target_that_restarts_between_two_windows_stops_the_run(start: Start, server_kind: str) -> None:
+    """Redis 8.4 and later count the next window as replication, as if a replica had taken over."""
+    nodes = saved_source(start, server_kind, "10-999", 0)
+    fill(nodes, 2, range(10, 1000), KEYS)
+    nodes.ok(0, "SAVE")
+    restarts = []
+
+    def restart_target(event, task) -> None:
+        if isinstance(event, MoveProgress) and event.slots and event.keys and not restarts:
+            restarts.append(event)
+            nodes.servers.crash(0)
+            nodes.servers.restart(0)
+            nodes.wait_serving()
+
+    error = failing_rebalance(
+        layout(nodes, "0-8,10-998,1000-16383", "9", "999", 0), NodeFailed, restart_target
+    )
+    assert restarts[0].slots < restarts[0].total_slots
+    assert [(problem.code, problem.node) for problem in error.problems] == [("moved-keys-lost", "n0")]
+
+
 @pytest.mark.parametrize("rule", ["+bgsave", "+config|get"])
 def test_a_user_who_lacks_a_rule_gets_a_command_that_saves(start: Start, server_kind: str, rule: str) -> None:
     nodes = saved_source(start, server_kind)
