@@ -305,7 +305,8 @@ async def _run_restart(
     latest = await _current_views(request)
     if others := restarted_since(views, latest).keys() - {step.node}:
         message = f"{join_few(sorted(others))} {inflect('was', others)} restarted along with {step.node}."
-        hint = "make the command restart only one server by including {port} in it"
+        hint = "if the command restarts more than one server, include {port} in it. "
+        hint += "Otherwise check the server logs for a crash"
         raise NodeFailed.of("restarted-too", message, node=step.node, hint=hint)
     await _wait_for_aofs(request, latest.only([step.node]))
     if started_without_aof(restarted) and not restarted.me.is_replica:
