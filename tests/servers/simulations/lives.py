@@ -47,6 +47,7 @@ PERSISTENCE = {
     "AOF and RDB": (*AOF, *RDB),
 }
 _SLOW_SAVES = 2000  # microseconds per key, so that a save takes about a second
+_SYNC_SECONDS = 5  # for such a save, its load, and the second for which a primary then holds its writes back
 _SERVERS, _FEWEST_PRIMARIES, _NODE_TIMEOUT = 8, 3, 3000
 _CHANGES = ("add", "retire", "replace", "primaries", "weights")
 _OPERATIONS = (*_CHANGES, "killed", "killed", "roll", "crash", "crash", "disturbed", "disturbed", "disturbed")
@@ -163,9 +164,9 @@ class Life:
             wait([running], delay)
             self.counts["crashes during a run"] += not running.done()
             with self.restarting:
-                crashed_at = time.monotonic()
+                replicated_until = self.replicated_until(victim)
                 self.servers.crash(victim)
-                last_writes = [key for key, at in self.client.written.copy().items() if at > crashed_at - 0.2]
+                last_writes = [key for key, at in self.client.written.copy().items() if at > replicated_until]
                 downtime = self.random.choice((0, 2 * _NODE_TIMEOUT / 1000))
                 time.sleep(downtime)
                 self.servers.restart(victim)
@@ -184,6 +185,18 @@ class Life:
                 self.client.repair(last_writes)
         self.release(leaving)
         return outcome.exit == 0
+
+    def replicated_until(self, index: int) -> float:
+        """Return the time after which a server's writes may be lost in a failover.
+
+        A replica that has just connected can be elected with its snapshot, before it has the writes since.
+        """
+        lag = 0.2
+        clients = self.servers.call(index, "CLIENT", "LIST", "TYPE", "replica", timeout=30)
+        for age in map(int, re.findall(r" age=(\d+) ", clients)):
+            if age < _SYNC_SECONDS:
+                lag = max(lag, age + 1)
+        return time.monotonic() - lag
 
     def finish_run(self) -> bool:
         """Run `up --rebalance`, and return whether it has succeeded."""
