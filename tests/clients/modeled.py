@@ -31,10 +31,11 @@ class Stream:
 
 
 class Place:
-    """Connections to a server or a cluster."""
+    """Connections to a server or a cluster. CLUSTERDOWN is retried for `outage` seconds."""
 
-    def __init__(self, address, password=None):
+    def __init__(self, address, password=None, outage=0):
         self._first, self._password, self._owners, self._connections = address, password, {}, {}
+        self._outage = outage
 
     def close(self):
         for connection in self._connections.values():
@@ -48,9 +49,14 @@ class Place:
     def run(self, key, *commands):
         """Send commands to the owner of the key's hash tag, and return the replies."""
         slot = crc_hqx(key[1 : key.index("}")].encode(), 0) % 16384
+        end = time.monotonic() + self._outage
         while True:
             replies = self.connection(self._owners.get(slot, self._first)).call_all(commands)
-            moved = [reply for reply in replies if isinstance(reply, Error) and reply.startswith("MOVED")]
+            errors = [reply for reply in replies if isinstance(reply, Error)]
+            if any(error.startswith("CLUSTERDOWN") for error in errors) and time.monotonic() < end:
+                time.sleep(0.01)
+                continue
+            moved = [error for error in errors if error.startswith("MOVED")]
             if not moved:
                 return replies
             self._owners[slot] = moved[0].split()[-1]
@@ -66,9 +72,11 @@ class Application:
 
     `big` is the number of entries in one hot list, hash, sorted set and stream. `longest_wait` is the longest
     time in seconds that a write took, including its retry. `refused` counts the straggler's refused writes.
+    `outage` is how many seconds the cluster may be down.
     """
 
-    def __init__(self, source, target, switched: Path, *, keys=2000, big=0, seed=0, password=None):
+    def __init__(self, source, target, switched: Path, *, keys=2000, big=0, seed=0, password=None, outage=0):
+        self._outage = outage
         self._addresses, self._switched, self._password = (source, target), switched, password
         self._random, self._numbers, self._big = random.Random(seed), count(), big
         self.model, self.expiry = {}, {}
@@ -116,7 +124,7 @@ class Application:
 
     def _guard(self, work):
         with ExitStack() as stack:
-            places = [Place(address, self._password) for address in self._addresses]
+            places = [Place(address, self._password, self._outage) for address in self._addresses]
             for place in places:
                 stack.callback(place.close)
             try:

@@ -100,7 +100,8 @@ def fail_over(nodes):
 @pytest.mark.parametrize("side", ["source", "target"])
 def test_after_a_failover_the_source_serves_and_a_second_run_is_exact(cluster, side, hold):
     move = Move(cluster(6).form(replicas=1), cluster(6).form(replicas=1))
-    application = move.application()
+    # A node that hears of the demotion before the promotion reports CLUSTERDOWN until the next gossip.
+    application = move.application(outage=10)
     with application:
         with move.ready(hold=hold) as process:
             if hold:
