@@ -280,7 +280,7 @@ def test_a_dry_run_notices_each_missing_acl_rule(cluster, monkeypatch, side):
     move = Move(cluster(1).form(), cluster(1).form())
     move.source.ok(0, "SET", "order", "1")
     rules = documented_rules(f"migrate-{side}")
-    # The target needs these only to save, and the run goes on with a warning.
+    # The target needs these only for saving. Without them, migrate warns and continues.
     optional = {"+config|get", "+bgsave"} if side == "target" else set()
     for rule in (rule for rule in rules if rule not in optional):
         log_in(getattr(move, side), [other for other in rules if other != rule])
