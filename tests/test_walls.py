@@ -43,13 +43,14 @@ ROOMS: dict[str, str] = {
     "forming": f"{PURE_ROOMS} application wire keys observe control",
     "rebalance": f"{PURE_ROOMS} wire keys observe control moves forming",
     "faults": f"{PURE_ROOMS} wire disk local keys observe control moves",
-    "transfer": f"{PURE_ROOMS} wire disk local keys observe moves",
+    "transfer": f"{PURE_ROOMS} wire disk local keys observe application control moves",
     "restoring": f"{PURE_ROOMS} wire local keys control transfer",
     "operations": f"{PURE_ROOMS} wire disk local keys observe control moves forming rebalance transfer "
     "restoring application faults",
     "throwaway": f"{PURE_ROOMS} wire disk local operations",
     "render": PURE_ROOMS,
-    "commands": f"{PURE_ROOMS} wire disk local observe control forming transfer operations throwaway render",
+    "commands": f"{PURE_ROOMS} wire disk local observe control forming rebalance transfer operations "
+    "throwaway render",
     "api": f"{PURE_ROOMS} wire disk local operations throwaway render commands",
     "pytest_plugin": "errors api",
     "cli": "errors base commands",

@@ -47,7 +47,14 @@ def up(
             file, options, check=partial(check_rebalance, ()) if rebalance else lambda _: None
         )
         request = new_request(access, options, rebalance=rebalance)
-        work = connect_and_run(Shell(), access, request, lambda: nullcontext(lambda _: None), dry_run=dry_run)
+        work = connect_and_run(
+            Shell(),
+            access,
+            request,
+            lambda: nullcontext(lambda _: None),
+            rebalance=rebalance,
+            dry_run=dry_run,
+        )
         return from_document(UpResult, render.json.up(run_blocking(work)))
 
 

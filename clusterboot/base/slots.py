@@ -176,3 +176,13 @@ def slot_of_bytes(data: bytes) -> int:
     if start >= 0 and (end := data.find(b"}", start + 1)) > start + 1:
         data = data[start + 1 : end]
     return crc_hqx(data, 0) % SLOT_COUNT
+
+
+def leading_slots(slots: Sequence[int], keys: Mapping[int, float], limit: float) -> Sequence[int]:
+    """Return the leading `slots` that hold at most `limit` keys in total, but at least one slot."""
+    total = 0.0
+    for index, slot in enumerate(slots):
+        total += keys.get(slot, 0)
+        if index and total > limit:
+            return slots[:index]
+    return slots

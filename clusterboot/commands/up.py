@@ -83,7 +83,9 @@ def up(
         shell.changed = bool(spawned.names)
     lost = tuple(map(client_address, take_over))
     request = partial(request, mesh_only=mesh_only, boost=boost, local=spawn, take_over=lost, stop=stop)
-    return _run_and_print(shell, access, request, spawned, stop, dry_run=dry_run, exit_code=exit_code)
+    return _run_and_print(
+        shell, access, request, spawned, stop, rebalance=rebalance, dry_run=dry_run, exit_code=exit_code
+    )
 
 
 def new_request(access: Access, options: ConnectOptions, *, rebalance: bool) -> partial[UpRequest]:
@@ -98,7 +100,7 @@ def new_request(access: Access, options: ConnectOptions, *, rebalance: bool) -> 
         limit_only_stalls(access.deadline)
     values = KeptValues()
     request = partial(request, save_value=values.save, record_added=record_added_keys)
-    return partial(request, rebalance=True, warnings=access.warnings + values.old_file_warnings())
+    return partial(request, warnings=access.warnings + values.old_file_warnings())
 
 
 def _start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
@@ -150,13 +152,16 @@ def _run_and_print(
     spawned: SpawnResult | None,
     stop: StopCommand | None,
     *,
+    rebalance: bool,
     dry_run: bool,
     exit_code: bool,
 ) -> Exit:
     # Print nothing until the screen is cleared and the event loop has stopped.
     try:
         screen = partial(_open_screen, shell, live=stop is None)
-        result = run_async(connect_and_run(shell, access, request, screen, dry_run=dry_run))
+        result = run_async(
+            connect_and_run(shell, access, request, screen, rebalance=rebalance, dry_run=dry_run)
+        )
     except ClusterbootError as error:
         if stop:
             error.problems = tuple(map(_with_stop_reminder, error.problems))
@@ -240,6 +245,7 @@ async def connect_and_run(
     request: Callable[..., UpRequest],
     open_screen: Callable[[], AbstractContextManager[Reporter]],
     *,
+    rebalance: bool,
     dry_run: bool,
 ) -> UpResult:
     """Connect, and run the request built for these connections. Raises if the cluster is not Ready."""
@@ -260,8 +266,14 @@ async def connect_and_run(
             await fleet.prefetch(*FIRST_QUERIES)
             # These imports take as long as all earlier ones together, so do them while the nodes answer.
             from clusterboot.forming.final_result import set_marks
+            from clusterboot.forming.run import NoRebalance
             from clusterboot.operations import up as operation
 
+            stages = NoRebalance
+            if rebalance:
+                from clusterboot.rebalance.rebalance import Rebalance
+
+                stages = Rebalance
             with open_screen() as report:
                 # Earlier versions recorded the original values of lowered settings on disk. Store these
                 # values on the nodes instead, as marks (see `nodes/borrowed`).
@@ -270,7 +282,7 @@ async def connect_and_run(
                     records.forget_lowered_settings(topology, await set_marks(fleet, recorded))
                     recorded = {}  # any node that still has no mark has rejected it
                 work = operation.dry_run if dry_run else operation.up
-                result = await work(request(fleet, report, helper=helper, recorded_settings=recorded))
+                result = await work(request(fleet, report, helper=helper, recorded_settings=recorded), stages)
     except ClusterbootError as error:
         error.problems = access.with_heal_advice(error.problems)
         raise

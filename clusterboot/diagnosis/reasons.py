@@ -330,3 +330,8 @@ def _out_of_sync_problems(findings: Findings) -> Iterator[Problem]:
         syncing = ", and a sync is in progress" if info.get("master_sync_in_progress") == "1" else ""
         message = f"{name} is not in sync with its primary. Its replication link is {link}{syncing}."
         yield symptom("replica-out-of-sync", message, name, primary)
+
+
+def not_rebalanced_problem(steps: str) -> Problem:
+    """Return the problem for a run that stopped before it completed these steps."""
+    return not_ready("not-rebalanced", f"the rebalance is not finished. Still to do: {steps}.")

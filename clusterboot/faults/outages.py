@@ -16,13 +16,13 @@ from contextlib import contextmanager, suppress
 from functools import partial
 
 from clusterboot.base.causes import Cause
+from clusterboot.control.replica_wait import wait_for_replicas
 from clusterboot.errors import NodeFailed, Problem, warning
 from clusterboot.faults import shards
 from clusterboot.faults.cluster import POLL_SECONDS, LocalCluster, impossible
 from clusterboot.faults.roles import PAUSE_WRITES, UNPAUSE, take_over
 from clusterboot.local.own_servers import OwnServer, Saved
 from clusterboot.local.server import is_listening, unsaved_problem
-from clusterboot.moves.slot_owners import wait_for_replicas
 from clusterboot.nodes.views import Views, to_int
 from clusterboot.wire.ask import ask_all, ask_or_raise, poll_while
 from clusterboot.wire.replies import Reply

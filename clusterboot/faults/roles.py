@@ -9,10 +9,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from clusterboot.control.replica_wait import read_replication, wait_for_replicas
 from clusterboot.errors import NodeFailed
 from clusterboot.faults import shards
 from clusterboot.faults.cluster import LocalCluster, impossible
-from clusterboot.moves.slot_owners import read_replication, replicates_setslot, wait_for_replicas
+from clusterboot.moves.slot_owners import replicates_setslot
 from clusterboot.nodes.views import View, Views
 from clusterboot.wire.ask import ask_or_raise
 from clusterboot.wire.replies import Command

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from clusterboot.base.slots import Slots, slot_of
+from clusterboot.control.replica_wait import wait_for_replicas
 from clusterboot.disk.kept_values import KeptValues
 from clusterboot.errors import raise_problems
 from clusterboot.events import Event, Warned
@@ -12,7 +13,7 @@ from clusterboot.keys.unserved_keys import count_unserved_keys
 from clusterboot.moves.half_moved_slots import finish_slots
 from clusterboot.moves.migrate import KeySender, WindowState, migrate_address
 from clusterboot.moves.move import Mover
-from clusterboot.moves.slot_owners import send_setslot, wait_for_replicas
+from clusterboot.moves.slot_owners import send_setslot
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.copy_pace import CopyPace
 from clusterboot.plan.steps import MoveSlots

@@ -58,7 +58,6 @@ class UpRequest:
     mesh_only: bool = False
     boost: bool = True
     local: bool = False
-    rebalance: bool = False
     take_over: tuple[str, ...] = ()
     warnings: tuple[Problem, ...] = ()
     save_value: SaveValue | None = None

@@ -15,8 +15,7 @@ from clusterboot.nodes.versions import mixed_formats
 from clusterboot.nodes.views import Views
 from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.placement import Place, Places
-from clusterboot.plan.restart_order import Restart
-from clusterboot.plan.steps import Detach, Failover, MoveSlots, Replicate, Step, TakeOver
+from clusterboot.plan.steps import Detach, Failover, MoveSlots, Replicate, Restart, Step, TakeOver
 from clusterboot.results import Forecast, RollResult
 from clusterboot.safety.leaving import Leaver
 from clusterboot.topology import Topology

@@ -18,8 +18,8 @@ from clusterboot.errors import Exit, Problem, node_problem, warning
 from clusterboot.nodes.memory import memory_and_limit
 from clusterboot.nodes.parsing import parse_fields, parse_info
 from clusterboot.nodes.ports import redis_cli_line
+from clusterboot.nodes.versions import needs_unprotected_bus
 from clusterboot.nodes.views import View, to_int
-from clusterboot.plan.restart_order import needs_unprotected_bus
 from clusterboot.results import NodeRow, StandaloneResult
 from clusterboot.safety.fence import fenced_problem, is_fenced
 from clusterboot.topology import Node, Topology

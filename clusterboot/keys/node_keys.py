@@ -13,11 +13,10 @@ from itertools import chain, repeat
 from typing import TypeVar
 
 from clusterboot.base.deadline import progress_counter
-from clusterboot.base.slots import NO_SLOTS, Slots, slot_of
+from clusterboot.base.slots import NO_SLOTS, Slots, leading_slots, slot_of
 from clusterboot.errors import NodeFailed
 from clusterboot.nodes.parsing import parse_info
 from clusterboot.nodes.views import View
-from clusterboot.plan.copy_pace import leading_slots
 from clusterboot.wire.ask import Asker, Pacing, as_text, ask_atomically, ask_or_raise
 from clusterboot.wire.replies import Command, Rejected, Reply, as_strings, explain_reply, raise_errors
 

@@ -20,15 +20,16 @@ from clusterboot.keys.functions import library_refusals, read_libraries
 from clusterboot.keys.node_keys import batches, count_keys, read_keyspace
 from clusterboot.moves.conflicting_values import ConflictingValues
 from clusterboot.moves.copying import CopyMover, ReportProgress
-from clusterboot.moves.job import Job, JobPace, Window
+from clusterboot.moves.job import JobPace, Window
 from clusterboot.moves.measure import job_login_problem, measure_copy
 from clusterboot.moves.migrate import WindowState
-from clusterboot.moves.running_jobs import job_window, running_jobs
+from clusterboot.moves.running_jobs import job_window
 from clusterboot.moves.successors import Successors
 from clusterboot.moves.valkey_jobs import max_ranges
 from clusterboot.nodes.borrowed import JOB_LOG
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, to_int
+from clusterboot.observe.running_jobs import Job, running_jobs
 from clusterboot.plan.copy_pace import CopyPace
 from clusterboot.results import PlannedMove
 from clusterboot.wire.ask import INFO_PERSISTENCE, Asker, now, poll_while

@@ -18,8 +18,9 @@ from math import inf
 
 from clusterboot.base.addresses import is_ip_address
 from clusterboot.base.slots import Slots
+from clusterboot.control.replica_wait import node_changed_error
 from clusterboot.errors import NodeFailed
-from clusterboot.moves.slot_owners import GOSSIP_SECONDS, node_changed_error, read_peers, send_setslot
+from clusterboot.moves.slot_owners import GOSSIP_SECONDS, read_peers, send_setslot
 from clusterboot.nodes.views import Version, View, Views
 from clusterboot.wire.ask import Asker, now, poll_while
 

@@ -16,11 +16,11 @@ from shlex import quote
 from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import note_progress
 from clusterboot.base.slots import Slots, slot_of
+from clusterboot.control.replica_wait import read_replication
 from clusterboot.errors import ClusterbootError, Kind, NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.keys import node_keys
 from clusterboot.keys.big_keys import max_dump_bytes
 from clusterboot.keys.compare_values import has_same_value
-from clusterboot.moves.slot_owners import read_replication
 from clusterboot.nodes.ports import peer_port
 from clusterboot.nodes.views import View, to_int
 from clusterboot.results import SaveValue

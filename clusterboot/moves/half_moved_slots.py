@@ -20,6 +20,7 @@ from itertools import chain
 from clusterboot.base.deadline import note_progress, progress_counter
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots
 from clusterboot.base.wording import duration
+from clusterboot.control.replica_wait import read_replication
 from clusterboot.errors import Problem, Refused, error_from, raise_problems
 from clusterboot.events import StepDone
 from clusterboot.keys.compare_values import has_same_value, small_equal_keys
@@ -28,15 +29,11 @@ from clusterboot.keys.unserved_keys import count_unserved_keys
 from clusterboot.moves.conflicting_values import Warn
 from clusterboot.moves.merge import nodes_to_merge
 from clusterboot.moves.move import Mover
-from clusterboot.moves.running_jobs import (
-    cancel_jobs,
-    cancelled_job_warnings,
-    foreign_job_refusals,
-    running_jobs,
-)
-from clusterboot.moves.slot_owners import command_calls, read_replication, send_setslot, wait_for_state_ok
+from clusterboot.moves.running_jobs import cancel_jobs
+from clusterboot.moves.slot_owners import command_calls, send_setslot, wait_for_state_ok
 from clusterboot.nodes.views import View, Views, group_pairs, to_int
 from clusterboot.observe.look import look_at
+from clusterboot.observe.running_jobs import cancelled_job_warnings, foreign_job_refusals, running_jobs
 from clusterboot.plan.open_slots import (
     Leftover,
     disputed_slots,

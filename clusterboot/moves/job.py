@@ -4,68 +4,24 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from math import inf
-from typing import ClassVar, NamedTuple
+from typing import ClassVar
 
 from clusterboot.base.causes import Cause
-from clusterboot.base.slots import NO_SLOTS, Slots
-from clusterboot.errors import Kind, NodeFailed, Problem, node_problem, refusal
+from clusterboot.base.slots import NO_SLOTS, Slots, leading_slots
+from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, to_int
-from clusterboot.plan.copy_pace import leading_slots
+from clusterboot.observe.running_jobs import Job
 from clusterboot.wire.ask import CLUSTER_NODES, Asker, as_text, now, poll_while
-from clusterboot.wire.replies import Command, Reply, as_list, raise_errors
+from clusterboot.wire.replies import Command, Reply, raise_errors
 
 # A job is abandoned once a node has not answered for MAX_SILENT_SECONDS. Retries are _RETRY_SECONDS apart.
 MAX_SILENT_SECONDS, _RETRY_SECONDS = 10.0, 0.1
 # After Ctrl-C, a job gets _GRACE_SECONDS to finish. It is then canceled, and gets _CANCEL_SECONDS to stop.
 _GRACE_SECONDS, _CANCEL_SECONDS = 2.0, 3.0
-
-
-class Job(NamedTuple):
-    """A running or finished job, as listed by `node`, which is either its source or its target.
-
-    `source` and `target` are node IDs. `stuck` means that the job may wait forever. `paused` is how many
-    seconds the source blocked writes, as far as is known. `retries` is how often a server restarted the job.
-    """
-
-    id: str
-    node: str
-    exports: bool
-    slots: str
-    source: str
-    target: str
-    state: str
-    message: str = ""
-    ended: bool = False
-    moved: bool = False
-    stuck: bool = False
-    paused: float = 0.0
-    retries: int = 0
-
-
-def parse_jobs(reply: Reply) -> Iterator[Mapping[str, str]]:
-    """Yield the fields of each job in a reply; a missing field is empty."""
-    for entry in as_list(reply):
-        fields = [str(word).strip() for word in as_list(entry)]
-        yield defaultdict(str, zip(fields[::2], fields[1::2], strict=False))
-
-
-def format_ranges(ranges: str) -> str:
-    """Format a job's slots for a message; the server lists them as "0-5 7-7"."""
-    try:
-        return Slots.parse(ranges.replace(" ", ",")).summary
-    except ValueError:
-        return ranges
-
-
-def slots_moving_refusal(node: str, detail: str, hint: str = "wait for that move to finish") -> Problem:
-    """Return the refusal for a move that is already running. `detail` describes it or quotes the node."""
-    message = f"{node} is already part of a slot move: {detail}"
-    return refusal("slots-moving", message, node, hint=f"{hint}, then rerun the same command")
 
 
 class JobPace(ABC):

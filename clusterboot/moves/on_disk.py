@@ -15,10 +15,10 @@ from itertools import chain
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
+from clusterboot.control.replica_wait import wait_for_replicas
 from clusterboot.control.write_disks import read_persistence, wait_for_aof, wait_for_saves
 from clusterboot.errors import NodeFailed, Problem, raise_problems
 from clusterboot.events import Note, Reporter, Warn
-from clusterboot.moves.slot_owners import wait_for_replicas
 from clusterboot.nodes.data_files import Persistence
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, group_pairs, to_int

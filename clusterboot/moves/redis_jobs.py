@@ -17,22 +17,26 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from math import inf
 
-from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots
+from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots, leading_slots
 from clusterboot.errors import NodeFailed, Refused
-from clusterboot.moves.job import MAX_SILENT_SECONDS, Job, JobPace, Window, parse_jobs, slots_moving_refusal
+from clusterboot.moves.job import MAX_SILENT_SECONDS, JobPace, Window
 from clusterboot.moves.target_losses import STATS_AND_MEMORY, TargetLosses
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, to_int
-from clusterboot.plan.copy_pace import leading_slots
+from clusterboot.observe.running_jobs import (
+    MAX_TASK_RETRIES,
+    TASK_FAILED,
+    TASK_NOT_STARTED,
+    Job,
+    parse_tasks,
+    slots_moving_refusal,
+)
 from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, now, poll_while
 from clusterboot.wire.replies import Command, Rejected, Reply, explain_reply
 
 _MIGRATION: Command = ("CLUSTER", "MIGRATION")
-LIST_TASKS: Command = (*_MIGRATION, "STATUS", "ALL")
-_FINAL_STATES = frozenset({"completed", "canceled"})
-# _NOT_STARTED is the state of a task that has not started yet. It counts as an error after _START_SECONDS.
-_NOT_STARTED, _START_SECONDS = "none", 10.0
-_FAILED = "failed"
+# A task that has not started after this many seconds counts as an error.
+_START_SECONDS = 10.0
 _NOT_STARTED_REASON = (
     "the task cannot start while the target has writes paused or is deleting keys from an earlier move"
 )
@@ -40,26 +44,7 @@ _NOT_STARTED_REASON = (
 # _UNKNOWN_OWNER_ERRORS: it has not learned yet which node owns a slot.
 _BUSY_ERRORS = ("in progress", "overlapping", "STABLE")
 _UNKNOWN_OWNER_ERRORS = ("no owner", "different source")
-# How many times a target may retry a task.
-_MAX_RETRIES = 2
 _RETRY_SECONDS = 0.25
-
-
-def parse(node: str, reply: Reply) -> list[Job]:
-    """Return the tasks that a node lists, running tasks first; malformed entries are skipped."""
-    return [
-        Job(
-            *(fields["id"], node, fields["operation"] == "migrate", fields["slots"]),
-            *(fields["source"], fields["dest"], fields["state"], fields["last_error"]),
-            ended=fields["state"] in _FINAL_STATES,
-            moved=fields["state"] == "completed",
-            stuck=fields["state"] in (_NOT_STARTED, _FAILED) or to_int(fields["retries"]) > _MAX_RETRIES,
-            paused=to_int(fields["write_pause_ms"]) / 1000,
-            retries=to_int(fields["retries"]),
-        )
-        for fields in parse_jobs(reply)
-        if fields["id"]
-    ]
 
 
 async def cancel(fleet: Asker, jobs: Iterable[Job]) -> None:
@@ -71,7 +56,7 @@ async def cancel(fleet: Asker, jobs: Iterable[Job]) -> None:
     """
     ended: Reply = 0
     for job in sorted(jobs, key=lambda job: job.exports):
-        if not job.exports or ended == 1 or job.state == _FAILED:
+        if not job.exports or ended == 1 or job.state == TASK_FAILED:
             [ended] = await fleet.ask(job.node, (*_MIGRATION, "CANCEL", "ID", job.id))
 
 
@@ -124,13 +109,13 @@ class TaskWindow(Window):
                 return await self._wait_for_source(task)
             if task.ended or now() > end:
                 return task
-            if task.state != _NOT_STARTED:
+            if task.state != TASK_NOT_STARTED:
                 start_deadline = inf
             elif now() > start_deadline:
                 raise NodeFailed(self.failure_problem(task._replace(message=_NOT_STARTED_REASON)))
             # Give up only between attempts. After a failover, an attempt runs against the promoted replica.
             # `cancel` does not reach that node, whose writes could then stay paused for ten seconds.
-            if task.state == _FAILED and task.retries >= _MAX_RETRIES:
+            if task.state == TASK_FAILED and task.retries >= MAX_TASK_RETRIES:
                 await self.cancel()
                 await self._read_task(self.source)  # raises if it has died, so that no new task is started
                 if any(phrase in task.message for phrase in _BUSY_ERRORS):
@@ -163,7 +148,7 @@ class TaskWindow(Window):
         """
         selector = ("ID", self._id) if self._id else ("ALL",)
         reply, info = await self.ask_all(view, (*_MIGRATION, "STATUS", *selector), STATS_AND_MEMORY)
-        task = next((task for task in parse(view.name, reply) if self._id or self._is_ours(task)), None)
+        task = next((task for task in parse_tasks(view.name, reply) if self._id or self._is_ours(task)), None)
         if view is self.target:
             self._losses.update(info)
         elif task is not None:

@@ -10,19 +10,23 @@ promoted, and losing the slots would make it delete the keys that clients have w
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from math import inf
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
-from clusterboot.base.deadline import Deadline, note_progress, progress_counter
+from clusterboot.base.deadline import progress_counter
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import duration
+from clusterboot.control.replica_wait import (
+    RESUME_HINT,
+    node_changed_error,
+    parse_peers,
+)
 from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
 from clusterboot.keys.node_keys import setslot_commands
 from clusterboot.nodes.parsing import parse_fields, parse_nodes
-from clusterboot.nodes.replication_history import is_in_sync_with
-from clusterboot.nodes.views import UNHEALTHY_FLAGS, Peer, View, Views, to_int
+from clusterboot.nodes.views import UNHEALTHY_FLAGS, Peer, View, to_int
 from clusterboot.wire import ask
 from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, ask_or_raise, now, poll_while
 from clusterboot.wire.replies import Command, Rejected, Reply, raise_errors
@@ -30,8 +34,6 @@ from clusterboot.wire.replies import Command, Rejected, Reply, raise_errors
 # Members that do not list the new owner are told again every _RESEND_SECONDS, and the move fails
 # after _AGREE_SECONDS. The new owner must list itself within _RESEND_SECONDS.
 _RESEND_SECONDS, _AGREE_SECONDS = 1.0, 30.0
-# The move fails if a replica makes no progress for this many seconds.
-_STALL_SECONDS = 10.0
 # GOSSIP_SECONDS: max seconds for a node to hear from another node.
 # _TRIM_SECONDS: max seconds for Redis to delete the keys of slots that it has migrated atomically.
 GOSSIP_SECONDS, _TRIM_SECONDS = 10.0, 10.0
@@ -43,7 +45,6 @@ _MAX_SETSLOTS, _SETSLOT_SECONDS = 64, 30.0
 _MIN_PARALLEL_SETSLOTS = 12
 # `wait_for_state_ok` waits for twice the node timeout, plus this many seconds.
 _OK_MARGIN_SECONDS = 5.0
-_RESUME_HINT = "rerun the same command to resume"
 
 AnnounceOwner = Callable[[str], Awaitable[None]]
 """Tells a member about the new owner again."""
@@ -83,7 +84,7 @@ async def wait_for_agreement(
             if now() - start > _RESEND_SECONDS:
                 message = f"{target.name} received {slots.phrase} but is no longer the owner: another node "
                 message += "has taken over."
-                raise NodeFailed.of("slots-disagree", message, node=target.name, hint=_RESUME_HINT)
+                raise NodeFailed.of("slots-disagree", message, node=target.name, hint=RESUME_HINT)
         elif disagreeing and tell is not None and now() - last_told > _RESEND_SECONDS:
             last_told = now()
             # Gossip would tell them anyway, since the target has a new epoch, but that takes longer.
@@ -102,80 +103,10 @@ def _disagreement_problem(name: str, target: View, slots: Slots) -> Problem:
     return node_problem("slots-disagree", message, name, target.name, hint)
 
 
-async def read_replication(fleet: Asker, name: str) -> dict[str, str]:
-    """Return a node's INFO replication fields, or none if it rejects the command."""
-    return parse_fields(*await fleet.ask(name, ask.INFO_REPLICATION))
-
-
 async def command_calls(fleet: Asker, name: str, command: str) -> str:
     """Return how often a node has run a command, in INFO's format ("calls=7"), or "" if not reported."""
     stats = parse_fields(*await fleet.ask(name, ask.COMMAND_STATS))
     return stats.get(f"cmdstat_{command}", "").partition(",")[0]
-
-
-async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
-    """Wait until `target`'s replicas have all its writes so far, and return how many seconds that took.
-
-    Only replicas that are in sync according to `views` count. They are queried directly, because a primary
-    learns their offsets only once a second. The servers may move a replica to another shard at any time
-    (clusterHandleSlaveMigration), and it then stops counting.
-
-    Raises NodeFailed if a replica does not answer, is no longer a replica, or makes no progress for ten
-    seconds. Also raises it if all replicas have left the shard.
-    """
-    synced = (view for view in views.values() if view.me.is_replica and view.in_sync)
-    replicas = [view for view in synced if view.me.primary_id == target.id]
-    if not replicas:
-        return 0.0
-    start = now()
-    fields = await read_replication(fleet, target.name)
-    if fields.get("role") != "master":
-        raise role_changed_error(target.name, "a primary")
-    written = to_int(fields.get("master_repl_offset", ""))
-
-    async def catches_up(replica: View) -> bool:
-        deadline = Deadline(_STALL_SECONDS, bounded=False)
-        while (offset := await _replica_offset(fleet, replica.name, fields)) < written:
-            if offset < 0 and await _follows_another(fleet, replica, target):
-                return False
-            deadline.note_progress(offset)
-            note_progress(offset, key=("replicate", replica.name))
-            if deadline.expired:
-                raise NodeFailed(_lag_problem(replica.name, target.name))
-            await asyncio.sleep(FAST_POLL_SECONDS)
-        return True
-
-    if not any(await asyncio.gather(*map(catches_up, replicas))):
-        raise role_changed_error(replicas[0].name, f"a replica of {target.name}")
-    return now() - start
-
-
-async def _replica_offset(fleet: Asker, name: str, primary: Mapping[str, str]) -> int:
-    """Return a replica's offset, or -1 unless it is connected to the primary with these INFO fields."""
-    fields = await read_replication(fleet, name)
-    if fields.get("role") != "slave":
-        raise role_changed_error(name, "a replica")
-    return to_int(fields.get("slave_repl_offset", "")) if is_in_sync_with(fields, primary) else -1
-
-
-async def _follows_another(fleet: Asker, replica: View, primary: View) -> bool:
-    [reply] = await fleet.ask(replica.name, ask.CLUSTER_NODES)
-    if isinstance(reply, Rejected):  # it is loading a full sync
-        return False
-    [own_line] = _parse_peers(reply, replica, replica)
-    return own_line.primary_id not in (None, primary.id)
-
-
-def role_changed_error(name: str, role: str) -> NodeFailed:
-    """Return the error for a node that no longer has this role."""
-    message = f"{name} is no longer {role}: its role changed during the run."
-    return NodeFailed.of("role-changed", message, node=name, hint=_RESUME_HINT)
-
-
-def _lag_problem(name: str, primary: str) -> Problem:
-    message = f"{name} has made no progress replicating its primary {primary} for {duration(_STALL_SECONDS)}."
-    hint = f"check the replication link and load of {name}, then rerun the same command"
-    return node_problem("replica-lags", message, name, primary, hint)
 
 
 def replicates_setslot(node: View) -> bool:
@@ -296,10 +227,10 @@ class Handover:
         """Return whether the target has yet to learn the source's epoch."""
         source, target = self._source, self._target
         migrating = {(slot, target.id) for slot in slots}
-        [sender] = _parse_peers(self._source_nodes, source, source)
+        [sender] = parse_peers(self._source_nodes, source, source)
         if sender.is_replica or not migrating <= set(sender.migrating):
             raise node_changed_error(source, "it is no longer migrating these slots")
-        seen = {peer.id: peer for peer in _parse_peers(self._target_nodes, target, target, source)}
+        seen = {peer.id: peer for peer in parse_peers(self._target_nodes, target, target, source)}
         source_line = seen.get(source.id)
         if source_line is None or source_line.is_replica or source_line.flags & UNHEALTHY_FLAGS:
             return True
@@ -334,19 +265,4 @@ def _claim_commands(target: View, slots: Slots) -> list[Command]:
 async def read_peers(fleet: Asker, view: View, *nodes: View) -> list[Peer]:
     """Run CLUSTER NODES on `view`, and return the lines for `nodes`, which must include `view`."""
     [reply] = await fleet.ask(view.name, ask.CLUSTER_NODES)
-    return _parse_peers(reply, view, *nodes)
-
-
-def _parse_peers(reply: Reply, view: View, *nodes: View) -> list[Peer]:
-    raise_errors(view.name, reply)
-    ids = tuple(node.id for node in nodes)
-    try:
-        return [*parse_nodes("\n".join(line for line in as_text(reply).splitlines() if line.startswith(ids)))]
-    except ValueError as error:
-        raise node_changed_error(view, str(error)) from error
-
-
-def node_changed_error(node: View, reason: str) -> NodeFailed:
-    """Return the error for a node whose state has changed since the move began."""
-    message = f"{node.name} changed while slots were moving: {reason}."
-    return NodeFailed.of("role-changed", message, node=node.name, hint=_RESUME_HINT)
+    return parse_peers(reply, view, *nodes)

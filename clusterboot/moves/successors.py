@@ -18,12 +18,13 @@ from itertools import compress
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots
+from clusterboot.control.replica_wait import node_changed_error, wait_for_replicas
 from clusterboot.errors import NodeFailed
 from clusterboot.events import Note, Reporter
 from clusterboot.keys.node_keys import setslot_commands
 from clusterboot.moves import slot_owners
 from clusterboot.moves.conflicting_values import outdated_keys
-from clusterboot.moves.slot_owners import AnnounceOwner, send_setslot, wait_for_agreement, wait_for_replicas
+from clusterboot.moves.slot_owners import AnnounceOwner, send_setslot, wait_for_agreement
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, group_pairs
 from clusterboot.observe.look import look_at
@@ -228,7 +229,7 @@ class Successors:
                         await self._fleet.ask(name, _CLIENT_UNPAUSE)
                     return name
             await asyncio.sleep(FAST_POLL_SECONDS)
-        raise slot_owners.node_changed_error(view, "another node answers at its address")
+        raise node_changed_error(view, "another node answers at its address")
 
     async def _delete_outdated(self, name: str, outdated: FindOutdated) -> None:
         with suppress(NodeFailed):  # the target may have died too

@@ -13,23 +13,24 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from math import ceil, inf
 
-from clusterboot.base.slots import SLOT_COUNT
+from clusterboot.base.slots import SLOT_COUNT, leading_slots
 from clusterboot.errors import NodeFailed, Refused
-from clusterboot.moves.job import MAX_SILENT_SECONDS, Job, JobPace, Window, parse_jobs, slots_moving_refusal
+from clusterboot.moves.job import MAX_SILENT_SECONDS, JobPace, Window
 from clusterboot.nodes.views import View
-from clusterboot.plan.copy_pace import leading_slots
+from clusterboot.observe.running_jobs import (
+    LIST_JOBS,
+    Job,
+    parse_jobs,
+    slots_moving_refusal,
+)
 from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, now, poll_while
-from clusterboot.wire.replies import Command, Rejected, Reply, explain_reply
+from clusterboot.wire.replies import Command, Rejected, explain_reply
 
-LIST_JOBS: Command = ("CLUSTER", "GETSLOTMIGRATIONS")
 CANCEL_JOBS: Command = ("CLUSTER", "CANCELSLOTMIGRATIONS")
 _INFO_CLIENTS: Command = ("INFO", "clients")
 
-# Before a job pauses its source, it waits indefinitely for a moment with no unsent writes, checking every
-# 100 ms. After STARVED_SECONDS in this state, the job counts as stuck.
-_WAITING_TO_PAUSE = "waiting-to-pause"
+# After this many seconds in WAITING_TO_PAUSE, a job counts as stuck.
 STARVED_SECONDS = 2.0
-_FINAL_STATES = frozenset({"success", "failed", "cancelled"})
 
 # Appears in INFO clients while a job has paused writes on the source.
 _PAUSED = "paused_reason:slot_migration_in_progress"
@@ -44,21 +45,6 @@ def max_ranges(*nodes: View) -> int:
     """Return the maximum number of slot ranges in a job between two nodes."""
     has_bug = (view.kind == "valkey" and (9, 0, 0) <= view.version < (9, 0, 5) for view in nodes)
     return _MAX_RANGES if any(has_bug) else SLOT_COUNT
-
-
-def parse(node: str, reply: Reply) -> list[Job]:
-    """Return the jobs that a node lists, newest first; malformed entries are skipped."""
-    return [
-        Job(
-            *(fields["name"], node, fields["operation"] == "EXPORT", fields["slot_ranges"]),
-            *(fields["source_node"], fields["target_node"], fields["state"], fields["message"]),
-            ended=fields["state"] in _FINAL_STATES,
-            moved=fields["state"] == "success",
-            stuck=fields["state"] == _WAITING_TO_PAUSE and fields["operation"] == "EXPORT",
-        )
-        for fields in parse_jobs(reply)
-        if fields["name"]
-    ]
 
 
 async def cancel(fleet: Asker, jobs: Iterable[Job]) -> None:
@@ -148,7 +134,7 @@ class JobWindow(Window):
 
     async def _read_jobs(self) -> tuple[Job | None, list[Job]]:
         """Return the newest job for these slots (None if none is listed) and all of the source's jobs."""
-        jobs = parse(self.source.name, await self.ask(self.source, LIST_JOBS))
+        jobs = parse_jobs(self.source.name, await self.ask(self.source, LIST_JOBS))
         own = (job for job in jobs if job.exports and job.slots == self._ranges)
         return next((job for job in own if job.target == self.target.id), None), jobs
 
@@ -159,7 +145,7 @@ class JobWindow(Window):
         """
         end = now() + MAX_SILENT_SECONDS
         while job.ended and not job.moved:
-            jobs = parse(self.target.name, await self.ask(self.target, LIST_JOBS))
+            jobs = parse_jobs(self.target.name, await self.ask(self.target, LIST_JOBS))
             at_target = next((listed for listed in jobs if listed.id == job.id), None)
             if at_target is None:
                 break

@@ -273,3 +273,8 @@ def _format_mismatch(sender: View, reader: View) -> str:
 
 def _release(view: View) -> str:
     return f"{view.kind} {view.version}"
+
+
+def needs_unprotected_bus(view: View) -> bool:
+    """Return whether this version requires BUS_PROTECTED_MODE to be "no" when the bus does not use TLS."""
+    return view.kind == "redis" and view.version[:2] >= (8, 12)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import replace
 
 from clusterboot.application.settings import COMPARED_SETTINGS, Layout, setting_warnings
 from clusterboot.application.shared_files import FILE_SETTINGS, shared_file_warnings
-from clusterboot.application.successor import successor_problems
 from clusterboot.application.users import Users, parse_users, user_warnings
 from clusterboot.base.wording import join_few, join_words, with_verb
 from clusterboot.errors import Kind, NodeFailed, Problem, warning
@@ -39,7 +38,7 @@ async def setup_warnings(
     async def read(name: str) -> list[Reply]:
         try:
             async with asyncio.timeout_at(until):
-                return await fleet.ask(name, ACL_LIST, *_config_queries(views[name]))
+                return await fleet.ask(name, ACL_LIST, *config_queries(views[name]))
         except TimeoutError as timed_out:
             raise NodeFailed(slow_reply_problem(name)) from timed_out
 
@@ -55,24 +54,8 @@ async def setup_warnings(
     return warnings
 
 
-async def successor_warnings(
-    source_fleet: Asker, source: View, fleet: Asker, targets: Sequence[View], used: Collection[str]
-) -> list[Problem]:
-    """Return what an application with the `used` users will miss on the `targets` of a migration."""
-
-    async def read(asker: Asker, view: View) -> tuple[View, list[Reply]]:
-        replies = await asker.ask(view.name, ACL_LIST, *_config_queries(view))
-        return replace(view, config=parse_config(*replies[1:])), replies
-
-    nodes = await asyncio.gather(read(source_fleet, source), *(read(fleet, view) for view in targets))
-    old, *new = ((view, parse_users(as_strings(replies[0]))) for view, replies in nodes)
-    return [
-        *successor_problems(old, new, used),
-        *rejection_notes({view.name: replies for view, replies in nodes}),
-    ]
-
-
-def _config_queries(view: View) -> list[Command]:
+def config_queries(view: View) -> list[Command]:
+    """Return the commands that read the settings which are compared between nodes."""
     # Only Redis 7.0 and later accept several names in one command.
     groups = [_SETTINGS] if view.version.major >= 7 else [(setting,) for setting in _SETTINGS]
     return [("CONFIG", "GET", *names) for names in groups]

@@ -13,8 +13,8 @@ from clusterboot.errors import NodeFailed, Problem, node_problem, raise_problems
 from clusterboot.nodes import parsing
 from clusterboot.nodes.borrowed import SETTINGS
 from clusterboot.nodes.replication_history import AOF_PREAMBLE, started_without_aof, was_promoted
+from clusterboot.nodes.versions import needs_unprotected_bus
 from clusterboot.nodes.views import View, to_int
-from clusterboot.plan.restart_order import needs_unprotected_bus
 from clusterboot.safety.fence import fenced_problem, is_fenced
 from clusterboot.safety.preflight import describe_databases
 from clusterboot.wire import ask, replies

@@ -27,7 +27,6 @@ from clusterboot.errors import ClusterbootError, NodeFailed, error_from, raise_p
 from clusterboot.events import FollowProgress
 from clusterboot.goal.standalone import command_calls
 from clusterboot.nodes.views import Views
-from clusterboot.observe.setups import successor_warnings
 from clusterboot.operations.restore import Checked, Restore, RestoreRequest, save_target
 from clusterboot.plan.backlog import Backlog
 from clusterboot.plan.cutover import distance_refusal
@@ -47,6 +46,7 @@ from clusterboot.transfer.batches import Origin
 from clusterboot.transfer.feed import open_feed
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.live_source import live_source
+from clusterboot.transfer.members import successor_warnings
 from clusterboot.transfer.session import Session, run_all, running_alongside
 from clusterboot.transfer.shards import refuse_moving_slots
 from clusterboot.transfer.snapshot import check_backlog

@@ -31,6 +31,7 @@ from clusterboot.control.write_disks import persist, read_persistence, wait_for_
 from clusterboot.diagnosis.verdict import Verdict
 from clusterboot.errors import Exit, Kind, NodeFailed, Refused, raise_problems
 from clusterboot.events import Event, MoveProgress, Note, Phase, Reporter, Warned, Warnings
+from clusterboot.forming.run import NoRebalance
 from clusterboot.keys.unserved_keys import count_unserved_keys, unserved_warnings
 from clusterboot.moves.on_disk import Saver
 from clusterboot.nodes.data_files import REWRITE_AOF
@@ -43,8 +44,9 @@ from clusterboot.observe.restart_log import RestartLog
 from clusterboot.observe.restarted_node import failed_command_problem, restart_problems, wait_until_back
 from clusterboot.operations import up
 from clusterboot.plan import restart_order
-from clusterboot.plan.restart_order import Restart, upgrade_note
-from clusterboot.plan.steps import Failover
+from clusterboot.plan.restart_order import upgrade_note
+from clusterboot.plan.steps import Failover, Restart
+from clusterboot.rebalance.rebalance import Rebalance
 from clusterboot.rebalance.role_changes import fail_over, wait_for_resync
 from clusterboot.results import RecordAddedKeys, RollResult, SaveValue, UpResult
 from clusterboot.topology import Node, Topology
@@ -367,13 +369,15 @@ async def _up(
         wait=0.0 if request.dry_run else request.seconds,
         boost=False,
         helper=request.helper,
-        rebalance=rebalance,
         save_value=request.save_value,
         record_added=request.record_added,
         lock=request.lock,
         served=ALL_SLOTS,  # or the first look would have refused
     )
-    return await (up.dry_run if dry_run else up.up)(up_request)
+    stages = Rebalance if rebalance else NoRebalance
+    if dry_run:
+        return await up.dry_run(up_request, stages)
+    return await up.up(up_request, stages)
 
 
 async def _current_views(request: RollRequest) -> Views:

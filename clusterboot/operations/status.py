@@ -237,7 +237,7 @@ async def _running_move_warnings(fleet: Asker, views: Views) -> Iterable[Problem
     """Return warnings about atomic moves in progress, or about nodes that do not report them."""
     if not any(view.in_atomic_move for view in views.values()):
         return ()
-    from clusterboot.moves.running_jobs import running_job_warnings, running_jobs
+    from clusterboot.observe.running_jobs import running_job_warnings, running_jobs
 
     try:
         return running_job_warnings(await running_jobs(fleet, views), views)

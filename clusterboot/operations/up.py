@@ -30,7 +30,7 @@ from clusterboot.forming.first_goal import first_goal
 from clusterboot.forming.for_clients import warn_about_access
 from clusterboot.forming.form import form
 from clusterboot.forming.request import UpRequest
-from clusterboot.forming.run import Run, Work, adopt_lowered, poll_goal
+from clusterboot.forming.run import NoRebalance, Run, Work, adopt_lowered, poll_goal
 from clusterboot.goal.examine import Goal
 from clusterboot.plan.keepers import keepers
 from clusterboot.results import UpResult
@@ -38,15 +38,16 @@ from clusterboot.results import UpResult
 __all__ = ["UpRequest", "dry_run", "up"]
 
 
-async def up(request: UpRequest) -> UpResult:
+async def up(request: UpRequest, stages: type[NoRebalance] = NoRebalance) -> UpResult:
     """Turn a topology's nodes into a Ready cluster, and return what was done.
 
     With --meet-only, the goal is only a full mesh, in which every node sees every other. If a node rejects
-    writes because its memory is full, the result reports that.
+    writes because its memory is full, the result reports that. For --rebalance, `stages` is the class
+    `Rebalance`.
     """
-    async with start_run(request) as run:
+    async with start_run(request, stages) as run:
         goal = await first_goal(run)
-        if not request.rebalance and keepers(goal.plan.steps, goal.views):
+        if not run.rebalance.has_stages and keepers(goal.plan.steps, goal.views):
             # An unfinished rebalance has drained a primary, whose files may be the only ones with the keys.
             from clusterboot.rebalance.pending_saves import save_keepers
 
@@ -57,16 +58,18 @@ async def up(request: UpRequest) -> UpResult:
         return await final_result(run, goal)
 
 
-async def dry_run(request: UpRequest) -> UpResult:
+async def dry_run(request: UpRequest, stages: type[NoRebalance] = NoRebalance) -> UpResult:
     """Return what `up` would do, and change nothing."""
-    async with start_run(request, dry_run=True) as run:
+    async with start_run(request, stages, dry_run=True) as run:
         goal = await first_goal(run)
         await warn_about_access(run, goal)
         return preview(run, await run.rebalance.measure(goal))
 
 
 @asynccontextmanager
-async def start_run(request: UpRequest, *, dry_run: bool = False) -> AsyncIterator[Run]:
+async def start_run(
+    request: UpRequest, stages: type[NoRebalance], *, dry_run: bool = False
+) -> AsyncIterator[Run]:
     """Start a run and clean up after it: revert the nodes' timers, then release the lock.
 
     If the run stops early, this raises Refused if something is unsafe, NodeFailed if a node is unreachable or
@@ -74,10 +77,7 @@ async def start_run(request: UpRequest, *, dry_run: bool = False) -> AsyncIterat
     any timers that are left for the next run to revert. Its `partial_result` holds the completed steps.
     """
     run = Run(request, dry_run=dry_run)
-    if request.rebalance:
-        from clusterboot.rebalance.rebalance import Rebalance
-
-        run.rebalance = Rebalance(run)
+    run.rebalance = stages(run)
     reverting = revert_on_failure(run.boost, partial(final_error, run), partial(adopt_lowered, run))
     with on_early_exit(partial(add_outcome, run)):
         try:

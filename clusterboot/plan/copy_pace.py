@@ -15,15 +15,7 @@ from collections.abc import Mapping, Sequence
 from math import ceil
 from typing import ClassVar
 
-
-def leading_slots(slots: Sequence[int], keys: Mapping[int, float], limit: float) -> Sequence[int]:
-    """Return the leading `slots` that hold at most `limit` keys in total, but at least one slot."""
-    total = 0.0
-    for index, slot in enumerate(slots):
-        total += keys.get(slot, 0)
-        if index and total > limit:
-            return slots[:index]
-    return slots
+from clusterboot.base.slots import leading_slots
 
 
 class CopyPace:

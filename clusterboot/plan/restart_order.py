@@ -12,7 +12,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
-from typing import NamedTuple
 
 from clusterboot.base.addresses import BUS_PROTECTED_MODE
 from clusterboot.base.command_lines import UP, call_line, call_lines
@@ -21,21 +20,10 @@ from clusterboot.base.wording import join_few
 from clusterboot.errors import Problem, refusal
 from clusterboot.nodes.leftover_settings import barred_promotion_warning, is_barred
 from clusterboot.nodes.masterauth import masterauth_refusals
+from clusterboot.nodes.versions import needs_unprotected_bus
 from clusterboot.nodes.views import View, Views, to_int
-from clusterboot.plan.steps import Failover
+from clusterboot.plan.steps import Failover, Restart
 from clusterboot.topology import Node, Role, Topology
-
-
-class Restart(NamedTuple):
-    """Restart `node`, a replica or a primary without slots.
-
-    If `emptied` is set, the node is a primary whose slots must first be moved away.
-    """
-
-    node: str
-    emptied: bool = False
-    kind: str = "restart"
-
 
 Step = Restart | Failover
 
@@ -59,11 +47,6 @@ def restarted_nodes(
 def _version(view: View) -> tuple[bool, tuple[int, ...]]:
     # Upgrades go from Redis to Valkey, never the other way.
     return view.kind == "valkey", view.version
-
-
-def needs_unprotected_bus(view: View) -> bool:
-    """Return whether this version requires BUS_PROTECTED_MODE to be "no" when the bus does not use TLS."""
-    return view.kind == "redis" and view.version[:2] >= (8, 12)
 
 
 def upgrade_note(view: View) -> str:

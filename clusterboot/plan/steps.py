@@ -322,3 +322,14 @@ def _outranking_epochs(views: Views) -> dict[str, int]:
     ]
     highest = max(peer.epoch for peer in views.lines) if alone else 0
     return {name: highest + offset for offset, name in enumerate(alone, 1) if not views[name].me.epoch}
+
+
+class Restart(NamedTuple):
+    """Restart `node`, a replica or a primary without slots.
+
+    If `emptied` is set, the node is a primary whose slots must first be moved away.
+    """
+
+    node: str
+    emptied: bool = False
+    kind: str = "restart"

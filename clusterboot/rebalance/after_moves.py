@@ -11,11 +11,10 @@ from clusterboot.errors import NodeFailed
 from clusterboot.events import Note
 from clusterboot.forming.run import Run, poll_goal
 from clusterboot.goal.examine import Goal
-from clusterboot.moves.job import parse_jobs
-from clusterboot.moves.valkey_jobs import LIST_JOBS
 from clusterboot.nodes.data_files import REWRITE_AOF, SAVE, Persistence, has_aof_move_bug
 from clusterboot.nodes.replication_history import AOF_PREAMBLE
 from clusterboot.nodes.views import View, Views
+from clusterboot.observe.running_jobs import LIST_JOBS, job_fields
 from clusterboot.plan.keepers import serving_nodes
 from clusterboot.rebalance.pending_saves import PendingSaves
 from clusterboot.wire.ask import Asker, now
@@ -115,4 +114,4 @@ async def _has_wrong_aof(fleet: Asker, disk: Persistence) -> bool:
     if disk.config.get(AOF_PREAMBLE) == "yes" or not disk.has_executed("cluster|syncslots"):
         return False
     [jobs] = await fleet.ask(disk.view.name, LIST_JOBS)
-    return isinstance(jobs, Rejected) or any(job["operation"] == "IMPORT" for job in parse_jobs(jobs))
+    return isinstance(jobs, Rejected) or any(job["operation"] == "IMPORT" for job in job_fields(jobs))

@@ -11,10 +11,10 @@ from collections.abc import Callable, Iterable
 
 from clusterboot.base.command_lines import STATUS
 from clusterboot.control.act import Actor
+from clusterboot.control.replica_wait import read_replication
 from clusterboot.control.write_disks import commands_after_reset, persist, read_persistence, wait_for_saves
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.events import Reporter
-from clusterboot.moves.slot_owners import read_replication
 from clusterboot.nodes.replication_history import is_in_sync_with
 from clusterboot.nodes.views import Views
 from clusterboot.plan.steps import Detach, Forget

@@ -15,11 +15,12 @@ import asyncio
 from contextlib import suppress
 from functools import partial
 
+from clusterboot.control.replica_wait import read_replication
 from clusterboot.errors import NodeFailed, raise_problems
 from clusterboot.forming.run import Run
 from clusterboot.moves.claims import send_meet
 from clusterboot.moves.move import Mover
-from clusterboot.moves.slot_owners import GOSSIP_SECONDS, read_replication
+from clusterboot.moves.slot_owners import GOSSIP_SECONDS
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.views import View, Views, to_int
 from clusterboot.safety.undone_failovers import Candidate, lost_writes_problem, low_epoch_warning

@@ -13,6 +13,7 @@ from functools import partial
 
 from clusterboot.base.wording import join_few
 from clusterboot.control.write_disks import read_persistence
+from clusterboot.diagnosis.reasons import not_rebalanced_problem
 from clusterboot.errors import Lasting, NodeFailed, raise_problems
 from clusterboot.forming.run import Run, Work, poll_goal
 from clusterboot.goal.examine import Goal
@@ -20,7 +21,6 @@ from clusterboot.moves.on_disk import Saver
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan.keepers import keepers
 from clusterboot.plan.steps import Step
-from clusterboot.rebalance.role_changes import not_rebalanced_problem
 from clusterboot.safety.unsaved_keys import (
     moved_keys_lost_problem,
     restarted_from_dump,

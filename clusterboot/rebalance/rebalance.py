@@ -45,11 +45,11 @@ from clusterboot.moves.measure import measure_moves
 from clusterboot.moves.merge import merge_warnings
 from clusterboot.moves.move import Mover
 from clusterboot.moves.on_disk import failed_save_refusals
-from clusterboot.moves.running_jobs import foreign_job_refusals, running_jobs
 from clusterboot.moves.slot_owners import claims_abandoned_imports, wait_for_agreement
 from clusterboot.nodes.memory import without_keys
 from clusterboot.nodes.replication_history import was_promoted
 from clusterboot.nodes.views import View, Views, group_pairs
+from clusterboot.observe.running_jobs import foreign_job_refusals, running_jobs
 from clusterboot.plan import open_slots
 from clusterboot.plan.contents import SlotUsage
 from clusterboot.plan.steps import (

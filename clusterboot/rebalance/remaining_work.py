@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from clusterboot.base.wording import join_few
+from clusterboot.diagnosis.reasons import not_rebalanced_problem
 from clusterboot.errors import Problem
 from clusterboot.plan.steps import Detach, Failover, Forget, MoveSlots, Replicate, Reset, Step
-from clusterboot.rebalance.role_changes import not_rebalanced_problem
 
 
 def describe_stage(stage: Sequence[Step], moved: int = 0) -> str:

@@ -19,11 +19,11 @@ from clusterboot.base.wording import duration
 from clusterboot.control.act import Actor
 from clusterboot.control.boost import Boost, Helper
 from clusterboot.control.grace import revert_on_failure
+from clusterboot.control.replica_wait import read_replication, role_changed_error
 from clusterboot.control.write_disks import wait_for_aof
-from clusterboot.errors import NodeFailed, Problem, not_ready
+from clusterboot.errors import NodeFailed
 from clusterboot.events import Event, Note
 from clusterboot.goal.examine import Goal
-from clusterboot.moves.slot_owners import read_replication, role_changed_error
 from clusterboot.nodes.borrowed import DEFAULTS, SYNC_DELAY
 from clusterboot.nodes.parsing import parse_fields
 from clusterboot.nodes.replication_history import is_in_sync_with
@@ -52,11 +52,6 @@ _RECONNECT_SECONDS = 5.0
 _FAILOVER_ATTEMPTS = 2
 
 OnProgress = Callable[[], object]
-
-
-def not_rebalanced_problem(steps: str) -> Problem:
-    """Return the problem for a run that stopped before it completed these steps."""
-    return not_ready("not-rebalanced", f"the rebalance is not finished. Still to do: {steps}.")
 
 
 async def fail_over(

@@ -20,6 +20,7 @@ from clusterboot.base.passwords import mask_node
 from clusterboot.base.slots import NO_SLOTS
 from clusterboot.base.wording import inflect, it_or_them, join_few, join_words
 from clusterboot.control.act import command_for
+from clusterboot.diagnosis.reasons import not_rebalanced_problem
 from clusterboot.diagnosis.verdict import Judge, served_slots
 from clusterboot.errors import Exit, NodeFailed, Problem, Refused, refusal, usage_error, warning
 from clusterboot.events import Note, Phase, StepDone
@@ -35,7 +36,7 @@ from clusterboot.observe.look import Look, look_at
 from clusterboot.observe.members import Members
 from clusterboot.plan.placement import Place, Placement
 from clusterboot.plan.steps import Plan, Replicate, TakeOver
-from clusterboot.rebalance.role_changes import move_replicas, not_rebalanced_problem
+from clusterboot.rebalance.role_changes import move_replicas
 from clusterboot.safety.absent_nodes import with_start_advice
 from clusterboot.safety.newer_replicas import newer_replica_problems
 from clusterboot.safety.preflight import away_node_ids

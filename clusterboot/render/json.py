@@ -15,8 +15,7 @@ from clusterboot import results
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import escape_ci_commands
 from clusterboot.errors import Exit, Location, Problem, worst_exit
-from clusterboot.plan.restart_order import Restart
-from clusterboot.plan.steps import Step
+from clusterboot.plan.steps import Restart, Step
 from clusterboot.render import words
 from clusterboot.render.explanations import Entry
 from clusterboot.results.transfers import BackupResult, CompareResult, MigrateResult, RestoreResult

@@ -10,8 +10,8 @@ from clusterboot.base.command_lines import DOWN, UP
 from clusterboot.base.wording import count_of, inflect
 from clusterboot.diagnosis.verdict import served_suffix
 from clusterboot.errors import Kind
-from clusterboot.plan.restart_order import Restart, describe_step
-from clusterboot.plan.steps import AddSlots, MoveSlots
+from clusterboot.plan.restart_order import describe_step
+from clusterboot.plan.steps import AddSlots, MoveSlots, Restart
 from clusterboot.render import forecast, plan_text, problems, tables, words
 from clusterboot.render.grouping import group_problems
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, WARN, Page, Part

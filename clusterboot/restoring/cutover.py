@@ -12,6 +12,7 @@ from contextlib import suppress
 
 from clusterboot.base.wording import duration, join_few
 from clusterboot.control.fence import Fence, pause_writes, resume_writes
+from clusterboot.control.replica_wait import catches_up_within
 from clusterboot.errors import NodeFailed, OutOfTime, Problem, node_problem, not_ready, raise_problems
 from clusterboot.events import Note
 from clusterboot.nodes.memory import is_full
@@ -28,8 +29,8 @@ from clusterboot.safety.fence import fenced_problem, is_fenced
 from clusterboot.transfer.counts import count_flushes, increase
 from clusterboot.transfer.members import read_roles, read_source_nodes, with_fence_settings
 from clusterboot.transfer.session import Session, run_all
-from clusterboot.transfer.shards import replicas_of, slot_owners, wait_caught_up
-from clusterboot.wire.ask import FAST_POLL_SECONDS, finish_tasks, now, poll_while
+from clusterboot.transfer.shards import replicas_of, slot_owners
+from clusterboot.wire.ask import finish_tasks, now, poll_while
 
 _MAX_PAUSES, _SECONDS_BETWEEN_PAUSES = 5, 1.0
 # Clients get errors from the fence on, so the rest of the cutover gets only this much longer than the pause.
@@ -133,7 +134,7 @@ class Cutover:
         views, behind = self._targets, []
 
         async def wait(owner: View, replica: View) -> None:
-            if not await wait_caught_up(self._session.fleet, owner, replica, seconds, FAST_POLL_SECONDS):
+            if not await catches_up_within(self._session.fleet, owner, replica, seconds):
                 behind.append(replica.name)
 
         await run_all(

@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, suppress
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.slots import Slots, union
 from clusterboot.base.wording import with_verb
+from clusterboot.control.replica_wait import catches_up_within
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, warning
 from clusterboot.nodes.replication_history import was_demoted
 from clusterboot.nodes.views import View, Views
@@ -30,7 +31,7 @@ from clusterboot.transfer.counts import (
 )
 from clusterboot.transfer.router import Router
 from clusterboot.transfer.session import Session
-from clusterboot.transfer.shards import look_at_shards, replicas_of, slot_owners, wait_caught_up
+from clusterboot.transfer.shards import look_at_shards, replicas_of, slot_owners
 from clusterboot.wire.ask import Asker
 
 # How many seconds the replicas get to catch up at the end, and the nodes to answer after a failure.
@@ -110,7 +111,7 @@ async def confirm_replicas(session: Session, before: Views, after: Views) -> lis
     session.activity = "waiting for the replicas"
 
     async def catches_up(owner: View, replica: View) -> bool:
-        if not await wait_caught_up(session.fleet, owner, replica, _CATCH_UP_SECONDS):
+        if not await catches_up_within(session.fleet, owner, replica, _CATCH_UP_SECONDS):
             return False
         with suppress(NodeFailed):
             latest = await with_fresh_info(session.fleet, replica)

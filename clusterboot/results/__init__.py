@@ -17,8 +17,7 @@ if TYPE_CHECKING:
     from clusterboot.events import StepDone
     from clusterboot.plan.contents import BalanceTotals
     from clusterboot.plan.placement import Placement, Places
-    from clusterboot.plan.restart_order import Restart
-    from clusterboot.plan.steps import Failover, MoveSlots, Plan, Step
+    from clusterboot.plan.steps import Failover, MoveSlots, Plan, Restart, Step
     from clusterboot.topology import Role, Topology
 
 

@@ -2,25 +2,43 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Any, TypeVar, cast
 
+from clusterboot.application.successor import successor_problems
+from clusterboot.application.users import parse_users
 from clusterboot.base.causes import Cause
 from clusterboot.errors import Exit, NodeFailed, Problem, raise_problems
 from clusterboot.goal.standalone import command_calls
 from clusterboot.nodes.parsing import parse_client, parse_info
 from clusterboot.nodes.views import View, Views
+from clusterboot.observe.setups import ACL_LIST, config_queries, rejection_notes
 from clusterboot.observe.survey import with_peers
 from clusterboot.plan.writes import CommandTable, command_table
 from clusterboot.safety.fence import FENCE_SETTING
 from clusterboot.safety.migration import ASKER_NAME, MAX_LAG_SETTING, SourceNode, needs_restore
 from clusterboot.transfer.live_session import LiveSession
 from clusterboot.transfer.live_source import as_cluster_node
-from clusterboot.wire.ask import CLUSTER_INFO, CLUSTER_NODES, COMMAND_STATS, as_text, ask_all, ask_or_raise
+from clusterboot.wire.ask import (
+    CLUSTER_INFO,
+    CLUSTER_NODES,
+    COMMAND_STATS,
+    Asker,
+    as_text,
+    ask_all,
+    ask_or_raise,
+)
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.raw import encode_command
-from clusterboot.wire.replies import Command, parse_config, raise_errors
+from clusterboot.wire.replies import (
+    Command,
+    Reply,
+    as_strings,
+    parse_config,
+    raise_errors,
+)
 
 T = TypeVar("T")
 
@@ -120,3 +138,20 @@ def as_refusals(code: str, problems: Sequence[Problem]) -> list[Problem]:
     if unknown:
         return [needs_restore(code, unknown[0].message, unknown[0].node)]
     return [problem._replace(code=code, exit=Exit.REFUSED) for problem in problems]
+
+
+async def successor_warnings(
+    source_fleet: Asker, source: View, fleet: Asker, targets: Sequence[View], used: Collection[str]
+) -> list[Problem]:
+    """Return what an application with the `used` users will miss on the `targets` of a migration."""
+
+    async def read(asker: Asker, view: View) -> tuple[View, list[Reply]]:
+        replies = await asker.ask(view.name, ACL_LIST, *config_queries(view))
+        return replace(view, config=parse_config(*replies[1:])), replies
+
+    nodes = await asyncio.gather(read(source_fleet, source), *(read(fleet, view) for view in targets))
+    old, *new = ((view, parse_users(as_strings(replies[0]))) for view, replies in nodes)
+    return [
+        *successor_problems(old, new, used),
+        *rejection_notes({view.name: replies for view, replies in nodes}),
+    ]

@@ -4,23 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping
-from contextlib import suppress
-from dataclasses import replace
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import REBALANCE, STATUS, UP
 from clusterboot.base.slots import ALL_SLOTS, union
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, refusal
-from clusterboot.moves.running_jobs import running_jobs
-from clusterboot.nodes.parsing import parse_info
-from clusterboot.nodes.views import View, Views, to_int
+from clusterboot.nodes.views import View, Views
 from clusterboot.observe.look import look_at
 from clusterboot.observe.members import find_members
+from clusterboot.observe.running_jobs import running_jobs
 from clusterboot.safety.preflight import away_node_ids
 from clusterboot.safety.rescue import urgent_problems
 from clusterboot.transfer.session import Session
-from clusterboot.wire.ask import INFO_REPLICATION, POLL_SECONDS, Asker, poll_while
-from clusterboot.wire.pauses import timeout_without_pauses
+from clusterboot.wire.ask import POLL_SECONDS, Asker
 from clusterboot.wire.permissions import missing_permissions
 
 _MAX_LOOKS = 10
@@ -145,22 +141,3 @@ async def refuse_moving_slots(fleet: Asker, views: Views) -> None:
         hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
         message = f"slots are being moved to or from {names[0]}."
         raise_problems([refusal("slots-open", message, names[0], hint=hint)])
-
-
-async def wait_caught_up(
-    fleet: Asker, primary: View, replica: View, seconds: float, pause: float = POLL_SECONDS
-) -> bool:
-    """Return whether a replica catches up, within `seconds`, to the offset in its primary's view."""
-
-    async def is_behind() -> bool:
-        [reply] = await fleet.ask(replica.name, INFO_REPLICATION)
-        now = replace(replica, info=parse_info(reply)[0])
-        same_history = now.info.get("master_replid") == primary.info.get("master_replid")
-        return not (
-            now.in_sync and same_history and now.repl_offset >= to_int(primary.info["master_repl_offset"])
-        )
-
-    with suppress(NodeFailed, TimeoutError):
-        async with timeout_without_pauses(seconds):
-            return not await poll_while(is_behind, pause=pause)
-    return False

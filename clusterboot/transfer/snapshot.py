@@ -13,6 +13,7 @@ from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.manifest import Shard, rdb_format
 from clusterboot.base.wording import join_few, megabytes
+from clusterboot.control.replica_wait import catches_up_within
 from clusterboot.errors import Exit, NodeFailed, Refused, warning
 from clusterboot.events import CopyProgress, Note
 from clusterboot.nodes.memory import backlog_headroom, has_backlog, memory_and_limit
@@ -24,7 +25,6 @@ from clusterboot.nodes.waiting_replicas import HOLD_MIN_SECONDS
 from clusterboot.transfer.counts import DRIFT_COUNTERS, check_replica_keys, increase, with_fresh_info
 from clusterboot.transfer.new_backup import PartialFile
 from clusterboot.transfer.session import Session
-from clusterboot.transfer.shards import wait_caught_up
 from clusterboot.wire.ask import INFO_PERSISTENCE, now, poll_while
 from clusterboot.wire.raw import RawConnection, encode_command
 from clusterboot.wire.replies import Rejected, permission_problem
@@ -86,7 +86,7 @@ class Snapshot:
 
     async def _has_all_keys(self, replica: View) -> bool:
         session, primary = self._session, self._primary
-        if replica.in_sync and await wait_caught_up(session.fleet, primary, replica, _CATCH_UP_SECONDS):
+        if replica.in_sync and await catches_up_within(session.fleet, primary, replica, _CATCH_UP_SECONDS):
             # A replica only logs a command that it cannot run, so values may differ although counts do not.
             skipped_writes = to_int(replica.info.get("unexpected_error_replies", ""))
             same_count = await check_replica_keys(session, primary, replica)

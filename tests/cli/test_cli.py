@@ -88,17 +88,17 @@ def test_the_default_of_timeout_bounds_a_rebalance_only_while_nothing_moves(
     timeout: float | None,
 ) -> None:
     """An explicit timeout applies to the whole run, its connections and the helper process."""
-    asked: list[up_operation.UpRequest] = []
+    asked = []
 
-    async def up(request: up_operation.UpRequest) -> UpResult:
-        asked.append(request)
+    async def up(request: up_operation.UpRequest, stages) -> UpResult:
+        asked.append((request, stages))
         raise NodeFailed.of("x", "no.")
 
     monkeypatch.setattr(up_operation, "up", up)
     up_command.up(Shell(quiet=True), file, ConnectOptions(timeout), rebalance=rebalance)
-    (request,) = asked
+    [(request, stages)] = asked
     bounded = timeout is not None or not rebalance
-    assert (request.rebalance, request.deadline.seconds) == (rebalance, timeout or 60.0)
+    assert (stages.has_stages, request.deadline.seconds) == (rebalance, timeout or 60.0)
     assert request.deadline.bounded == bounded
     assert (request.fleet._deadline is not None) == bounded
     assert request.helper._heartbeats != bounded
@@ -132,7 +132,7 @@ def test_a_user_at_a_terminal_learns_how_to_connect(
 def test_a_run_that_failed_tells_what_it_had_moved(
     file: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    async def up(request: up_operation.UpRequest) -> UpResult:
+    async def up(request: up_operation.UpRequest, stages) -> UpResult:
         failed = NodeFailed.of("x", "no.")
         failed.partial_result = rebalanced()
         raise failed

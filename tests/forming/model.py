@@ -10,8 +10,10 @@ from typing import Any
 from clusterboot.base.deadline import Deadline
 from clusterboot.errors import ClusterbootError, Problem
 from clusterboot.events import Event, Note, Warned
+from clusterboot.forming.run import NoRebalance
 from clusterboot.nodes.borrowed import lowered_values
 from clusterboot.operations import up as up_operation
+from clusterboot.rebalance.rebalance import Rebalance
 from clusterboot.results import UpResult
 from clusterboot.topology import Node, Topology
 from clusterboot.wire.replies import Command, Rejected, Reply
@@ -175,9 +177,10 @@ def up(
 ) -> Run:
     """Run `up`. `options` are passed to `Request` and to its deadline."""
     begin = up_operation.dry_run if options.pop("dry_run", False) else up_operation.up
+    stages = Rebalance if options.pop("rebalance", False) else NoRebalance
     limit = {"seconds": options.pop("timeout", 12.0), "bounded": options.pop("bounded", True)}
 
     def work(report: Tell) -> Coroutine[Any, Any, UpResult]:
-        return begin(up_operation.UpRequest(topology, fleet, report, Deadline(**limit), **options))
+        return begin(up_operation.UpRequest(topology, fleet, report, Deadline(**limit), **options), stages)
 
     return play(work, cancelled)

@@ -17,6 +17,7 @@ from clusterboot.errors import ClusterbootError
 from clusterboot.nodes.views import Views
 from clusterboot.observe.look import look_at
 from clusterboot.operations.up import UpRequest, up
+from clusterboot.rebalance.rebalance import Rebalance
 from clusterboot.topology import load
 from clusterboot.wire.client import Fleet
 
@@ -56,7 +57,7 @@ def failing_rebalance(file: Path, error: type[E], on_event: Callable[..., object
         emit = partial(on_event, task=asyncio.current_task())
         try:
             with pytest.raises(error) as failed:
-                await up(UpRequest(topology, fleet, emit, Deadline(60), rebalance=True, **options))
+                await up(UpRequest(topology, fleet, emit, Deadline(60), **options), Rebalance)
             return failed.value
         finally:
             await fleet.close()

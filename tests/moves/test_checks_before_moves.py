@@ -13,13 +13,13 @@ import pytest
 from clusterboot import topology
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots, split_by_weight
+from clusterboot.control.replica_wait import wait_for_replicas
 from clusterboot.errors import NodeFailed, Refused, UsageError
 from clusterboot.keys.node_keys import add_missing_keys, count_keys
 from clusterboot.keys.unserved_keys import count_unserved_keys
 from clusterboot.moves import half_moved_slots as module
 from clusterboot.moves.half_moved_slots import drop_leftover
 from clusterboot.moves.move import Mover
-from clusterboot.moves.slot_owners import wait_for_replicas
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View, Views
 from clusterboot.observe.look import Look

@@ -8,10 +8,10 @@ import pytest
 
 from clusterboot.base.slots import Slots
 from clusterboot.errors import Refused
-from clusterboot.moves.job import Job
 from clusterboot.moves.valkey_jobs import JobWindow
 from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
+from clusterboot.observe.running_jobs import Job
 from clusterboot.wire.replies import Command, Rejected, Reply
 from tests.models import virtual_clock
 

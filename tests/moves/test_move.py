@@ -24,11 +24,12 @@ from clusterboot.moves import move as module
 from clusterboot.moves import redis_jobs, valkey_jobs
 from clusterboot.moves.atomic import JobMover
 from clusterboot.moves.conflicting_values import outdated_keys
-from clusterboot.moves.job import Job, JobPace
+from clusterboot.moves.job import JobPace
 from clusterboot.moves.move import Mover
 from clusterboot.moves.schedule import Schedule
 from clusterboot.moves.successors import Successors
 from clusterboot.nodes.views import View
+from clusterboot.observe.running_jobs import Job
 from clusterboot.plan.steps import MoveSlots
 from clusterboot.results import PlannedMove, SaveValue
 from clusterboot.wire.replies import Rejected

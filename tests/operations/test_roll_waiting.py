@@ -15,7 +15,7 @@ from clusterboot.nodes.parsing import parse_nodes
 from clusterboot.nodes.views import View
 from clusterboot.observe.restarted_node import failed_command_problem, wait_until_back
 from clusterboot.operations import roll
-from clusterboot.plan.restart_order import Restart
+from clusterboot.plan.steps import Restart
 from clusterboot.render.words import format_advice
 from clusterboot.results import RollResult
 from clusterboot.wire.replies import Command, Reply

@@ -12,8 +12,7 @@ import pytest
 from clusterboot.base.manifest import Shard
 from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.errors import SIGNAL_EXITS, Exit, Location, Problem
-from clusterboot.plan.restart_order import Restart
-from clusterboot.plan.steps import Failover, Plan
+from clusterboot.plan.steps import Failover, Plan, Restart
 from clusterboot.render import json
 from clusterboot.render.explanations import Entry
 from clusterboot.results import (

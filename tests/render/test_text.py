@@ -18,8 +18,7 @@ from clusterboot.diagnosis.slow_nodes import Timing, slow_node_warnings
 from clusterboot.errors import Exit, Kind, Location, Problem
 from clusterboot.goal.standalone import Standalone, conversion_report
 from clusterboot.plan.contents import BalanceTotals
-from clusterboot.plan.restart_order import Restart
-from clusterboot.plan.steps import Failover, Plan, SetEpoch
+from clusterboot.plan.steps import Failover, Plan, Restart, SetEpoch
 from clusterboot.render import json, plan_text, problems, text, words
 from clusterboot.render.page import Page
 from clusterboot.results import (

@@ -18,8 +18,7 @@ from clusterboot.nodes.masterauth import primary_by_replica
 from clusterboot.nodes.views import View, Views
 from clusterboot.plan import restart_order
 from clusterboot.plan.placement import Place, Placement
-from clusterboot.plan.restart_order import Restart
-from clusterboot.plan.steps import Failover, plan_steps
+from clusterboot.plan.steps import Failover, Restart, plan_steps
 from clusterboot.safety.held_syncs import OLD_KEYS_CAUTION, hold_warnings
 from clusterboot.safety.preflight import (
     database_refusals,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from clusterboot.control.act import Actor
+from clusterboot.control.replica_wait import wait_for_replicas
 from clusterboot.errors import NodeFailed
-from clusterboot.moves.slot_owners import wait_for_replicas
 from clusterboot.plan.steps import Failover, Replicate
 from clusterboot.rebalance import role_changes
 from tests.clients.writer import writing

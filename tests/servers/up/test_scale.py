@@ -6,6 +6,7 @@ import pytest
 
 from clusterboot.base.slots import Slots
 from clusterboot.moves import valkey_jobs
+from clusterboot.observe.running_jobs import LIST_JOBS
 from tests.clients.load import tag
 from tests.clients.writer import writing
 from tests.harness import shards
@@ -89,9 +90,7 @@ def test_a_large_move_ends_well_if_its_source_fails_over_and_returns(start: Star
     nodes.ok(0, "DEBUG", "SLOTMIGRATION", "PREVENT-PAUSE", 1)
     file = nodes.file(nodes=[{key: entry[key] for key in entry if key != "slots"} for entry in entries])
     with launch("up", file, "--rebalance") as process:
-        nodes.until(
-            lambda: job_log(nodes, 0)[0] == "10" and nodes.ok(0, *valkey_jobs.LIST_JOBS), "the move has begun"
-        )
+        nodes.until(lambda: job_log(nodes, 0)[0] == "10" and nodes.ok(0, *LIST_JOBS), "the move has begun")
         nodes.servers.kill(0)
         nodes.until(lambda: nodes.info(3, "replication")["role"] == "master", "its replica serves")
         nodes.servers.restart(0)

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.moves import redis_jobs, valkey_jobs
-from clusterboot.moves.job import Job
+from clusterboot.moves import valkey_jobs
+from clusterboot.observe.running_jobs import LIST_JOBS, LIST_TASKS, Job, parse_jobs, parse_tasks
 from tests.harness import shards
 from tests.servers.pool import Nodes
 
@@ -22,10 +22,8 @@ class Cluster(Nodes):
         return self.kind == "valkey91"
 
     def jobs(self, index: int) -> list[Job]:
-        kind, command = (
-            (valkey_jobs, valkey_jobs.LIST_JOBS) if self.valkey else (redis_jobs, redis_jobs.LIST_TASKS)
-        )
-        return kind.parse("", self.ok(index, *command))
+        parse, command = (parse_jobs, LIST_JOBS) if self.valkey else (parse_tasks, LIST_TASKS)
+        return parse("", self.ok(index, *command))
 
     def running(self, index: int) -> list[Job]:
         return [job for job in self.jobs(index) if not job.ended]

@@ -8,9 +8,8 @@ import signal
 import pytest
 
 from clusterboot.base.slots import SLOT_COUNT
-from clusterboot.moves import redis_jobs, valkey_jobs
-from clusterboot.moves.job import Job
 from clusterboot.nodes.parsing import parse_fields
+from clusterboot.observe.running_jobs import LIST_JOBS, LIST_TASKS, Job, parse_jobs, parse_tasks
 from tests.harness import shards
 from tests.harness.cli import launch
 from tests.harness.servers import NEW_REDIS
@@ -34,7 +33,7 @@ def _sends(nodes: Nodes, index: int) -> bool:
 
 
 def _tasks(nodes: Nodes, index: int) -> list[Job]:
-    return redis_jobs.parse(f"n{index}", nodes.ok(index, *redis_jobs.LIST_TASKS))
+    return parse_tasks(f"n{index}", nodes.ok(index, *LIST_TASKS))
 
 
 def _prepare(start: Start, kind: str, node_timeout: int):
@@ -78,7 +77,7 @@ def test_all_slots_arrive_although_a_source_dies(server_kind: str, start: Start,
 
 
 def _exports(nodes: Nodes, index: int) -> list[Job]:
-    return [job for job in valkey_jobs.parse("", nodes.ok(index, *valkey_jobs.LIST_JOBS)) if job.exports]
+    return [job for job in parse_jobs("", nodes.ok(index, *LIST_JOBS)) if job.exports]
 
 
 @_with_jobs

@@ -27,6 +27,7 @@ from clusterboot.nodes.versions import MoveMethod
 from clusterboot.nodes.views import Views
 from clusterboot.operations.up import UpRequest, up
 from clusterboot.plan.steps import MoveSlots
+from clusterboot.rebalance.rebalance import Rebalance
 from clusterboot.rebalance.slot_survey import read_contents
 from clusterboot.results import PlannedMove
 from clusterboot.topology import load
@@ -147,9 +148,7 @@ def rebalanced(file: Path) -> Counting:
         deadline, fleet = Counting(), Fleet(topology, lambda node: (None, None))
         try:
             watched = deadline.watch(fleet)
-            await up(
-                UpRequest(topology, watched, lambda event: None, deadline, rebalance=True, save_value=str)
-            )
+            await up(UpRequest(topology, watched, lambda event: None, deadline, save_value=str), Rebalance)
         finally:
             await fleet.close()
         return deadline
@@ -239,7 +238,7 @@ def test_a_new_replica_waits_for_a_slow_save_that_advances(start: Start) -> None
         fleet = fleet_of(nodes.addresses)
         try:
             deadline = Deadline(8, bounded=False)
-            return (await up(UpRequest(topology, fleet, lambda event: None, deadline, rebalance=True))).ready
+            return (await up(UpRequest(topology, fleet, lambda event: None, deadline), Rebalance)).ready
         finally:
             await fleet.close()
 
