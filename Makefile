@@ -50,8 +50,8 @@ containers: $(VENV)/.containers $(VENV)/.servers
 
 soak: $(VENV)/.all-servers
 	$(PYTEST) -m soak -n 4 --dist worksteal
-	CLUSTERBOOT_TEST_EXAMPLES=1000 $(PYTEST) -m "not soak and not server" -n 4 tests/nodes tests/plan tests/safety tests/goal \
-		tests/keys tests/observe tests/control tests/moves tests/forming tests/rebalance tests/base
+	CLUSTERBOOT_TEST_EXAMPLES=1000 $(PYTEST) -m "not soak and not server" -n 4 tests/core tests/resize tests/base \
+		tests/data/migrate
 	$(MAKE) mutants
 
 # Removes each safety rule, then mutates the modules that decide or revert settings. A fast test has to fail.

@@ -23,8 +23,8 @@ from subprocess import DEVNULL, PIPE, Popen
 from typing import Any
 
 from benchmarks.targets import Result, Target
-from clusterboot.nodes.memory import data_size
-from clusterboot.nodes.parsing import parse_info
+from clusterboot.core.nodes.memory import data_size
+from clusterboot.core.nodes.parsing import parse_info
 from tests.clients.load import tag
 from tests.clients.writer import Phase, writing
 from tests.harness.resp import Connection, Error

@@ -19,14 +19,14 @@ from rich.console import Console
 from rich.terminal_theme import DEFAULT_TERMINAL_THEME, SVG_EXPORT_THEME
 
 from clusterboot.base.deadline import Deadline
+from clusterboot.core.results import UpResult
+from clusterboot.core.up import up as up_operation
 from clusterboot.events import Event
 from clusterboot.local.clusters import spawn, stop
 from clusterboot.local.spawned import cluster_key
-from clusterboot.operations import up as up_operation
 from clusterboot.render import script, text
 from clusterboot.render.live import LiveReporter
 from clusterboot.render.page import Page
-from clusterboot.results import UpResult
 from clusterboot.topology import Topology, load
 from clusterboot.wire.client import Fleet
 

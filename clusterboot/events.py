@@ -11,9 +11,9 @@ from typing import TYPE_CHECKING, Literal, NamedTuple
 from clusterboot.errors import Problem
 
 if TYPE_CHECKING:
-    from clusterboot.diagnosis.verdict import Verdict
-    from clusterboot.plan.placement import Placement
-    from clusterboot.plan.steps import Plan, Step
+    from clusterboot.core.diagnosis.verdict import Verdict
+    from clusterboot.core.plan.placement import Placement
+    from clusterboot.core.plan.steps import Plan, Step
 
 PhaseName = Literal[
     "look",

@@ -1,7 +1,6 @@
-"""What each room and module may import: the walls of the design, as data, checked by reading all imports.
+"""What each package and module may import: the walls of the design, as data, checked by reading all imports.
 
-A room is a package of clusterboot or a flat module.
-docs/architecture.md shows the rooms as a picture.
+docs/architecture.md describes the packages.
 """
 
 from __future__ import annotations
@@ -17,61 +16,50 @@ import pytest
 
 from tests.harness.modules import ALL, ROOT
 
-# The foundation of all rooms, and the pure rooms on top of it, in order.
-GROUND = "errors base topology"
-PURE_ROOMS = f"{GROUND} nodes plan safety diagnosis events results goal"
-# Each room with the rooms that it may import, in order. No room imports one that is listed further down.
-ROOMS: dict[str, str] = {
+GROUND = "base errors events topology wire disk"
+# Each package with the packages that it may import, in order. None imports one that is listed further down.
+PACKAGES: dict[str, str] = {
     "base": "",
     "errors": "base",
-    "topology": "errors base",
-    "nodes": GROUND,
-    "application": f"{GROUND} nodes",
-    "plan": f"{GROUND} nodes",
-    "safety": f"{GROUND} nodes plan",
-    "diagnosis": f"{GROUND} nodes plan safety",
     "events": "errors",
-    "results": f"{GROUND} nodes plan diagnosis",
-    "goal": f"{GROUND} nodes plan safety diagnosis results",
-    "wire": GROUND,
-    "disk": GROUND,
-    "local": f"{GROUND} disk",
-    "keys": f"{PURE_ROOMS} wire",
-    "observe": f"{PURE_ROOMS} application wire keys",
-    "control": f"{PURE_ROOMS} wire",
-    "moves": f"{PURE_ROOMS} wire keys observe control",
-    "forming": f"{PURE_ROOMS} application wire keys observe control",
-    "rebalance": f"{PURE_ROOMS} wire keys observe control moves forming",
-    "faults": f"{PURE_ROOMS} wire disk local keys observe control moves",
-    "transfer": f"{PURE_ROOMS} wire disk local keys observe application control moves",
-    "restoring": f"{PURE_ROOMS} wire local keys control transfer",
-    "operations": f"{PURE_ROOMS} wire disk local keys observe control moves forming rebalance transfer "
-    "restoring application faults",
-    "throwaway": f"{PURE_ROOMS} wire disk local operations",
-    "render": PURE_ROOMS,
-    "commands": f"{PURE_ROOMS} wire disk local observe control forming rebalance transfer operations "
-    "throwaway render",
-    "api": f"{PURE_ROOMS} wire disk local operations throwaway render commands",
+    "topology": "base errors",
+    "wire": "base errors topology",
+    "disk": "base errors topology",
+    "core": "base errors events topology wire",
+    "local": "base errors topology disk",
+    "resize": "base errors events topology wire core",
+    "data": f"{GROUND} core local",
+    "testing": f"{GROUND} core local resize",
+    "render": "base errors events topology core resize data",
+    "cli": f"{GROUND} core local resize data testing render",
+    "api": f"{GROUND} core local testing render cli",
     "pytest_plugin": "errors api",
-    "cli": "errors base commands",
     "__main__": "cli",
 }
-# The rooms and modules that may use the connections. All others get the nodes as `wire/ask.Asker`.
+# The folders of a package, in order. None imports one that is listed further on.
+FOLDERS = {
+    "core": "nodes application plan safety diagnosis goal keys control observe up",
+    "resize": "moves rebalance roll",
+    "data": "backup sources restore compare migrate",
+}
+# The packages and modules that may use the connections. All others get the nodes as `wire/ask.Asker`.
 DOORS = {
-    "wire/client": {"wire", "control/helper", "transfer/rdb_server", "throwaway", "commands"},
+    "wire/client": {"wire", "core/control/helper", "data/sources/rdb_server", "testing/throwaway", "cli"},
     "wire/connection": {"wire"},
 }
-PACKAGES = {
+LIBRARIES = {
     "yaml": {"topology/document", "topology/syntax"},
     # The API gives tests a redis-py client.
     "redis": {"wire/client", "wire/connection", "api/cluster"},
     "rich": {"render"},
     "typer": {"cli"},
 }
-# No I/O, no clock, no asyncio, no random numbers.
-PURE = {*PURE_ROOMS.split(), "application"}
-PURE |= {"wire/node_commands", "wire/replies", "wire/traffic", "forming/extra_meets", "restoring/dumps"}
-PURE |= {"faults/shards", "wire/nested", "keys/differences"}
+# No I/O, no clock, no asyncio, no random numbers. So is any other module whose docstring says "Pure."
+PURE = {
+    *("base", "errors", "events", "topology"),
+    *("core/nodes", "core/application", "core/plan", "core/safety", "core/diagnosis", "core/goal"),
+    *("wire/node_commands", "wire/replies", "wire/traffic", "wire/nested"),
+}
 # These use the clock or start processes, so pure modules must not import them either.
 IMPURE = {"base/background", "base/deadline"}
 WORLD = {
@@ -82,20 +70,26 @@ WORLD = {
 # Names that do not say what a value is, unlike node, problem or replicas.
 RIDDLES = {"each", "found", "one", "mine", "them", "its", "theirs", "those", "it"}
 MOST_LINES = 60
-# The rooms that may read a problem's code. The rest decide by its cause, or by the data it was made from.
+# The packages that may read a problem's code. The rest decide by its cause, or by the data it was made from.
 CODE_READERS = {"errors", "render"}
 # Here `code` belongs to other things: entries in clusterboot/explain.md, and function libraries.
-OTHER_CODES = {"commands/explain", "keys/functions"}
+OTHER_CODES = {"cli/commands/explain", "core/keys/functions"}
+PATHS = dict(ALL)
 SIDE_EFFECTS = {"open", "print", "input", "exec", "eval", "breakpoint"}
 
 
-def room(module: str) -> str:
+def package(module: str) -> str:
     return module.partition("/")[0]
 
 
 def within(module: str, names: set[str]) -> bool:
-    """Whether a set of rooms and modules contains this module."""
-    return module in names or room(module) in names
+    """Whether a set of folders and modules contains this module."""
+    return any(module == name or module.startswith(f"{name}/") for name in names)
+
+
+def is_pure(module: str) -> bool:
+    says_so = "Pure." in (ast.get_docstring(syntax_tree(PATHS[module])) or "")
+    return says_so or (within(module, PURE) and module not in IMPURE)
 
 
 @functools.cache
@@ -117,8 +111,8 @@ def imported(path: Path, *, types: bool = False) -> set[str]:
         elif isinstance(tree, ast.ImportFrom):
             module = tree.module or ""
             if tree.level:
-                package = ["clusterboot", *path.relative_to(ROOT).parts[:-1]]
-                module = ".".join([*package[: len(package) - tree.level + 1], *filter(None, [module])])
+                parents = ["clusterboot", *path.relative_to(ROOT).parts[:-1]]
+                module = ".".join([*parents[: len(parents) - tree.level + 1], *filter(None, [module])])
             names.update(f"{module}.{alias.name}" for alias in tree.names)
         for child in inner:
             if not isinstance(child, ast.expr):
@@ -128,6 +122,10 @@ def imported(path: Path, *, types: bool = False) -> set[str]:
     return names
 
 
+def _is_module(path: Path) -> bool:
+    return path.is_dir() or path.with_suffix(".py").exists()
+
+
 def uses(path: Path, *, types: bool = False) -> set[str]:
     """The modules of clusterboot that a module imports, named as `modules` names them."""
     used = set()
@@ -135,58 +133,68 @@ def uses(path: Path, *, types: bool = False) -> set[str]:
         parts = name.split(".")[1:]
         if name.startswith("clusterboot.") and parts[0] != "__version__":
             # Find the name's module. a.b.c is either module c of package b, or something in module b.
-            while len(parts) > 1 and not (ROOT / Path(*parts)).with_suffix(".py").exists():
+            while len(parts) > 1 and not _is_module(ROOT / Path(*parts)):
                 parts = parts[:-1]
             used.add("/".join(parts))
     return used
 
 
-def test_a_module_imports_only_what_it_may() -> None:
-    rooms = list(ROOMS)
+def test_a_package_imports_only_what_it_may() -> None:
+    order = list(PACKAGES)
     for module, path in ALL:
-        own = room(module)
-        assert {room(other) for other in uses(path)} <= {*ROOMS[own].split(), own}, module
+        own = package(module)
+        assert {package(other) for other in uses(path)} <= {*PACKAGES[own].split(), own}, module
         for other in uses(path, types=True):
-            assert rooms.index(room(other)) <= rooms.index(own), (
-                f"{module} imports {other}, if only for types"
-            )
+            if own != "events":  # events carry values of `core`
+                assert order.index(package(other)) <= order.index(own), f"{module} imports {other} for types"
             assert other not in DOORS or within(module, DOORS[other]), f"{module} must not import {other}"
 
 
+@pytest.mark.parametrize("name", FOLDERS)
+def test_a_folder_imports_only_those_before_it(name: str) -> None:
+    folders = [f"{name}/{folder}" for folder in FOLDERS[name].split()]
+    assert set(folders) == {f"{name}/{init.parent.name}" for init in (ROOT / name).glob("*/__init__.py")}
+    for index, folder in enumerate(folders):
+        later = set(folders[index + 1 :])
+        for module, path in ALL:
+            if within(module, {folder}):
+                assert not [other for other in uses(path, types=True) if within(other, later)], module
+
+
 def test_no_modules_import_each_other_in_a_cycle() -> None:
-    imports = {module: uses(path, types=True) - {room(module)} for module, path in ALL}
+    imports = {module: uses(path, types=True) - {package(module)} for module, path in ALL}
     TopologicalSorter(imports).prepare()  # raises CycleError, which lists the modules
 
 
-def test_only_the_owner_of_a_package_imports_it() -> None:
+def test_only_the_owner_of_a_library_imports_it() -> None:
     for module, path in ALL:
         for name in imported(path):
-            owners = PACKAGES.get(name.partition(".")[0])
+            owners = LIBRARIES.get(name.partition(".")[0])
             assert owners is None or within(module, owners), f"{module} must not import {name}"
 
 
-def test_a_module_imports_modules_and_not_whole_rooms() -> None:
-    """`import room` does not import its modules, except for `render`. `results` has names of its own."""
+def test_a_module_imports_modules_and_not_whole_folders() -> None:
+    """Importing a folder does not import its modules, except for `render`."""
     for module, path in ALL:
-        rooms = {name for name in imported(path) if (ROOT.parent / Path(*name.split("."))).is_dir()}
-        assert rooms <= {"clusterboot.render", "clusterboot.results"}, module
+        folders = {name for name in imported(path) if (ROOT.parent / Path(*name.split("."))).is_dir()}
+        assert folders <= {"clusterboot.render"}, module
 
 
 def test_a_pure_module_touches_nothing_outside() -> None:
     for module, path in ALL:
-        if within(module, PURE) and module not in IMPURE:
-            assert not uses(path) & IMPURE, module
+        if is_pure(module):
+            assert [other for other in uses(path) if not is_pure(other)] == [], module
             assert not {name.partition(".")[0] for name in imported(path)} & WORLD, module
             nodes = ast.walk(syntax_tree(path))
             called = {getattr(node.func, "id", "") for node in nodes if isinstance(node, ast.Call)}
             assert not called & SIDE_EFFECTS, module
 
 
-def test_the_table_is_in_order_and_names_every_room() -> None:
-    order = list(ROOMS)
-    for room_name, allowed in ROOMS.items():
-        assert set(allowed.split()) <= set(order[: order.index(room_name)])
-    assert {room(module) for module, _ in ALL} == ROOMS.keys()
+def test_the_table_is_in_order_and_names_every_package() -> None:
+    order = list(PACKAGES)
+    for name, allowed in PACKAGES.items():
+        assert set(allowed.split()) <= set(order[: order.index(name)])
+    assert {package(module) for module, _ in ALL} == PACKAGES.keys()
 
 
 def bound_names(tree: ast.AST) -> Iterator[tuple[str, int]]:
@@ -270,27 +278,22 @@ def test_the_reader_of_imports_finds_every_kind_of_import(
         "else:\n    import rich.table\n"
     )
     assert imported(module) == {
-        *("os.path", "clusterboot.topology.y", "clusterboot.nodes.views.View", "clusterboot.plan.steps"),
+        *(
+            "os.path",
+            "clusterboot.topology.y",
+            "clusterboot.nodes.views.View",
+            "clusterboot.plan.steps",
+        ),
         *("redis", "rich.table"),
     }
     assert uses(module) == {"topology", "nodes/views", "plan/steps"}
     assert uses(module, types=True) == {"topology", "nodes/views", "plan/steps", "forming"}
 
 
-def test_the_picture_of_the_rooms_shows_the_table() -> None:
-    """Each arrow of docs/architecture.md is in the table, and each entry of the table follows from arrows."""
+def test_the_map_names_every_folder_and_only_files_that_exist() -> None:
     text = (ROOT.parent / "docs" / "architecture.md").read_text()
-    drawn = re.findall(r"^    (\w+)(?:\[.*?\])? --> (\w+)", text, re.MULTILINE)
-    ground = {"errors", "base", "events"}
-
-    def reach(name: str) -> set[str]:
-        ends = {end for start, end in drawn if start == name}
-        return ends.union(*map(reach, ends))
-
-    for name in re.findall(r"`([a-z]+/[a-z_.]+)", text):
-        assert (ROOT / f"{name}.py").exists() or (ROOT.parent / name).exists(), f"there is no {name}"
-    for start, end in drawn:
-        assert end == "root" or end in ROOMS[start].split(), f"{start} may not import {end}"
-    for name in ROOMS.keys() - ground - {"__main__"}:
-        assert set(ROOMS[name].split()) - ground <= reach(name), name
-        assert "root" in reach(name)
+    picture = text.split("```")[1]
+    folders = {init.parent.name for init in ROOT.glob("*/**/__init__.py")}
+    assert set(re.findall(r"^ *(\w+)/", picture, re.MULTILINE)) == folders
+    for name in re.findall(r"`([a-z]+/[a-z_./]+)", text):
+        assert name.rstrip("/") in PATHS or (ROOT.parent / name).exists(), f"there is no {name}"

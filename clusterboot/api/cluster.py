@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from clusterboot.api.results import hints_for
 from clusterboot.base.deadline import Deadline
-from clusterboot.commands.connect import Access, ConnectOptions
+from clusterboot.cli.commands.connect import Access, ConnectOptions
 from clusterboot.errors import ClusterbootError, Refused, usage_error
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ class RedisCluster:
 
     def flush(self) -> None:
         """Delete all keys, including those on replicas."""
-        from clusterboot.operations.flush import flush
+        from clusterboot.testing.flush import flush
 
         names = self._running_names()
         with hints_for(self.topology):
@@ -133,7 +133,7 @@ class RedisCluster:
     def _apply(self, verb: str, subject: object, to: str | None = None) -> str:
         """Apply a fault, and return the address of the node that it was about."""
         from clusterboot.local.own_servers import own_servers
-        from clusterboot.operations.fault import Fault, apply_fault
+        from clusterboot.testing.faults.fault import Fault, apply_fault
 
         with hints_for(self.topology):
             if not self.environment:

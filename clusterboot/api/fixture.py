@@ -19,13 +19,13 @@ from clusterboot.api.cluster import RedisCluster
 from clusterboot.api.functions import start_cluster
 from clusterboot.api.results import hints_for
 from clusterboot.base.command_lines import STATUS
-from clusterboot.commands.connect import Access, ConnectOptions, load_access
+from clusterboot.cli.commands.connect import Access, ConnectOptions, load_access
 from clusterboot.errors import ClusterbootError, error_from, not_ready, usage_error
 from clusterboot.local.settings import with_module_paths
-from clusterboot.throwaway.cluster import parse_settings
+from clusterboot.testing.throwaway import parse_settings
 
 if TYPE_CHECKING:
-    from clusterboot.results import StatusResult
+    from clusterboot.core.results import StatusResult
 
 _LOOK_SECONDS = 20.0
 # Seconds before a waiting test tells the user why. The wait can be long if another test is in a debugger.
@@ -105,7 +105,7 @@ def _running_cluster(file: Path) -> tuple[RedisCluster, FixtureLock]:
 
 
 async def _read_status(access: Access) -> StatusResult:
-    from clusterboot.operations.status import status
+    from clusterboot.core.status import status
 
     async with asyncio.timeout(_LOOK_SECONDS):
         return await access.with_fleet(lambda fleet: status(access.topology, fleet), on_exchange=None)

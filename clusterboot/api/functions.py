@@ -15,7 +15,7 @@ from clusterboot.api.cluster import RedisCluster
 from clusterboot.api.results import StatusResult, UpResult, from_document, hints_for
 from clusterboot.base.passwords import mask_password
 from clusterboot.base.wording import join_words
-from clusterboot.commands.connect import ConnectOptions, load_access
+from clusterboot.cli.commands.connect import ConnectOptions, load_access
 from clusterboot.errors import OutOfTime, usage_error
 from clusterboot.topology import REPEATABLE_SETTINGS
 
@@ -38,8 +38,8 @@ def up(
     Raises ClusterbootError if the cluster does not become Ready.
     """
     from clusterboot.api.blocking import run_blocking
-    from clusterboot.commands.shell import Shell
-    from clusterboot.commands.up import check_rebalance, connect_and_run, new_request
+    from clusterboot.cli.commands.shell import Shell
+    from clusterboot.cli.commands.up import check_rebalance, connect_and_run, new_request
 
     with hints_for(file := _as_file(topology)):
         options = _connect_options(wait, timeout)
@@ -66,9 +66,9 @@ def status(
     Changes nothing. Raises ClusterbootError only if the file, a password or a certificate is unusable.
     """
     from clusterboot.api.blocking import run_blocking
-    from clusterboot.commands.status import with_local_facts
+    from clusterboot.cli.commands.status import with_local_facts
+    from clusterboot.core.status import status as read_status
     from clusterboot.disk.records import lowered_settings
-    from clusterboot.operations.status import status as read_status
 
     with hints_for(file := _as_file(topology)):
         access = load_access(file, _connect_options(wait, timeout))
@@ -152,7 +152,7 @@ def start_cluster(
     """Do the work of `throwaway_cluster`. `option` is how hints tell the user to choose a server."""
     from clusterboot.local.binary import find_server
     from clusterboot.local.settings import with_module_paths
-    from clusterboot.throwaway.cluster import ThrowawayCluster, new_topology, server_settings
+    from clusterboot.testing.throwaway import ThrowawayCluster, new_topology, server_settings
 
     with ExitStack() as stack:
         with hints_for(None):

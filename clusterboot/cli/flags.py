@@ -10,9 +10,9 @@ import typer
 
 from clusterboot.cli import parameters
 from clusterboot.cli.app import app, command, flag, option, print_completion_script, shell
+from clusterboot.cli.commands.connect import ConnectOptions, default_file
+from clusterboot.cli.commands.explain import complete_codes
 from clusterboot.cli.parameters import argument, timeout_option
-from clusterboot.commands.connect import ConnectOptions, default_file
-from clusterboot.commands.explain import complete_codes
 from clusterboot.errors import usage_error
 
 # `transfer_flags` imports the app from here, so that these commands are registered first.
@@ -51,7 +51,7 @@ def init(
     timeout: float | None = parameters.TIMEOUT,
 ) -> int:
     """Write a topology file, from scratch or from a live cluster."""
-    from clusterboot.commands import init
+    from clusterboot.cli.commands import init
 
     return init.init(
         shell,
@@ -69,7 +69,7 @@ def init(
 @command("clusterboot validate topology.yaml")
 def validate(topologies: parameters.Files = None) -> int:
     """Check topology files. Problems are reported with line and column."""
-    from clusterboot.commands import plan
+    from clusterboot.cli.commands import plan
 
     return plan.validate(shell, topologies or [default_file()])
 
@@ -85,7 +85,7 @@ def plan(
     strategy: parameters.Strategy | None = parameters.STRATEGY,
 ) -> int:
     """Print the plan for fresh nodes, without connecting."""
-    from clusterboot.commands import plan
+    from clusterboot.cli.commands import plan
 
     return plan.plan(shell, topology or default_file(), form, strategy)
 
@@ -124,7 +124,7 @@ def up(
     With --rebalance, give a command that stops a retired server after TOPOLOGY and '--', such as 'ssh {host}
     systemctl stop redis'. It runs on this machine, without a shell, with {host}, {port} and {name} filled in.
     """
-    from clusterboot.commands import up
+    from clusterboot.cli.commands import up
 
     return up.up(
         shell,
@@ -159,8 +159,8 @@ def status(
     ask_pass: bool = parameters.ASK_PASS,
 ) -> int:
     """Report whether the cluster is Ready and, if not, why. Lists every reason and changes nothing."""
-    from clusterboot.commands import status
-    from clusterboot.commands.node_arguments import Login
+    from clusterboot.cli.commands import status
+    from clusterboot.cli.commands.node_arguments import Login
 
     login, connect = Login(username, password_env), ConnectOptions(timeout, ask_pass, wait)
     file = topology or default_file()
@@ -191,7 +191,7 @@ def roll(
     by rerunning the same command.
     """
     file, connect = topology or default_file(), ConnectOptions(timeout, ask_pass)
-    from clusterboot.commands import roll
+    from clusterboot.cli.commands import roll
 
     return roll.roll(shell, file, context.obj, connect, nodes=nodes or (), since=since, dry_run=dry_run)
 
@@ -211,7 +211,7 @@ def call(
 ) -> int:
     """Send one command to every node. Identical replies are shown once."""
     file, connect = topology or default_file(), ConnectOptions(timeout, ask_pass)
-    from clusterboot.commands import call
+    from clusterboot.cli.commands import call
 
     return call.call(
         shell, file, context.obj, connect, primaries=primaries, replicas=replicas, nodes=nodes or ()
@@ -238,7 +238,7 @@ def down(
         raise usage_error(message, "name the file, as in: clusterboot down topology.yaml --reset")
     file = topology or default_file("name a topology file, or a spawned cluster from 'clusterboot ls'")
     connect = ConnectOptions(timeout, ask_pass)
-    from clusterboot.commands import down
+    from clusterboot.cli.commands import down
 
     return down.down(shell, file, connect, reset=reset, yes=yes, flush=flush, keep_data=keep_data)
 
@@ -246,7 +246,7 @@ def down(
 @command("clusterboot ls")
 def ls() -> int:
     """List the clusters started by 'up --spawn', and their state."""
-    from clusterboot.commands import down
+    from clusterboot.cli.commands import down
 
     return down.ls(shell)
 
@@ -259,7 +259,7 @@ def explain(
     ] = None,
 ) -> int:
     """Explain what a message code means, and what to do about it."""
-    from clusterboot.commands import explain
+    from clusterboot.cli.commands import explain
 
     return explain.explain(shell, code)
 
@@ -275,7 +275,7 @@ def schema() -> int:
 
     They look for the schema next to the topology file. The example below writes it.
     """
-    from clusterboot.commands import plan
+    from clusterboot.cli.commands import plan
 
     return plan.schema()
 

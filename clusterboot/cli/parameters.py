@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from clusterboot.cli.app import env_option, flag, option
-from clusterboot.commands.down import complete_files, complete_files_and_clusters
+from clusterboot.cli.commands.down import complete_files, complete_files_and_clusters
 
 
 def argument(

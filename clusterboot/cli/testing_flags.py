@@ -10,9 +10,9 @@ import typer
 
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command, flag, option, shell
+from clusterboot.cli.commands.connect import ConnectOptions
 from clusterboot.cli.parameters import any_path, argument, timeout_option
 from clusterboot.cli.transfer_flags import app
-from clusterboot.commands.connect import ConnectOptions
 
 # Importing the app from here makes sure that all commands are registered, in the order of --help.
 __all__ = ["app"]
@@ -49,7 +49,7 @@ def run(
     The cluster is removed afterward. 'run' exits with the command's exit status, or with 125 if clusterboot
     itself failed, 126 if the command cannot be executed, and 127 if it was not found.
     """
-    from clusterboot.commands import run
+    from clusterboot.cli.commands import run
 
     options = run.ClusterOptions(primaries, replicas, server, settings or (), tls, auth, port)
     return run.run(shell, context.obj, topology, options, info=info, keep_logs=keep_logs, timeout=timeout)
@@ -84,7 +84,7 @@ def fault(
       heal            all servers run, no slot is open, the cluster is Ready
       primary-of KEY  prints the key's primary; waits if it is being replaced
     """
-    from clusterboot.commands import fault
+    from clusterboot.cli.commands import fault
 
     words = [word for word in (verb, subject, file) if word is not None]
     return fault.fault(shell, words, to, ConnectOptions(timeout))

@@ -10,9 +10,9 @@ import typer
 
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command, flag, option, shell
+from clusterboot.cli.commands.connect import ConnectOptions
 from clusterboot.cli.flags import app
 from clusterboot.cli.parameters import any_path, argument
-from clusterboot.commands.connect import ConnectOptions
 
 # `testing_flags` imports the app from here, so that these commands are registered first.
 __all__ = ["app"]
@@ -31,7 +31,7 @@ def backup(
     ask_pass: bool = parameters.ASK_PASS,
 ) -> int:
     """Save all keys to a directory, as one RDB file per shard."""
-    from clusterboot.commands import backup
+    from clusterboot.cli.commands import backup
 
     return backup.backup(shell, topology, directory, ConnectOptions(timeout, ask_pass))
 
@@ -66,9 +66,9 @@ def restore(
     ask_pass: bool = _ASK_TARGET_PASS,
 ) -> int:
     """Copy keys from a backup or a live server into a cluster."""
-    from clusterboot.commands import restore
-    from clusterboot.commands.node_arguments import Login
-    from clusterboot.commands.sources import parse_selection
+    from clusterboot.cli.commands import restore
+    from clusterboot.cli.commands.node_arguments import Login
+    from clusterboot.cli.commands.sources import parse_selection
 
     login, selection = Login(username, password_env), parse_selection(database, match)
     arguments = restore.RestoreArguments(sources, topology, existing, server, dry_run, login, selection)
@@ -88,8 +88,8 @@ def compare(
 
     It only reads, names the first differences, and exits with status 6 if there are any.
     """
-    from clusterboot.commands import migrate
-    from clusterboot.commands.node_arguments import Login
+    from clusterboot.cli.commands import migrate
+    from clusterboot.cli.commands.node_arguments import Login
 
     login = Login(username, password_env)
     return migrate.compare(shell, source, target, ConnectOptions(timeout, ask_pass), login)
@@ -123,8 +123,8 @@ def migrate(
     source refuses writes. After '--', give the command that switches your clients to the target. It runs on
     this machine, without a shell, as soon as the target is complete.
     """
-    from clusterboot.commands import migrate
-    from clusterboot.commands.node_arguments import Login
+    from clusterboot.cli.commands import migrate
+    from clusterboot.cli.commands.node_arguments import Login
 
     login, discard = Login(username, password_env), existing is not None
     arguments = migrate.MigrateArguments(

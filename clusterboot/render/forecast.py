@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 
 from clusterboot.base.wording import count_of
-from clusterboot.plan.contents import BalanceTotals
-from clusterboot.plan.placement import Places
-from clusterboot.plan.steps import Failover, MoveSlots, TakeOver
+from clusterboot.core.plan.contents import BalanceTotals
+from clusterboot.core.plan.placement import Places
+from clusterboot.core.plan.steps import Failover, MoveSlots, TakeOver
+from clusterboot.core.results import Forecast, UpResult
 from clusterboot.render.words import cluster_shape, format_size, large_count, node_label, sanitize
-from clusterboot.results import Forecast, UpResult
 from clusterboot.topology.model import Balance
 
 _NOUNS = (("node", "nodes"), ("primary", "primaries"), ("replica", "replicas"))

@@ -8,13 +8,13 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
 
 from clusterboot.base.wording import count_of
+from clusterboot.core.nodes.views import group_pairs
+from clusterboot.core.plan.steps import Meet
+from clusterboot.core.results import Forecast, PlannedMove, UpResult, ValidateResult
 from clusterboot.errors import Problem
-from clusterboot.nodes.views import group_pairs
-from clusterboot.plan.steps import Meet
 from clusterboot.render import forecast, words
 from clusterboot.render.grouping import group_problems
 from clusterboot.render.words import MAX_MESSAGE, MAX_NAME, format_seconds, sanitize
-from clusterboot.results import Forecast, PlannedMove, UpResult, ValidateResult
 
 # Mermaid's default limits. A diagram cannot raise them; only the page that embeds it can (see `secure` in
 # Mermaid's config schema).

@@ -11,14 +11,14 @@ import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from clusterboot import results
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import escape_ci_commands
+from clusterboot.core import results
+from clusterboot.core.plan.steps import Restart, Step
+from clusterboot.data.results import BackupResult, CompareResult, MigrateResult, RestoreResult
 from clusterboot.errors import Exit, Location, Problem, worst_exit
-from clusterboot.plan.steps import Restart, Step
 from clusterboot.render import words
 from clusterboot.render.explanations import Entry
-from clusterboot.results.transfers import BackupResult, CompareResult, MigrateResult, RestoreResult
 from clusterboot.topology import Topology
 
 SCHEMA_VERSION = 1

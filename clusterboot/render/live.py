@@ -14,13 +14,13 @@ from typing import TYPE_CHECKING, Self
 from rich.console import Console
 
 from clusterboot.base.wording import duration
+from clusterboot.core.results import StatusResult
 from clusterboot.errors import ClusterbootError, Problem
 from clusterboot.events import MoveProgress
 from clusterboot.render import problems, text, words
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, OPTIONAL, WARN, Column, Page, Part
 from clusterboot.render.reporter import CLOSED_STREAM_ERRORS, Clock, LogReporter, RunReporter
 from clusterboot.render.words import join_names, sanitize
-from clusterboot.results import StatusResult
 
 if TYPE_CHECKING:
     from rich.live import Live

@@ -11,13 +11,13 @@ from rich.cells import cell_len
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.command_lines import UP
 from clusterboot.base.wording import count_of, duration, inflect
-from clusterboot.nodes.views import group_pairs
-from clusterboot.plan import steps as kinds
-from clusterboot.plan.steps import Forget, Meet, MoveSlots, Plan, Step
+from clusterboot.core.nodes.views import group_pairs
+from clusterboot.core.plan import steps as kinds
+from clusterboot.core.plan.steps import Forget, Meet, MoveSlots, Plan, Step
+from clusterboot.core.results import PlannedMove, ValidateResult
 from clusterboot.render import tables, words
 from clusterboot.render.page import DIM, GOOD, HEADING, OPTIONAL, Column, Page, Part
 from clusterboot.render.words import format_size, join_names, large_count, sanitize
-from clusterboot.results import PlannedMove, ValidateResult
 
 MAX_STEPS = 6  # steps shown per kind in a large cluster's plan
 _MAX_LEAVING = 10  # retiring nodes shown by name

@@ -18,10 +18,10 @@ from rich.console import Console
 
 from clusterboot import events
 from clusterboot.base.wording import count_of, truncate_with_note
-from clusterboot.diagnosis.verdict import Verdict
+from clusterboot.core.diagnosis.verdict import Verdict
+from clusterboot.core.plan.placement import Placement
 from clusterboot.errors import Problem
 from clusterboot.events import CopyProgress, Event, MoveProgress, Phase, PhaseName
-from clusterboot.plan.placement import Placement
 from clusterboot.render import problems, words
 from clusterboot.render.grouping import group_problems
 from clusterboot.render.page import DIM, WARN, Page

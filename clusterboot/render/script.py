@@ -13,8 +13,8 @@ from textwrap import wrap
 
 from clusterboot.base.addresses import is_ip_address
 from clusterboot.base.wording import count_of
-from clusterboot.nodes.ports import cli_options
-from clusterboot.plan.steps import AddSlots, Meet, Plan, Replicate, SetEpoch, Step
+from clusterboot.core.nodes.ports import cli_options
+from clusterboot.core.plan.steps import AddSlots, Meet, Plan, Replicate, SetEpoch, Step
 from clusterboot.render import words
 from clusterboot.render.words import sanitize
 from clusterboot.topology import Auth, Node, Tls, Topology

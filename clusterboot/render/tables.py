@@ -9,15 +9,15 @@ from operator import attrgetter
 
 from clusterboot.base.slots import Slots
 from clusterboot.base.wording import count_of, milliseconds
-from clusterboot.nodes.memory import NEARLY_FULL_PERCENT, percent_full
-from clusterboot.nodes.views import group_pairs
-from clusterboot.plan.contents import BalanceTotals
-from clusterboot.plan.placement import Placement
+from clusterboot.core.nodes.memory import NEARLY_FULL_PERCENT, percent_full
+from clusterboot.core.nodes.views import group_pairs
+from clusterboot.core.plan.contents import BalanceTotals
+from clusterboot.core.plan.placement import Placement
+from clusterboot.core.results import Forecast, NodeRow
 from clusterboot.render import words
 from clusterboot.render.forecast import now_and_after, share_of
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, OPTIONAL, WARN, Column, Page, Part
 from clusterboot.render.words import format_size, join_names, sanitize
-from clusterboot.results import Forecast, NodeRow
 from clusterboot.topology import Topology
 
 MAX_NODES = 32  # the most nodes that get a row each; more would not fit on a screen

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Iterator, Mapping
 
-from clusterboot import results
 from clusterboot.base.command_lines import DOWN, UP
 from clusterboot.base.wording import count_of, inflect
-from clusterboot.diagnosis.verdict import served_suffix
+from clusterboot.core import results
+from clusterboot.core.diagnosis.verdict import served_suffix
+from clusterboot.core.plan.steps import AddSlots, MoveSlots, Restart
 from clusterboot.errors import Kind
-from clusterboot.plan.restart_order import describe_step
-from clusterboot.plan.steps import AddSlots, MoveSlots, Restart
 from clusterboot.render import forecast, plan_text, problems, tables, words
 from clusterboot.render.grouping import group_problems
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, WARN, Page, Part
@@ -22,6 +21,7 @@ from clusterboot.render.words import (
     large_count,
     sanitize,
 )
+from clusterboot.resize.roll.restart_order import describe_step
 
 _SUCCESS = f"bold {GOOD}"
 _MAX_NAMES = 10
@@ -225,7 +225,7 @@ def standalone(page: Page, result: results.StandaloneResult) -> None:
 
 def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) -> None:
     """Add which nodes were restarted or, for a dry run, the steps with each node's entry in `commands`."""
-    from clusterboot.goal.forecast import forecast_roll
+    from clusterboot.core.goal.forecast import forecast_roll
 
     version = tables.version_suffix(result.nodes)
     if not result.steps:

@@ -6,6 +6,7 @@ import shlex
 from collections import Counter
 
 from clusterboot.base.wording import count_of, milliseconds, quoted_key
+from clusterboot.data.results import BackupResult, CompareResult, MigrateResult, RestoreResult
 from clusterboot.render.page import BAD, DIM, GOOD, HEADING, Page
 from clusterboot.render.words import (
     MAX_MESSAGE,
@@ -16,7 +17,6 @@ from clusterboot.render.words import (
     large_count,
     sanitize,
 )
-from clusterboot.results.transfers import BackupResult, CompareResult, MigrateResult, RestoreResult
 
 _SUCCESS = f"bold {GOOD}"
 _MAX_NAMES = 5

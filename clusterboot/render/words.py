@@ -22,13 +22,13 @@ from clusterboot.base.slots import ALL_SLOTS
 from clusterboot.base.wording import count_of, join_words, milliseconds
 
 if TYPE_CHECKING:
-    from clusterboot.diagnosis.verdict import NodeHealth
+    from clusterboot.core.diagnosis.verdict import NodeHealth
+    from clusterboot.core.plan.placement import Placement
+    from clusterboot.core.plan.steps import Step
+    from clusterboot.core.results import UpResult
+    from clusterboot.data.results import CompareResult
     from clusterboot.errors import Problem
     from clusterboot.events import FollowProgress, StepDone
-    from clusterboot.plan.placement import Placement
-    from clusterboot.plan.steps import Step
-    from clusterboot.results import UpResult
-    from clusterboot.results.transfers import CompareResult
     from clusterboot.topology import Topology
 
 MAX_MESSAGE = 4000
@@ -202,8 +202,8 @@ def cluster_shape(topology: Topology, target: Placement, *, meet_only: bool = Fa
 
 def rebalance_lines(result: UpResult) -> Iterator[str]:
     """Yield one line each for takeovers, moved slots and retired nodes, if there were any."""
-    from clusterboot.diagnosis.verdict import served_suffix
-    from clusterboot.plan.steps import TakeOver
+    from clusterboot.core.diagnosis.verdict import served_suffix
+    from clusterboot.core.plan.steps import TakeOver
 
     moved, stops = result.moved, result.stops
     all_stopped = {*stops.stopped} == {*result.retired}

@@ -1,4 +1,4 @@
-"""The interface through which every room queries nodes, and the commands that many rooms send."""
+"""The interface through which all code queries nodes, and the commands that many modules send."""
 
 from __future__ import annotations
 

@@ -17,17 +17,17 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
+from clusterboot.cli.commands import run as run_command
+from clusterboot.cli.commands import up as up_command
+from clusterboot.cli.commands.connect import ConnectOptions, load_access
+from clusterboot.cli.commands.process import interrupted_error
+from clusterboot.cli.commands.shell import Shell
 from clusterboot.cli.main import app
-from clusterboot.commands import run as run_command
-from clusterboot.commands import up as up_command
-from clusterboot.commands.connect import ConnectOptions, load_access
-from clusterboot.commands.process import interrupted_error
-from clusterboot.commands.shell import Shell
+from clusterboot.core.results import UpResult
+from clusterboot.core.up import up as up_operation
 from clusterboot.errors import Exit, NodeFailed
 from clusterboot.local.clusters import SpawnResult
-from clusterboot.operations import up as up_operation
 from clusterboot.render import explanations
-from clusterboot.results import UpResult
 from clusterboot.topology import Node
 from tests.docs.pages import ENTRIES
 from tests.harness.cli import ROOT, clusterboot, environment
@@ -237,7 +237,7 @@ def test_a_plan_can_be_seen_with_the_other_strategy(file: Path) -> None:
 def test_an_interrupt_after_spawning_says_how_to_stop_the_servers(
     file: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    command = importlib.import_module("clusterboot.commands.up")
+    command = importlib.import_module("clusterboot.cli.commands.up")
 
     def interrupt(work: Coroutine[object, object, object]) -> None:
         work.close()
@@ -494,7 +494,7 @@ def test_a_code_is_explained_with_the_entry_of_the_docs() -> None:
     ("words", "unneeded"),
     [
         ("explain ghost -o json", "pydantic rich yaml asyncio redis"),
-        ("validate FILE", "pydantic asyncio redis clusterboot.diagnosis"),
+        ("validate FILE", "pydantic asyncio redis clusterboot.core.diagnosis"),
         ("schema", "pydantic rich yaml asyncio redis"),
         ("ls -o json", "pydantic rich yaml asyncio redis"),
         ("plan FILE -o json --strategy chain", "pydantic rich asyncio redis concurrent.futures"),
@@ -511,9 +511,9 @@ def test_a_command_loads_only_what_it_needs(file: Path, words: str, unneeded: st
 
 
 def test_status_starts_without_the_engine_of_up() -> None:
-    program = "import sys, clusterboot.commands.status; print(*sys.modules)"
+    program = "import sys, clusterboot.cli.commands.status; print(*sys.modules)"
     loaded = subprocess.check_output([sys.executable, "-c", program], text=True, cwd=ROOT, timeout=60).split()
-    assert "clusterboot.forming" not in loaded
+    assert "clusterboot.core.up" not in loaded
 
 
 def test_variables_stand_for_options_and_options_win(file: Path) -> None:

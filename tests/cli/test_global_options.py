@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 
 from clusterboot.cli import app as cli
+from clusterboot.cli.commands import call
+from clusterboot.cli.commands.shell import Shell
 from clusterboot.cli.main import app
-from clusterboot.commands import call
-from clusterboot.commands.shell import Shell
 from tests.harness.cli import clusterboot
 
 

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.commands.process import interrupted_error
-from clusterboot.commands.shell import Shell
+from clusterboot.cli.commands.process import interrupted_error
+from clusterboot.cli.commands.shell import Shell
 from clusterboot.errors import node_problem
 from tests.harness.cli import run
 

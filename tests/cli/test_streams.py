@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from clusterboot.commands import connect, process
-from clusterboot.commands.process import is_reader_gone
-from clusterboot.commands.shell import Shell
+from clusterboot.cli.commands import connect, process
+from clusterboot.cli.commands.process import is_reader_gone
+from clusterboot.cli.commands.shell import Shell
 from clusterboot.disk import topology_file
 from clusterboot.errors import Exit, OutOfTime
 from clusterboot.topology import load

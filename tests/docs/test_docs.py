@@ -29,7 +29,7 @@ from tests.docs.pages import ENTRIES, PAGES, README, TEXTS, blocks
 from tests.harness.cli import ROOT, environment, program
 from tests.harness.messages import messages
 from tests.harness.servers import Servers, binary
-from tests.throwaway.plugin import LOAD
+from tests.testing.throwaway.plugin import LOAD
 
 EVERY = {"README": README, **PAGES}
 REFERENCE = {"acl", "api", "application", "commands", "compare", "effects", "json", "servers", "topology"}

@@ -6,6 +6,7 @@ import ast
 import re
 from collections import defaultdict
 from functools import cache
+from itertools import pairwise
 from pathlib import Path
 
 import pytest
@@ -64,8 +65,10 @@ def _names() -> dict[str, set[str]]:
     for name, text in SOURCES.items():
         path, words = Path(name), re.findall(r"\w+", _COMMENT.sub("", text))
         names[path.parent.name if path.stem == "__init__" else path.stem].update(words)
-        names[path.parent.name].add(path.stem)
-        names[""].update(words, [path.stem, path.parent.name])
+        parts = path.with_suffix("").parts
+        for parent, child in pairwise(parts):
+            names[parent].add(child)
+        names[""].update(words, parts)
     return dict(names)
 
 

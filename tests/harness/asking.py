@@ -13,11 +13,11 @@ from typing import Any, TypeVar
 import pytest
 
 from clusterboot.base.deadline import Deadline
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.observe.look import look_at
+from clusterboot.core.up.up import UpRequest, up
 from clusterboot.errors import ClusterbootError
-from clusterboot.nodes.views import Views
-from clusterboot.observe.look import look_at
-from clusterboot.operations.up import UpRequest, up
-from clusterboot.rebalance.rebalance import Rebalance
+from clusterboot.resize.rebalance.rebalance import Rebalance
 from clusterboot.topology import load
 from clusterboot.wire.client import Fleet
 

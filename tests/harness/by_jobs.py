@@ -8,14 +8,14 @@ from unittest.mock import AsyncMock
 import pytest
 
 from clusterboot.base.slots import Slots
+from clusterboot.core.keys.big_keys import KeySizes
+from clusterboot.core.nodes.views import View
 from clusterboot.errors import refusal
-from clusterboot.keys.big_keys import KeySizes
-from clusterboot.moves import running_jobs as running
-from clusterboot.moves.atomic import JobMover
-from clusterboot.moves.conflicting_values import ConflictingValues
-from clusterboot.moves.job import JobPace
-from clusterboot.moves.migrate import WindowState
-from clusterboot.nodes.views import View
+from clusterboot.resize.moves import job_kinds as running
+from clusterboot.resize.moves.atomic import JobMover
+from clusterboot.resize.moves.conflicting_values import ConflictingValues
+from clusterboot.resize.moves.job import JobPace
+from clusterboot.resize.moves.key_sender import WindowState
 from clusterboot.wire.ask import Asker
 
 
@@ -37,6 +37,6 @@ async def move(fleet: Asker, source: View, target: View, slots: Slots, pace: Job
         )
     )
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("clusterboot.moves.atomic.measure_copy", cannot_copy)
+        patch.setattr("clusterboot.resize.moves.atomic.measure_copy", cannot_copy)
         await mover.move(source, target, slots, sent)
     return sent.keys

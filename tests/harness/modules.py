@@ -9,7 +9,7 @@ ROOT = Path(__file__).resolve().parents[2] / "clusterboot"
 
 
 def modules() -> Iterator[tuple[str, Path]]:
-    """Every module with its name: `plan/steps`, `errors`, `plan` for the `__init__` of a room."""
+    """Every module with its name: `core/plan/steps`, `errors`, `core/plan` for the `__init__` of a folder."""
     for path in sorted(ROOT.rglob("*.py")):
         name = path.relative_to(ROOT).with_suffix("").as_posix()
         if path != ROOT / "__init__.py":

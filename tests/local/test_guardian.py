@@ -19,7 +19,7 @@ from clusterboot.local import cleanup, guardian
 from clusterboot.local.guardian_client import GuardianClient
 from tests.harness.cli import runs
 from tests.harness.marked import wait_until
-from tests.throwaway.traced_run import parent_of
+from tests.testing.throwaway.traced_run import parent_of
 
 Start = Callable[..., GuardianClient]
 

@@ -15,11 +15,10 @@ from typing import Any
 from hypothesis import settings
 
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots, union
-from clusterboot.diagnosis.reasons import with_reasons
-from clusterboot.diagnosis.verdict import Judge, Verdict
-from clusterboot.errors import Problem
-from clusterboot.nodes.views import Peer, View, Views
-from clusterboot.plan.steps import (
+from clusterboot.core.diagnosis.reasons import with_reasons
+from clusterboot.core.diagnosis.verdict import Judge, Verdict
+from clusterboot.core.nodes.views import Peer, View, Views
+from clusterboot.core.plan.steps import (
     AddSlots,
     Detach,
     DropSlots,
@@ -33,6 +32,7 @@ from clusterboot.plan.steps import (
     Step,
     connected_groups,
 )
+from clusterboot.errors import Problem
 from clusterboot.topology import Node, Topology
 
 

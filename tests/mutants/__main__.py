@@ -27,33 +27,37 @@ from tests.mutants.survivors import Survivor, accepted, explained, read
 # Modules that only write messages are left out: wording, results and most of `diagnosis`. So is topology,
 # which either reads or rejects a file and has hundreds of tests.
 REVERTING = (
-    "nodes/borrowed",
-    "nodes/leftover_settings",
-    "control/revert",
-    "control/boost",
-    "control/grace",
+    "core/nodes/borrowed",
+    "core/nodes/leftover_settings",
+    "core/control/revert",
+    "core/control/boost",
+    "core/control/grace",
 )
 DECIDING = (
-    *("safety/preflight", "goal/refusals", "goal/situation", "diagnosis/verdict"),
-    *("nodes/versions", "nodes/addressing", "forming/extra_meets", "wire/replies"),
+    *("core/safety/preflight", "core/goal/refusals", "core/goal/situation", "core/diagnosis/verdict"),
+    *("core/nodes/versions", "core/nodes/addressing", "core/up/extra_meets", "wire/replies"),
 )
 # Only on request, because the survivors in these modules have not been reviewed yet.
-PLACING = ("nodes/views", "plan/spread", "plan/placement", "plan/steps", "base/slots")
+PLACING = ("core/nodes/views", "core/plan/spread", "core/plan/placement", "core/plan/steps", "base/slots")
 _DECISIONS = (
-    *("tests/nodes", "tests/plan", "tests/safety", "tests/goal", "tests/diagnosis"),
-    *("tests/forming/test_extra_meets.py", "tests/wire/test_replies.py"),
+    *("tests/core/nodes", "tests/core/plan", "tests/core/safety", "tests/core/goal", "tests/core/diagnosis"),
+    *("tests/core/up/test_extra_meets.py", "tests/wire/test_replies.py"),
 )
 # The fast tests of each part; none needs a server.
 PARTS = {
     REVERTING: (
-        *("tests/nodes/test_borrowed.py", "tests/control/test_revert.py", "tests/control/test_boost.py"),
-        *("tests/forming/test_order.py", "tests/forming/test_nudges.py"),
+        *(
+            "tests/core/nodes/test_borrowed.py",
+            "tests/core/control/test_revert.py",
+            "tests/core/control/test_boost.py",
+        ),
+        *("tests/core/up/test_order.py", "tests/core/up/test_nudges.py"),
     ),
     DECIDING: _DECISIONS,
     PLACING: _DECISIONS,
 }
 # This test is slow and covers other modules.
-_NOT = "tests/forming/test_order.py::test_a_large_cluster_is_ready_in_one_snapshot_only"
+_NOT = "tests/core/up/test_order.py::test_a_large_cluster_is_ready_in_one_snapshot_only"
 
 # The exit statuses of a surviving mutant: the tests passed, no test runs the function, or pytest crashed.
 _SURVIVED = {0, 33, 35}

@@ -39,7 +39,7 @@ class Survivor:
 
 
 def spelled(name: str) -> str:
-    """`revert.Reverter.run` for `clusterboot.control.revert.xǁRestoringǁrun__mutmut_7`."""
+    """`revert.Reverter.run` for `clusterboot.core.control.revert.xǁRestoringǁrun__mutmut_7`."""
     module, mangled = name.split(".")[-2:]
     mangled = mangled.rpartition("__mutmut_")[0]
     return f"{module}.{mangled[2:].replace('ǁ', '.') if 'ǁ' in mangled else mangled[2:]}"

@@ -8,9 +8,9 @@ from tests.harness.modules import ALL
 from tests.mutants.__main__ import DECIDING, PLACING, REVERTING
 from tests.mutants.survivors import Survivor, accepted, explained, read, spelled
 
-_SHOWN = """# clusterboot.control.revert.xǁRestoringǁrun__mutmut_7: survived
---- clusterboot/control/revert.py
-+++ clusterboot/control/revert.py
+_SHOWN = """# clusterboot.core.control.revert.xǁRestoringǁrun__mutmut_7: survived
+--- clusterboot/core/control/revert.py
++++ clusterboot/core/control/revert.py
 @@ -7,5 +7,5 @@
      more = 1
 -    limit = 1.5
@@ -23,10 +23,10 @@ def survivor(removed: str, added: str) -> Survivor:
 
 
 def test_a_survivor_is_read_from_what_mutmut_shows() -> None:
-    parsed = Survivor.of("clusterboot.control.revert.xǁRestoringǁrun__mutmut_7", _SHOWN)
+    parsed = Survivor.of("clusterboot.core.control.revert.xǁRestoringǁrun__mutmut_7", _SHOWN)
     assert parsed == Survivor("revert.Restoring.run", ("limit = 1.5",), ("limit = 2.5",))
     assert parsed.difference == "  - limit = 1.5\n  + limit = 2.5"
-    assert spelled("clusterboot.nodes.borrowed.x__low__mutmut_12") == "borrowed._low"
+    assert spelled("clusterboot.core.nodes.borrowed.x__low__mutmut_12") == "borrowed._low"
 
 
 @pytest.mark.parametrize(

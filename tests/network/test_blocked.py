@@ -1,8 +1,8 @@
 """If bus ports, client ports or addresses are unreachable, the run stops in time and names the hosts.
 
-Every case forms four nodes, a to d. tests/diagnosis checks the wording against synthetic views. Here, real
-servers and probes must supply the facts for those messages. The cases spend most of their time waiting for
-timeouts, so they run concurrently, each on its own hosts.
+Every case forms four nodes, a to d. tests/core/diagnosis checks the wording against synthetic views. Here,
+real servers and probes must supply the facts for those messages. The cases spend most of their time waiting
+for timeouts, so they run concurrently, each on its own hosts.
 """
 
 from __future__ import annotations

@@ -29,12 +29,12 @@ from typing import Any
 import pytest
 import yaml
 
-from clusterboot.nodes import borrowed
-from clusterboot.nodes.parsing import parse_fields
+from clusterboot.core.nodes import borrowed
+from clusterboot.core.nodes.parsing import parse_fields
 from tests.harness.cli import ROOT, Outcome, clusterboot, environment, run
 from tests.harness.messages import messages
 from tests.harness.servers import Servers, binary, ports_in_a_row
-from tests.throwaway.plugin import LOAD
+from tests.testing.throwaway.plugin import LOAD
 
 HERE = Path(__file__).parent
 COMMITS = ("24958711", "526c3c5")

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from clusterboot import events, results
+from clusterboot import events
 from clusterboot.base.slots import Slots
-from clusterboot.goal.forecast import apply_steps
-from clusterboot.plan.contents import BalanceTotals
-from clusterboot.plan.placement import Place, Placement
-from clusterboot.plan.steps import Failover, Forget, Meet, MoveSlots, Plan, Replicate, Reset, Step
+from clusterboot.core import results
+from clusterboot.core.goal.forecast import apply_steps
+from clusterboot.core.plan.contents import BalanceTotals
+from clusterboot.core.plan.placement import Place, Placement
+from clusterboot.core.plan.steps import Failover, Forget, Meet, MoveSlots, Plan, Replicate, Reset, Step
 from clusterboot.topology import Node, RetireEntry, Topology
 from tests.render.paper import formed, local, valid, verdict
 

@@ -11,13 +11,13 @@ from pathlib import Path
 from rich.console import Console
 
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS
-from clusterboot.diagnosis.verdict import NodeHealth, Verdict
+from clusterboot.core.diagnosis.verdict import NodeHealth, Verdict
+from clusterboot.core.plan.placement import place_nodes
+from clusterboot.core.plan.steps import plan_steps
+from clusterboot.core.results import BoostReport, NodeRow, StatusResult, UpResult, ValidateResult
 from clusterboot.errors import Exit, Problem
 from clusterboot.events import StepDone
-from clusterboot.plan.placement import place_nodes
-from clusterboot.plan.steps import plan_steps
 from clusterboot.render.page import Page
-from clusterboot.results import BoostReport, NodeRow, StatusResult, UpResult, ValidateResult
 from clusterboot.topology import Announce, Node, Topology
 
 GOLDEN = Path(__file__).parent / "golden"

@@ -11,16 +11,16 @@ import pytest
 
 from clusterboot import render
 from clusterboot.base.deadline import Deadline
-from clusterboot.commands.connect import Access
-from clusterboot.commands.shell import Shell
-from clusterboot.commands.up import _print_result
+from clusterboot.cli.commands.connect import Access
+from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.commands.up import _print_result
+from clusterboot.core.results import UpResult
 from clusterboot.disk.log import LogFile
 from clusterboot.errors import Exit, Location, Problem
 from clusterboot.events import Note, Phase, Planned, Warned
 from clusterboot.render import github, live
 from clusterboot.render.page import console
 from clusterboot.render.words import CiSafeStream
-from clusterboot.results import UpResult
 from clusterboot.wire.traffic import Exchange
 from tests.harness.cli import clusterboot
 from tests.render import moving, paper

@@ -11,11 +11,8 @@ import pytest
 
 from clusterboot.base.manifest import Shard
 from clusterboot.base.slots import ALL_SLOTS
-from clusterboot.errors import SIGNAL_EXITS, Exit, Location, Problem
-from clusterboot.plan.steps import Failover, Plan, Restart
-from clusterboot.render import json
-from clusterboot.render.explanations import Entry
-from clusterboot.results import (
+from clusterboot.core.plan.steps import Failover, Plan, Restart
+from clusterboot.core.results import (
     Answer,
     CallResult,
     ClusterRow,
@@ -27,13 +24,16 @@ from clusterboot.results import (
     ServerRow,
     StatusResult,
 )
-from clusterboot.results.transfers import (
+from clusterboot.data.results import (
     BackupResult,
     CompareResult,
     Difference,
     MigrateResult,
     RestoreResult,
 )
+from clusterboot.errors import SIGNAL_EXITS, Exit, Location, Problem
+from clusterboot.render import json
+from clusterboot.render.explanations import Entry
 from tests.render import moving
 from tests.render.paper import NOT_SEEN, REASONS, broken, formed, local, node_rows, valid, verdict
 

@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from clusterboot.base.slots import ALL_SLOTS
-from clusterboot.diagnosis.verdict import NodeHealth, Verdict
+from clusterboot.core.diagnosis.verdict import NodeHealth, Verdict
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.events import Event, Looked, MoveProgress, Note, Phase, Planned, StepDone, Warned
 from clusterboot.render import live

@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from rich.cells import cell_len
 
 from clusterboot.base.slots import Slots
-from clusterboot.diagnosis.verdict import NodeHealth
-from clusterboot.plan.steps import (
+from clusterboot.core.diagnosis.verdict import NodeHealth
+from clusterboot.core.plan.steps import (
     AddSlots,
     BumpEpoch,
     Detach,
@@ -28,9 +28,9 @@ from clusterboot.plan.steps import (
     Step,
     TakeOver,
 )
+from clusterboot.core.results import PlannedMove
 from clusterboot.render import json, plan_text, words
 from clusterboot.render.page import OPTIONAL, Column, Page
-from clusterboot.results import PlannedMove
 from tests.render.moving import grown, steps
 from tests.render.paper import console, golden, written
 

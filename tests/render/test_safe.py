@@ -10,9 +10,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from clusterboot import results
 from clusterboot.base.slots import ALL_SLOTS
-from clusterboot.diagnosis.verdict import Verdict
+from clusterboot.core import results
+from clusterboot.core.diagnosis.verdict import Verdict
 from clusterboot.errors import Exit, Location, Problem
 from clusterboot.render import json, plan_text, problems, script, text
 from clusterboot.render.page import Page

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.plan.placement import place_nodes
-from clusterboot.plan.steps import plan_steps
+from clusterboot.core.plan.placement import place_nodes
+from clusterboot.core.plan.steps import plan_steps
 from clusterboot.render.script import connect_command, script
 from clusterboot.topology import Announce, Auth, Node, Secret, Tls, Topology
 from tests.harness.ready import why_not_ready

@@ -14,14 +14,11 @@ from rich.cells import cell_len
 from rich.console import Console
 
 from clusterboot.base.slots import Slots
-from clusterboot.diagnosis.slow_nodes import Timing, slow_node_warnings
-from clusterboot.errors import Exit, Kind, Location, Problem
-from clusterboot.goal.standalone import Standalone, conversion_report
-from clusterboot.plan.contents import BalanceTotals
-from clusterboot.plan.steps import Failover, Plan, Restart, SetEpoch
-from clusterboot.render import json, plan_text, problems, text, words
-from clusterboot.render.page import Page
-from clusterboot.results import (
+from clusterboot.core.diagnosis.slow_nodes import Timing, slow_node_warnings
+from clusterboot.core.goal.standalone import Standalone, conversion_report
+from clusterboot.core.plan.contents import BalanceTotals
+from clusterboot.core.plan.steps import Failover, Plan, Restart, SetEpoch
+from clusterboot.core.results import (
     Answer,
     BoostReport,
     CallResult,
@@ -36,6 +33,9 @@ from clusterboot.results import (
     StatusResult,
     UpResult,
 )
+from clusterboot.errors import Exit, Kind, Location, Problem
+from clusterboot.render import json, plan_text, problems, text, words
+from clusterboot.render.page import Page
 from clusterboot.topology import Node, Topology, load
 from clusterboot.topology.model import Balance
 from tests.render import moving

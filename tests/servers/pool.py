@@ -21,7 +21,7 @@ from itertools import combinations
 from pathlib import Path
 from typing import IO, Any
 
-from clusterboot.nodes.parsing import parse_fields
+from clusterboot.core.nodes.parsing import parse_fields
 from tests.harness.cli import Outcome, clusterboot, launch, run
 from tests.harness.forks import Forked
 from tests.harness.marked import wait_until

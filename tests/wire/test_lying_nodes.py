@@ -18,12 +18,12 @@ from hypothesis import strategies as st
 from rich.console import Console
 
 from clusterboot import render
-from clusterboot.commands import status as status_command
-from clusterboot.commands import up as up_command
-from clusterboot.commands.connect import ConnectOptions
-from clusterboot.commands.shell import Shell
+from clusterboot.cli.commands import status as status_command
+from clusterboot.cli.commands import up as up_command
+from clusterboot.cli.commands.connect import ConnectOptions
+from clusterboot.cli.commands.shell import Shell
+from clusterboot.core.status import status
 from clusterboot.errors import Exit
-from clusterboot.operations.status import status
 from clusterboot.topology import load
 from tests.models.fake_node import ID, Answer, Fake, array, bulk, info
 from tests.models.world import examples

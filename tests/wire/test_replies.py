@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 import pytest
 
-from clusterboot.control.act import command_for
+from clusterboot.core.control.act import command_for
+from clusterboot.core.plan.steps import AddSlots, Meet, Replicate, SetEpoch, Step
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem
-from clusterboot.plan.steps import AddSlots, Meet, Replicate, SetEpoch, Step
 from clusterboot.wire.node_commands import acl_probe, command_name
 from clusterboot.wire.replies import (
     Command,

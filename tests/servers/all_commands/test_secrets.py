@@ -14,9 +14,9 @@ from pathlib import Path
 import pytest
 from redis.crc import key_slot
 
-from clusterboot.commands import down, plan, status, up
-from clusterboot.commands.connect import ConnectOptions
-from clusterboot.commands.shell import Shell
+from clusterboot.cli.commands import down, plan, status, up
+from clusterboot.cli.commands.connect import ConnectOptions
+from clusterboot.cli.commands.shell import Shell
 from clusterboot.errors import Exit
 from tests.harness import resp
 from tests.harness.cli import Outcome

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 from clusterboot.base.slots import slot_of
-from clusterboot.nodes.borrowed import NO_FAILOVER
+from clusterboot.core.nodes.borrowed import NO_FAILOVER
 from tests.conftest import need
 from tests.harness.certs import Pki
 from tests.harness.cli import launch

@@ -15,12 +15,12 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.base.deadline import Deadline
+from clusterboot.data.backup.backup import backup
+from clusterboot.data.backup.new_backup import NewBackup
+from clusterboot.data.backup.snapshot import Snapshot
+from clusterboot.data.session import Session
 from clusterboot.errors import NodeFailed, OutOfTime
-from clusterboot.operations.backup import backup
 from clusterboot.topology import Topology, load
-from clusterboot.transfer.new_backup import NewBackup
-from clusterboot.transfer.session import Session
-from clusterboot.transfer.snapshot import Snapshot
 from tests.clients.load import Data
 from tests.harness.asking import with_views
 from tests.harness.cli import ROOT, environment, launch, program, run

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.operations.call import call
+from clusterboot.core.call import call
 from clusterboot.wire.replies import Rejected, Reply
 from tests.harness.asking import with_views
 from tests.servers.conftest import Start, Take

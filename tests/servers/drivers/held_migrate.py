@@ -11,7 +11,7 @@ import sys
 from types import SimpleNamespace
 
 from clusterboot.__main__ import main
-from clusterboot.control.fence import Fence
+from clusterboot.data.migrate.fence import Fence
 
 _put_up = Fence.put_up
 

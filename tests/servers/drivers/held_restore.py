@@ -13,8 +13,8 @@ import sys
 import time
 
 from clusterboot.cli.main import main
-from clusterboot.restoring.key_writer import KeyWriter
-from clusterboot.transfer import batches
+from clusterboot.data.restore.key_writer import KeyWriter
+from clusterboot.data.sources import batches
 
 write, monotonic = KeyWriter._write, time.monotonic
 batches_left = None

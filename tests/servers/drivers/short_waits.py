@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from clusterboot.cli.main import main
-from clusterboot.moves import half_moved_slots
-from clusterboot.rebalance import balance
-from clusterboot.transfer import cluster_source
+from clusterboot.data.sources import cluster_source
+from clusterboot.resize.moves import half_moved_slots
+from clusterboot.resize.rebalance import balance
 
 if __name__ == "__main__":
     half_moved_slots.WATCH_SECONDS, half_moved_slots._LOOK_SECONDS = 0.5, 0.1

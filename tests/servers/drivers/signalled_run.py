@@ -26,7 +26,7 @@ from contextlib import suppress
 from typing import Any
 
 from clusterboot.cli.main import main
-from clusterboot.control.helper_client import HelperClient
+from clusterboot.core.control.helper_client import HelperClient
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.connection import Connection
 from clusterboot.wire.replies import Command

@@ -9,8 +9,8 @@ from contextlib import ExitStack, contextmanager
 import pytest
 
 from clusterboot.base.slots import slot_of
-from clusterboot.nodes.borrowed import SLOT_STATS
-from clusterboot.rebalance.slot_survey import read_contents
+from clusterboot.core.nodes.borrowed import SLOT_STATS
+from clusterboot.resize.rebalance.slot_survey import read_contents
 from tests.clients.load import Data, tag
 from tests.harness.asking import with_views
 from tests.harness.resp import Connection, Error, packed

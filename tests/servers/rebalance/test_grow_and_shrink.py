@@ -11,7 +11,7 @@ from collections.abc import Sequence
 import pytest
 
 from clusterboot.base.slots import Slots
-from clusterboot.nodes.borrowed import NO_FAILOVER
+from clusterboot.core.nodes.borrowed import NO_FAILOVER
 from tests.clients.load import Data
 from tests.clients.writer import LIBRARIES
 from tests.harness import shards

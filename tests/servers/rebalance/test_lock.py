@@ -7,7 +7,7 @@ import re
 
 import pytest
 
-from clusterboot.control.lock import cluster_lock
+from clusterboot.core.control.lock import cluster_lock
 from tests.harness.asking import asking
 from tests.servers.pool import Nodes, problems, run
 

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.control.act import Actor
-from clusterboot.control.replica_wait import wait_for_replicas
+from clusterboot.core.control.act import Actor
+from clusterboot.core.control.replica_wait import wait_for_replicas
+from clusterboot.core.plan.steps import Failover, Replicate
 from clusterboot.errors import NodeFailed
-from clusterboot.plan.steps import Failover, Replicate
-from clusterboot.rebalance import role_changes
+from clusterboot.resize.rebalance import role_changes
 from tests.clients.writer import writing
 from tests.harness.asking import with_views
 from tests.harness.cli import launch

@@ -8,11 +8,11 @@ from contextlib import closing
 
 import pytest
 
-from clusterboot.control.act import Actor
+from clusterboot.core.control.act import Actor
+from clusterboot.core.plan.steps import detach_step
 from clusterboot.errors import NodeFailed
-from clusterboot.plan.steps import detach_step
-from clusterboot.rebalance import detach
-from clusterboot.rebalance.epoch_bump import resolve_disputes
+from clusterboot.resize.rebalance import detach
+from clusterboot.resize.rebalance.epoch_bump import resolve_disputes
 from tests.clients.load import Data, tag
 from tests.harness import shards
 from tests.harness.asking import with_views

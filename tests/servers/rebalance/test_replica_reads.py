@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.nodes.borrowed import SERVE_STALE, SETTINGS, SYNC_DELAY
+from clusterboot.core.nodes.borrowed import SERVE_STALE, SETTINGS, SYNC_DELAY
 from tests.clients.load import tag
 from tests.harness.cli import launch, run
 from tests.harness.resp import Connection

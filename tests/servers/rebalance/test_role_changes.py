@@ -1,7 +1,7 @@
 """Replicas take over, and members are removed, in live clusters.
 
-See test_grow_and_shrink for replicas that change shards, and tests/safety/test_leaving for members that must
-not be removed.
+See test_grow_and_shrink for replicas that change shards, and tests/core/safety/test_leaving for members that
+must not be removed.
 """
 
 from __future__ import annotations
@@ -17,12 +17,12 @@ from typing import cast
 
 import pytest
 
-from clusterboot.control.act import Actor
+from clusterboot.core.control.act import Actor
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.plan.steps import Failover, Replicate
 from clusterboot.errors import NodeFailed
-from clusterboot.nodes.views import View, Views
-from clusterboot.observe import redirects
-from clusterboot.plan.steps import Failover, Replicate
-from clusterboot.rebalance import role_changes as module
+from clusterboot.resize import redirects
+from clusterboot.resize.rebalance import role_changes as module
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.client import Fleet
 from tests.clients.load import tag

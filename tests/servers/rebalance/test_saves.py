@@ -9,7 +9,7 @@ import signal
 
 import pytest
 
-from clusterboot.control import write_disks
+from clusterboot.core.control import write_disks
 from clusterboot.errors import NodeFailed
 from clusterboot.events import MoveProgress
 from tests.harness.asking import failing_rebalance

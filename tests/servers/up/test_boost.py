@@ -1,6 +1,6 @@
 """Lowered settings are restored no matter how a run exits. test_killed_runs also kills the helper.
 
-tests/control covers the order of the commands and the reports.
+tests/core/control covers the order of the commands and the reports.
 """
 
 from __future__ import annotations

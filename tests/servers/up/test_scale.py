@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from clusterboot.base.slots import Slots
-from clusterboot.moves import valkey_jobs
-from clusterboot.observe.running_jobs import LIST_JOBS
+from clusterboot.core.observe.running_jobs import LIST_JOBS
+from clusterboot.resize.moves import valkey_jobs
 from tests.clients.load import tag
 from tests.clients.writer import writing
 from tests.harness import shards

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.moves import valkey_jobs
-from clusterboot.observe.running_jobs import LIST_JOBS, LIST_TASKS, Job, parse_jobs, parse_tasks
+from clusterboot.core.observe.running_jobs import LIST_JOBS, LIST_TASKS, Job, parse_jobs, parse_tasks
+from clusterboot.resize.moves import valkey_jobs
 from tests.harness import shards
 from tests.servers.pool import Nodes
 

@@ -6,10 +6,10 @@ from collections.abc import Callable, Mapping
 
 import pytest
 
-from clusterboot.moves import half_moved_slots as module
-from clusterboot.moves.move import Mover
-from clusterboot.nodes.views import Views
-from clusterboot.plan.open_slots import disputed_slots, open_slots
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.plan.open_slots import disputed_slots, open_slots
+from clusterboot.resize.moves import half_moved_slots as module
+from clusterboot.resize.moves.move import Mover
 from clusterboot.wire.client import Fleet
 from tests.harness.asking import views_of, with_views
 from tests.servers.pool import Nodes

@@ -8,21 +8,21 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from clusterboot.base.slots import Slots, slot_of
+from clusterboot.core.nodes.versions import MoveMethod
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.plan.steps import MoveSlots
+from clusterboot.core.results import PlannedMove
 from clusterboot.errors import NodeFailed, Refused
-from clusterboot.moves import job, valkey_jobs
-from clusterboot.moves.half_moved_slots import wait_for_jobs
-from clusterboot.moves.job import JobPace
-from clusterboot.moves.move import Mover
-from clusterboot.nodes.versions import MoveMethod
-from clusterboot.nodes.views import Views
-from clusterboot.plan.steps import MoveSlots
-from clusterboot.results import PlannedMove
+from clusterboot.resize.moves import job, valkey_jobs
+from clusterboot.resize.moves.half_moved_slots import wait_for_jobs
+from clusterboot.resize.moves.job import JobPace
+from clusterboot.resize.moves.move import Mover
 from clusterboot.wire.client import Fleet
 from tests.harness import by_jobs, shards
 from tests.harness.asking import with_views
 from tests.harness.cli import run
 from tests.harness.resp import Connection
-from tests.moves.sources import source_with
+from tests.resize.moves.sources import source_with
 from tests.servers.pool import Nodes, problems
 from tests.servers.rebalance.moves.atomic_cluster import SOURCE, TARGET, THIRD, Cluster, on_both
 from tests.servers.trio import fill, keys_in
@@ -33,7 +33,7 @@ on_valkey = pytest.mark.parametrize("server_kind", ["valkey91"], indirect=True)
 @pytest.fixture
 def cluster(trio: Nodes, monkeypatch: pytest.MonkeyPatch) -> Iterator[Cluster]:
     monkeypatch.setattr(valkey_jobs, "_RETRY_SECONDS", 0.01)
-    monkeypatch.setattr("clusterboot.moves.half_moved_slots.WATCH_SECONDS", 0.5)
+    monkeypatch.setattr("clusterboot.resize.moves.half_moved_slots.WATCH_SECONDS", 0.5)
     monkeypatch.setattr(valkey_jobs, "STARVED_SECONDS", 1.0)
     cluster = Cluster(trio.servers, 3, trio.folder)
     yield cluster

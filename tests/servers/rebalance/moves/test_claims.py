@@ -8,8 +8,8 @@ from itertools import count
 
 import pytest
 
-from clusterboot.moves.claims import clear_stale_flags, may_lose_slots
-from clusterboot.nodes.views import Views
+from clusterboot.core.nodes.views import Views
+from clusterboot.resize.moves.claims import clear_stale_flags, may_lose_slots
 from clusterboot.wire.client import Fleet
 from tests.harness import shards
 from tests.harness.asking import with_views

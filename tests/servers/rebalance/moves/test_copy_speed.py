@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.base.slots import Slots
-from clusterboot.moves.measure import measure_moves
-from clusterboot.moves.migrate import KeySender
-from clusterboot.moves.move import Mover
-from clusterboot.nodes.views import Views
-from clusterboot.plan.steps import MoveSlots
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.plan.steps import MoveSlots
+from clusterboot.resize.moves.key_sender import KeySender
+from clusterboot.resize.moves.measure import measure_moves
+from clusterboot.resize.moves.move import Mover
 from tests.harness.asking import with_views
 from tests.harness.distance import Distance
 from tests.harness.resp import Connection

@@ -15,16 +15,16 @@ from typing import cast
 import pytest
 
 from clusterboot.base.slots import Slots, slot_of
+from clusterboot.core.keys.big_keys import measure_key
+from clusterboot.core.keys.compare_values import has_same_value
+from clusterboot.core.keys.functions import copy_functions
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.plan.steps import MoveSlots
+from clusterboot.core.results import PlannedMove
 from clusterboot.errors import Exit, Problem, Refused
-from clusterboot.keys.big_keys import measure_key
-from clusterboot.keys.compare_values import has_same_value
-from clusterboot.keys.functions import copy_functions
-from clusterboot.moves.measure import _databases, measure_moves
-from clusterboot.moves.migrate import migrate_address
-from clusterboot.moves.move import Mover
-from clusterboot.nodes.views import Views
-from clusterboot.plan.steps import MoveSlots
-from clusterboot.results import PlannedMove
+from clusterboot.resize.moves.key_sender import migrate_address
+from clusterboot.resize.moves.measure import _databases, measure_moves
+from clusterboot.resize.moves.move import Mover
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.replies import Command, Rejected, Reply
@@ -214,7 +214,7 @@ def test_a_key_that_would_block_its_node_too_long_is_refused(
     assert repr(big) in problem.message
     assert measured(trio, step(trio, 0, 2, f"{slot_of(small)}"))
     # A slot with a very large number of keys is scanned.
-    monkeypatch.setattr("clusterboot.keys.node_keys._MAX_LISTED_KEYS", 3)
+    monkeypatch.setattr("clusterboot.core.keys.node_keys._MAX_LISTED_KEYS", 3)
     for number in range(10):
         trio.ok(0, "SET", f"{big}{number}", "x")
     assert refused(trio, moving).code == "key-too-big"

@@ -10,9 +10,9 @@ from pathlib import Path
 import pytest
 
 from clusterboot.base.slots import slot_of
-from clusterboot.keys.compare_values import has_same_value, small_equal_keys
-from clusterboot.keys.key_copies import with_copy_of
-from clusterboot.nodes.views import Views
+from clusterboot.core.keys.compare_values import has_same_value, small_equal_keys
+from clusterboot.core.keys.key_copies import with_copy_of
+from clusterboot.core.nodes.views import Views
 from clusterboot.wire.client import Fleet
 from tests.harness.asking import with_views
 from tests.harness.cli import run

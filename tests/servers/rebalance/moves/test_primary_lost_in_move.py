@@ -8,8 +8,8 @@ import signal
 import pytest
 
 from clusterboot.base.slots import SLOT_COUNT
-from clusterboot.nodes.parsing import parse_fields
-from clusterboot.observe.running_jobs import LIST_JOBS, LIST_TASKS, Job, parse_jobs, parse_tasks
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.observe.running_jobs import LIST_JOBS, LIST_TASKS, Job, parse_jobs, parse_tasks
 from tests.harness import shards
 from tests.harness.cli import launch
 from tests.harness.servers import NEW_REDIS

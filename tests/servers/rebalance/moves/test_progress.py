@@ -16,20 +16,20 @@ import pytest
 
 from clusterboot.base.deadline import Deadline, note_progress
 from clusterboot.base.slots import Slots, slot_of
+from clusterboot.core.keys import modules
+from clusterboot.core.keys.big_keys import measure_keys
+from clusterboot.core.keys.compare_values import has_same_value
+from clusterboot.core.keys.node_keys import count_keys
+from clusterboot.core.nodes.versions import MoveMethod
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.plan.steps import MoveSlots
+from clusterboot.core.results import PlannedMove
+from clusterboot.core.up.up import UpRequest, up
 from clusterboot.events import Event, MoveProgress
-from clusterboot.keys import modules
-from clusterboot.keys.big_keys import measure_keys
-from clusterboot.keys.compare_values import has_same_value
-from clusterboot.keys.node_keys import count_keys
-from clusterboot.moves import half_moved_slots, move
-from clusterboot.moves.slot_owners import send_setslot
-from clusterboot.nodes.versions import MoveMethod
-from clusterboot.nodes.views import Views
-from clusterboot.operations.up import UpRequest, up
-from clusterboot.plan.steps import MoveSlots
-from clusterboot.rebalance.rebalance import Rebalance
-from clusterboot.rebalance.slot_survey import read_contents
-from clusterboot.results import PlannedMove
+from clusterboot.resize.moves import half_moved_slots, move
+from clusterboot.resize.moves.slot_owners import send_setslot
+from clusterboot.resize.rebalance.rebalance import Rebalance
+from clusterboot.resize.rebalance.slot_survey import read_contents
 from clusterboot.topology import load
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.node_commands import command_name
@@ -206,7 +206,7 @@ def test_keys_that_clients_add_do_not_keep_a_stuck_job_alive(
     trio: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(move, "_PROGRESS_SECONDS", 0.02)
-    monkeypatch.setattr("clusterboot.moves.valkey_jobs.STARVED_SECONDS", 60)
+    monkeypatch.setattr("clusterboot.resize.moves.valkey_jobs.STARVED_SECONDS", 60)
     cluster, numbers, reported = Cluster(trio.servers, 3, trio.folder), count(), []
     set_keys(trio, SOURCE, keys_in(range(1), 10))
 

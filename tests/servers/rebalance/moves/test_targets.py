@@ -10,13 +10,13 @@ from dataclasses import replace
 import pytest
 
 from clusterboot.base.slots import Slots, slot_of
+from clusterboot.core.keys.modules import module_refusals
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.plan.steps import MoveSlots
+from clusterboot.core.results import PlannedMove
 from clusterboot.errors import ClusterbootError, NodeFailed, Problem, Refused
-from clusterboot.keys.modules import module_refusals
-from clusterboot.moves.measure import measure_moves
-from clusterboot.moves.move import Mover
-from clusterboot.nodes.views import Views
-from clusterboot.plan.steps import MoveSlots
-from clusterboot.results import PlannedMove
+from clusterboot.resize.moves.measure import measure_moves
+from clusterboot.resize.moves.move import Mover
 from clusterboot.wire.client import Fleet
 from tests.conftest import need
 from tests.harness import by_jobs

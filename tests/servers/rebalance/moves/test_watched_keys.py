@@ -9,11 +9,11 @@ from contextlib import nullcontext
 import pytest
 
 from clusterboot.base.slots import slot_of
+from clusterboot.core.nodes.views import Views
 from clusterboot.errors import NodeFailed, Refused, UsageError
-from clusterboot.moves.conflicting_values import ConflictingValues
-from clusterboot.moves.migrate import KeySender, WindowState
-from clusterboot.nodes.views import Views
-from clusterboot.plan.copy_pace import CopyPace
+from clusterboot.resize.moves.conflicting_values import ConflictingValues
+from clusterboot.resize.moves.copy_pace import CopyPace
+from clusterboot.resize.moves.key_sender import KeySender, WindowState
 from clusterboot.wire.ask import PING, ask_atomically
 from clusterboot.wire.client import Fleet
 from clusterboot.wire.replies import Command, Reply

@@ -1,0 +1,100 @@
+"""Recognizes swapped and missing arguments of `backup` and `restore`, and shows the right command."""
+# ruff: noqa: PTH112, PTH113 - pathlib raises on long names
+
+from __future__ import annotations
+
+import os
+import re
+import shlex
+from collections.abc import Sequence
+from pathlib import Path
+
+from clusterboot.base.manifest import MANIFEST_FILE
+from clusterboot.base.passwords import mask_password
+from clusterboot.cli.commands.connect import is_node_address
+from clusterboot.errors import Exit, Problem, UsageError, usage_error
+
+_TOPOLOGY_SUFFIXES = (".yaml", ".yml", ".json")
+_HOST_AND_PORT = re.compile(r"([\w.-]+|\[[\w:.]+\]):[0-9-]+")
+_SWAPPED = "the arguments are swapped"
+
+
+def is_topology(path: Path) -> bool:
+    """Return whether an argument has the name of a topology file, or stands for stdin."""
+    return str(path) == "-" or (path.suffix.lower() in _TOPOLOGY_SUFFIXES and path.name != MANIFEST_FILE)
+
+
+def missing_topology_error(command: str, path: Path, flags: str) -> UsageError:
+    """Return the error for a `backup` or `restore` that was given only its other argument."""
+    if command == "restore":
+        hint = "add the topology file of the cluster to write to:"
+        return _error(
+            "the target is missing.", hint, f"clusterboot restore {_quoted(path)} TARGET.yaml{flags}"
+        )
+    if is_node_address(path):
+        return _backup_of_address_error(path, Path("DIR"))
+    hint = "name the cluster to back up first:"
+    return _error("the topology file is missing.", hint, f"clusterboot backup TOPOLOGY {_quoted(path)}")
+
+
+def check_backup_order(file: Path, directory: Path, flags: str) -> None:
+    """Raise UsageError if the topology is not the first argument. `flags` are the options to repeat."""
+    if is_node_address(file):
+        raise _backup_of_address_error(file, directory)
+    if is_topology(file) or os.path.isfile(file):
+        return
+    if is_topology(directory) or os.path.isfile(directory):
+        line = f"clusterboot backup {_quoted(directory, file)}{flags}"
+        raise _error(f"{_SWAPPED}: the topology comes first, and the directory last.", "run:", line)
+    if is_node_address(directory):
+        raise _backup_of_address_error(directory, file)
+
+
+def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None:
+    """Raise UsageError if the last argument can only be a source. `flags` are the options to repeat."""
+    topologies = [path for path in sources if is_topology(path)]
+    others = [path for path in sources if not is_topology(path)]
+    swapped = f"clusterboot restore {_quoted(*others, file, *topologies)}{flags}"
+    if is_node_address(file):
+        message = "the target, which comes last, must be a topology file, not an address."
+        hint = (
+            f"to write to {_quoted(file)}, run '{_init_line(file, 'target.yaml')}', and name that file last"
+        )
+        if len(topologies) != 1:
+            raise usage_error(message, hint)
+        # Either side could be the intended target, so the command for the other direction must not write.
+        hint += f". To write to {_quoted(*topologies)} instead, swap the arguments:"
+        raise _error(message, hint, f"{swapped.removesuffix(' --dry-run')} --dry-run")
+    if not (os.path.isdir(file) or file.name.endswith((".rdb", ".rdb.gz")) or file.name == MANIFEST_FILE):
+        return
+    if len(topologies) == 1 and (not os.path.isdir(file) or os.path.lexists(file / MANIFEST_FILE)):
+        message = f"{_SWAPPED}: the source comes first, and the target last."
+        verb = "preview writing" if flags.endswith("--dry-run") else "write"
+        raise _error(message, f"to {verb} to {_quoted(*topologies)}, run:", swapped)
+    message = f"the last argument must be the target's topology file, but it is {_quoted(file)}."
+    raise usage_error(message, "name the sources first, and then the file of the cluster to write to")
+
+
+def _backup_of_address_error(address: Path, directory: Path) -> UsageError:
+    lines = _init_line(address, "cluster.yaml"), f"clusterboot backup cluster.yaml {_quoted(directory)}"
+    return _error("this command needs a topology file, not a node address.", "write one first:", *lines)
+
+
+def _init_line(address: Path, file: str) -> str:
+    return f"clusterboot init {file} --from {_quoted(address)}"
+
+
+def _quoted(*paths: Path) -> str:
+    """Return arguments as shell words, without any password that is part of an address."""
+    return shlex.join(map(_without_password, paths))
+
+
+def _without_password(path: Path) -> str:
+    if is_node_address(path):
+        return str(path) if _HOST_AND_PORT.fullmatch(str(path)) else "HOST:PORT"
+    return str(path) if os.path.lexists(path) else mask_password(str(path))
+
+
+def _error(message: str, hint: str, *lines: str) -> UsageError:
+    # The lines are a guess at what the user meant, so they are not offered to scripts as `commands`.
+    return UsageError(Problem("usage", message, hint=hint, extra_lines=lines, exit=Exit.USAGE))

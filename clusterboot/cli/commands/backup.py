@@ -1,0 +1,43 @@
+"""`backup`: save a cluster's keys to a directory."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from clusterboot import render
+from clusterboot.cli.commands.argument_order import check_backup_order
+from clusterboot.cli.commands.connect import ConnectOptions, limit_only_stalls, load_access, open_fleet
+from clusterboot.cli.commands.process import run_async
+from clusterboot.cli.commands.shell import Shell
+from clusterboot.data.backup import backup as operation
+from clusterboot.data.backup.new_backup import NewBackup
+from clusterboot.data.results import BackupResult
+from clusterboot.data.session import Session
+from clusterboot.errors import Exit, Interrupted, usage_error
+
+
+def backup(shell: Shell, file: Path, directory: Path, options: ConnectOptions) -> Exit:
+    """Back up a topology's cluster, and print what was written."""
+    check_backup_order(file, directory, " --ask-pass" if options.ask_pass else "")
+    if str(directory) == "-":
+        message = "a backup has several files, so it cannot be written to stdout."
+        raise usage_error(message, "name a directory")
+    access = load_access(file, options)
+    if options.timeout is None:
+        limit_only_stalls(access.deadline)
+
+    async def work(target: NewBackup) -> BackupResult:
+        with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet, groups=True) as report:
+            async with open_fleet(access, None, on_exchange=shell.on_exchange) as fleet:
+                session = Session(access.topology, fleet, report, access.deadline)
+                session.warn(access.warnings)
+                return await operation.backup(session, target)
+
+    try:
+        with NewBackup(directory) as target:
+            result = run_async(work(target))
+    except Interrupted as error:
+        hint = "no backup was written; rerun the same command"
+        raise Interrupted(error.problems[0].with_hint(hint)) from None
+    shell.show(lambda: render.json.backup(result), lambda page: render.transfers.backup(page, result))
+    return Exit.DONE

@@ -1,0 +1,35 @@
+"""`explain`: what a problem code means, and what to do."""
+
+from __future__ import annotations
+
+from difflib import get_close_matches
+
+from clusterboot import render
+from clusterboot.cli.commands.shell import Shell
+from clusterboot.errors import Exit, usage_error
+from clusterboot.render import explanations
+
+
+def explain(shell: Shell, code: str | None) -> Exit:
+    """Print the entry for a code, which may be given in brackets. Without a code, list all codes."""
+    shell.ignore_env_default("quiet")
+    entries = explanations.read_entries()
+    if code is None:
+        shell.show(lambda: render.json.explain(entries), lambda to: render.problems.add_codes(to, entries))
+        return Exit.DONE
+    code = code.strip("[]").lower()
+    by_code = {entry.code: entry for entry in entries}
+    by_prefix = (entry for entry in entries if entry.code_prefix and code.startswith(entry.code_prefix))
+    entry = by_code.get(code) or next(by_prefix, None)
+    if entry is None:
+        similar = get_close_matches(code, by_code, 1)
+        suggestion = f"; did you mean '{similar[0]}'?" if similar else "."
+        raise usage_error(f"unknown code '{code}'{suggestion}", "run 'clusterboot explain' to list all codes")
+    shell.show(lambda: render.json.explain([entry]), lambda to: render.problems.add_explanation(to, entry))
+    return Exit.DONE
+
+
+def complete_codes(prefix: str) -> list[str]:
+    """Return the codes that begin with `prefix`, for completion."""
+    entries = explanations.read_entries()
+    return [entry.code for entry in entries if entry.code.startswith(prefix) and not entry.code_prefix]

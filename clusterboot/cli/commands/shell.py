@@ -1,0 +1,244 @@
+"""The wrapper around every command. The result goes to stdout, and everything else to stderr.
+
+With `-o json`, stdout gets exactly one document, even on failure. A failure also prints its reason as one
+line on stderr. Tracebacks are shown only with --debug.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from itertools import takewhile
+from pathlib import Path
+from typing import TYPE_CHECKING, Literal, NoReturn, TextIO
+
+from clusterboot import render
+from clusterboot.cli.commands import process
+from clusterboot.errors import SIGNAL_EXITS, ClusterbootError, Exit, Interrupted, Problem, worst_exit
+from clusterboot.render import words
+
+if TYPE_CHECKING:
+    from rich.console import Console
+
+    from clusterboot.disk.log import LogFile
+    from clusterboot.render.json import Document
+    from clusterboot.render.page import Page
+    from clusterboot.wire.traffic import Exchange, OnExchange
+
+# The commands that talk to nodes. --verbose and --log apply only to these.
+_CONNECTING_COMMANDS = {
+    *("up", "status", "down", "roll", "call", "run", "init", "fault"),
+    *("backup", "restore", "compare", "migrate"),
+}
+
+
+@dataclass
+class Shell:
+    """The global options and both output streams. `defaults` names options set by environment variables."""
+
+    json: bool = False
+    quiet: bool = False
+    verbose: bool = False
+    log: Path | None = None
+    debug: bool = False
+    color: bool = True
+    json_line: bool = False
+    defaults: frozenset[str] = frozenset()
+    # Called for every command sent to a node. It prints --verbose output and calls `log_file`.
+    on_exchange: OnExchange | None = None
+    log_file: LogFile | None = None
+    # A command sets this when it makes its first change, so that its JSON reports the change even on failure.
+    changed: bool = False
+
+    def ignore_env_default(self, option: Literal["output", "quiet"]) -> None:
+        """Ignore an option if it came from an environment variable, but not if it is on the command line."""
+        if option in self.defaults:
+            setattr(self, "json" if option == "output" else option, False)
+
+    def console(self, *, stderr: bool = False) -> Console:
+        """Return a console for stdout, or for stderr."""
+        # --verbose lines and a live screen would overwrite each other.
+        return render.page.console(stderr=stderr, no_color=not self.color, append_only=self.verbose)
+
+    def show(self, document: Callable[[], Document], text: Callable[[Page], None]) -> None:
+        """Print a result as JSON or, unless quiet, as text. Raises UsageError if writing to stdout fails."""
+        if self.json:
+            self.print_document(document())
+        elif not self.quiet:
+            with process.guard_stdout():
+                page = render.page.Page(self.console())
+                text(page)
+                page.print()
+
+    def print_document(self, document: Document) -> None:
+        """Print the single JSON document. On failure, also print one line to stderr, even if quiet."""
+        process.write_stdout(render.json.dumps(document, one_line=self.json_line) + "\n")
+        # Ansible, systemd and CI jobs show a failed command's stderr, and few people read the JSON on stdout.
+        if not document["ok"] and (problems := document["errors"] or document.get("reasons")):
+            with process.guard_stderr():
+                # Avoid a console, which would wrap the line. JSON output also does not need rich.
+                print(_error_line(problems), file=_safe_stderr())
+
+    def note(self, text: str) -> None:
+        """Print one line to stderr, unless quiet."""
+        if not self.quiet:
+            with process.guard_stderr():
+                self.console(stderr=True).print(text, markup=False, soft_wrap=True)
+
+    def warn(self, problems: Sequence[Problem]) -> None:
+        """Print warnings to stderr, unless quiet; with `-o json` they are in the document instead."""
+        if problems and not self.json and not self.quiet:
+            with process.guard_stderr():
+                render.problems.print_warnings(self.console(stderr=True), problems)
+
+    def annotate(self, warnings: Sequence[Problem]) -> None:
+        """Print warnings as annotations when running under GitHub Actions, unless quiet."""
+        if words.on_github() and not self.quiet:
+            with process.guard_stderr():
+                for problem in warnings:
+                    line = render.github.workflow_command("warning", problem.message, title=problem.code)
+                    print(line, file=sys.stderr)
+
+    @staticmethod
+    def add_job_summary(text: Callable[[int], str]) -> None:
+        """Append Markdown to the job summary when running under GitHub Actions.
+
+        `text` is called with the number of bytes left, because all commands in a step share one file.
+        """
+        file = os.environ.get("GITHUB_STEP_SUMMARY")
+        if file and words.on_github():
+            # A summary that cannot be written is not an error.
+            with suppress(OSError), open(file, "a", encoding="utf-8") as stream:  # noqa: PTH123
+                stream.write(text(render.github.MAX_SUMMARY_BYTES - stream.tell()))
+
+    def print_reasons(self, problems: Sequence[Problem], warnings: Sequence[Problem] = ()) -> None:
+        """Print the causes of an exit status if no other output would show them (--quiet without JSON)."""
+        if self.json or not self.quiet:
+            return
+        if problems:
+            self._print_errors(problems)
+        elif warnings:
+            with process.guard_stderr():
+                render.problems.print_warnings(self.console(stderr=True), warnings)
+
+    def fail(self, command: str, problems: Sequence[Problem], document: Document | None = None) -> Exit:
+        """Print why a command failed, to stderr or as the JSON document, and return the exit status."""
+        if self.log_file is not None:
+            self.log_file.log_failure(problems)
+        if words.on_github():
+            with process.guard_stderr():
+                for line in render.github.error_lines(problems):
+                    print(line, file=sys.stderr)
+        if self.json:
+            try:
+                failure = document or render.json.failure(command, problems)
+                failure["changed"] |= self.changed
+                self.print_document(failure)
+            except ClusterbootError as error:
+                # Drop duplicates: the command may have failed with this same error.
+                self._print_errors(list(dict.fromkeys([*problems, *error.problems])))
+        else:
+            self._print_errors(problems)
+        return worst_exit(problem.exit for problem in problems)
+
+    def _print_errors(self, problems: Sequence[Problem]) -> None:
+        with process.guard_stderr():
+            render.problems.print_errors(self.console(stderr=True), problems, quiet=self.quiet)
+
+    def run_command(self, command: str, work: Callable[[], int], *, error_status: int | None = None) -> int:
+        """Run a command, print its errors, and return its exit status.
+
+        If `error_status` is given, it is the exit status for every error except a signal.
+        """
+        process.catch_signals()
+        try:
+            if command in _CONNECTING_COMMANDS and (self.verbose or self.log):
+                self._start_tracing(command)
+            status = work()
+        except BrokenPipeError:
+            raise
+        except Exception as error:
+            if self.debug:
+                import traceback
+
+                # Avoid a console, which is not available if rich is missing from the installation.
+                traceback.print_exc(file=_safe_stderr())
+            if isinstance(error, Interrupted):
+                # After an interrupt, do not wait for a slow reader of the output.
+                process.set_output_timeout(lambda: 0.0)
+            status = self.fail(command, _problems_of(error))
+            status = status if error_status is None or status in SIGNAL_EXITS else error_status
+        if self.log_file is not None:
+            self.log_file.log_exit(status)
+            if lost := self.log_file.loss_reason():
+                with suppress(OSError):
+                    print(f"clusterboot: the log is incomplete: {lost}", file=sys.stderr)
+        return status
+
+    def _start_tracing(self, command: str) -> None:
+        """Set up --verbose and --log. Raises UsageError if the log cannot be written."""
+        listeners = [render.reporter.exchange_printer(self.console(stderr=True))] if self.verbose else []
+        if self.log is not None:
+            from clusterboot.disk.log import LogFile
+
+            log_file = LogFile(self.log, os.getpid())
+            log_file.log_start([command, *_loggable_arguments(sys.argv[1:])])
+            self.log_file = log_file
+            listeners.append(log_file)
+
+        def notify(exchange: Exchange) -> None:
+            for on_exchange in listeners:
+                on_exchange(exchange)
+
+        self.on_exchange = notify
+
+
+def _safe_stderr() -> TextIO | words.CiSafeStream:
+    return words.CiSafeStream(sys.stderr) if words.under_ci_runner() else sys.stderr
+
+
+def _error_line(problems: Sequence[Document]) -> str:
+    """Return a document's first problem as one line, with a count of the remaining problems."""
+    first, *others = problems
+    place = ":".join(str(first[key]) for key in ("file", "line", "column") if first[key] is not None)
+    # Any further lines quote a server log.
+    message = first["message"].strip("\n").partition("\n")[0]
+    text = words.sanitize(f"{place}: {message}" if place else message, words.MAX_MESSAGE)
+    return f"error: {text} [{first['code']}]" + (f" (and {len(others)} more)" if others else "")
+
+
+def _loggable_arguments(arguments: Sequence[str]) -> Sequence[str]:
+    """Return only option names and file names, because anything else could be a misplaced secret."""
+    words = takewhile(lambda word: word != "--", arguments)
+    return [word.partition("=")[0] for word in words if word.startswith("-") or os.path.isfile(word)]  # noqa: PTH113
+
+
+def _problems_of(error: Exception) -> Sequence[Problem]:
+    if isinstance(error, ClusterbootError):
+        return error.problems
+    if isinstance(error, ImportError):
+        from clusterboot.local.installation import reinstall_remedy
+
+        message = f"this clusterboot installation is broken: {error}."
+        return [Problem("installation-broken", message, **reinstall_remedy())]
+    from clusterboot.disk.log import write_bug_report
+
+    hint = write_bug_report(error)
+    return [Problem("defect", f"internal error (a bug in clusterboot): {type(error).__name__}.", hint=hint)]
+
+
+def flush_and_exit(status: int) -> NoReturn:
+    """Exit with `status`. If a successful command's output is lost, exit with 2 and say why on stderr."""
+    try:
+        with suppress(BrokenPipeError):  # the reader closed the pipe, which is not an error
+            sys.stdout.flush()
+            sys.stderr.flush()
+    except OSError as error:
+        # A failed command has already reported its error.
+        if status == Exit.DONE:
+            status = Shell().fail("", process.output_error(error).problems)
+    # Avoid sys.exit, because threads that are waiting for DNS must not delay the exit.
+    os._exit(status)

@@ -1,0 +1,156 @@
+"""Reads the SOURCE arguments of `restore`, `compare` and `migrate`: backup files, and live servers."""
+
+from __future__ import annotations
+
+import os
+import re
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import NamedTuple
+
+from clusterboot.base import manifest
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.deadline import Deadline
+from clusterboot.cli.commands.argument_order import is_topology
+from clusterboot.cli.commands.connect import Access, ConnectOptions, is_node_address, load_access
+from clusterboot.cli.commands.node_arguments import Login, reword_for_options
+from clusterboot.data.selection import Selection
+from clusterboot.disk.topology_file import STDIN, read_passwords
+from clusterboot.errors import UsageError, usage_error
+from clusterboot.topology import MAX_NODES, Auth, Node, Topology
+from clusterboot.topology.address import AddressError, parse
+
+# A Path keeps only one of a URL's two slashes.
+_SERVER_URL, _FILE_URL = re.compile(r"(redis|valkey)s?:/|[^/]+:\d+/\d+$"), re.compile(r"[a-z][a-z\d]+:/")
+
+
+class SourceAccess(NamedTuple):
+    """A live source. `name` is its topology file if `has_file` is set, and otherwise its address.
+
+    `login` has the options that log in to an address.
+    """
+
+    name: str
+    access: Access
+    has_file: bool
+    login: str = ""
+
+
+def is_live(source: Path) -> bool:
+    """Return whether a source is a live server or cluster, given by its address or its topology file."""
+    return is_node_address(source) or is_topology(source)
+
+
+def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
+    """Raise UsageError for invalid arguments. Call this before printing any, as they may hold a password."""
+    _check_login_and_stdin(sources, [file], login)
+    for source in sources:
+        _refuse_url(source)
+        if is_node_address(source):
+            _parse_addresses(source)
+        if source.name == manifest.MANIFEST_FILE:
+            hint = (
+                f"name the directory {source.parent}, and then the topology file of the cluster to write to"
+            )
+            raise UsageError.of("backup-unreadable", f"cannot read {source}: it holds no keys.", hint=hint)
+        if source.name == manifest.TOPOLOGY_FILE and os.path.lexists(source.parent / manifest.MANIFEST_FILE):
+            message = f"{source} is part of a backup, but using it as a source would read the live cluster."
+            hint = f"to restore the backup, name {source.parent}; to read the live cluster, use another file"
+            raise usage_error(message, hint)
+
+
+def _check_login_and_stdin(sources: Sequence[Path], files: Sequence[Path], login: Login) -> None:
+    login.check(by_address=any(map(is_node_address, sources)))
+    if login.username is not None and login.password_env is None:
+        raise usage_error("--username needs a password.", "add --password-env")
+    if [*map(str, (*sources, *files))].count(STDIN) > 1:
+        raise usage_error("only one topology can come from stdin.", "name a file for the other one")
+
+
+def check_live_arguments(paths: Sequence[Path], login: Login, *, target_is_file: bool = False) -> None:
+    """Raise UsageError unless each argument is one live server or cluster. Call this before printing any."""
+    if target_is_file and is_node_address(paths[-1]):
+        message = "the target, which comes last, must be a topology file, not an address."
+        raise usage_error(
+            message, "name the source first; 'clusterboot init --from HOST:PORT' writes the file"
+        )
+    _check_login_and_stdin(paths, (), login)
+    for path in paths:
+        if _SERVER_URL.match(str(path)) and not os.path.lexists(path):
+            hint = "for a password, add --password-env VARIABLE; for TLS, name a topology file"
+            raise usage_error("a server must be given as HOST:PORT or a topology file, not as a URL.", hint)
+        if is_node_address(path) and _parse_addresses(path)[1:]:
+            raise usage_error(
+                "an address stands for several servers.", "name one; a member stands for its cluster"
+            )
+        if os.path.isdir(path) or path.name.endswith((".rdb", ".rdb.gz")):  # noqa: PTH112 - Path raises for long names
+            message = "this command needs running servers, not a backup."
+            raise usage_error(message, "'clusterboot restore' copies a backup into a cluster")
+
+
+def live_access(path: Path, options: ConnectOptions, login: Login) -> SourceAccess:
+    """Return the connection details of one live server or cluster. Raises UsageError."""
+    if not is_node_address(path):
+        return SourceAccess(str(path), load_access(path, options), has_file=True)
+    if options.ask_pass:
+        raise usage_error(
+            "--ask-pass is only for a target with a topology file.", "use --password-env for HOST:PORT"
+        )
+    [source] = live_sources([path], options, login)
+    source.access.deadline.seconds = options.time_limit(source.access.topology)
+    return source
+
+
+def _refuse_url(source: Path) -> None:
+    if os.path.lexists(source):
+        return
+    message = "a source must be a file, a directory or HOST:PORT, not a URL."
+    if _SERVER_URL.match(str(source)):
+        hint = "give only HOST:PORT; for a database, add --database N; for a password, add --password-env "
+        hint += "VARIABLE; for an ACL user, add --username NAME; for TLS, name a topology file"
+        raise usage_error(message, hint)
+    if _FILE_URL.match(str(source)):
+        raise usage_error(message, "copy the file or backup to this machine, and name the copy")
+
+
+def parse_selection(databases: Sequence[int] | None, patterns: Sequence[str] | None) -> Selection:
+    """Return the keys that --database and --match select. Raises UsageError."""
+    for name, values in (("--database", databases), ("--match", patterns)):
+        if values and values[1:]:
+            raise usage_error(f"{name} can be given only once.", "run one restore for each value")
+    if patterns and not patterns[0]:
+        raise usage_error("the pattern for --match is empty.", "give a pattern, as in --match 'tenant:42:*'")
+    if patterns and not patterns[0].isprintable():  # a printed command could not repeat it
+        raise usage_error("the pattern for --match has unprintable characters.", "use '?' for each such byte")
+    return Selection(databases[0] if databases else None, patterns[0] if patterns else None)
+
+
+def live_sources(sources: Sequence[Path], options: ConnectOptions, login: Login) -> Iterator[SourceAccess]:
+    """Yield the connection details of each live source. Raises UsageError."""
+    for source in filter(is_live, sources):
+        if is_node_address(source):
+            for address in _parse_addresses(source):
+                yield SourceAccess(str(address), _address_access(address, login), False, login.flags())
+        else:
+            # A password entered at the prompt is for the target, and must not be sent anywhere else.
+            access = load_access(source, options._replace(ask_pass=False))
+            yield SourceAccess(str(source), access, has_file=True)
+
+
+def _address_access(address: Endpoint, login: Login) -> Access:
+    auth = Auth(login.username, password_env=login.password_env) if login.password_env else None
+    topology = Topology((Node(str(address), *address)._replace(auth=auth),))
+    with reword_for_options({"no-password": "export the variable, and give its name without '$'"}):
+        return Access(topology, read_passwords(topology), Deadline())
+
+
+def _parse_addresses(source: Path) -> list[Endpoint]:
+    try:
+        pattern = parse(str(source))
+        if pattern.count > MAX_NODES:
+            raise AddressError(f"it expands to more than {MAX_NODES:,} servers")
+        return [Endpoint(host, port) for host, port, _ in pattern.addresses()]
+    except AddressError as error:
+        # Do not echo the address, which may contain a password.
+        hint = "use the form 10.0.0.9:6379; for a password, add --password-env; for TLS, name a topology file"
+        raise usage_error(f"a source is not a valid HOST:PORT: {error}.", hint) from None

@@ -1,0 +1,1 @@
+"""What every command builds on, and the commands `up`, `status`, `call` and `down --reset`."""

@@ -1,0 +1,184 @@
+"""Checks the addresses that nodes give to clients in MOVED and CLUSTER SLOTS. Pure.
+
+A node takes them from the table that CLUSTER NODES shows, including its own. The topology stands for where
+clients are, so only an address that differs from the one at which clusterboot reached the node is suspect.
+An address that the user has declared is not: it may be meant for clients in another network.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from clusterboot.base.addresses import Endpoint, is_ip_address, is_loopback_address
+from clusterboot.base.command_lines import call_line, config_set_lines
+from clusterboot.base.wording import join_few
+from clusterboot.base.x509 import Certificate
+from clusterboot.core.nodes.addressing import (
+    ANNOUNCE_HOSTNAME,
+    ANNOUNCE_IP,
+    ANNOUNCE_PORT,
+    ENDPOINT_TYPE,
+    setting_name,
+)
+from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
+from clusterboot.errors import Problem, Remedy, warning
+from clusterboot.topology import Node, Topology
+
+_HOST_SETTINGS = (ANNOUNCE_IP, "cluster-announce-client-ipv4", "cluster-announce-client-ipv6")
+_CLIENT_PORTS = ("cluster-announce-client-port", "cluster-announce-client-tls-port")
+_NO_HOST = ("", "0.0.0.0", "::")  # noqa: S104 - nothing binds to it
+_VALID_HOSTNAME = re.compile(r"[A-Za-z0-9.-]+")  # isValidAnnouncedHostname in config.c
+_CHOOSE = (
+    f"set {ANNOUNCE_IP} on each node to an address that both clients and nodes can reach. In containers, "
+    "publish the bus port too, and set cluster-announce-port and cluster-announce-bus-port to the published "
+    "ports"
+)
+
+
+class Redirect(NamedTuple):
+    """An address that some node gives to clients for `node`, whose view is `view`."""
+
+    node: Node
+    view: View
+    address: Endpoint
+
+    @property
+    def reached(self) -> Endpoint:
+        """Where clusterboot reached the node."""
+        return Endpoint(self.view.ip, self.node.port)
+
+    @property
+    def is_plaintext(self) -> bool:
+        """Whether it is the port without TLS, on a node that has both."""
+        tls_port, port = self.view.config.get("tls-port", ""), self.view.info.get("tcp_port", "")
+        return self.node.port != self.address.port == to_int(port) != to_int(tls_port) > 0
+
+    @property
+    def is_suspect(self) -> bool:
+        """Whether the address neither is known to work nor has been declared."""
+        (host, port), config = self.address, self.view.config
+        if host in _NO_HOST:
+            return True
+        if self.node.announce or str(port) in map(config.get, _CLIENT_PORTS):
+            return False
+        declared = host in (self.view.me.hostname, *map(config.get, _HOST_SETTINGS))
+        if host in (self.view.ip, self.node.host):
+            listens = str(port) in (self.view.info.get("tcp_port"), config.get("tls-port"))
+            return port != self.node.port and not (declared and listens)
+        return is_ip_address(host) and not declared
+
+
+def find_redirects(topology: Topology, views: Views) -> list[Redirect]:
+    """Return every address that any node gives to clients. A node that is alone redirects nobody."""
+    nodes = {views[node.name].id: node for node in topology.without_leaving.nodes if node.name in views}
+    members = (view for view in views.values() if len(view.peers) > 1)
+    by_type = group_pairs((view.config.get(ENDPOINT_TYPE, "ip"), view.name) for view in members)
+    by_ip, by_name = (views.only({*by_type.get(kind, ())}).lines for kind in ("ip", "hostname"))
+    if not all(line.healthy for line in (*by_ip, *by_name)):
+        return []  # The bus has to be fixed first, and that may change the addresses.
+    addresses = {(line.id, Endpoint(line.ip, line.port)) for line in by_ip}
+    addresses |= {(line.id, Endpoint(line.hostname, line.port)) for line in by_name if line.hostname}
+    by_id = group_pairs(sorted(addresses))
+    return [
+        Redirect(node, views[node.name], address)
+        for node_id, node in nodes.items()
+        for address in by_id.get(node_id, ())
+        if address.port  # `nodes/addressing` refuses port 0, and missing hostnames
+    ]
+
+
+def addresses_to_probe(redirects: Sequence[Redirect]) -> set[Endpoint]:
+    """Return the addresses of which `address_warnings` needs to know whether they accept connections."""
+    suspects = [redirect for redirect in redirects if redirect.is_suspect]
+    return {suspect.address for suspect in suspects if not _evident_fault(suspect, redirects)}
+
+
+def address_warnings(
+    redirects: Sequence[Redirect], reachable: Collection[Endpoint], direct: Collection[str]
+) -> Iterator[Problem]:
+    """Yield a warning for each kind of address that clients cannot use.
+
+    `direct` has the nodes that clusterboot reached at an address of their own, without NAT or a tunnel.
+    """
+    faults: dict[str, list[Redirect]] = {}
+    for suspect in (redirect for redirect in redirects if redirect.is_suspect):
+        unreachable = "" if suspect.address in reachable else "which this machine cannot reach"
+        if fault := _evident_fault(suspect, redirects) or unreachable:
+            faults.setdefault(fault, []).append(suspect)
+    for fault, group in faults.items():
+        safe = all(suspect.node.name in direct and _peers_can_follow(suspect, redirects) for suspect in group)
+        yield _warning(group, fault, _announce_remedy(group) if safe else Remedy(hint=_CHOOSE))
+
+
+def _evident_fault(suspect: Redirect, redirects: Sequence[Redirect]) -> str:
+    """Return what is wrong with an address even if it accepts connections from this machine, or ""."""
+    if suspect.address.host in _NO_HOST:
+        return "which names no host"
+    remote = any(not is_loopback_address(redirect.view.ip) for redirect in redirects)
+    if remote and is_loopback_address(suspect.address.host):
+        return "a loopback address that other machines cannot use"
+    taken = any(suspect.address == other.reached for other in redirects)
+    return "where another node answers" if taken else ""
+
+
+def _peers_can_follow(suspect: Redirect, redirects: Sequence[Redirect]) -> bool:
+    """Whether other nodes can use the host at which it was reached. If not, announcing it breaks the bus."""
+    hosts = {redirect.address.host for redirect in redirects if redirect.node is suspect.node}
+    on_one_machine = all(host in _NO_HOST or is_loopback_address(host) for host in hosts)
+    in_use = not hosts.isdisjoint((suspect.view.ip, suspect.node.host))
+    return on_one_machine or (in_use and not is_loopback_address(suspect.view.ip))
+
+
+def _announce_remedy(group: Sequence[Redirect]) -> Remedy:
+    """Return the remedy that makes nodes announce the addresses at which clusterboot reached them."""
+    settings: dict[str, dict[str, object]] = {}
+    for node, view, (host, port) in group:
+        changes = settings.setdefault(node.name, {})
+        if host not in (view.ip, node.host):
+            setting = next((name for name in _HOST_SETTINGS if host and view.config.get(name) == host), None)
+            changes[setting or ANNOUNCE_IP] = view.ip
+        # Valkey 8 caches its reply to CLUSTER SLOTS. A new port clears that cache, but a new host does not.
+        if port != node.port or (view.kind == "valkey" and view.version.major == 8):
+            changes[setting_name(ANNOUNCE_PORT, view)] = node.port
+    hint = "run this, which takes a few seconds to spread, and make the same change in the config files:"
+    return Remedy(hint=hint, commands=config_set_lines(settings))
+
+
+def tls_address_warnings(
+    redirects: Sequence[Redirect], verified: Mapping[str, Certificate]
+) -> Iterator[Problem]:
+    """Yield the warnings for clients that use TLS. `verified` has the certificates whose names they check."""
+    if plain := [redirect for redirect in redirects if redirect.is_plaintext]:
+        hint = "upgrade to Redis 7.2 or later, or turn on tls-cluster as docs/security.md describes"
+        yield _warning(plain, "a port without TLS", Remedy(hint=hint))
+    checked = (redirect for redirect in redirects if redirect.node.name in verified)
+    if uncovered := [
+        redirect
+        for redirect in checked
+        if redirect.address.host == redirect.view.ip != redirect.node.host
+        and redirect.address.host not in verified[redirect.node.name].addresses
+    ]:
+        yield _warning(uncovered, "which its TLS certificate does not cover", _hostname_remedy(redirects))
+
+
+def _hostname_remedy(redirects: Sequence[Redirect]) -> Remedy:
+    otherwise = "If your clients expect a fixed name, set tls.server_name in the topology"
+    if not all(
+        ENDPOINT_TYPE in view.config and _VALID_HOSTNAME.fullmatch(node.host) for node, view, _ in redirects
+    ):
+        return Remedy(hint=f"add the IP addresses to the certificates. {otherwise}")
+    names = config_set_lines({node.name: {ANNOUNCE_HOSTNAME: node.host} for node, _, _ in redirects})
+    # A node that has not heard a peer's hostname yet would give clients a question mark.
+    wait = f"sleep {max(view.node_timeout for _, view, _ in redirects) / 2 + 2:.0f}"
+    hint = f"make the nodes give out their hostnames, also in their config files. {otherwise} instead"
+    return Remedy(hint=hint, commands=(*names, wait, call_line((), f"CONFIG SET {ENDPOINT_TYPE} hostname")))
+
+
+def _warning(group: Sequence[Redirect], fault: str, remedy: Remedy) -> Problem:
+    first, *others = dict.fromkeys(redirect.node.name for redirect in group)
+    message = f"clients that need {first} are sent to {group[0].address}, {fault}."
+    if others:
+        message += f" The same goes for {join_few(others)}."
+    return warning("address-unusable", message, first, **remedy)

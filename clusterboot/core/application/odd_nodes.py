@@ -1,0 +1,29 @@
+"""Picks the nodes to blame when a value differs between nodes. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Hashable, Iterator, Mapping, Sequence
+
+from clusterboot.base.wording import join_words
+from clusterboot.core.nodes.views import Views, group_pairs
+
+
+def odd_groups(values: Mapping[str, Hashable], views: Views) -> Iterator[tuple[list[str], list[str]]]:
+    """Yield the nodes that share an unusual value, together with the nodes that have the usual value.
+
+    The usual value is the most common one among the nodes that hold a shard, however many new nodes join.
+    """
+
+    def weight(names: list[str]) -> tuple[int, ...]:
+        owners = sum(bool(views[name].me.slots) for name in names)
+        return owners + sum(views[name].me.is_replica for name in names), owners, len(names)
+
+    groups = group_pairs((value, name) for name, value in values.items()).values()
+    if len(groups) > 1:
+        usual = max(groups, key=weight)
+        yield from ((names, usual) for names in groups if names is not usual)
+
+
+def name_group(names: Sequence[str]) -> str:
+    """Return "a and b" or "a and 4 other nodes", for nodes that serve only as a comparison."""
+    return join_words(names) if len(names) <= 2 else f"{names[0]} and {len(names) - 1} other nodes"

@@ -1,0 +1,161 @@
+"""Finds the few settings whose difference between nodes changes what the application gets. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping
+from typing import NamedTuple
+
+from clusterboot.base.command_lines import config_set_lines
+from clusterboot.base.slots import ALL_SLOTS
+from clusterboot.base.wording import with_verb
+from clusterboot.core.application.odd_nodes import name_group, odd_groups
+from clusterboot.core.application.shared_files import shares_a_directory
+from clusterboot.core.nodes.borrowed import NODE_TIMEOUT, is_lowered_without_mark, original_settings
+from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.errors import Problem, warning
+
+_POLICY, _EVENTS, _COVERAGE = "maxmemory-policy", "notify-keyspace-events", "cluster-require-full-coverage"
+COMPARED_SETTINGS = ("appendonly", "appendfsync", "save", _EVENTS, _COVERAGE)
+"""The settings that are needed here, and that a look does not read."""
+
+
+class Layout(NamedTuple):
+    """The nodes that own slots or are about to, each replica's primary, and the retiring nodes."""
+
+    owners: Collection[str]
+    primary_of: Mapping[str, str]
+    leaving: Collection[str] = ()
+
+    def shard_of(self, name: str) -> str:
+        """Return the primary of a node's shard."""
+        return self.primary_of.get(name, name)
+
+
+def setting_warnings(views: Views, layout: Layout) -> Iterator[Problem]:
+    """Yield a warning for each setting that differs. A hint has a command only if that is harmless."""
+    nodes = _Nodes(views, layout)
+    for rule in _RULES:
+        yield from rule(nodes)
+
+
+def settings_of(view: View) -> dict[str, str]:
+    """Return a node's own settings, as far as CONFIG or INFO show them."""
+    settings = {_POLICY: view.info.get("maxmemory_policy"), "maxmemory": view.info.get("maxmemory")}
+    settings["appendonly"] = {"0": "no", "1": "yes"}.get(view.info.get("aof_enabled", ""))
+    settings |= original_settings(view.config)
+    return {setting: value for setting, value in settings.items() if value is not None}
+
+
+class _Nodes:
+    """The facts that the rules share. `settings` has each node's values."""
+
+    def __init__(self, views: Views, layout: Layout) -> None:
+        self.views, self.layout = views, layout
+        self.settings = {name: settings_of(view) for name, view in views.items()}
+
+    def compare(
+        self,
+        setting: str,
+        names: Iterable[str],
+        effect: str,
+        *,
+        key: Callable[[str], Hashable] = str,
+        harmless: Callable[[str, str], bool] = lambda old, new: False,
+        caution: str = "",
+    ) -> Iterator[Problem]:
+        """Yield warnings if `key` of a setting differs between `names`.
+
+        The hint has a command if it is `harmless` to change the odd value to the usual one.
+        """
+        values = {name: self.settings[name][setting] for name in names if setting in self.settings[name]}
+        for group, others in odd_groups({name: key(value) for name, value in values.items()}, self.views):
+            if not (odd := [name for name in group if name not in self.layout.leaving]):
+                continue
+            old, new = values[odd[0]], values[others[0]]
+            message = f"{with_verb(odd, 'has')} {setting} {show_value(old)}, unlike {name_group(others)} "
+            message += f"({show_value(new)}), so {effect}."
+            problem = warning("settings-differ", message, odd[0], others[0])
+            if harmless(old, new):
+                commands = config_set_lines({name: {setting: new} for name in odd})
+                hint = "run this, then make the same change in the config file"
+                yield problem.with_hint(hint, commands=commands).with_remarks(caution)
+            else:
+                hint = "give these nodes the same value, first at runtime and then in their config files"
+                yield problem.with_hint(hint).with_remarks(caution)
+
+
+def show_value(value: str) -> str:
+    """Return a setting's value for a sentence, in quotes unless it is one word."""
+    return value if value and " " not in value else f'"{value}"'
+
+
+def persistence_of(settings: Mapping[str, str]) -> str:
+    """Return the setting that keeps a node's keys over a restart: "appendonly", "save" or ""."""
+    return "appendonly" if settings.get("appendonly") == "yes" else "save" if settings.get("save") else ""
+
+
+def _persistence(nodes: _Nodes) -> Iterator[Problem]:
+    layout = nodes.layout
+    kinds = {name: persistence_of(settings) for name, settings in nodes.settings.items()}
+    owners = [name for name in kinds if name in layout.owners]
+    with_aof = [name for name in owners if kinds[name] == "appendonly"]
+    fsync = {name: nodes.settings[name].get("appendfsync", "") for name in kinds}
+    if _shards_differ(fsync, layout):
+        yield from nodes.compare("appendfsync", with_aof, "a power failure loses more writes in some shards")
+    if not _shards_differ(kinds, layout):
+        return
+    shared = shares_a_directory(nodes.views)
+    yield from nodes.compare(
+        "appendonly" if with_aof else "save",
+        owners,
+        "some shards lose writes in a restart",
+        key=lambda value: value in ("", "no"),
+        harmless=lambda old, new: old in ("", "no") and not shared,
+        caution="persistence needs a writable directory with free space, and separate files for each node",
+    )
+
+
+def _shards_differ(values: Mapping[str, str], layout: Layout) -> bool:
+    """Whether the shards have different mixes of values.
+
+    If only replicas persist, a failover makes the primaries differ, but all shards still have the same mix.
+    """
+    shards = group_pairs((layout.shard_of(name), value) for name, value in values.items())
+    return len({frozenset(shards[layout.shard_of(name)]) for name in values if name in layout.owners}) > 1
+
+
+def _eviction(nodes: _Nodes) -> Iterator[Problem]:
+    caution = "on a full node, a change can evict keys or block writes"
+    yield from nodes.compare(_POLICY, nodes.views, "they act differently when full", caution=caution)
+    # Shards may differ in size, but a replica has to hold all of its primary's keys.
+    for shard in group_pairs((nodes.layout.shard_of(name), name) for name in nodes.views).values():
+        effect = "a failover changes how much their shard can hold"
+        yield from nodes.compare("maxmemory", shard, effect, caution=caution)
+
+
+def _notifications(nodes: _Nodes) -> Iterator[Problem]:
+    def classes(flags: str) -> frozenset[str]:
+        return frozenset(flags.replace("A", "g$lshzxetd"))
+
+    def only_adds(old: str, new: str) -> bool:
+        return classes(old) <= classes(new)
+
+    effect = "subscribers miss events from some nodes"
+    return nodes.compare(_EVENTS, nodes.views, effect, key=classes, harmless=only_adds)
+
+
+def _node_timeout(nodes: _Nodes) -> Iterator[Problem]:
+    known = (name for name, settings in nodes.settings.items() if not is_lowered_without_mark(settings))
+    effect = "they disagree on when a node has failed"
+    return nodes.compare(NODE_TIMEOUT, known, effect, harmless=lambda old, new: True)
+
+
+def _full_coverage(nodes: _Nodes) -> Iterator[Problem]:
+    def keeps_serving(old: str, new: str) -> bool:
+        return old == "yes" or nodes.views.served_slots == ALL_SLOTS
+
+    effect = "only some nodes keep serving when a shard is down"
+    return nodes.compare(_COVERAGE, nodes.views, effect, harmless=keeps_serving)
+
+
+_RULES = (_persistence, _eviction, _notifications, _node_timeout, _full_coverage)

@@ -1,0 +1,63 @@
+"""Finds nodes that may write to the same RDB file or AOF, and so overwrite each other's keys. Pure.
+
+No reply proves that two equal paths are one file. But two facts show that nodes run in separate containers:
+they have the same process ID, or the same path for nodes.conf, which a server locks (clusterLockConfig).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from posixpath import join
+
+from clusterboot.base.addresses import is_loopback_address
+from clusterboot.base.wording import join_few, join_words
+from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.errors import Problem, warning
+
+FILE_SETTINGS = ("dir", "dbfilename", "appenddirname", "appendfilename", "cluster-config-file")
+
+
+def shared_file_warnings(views: Views) -> Iterator[Problem]:
+    """Yield a warning for each group of nodes that may share a data file."""
+    shared = group_pairs(file for neighbors in _by_directory(views) for file in _shared_files(neighbors))
+    for names, files in shared.items():
+        paths, settings = zip(*files, strict=True)
+        message = f"{join_few(names)} may share {join_words(paths)}. If so, they overwrite each other's "
+        message += "data, and a restart loses keys."
+        hint = f"give each node its own {join_words(settings)} in its config file. Then restart them "
+        hint += "with 'clusterboot roll', because a node that you restart by hand comes back without its keys"
+        yield warning("shared-data-files", message, names[0], names[1], hint)
+
+
+def shares_a_directory(views: Views) -> bool:
+    """Return whether any two nodes may have the same data directory."""
+    return any(_by_directory(views))
+
+
+def _by_directory(views: Views) -> Iterator[list[View]]:
+    """Yield the groups of nodes that have the same host and directory, unless they are in containers."""
+    known = (view for view in views.values() if "dir" in view.config)
+    places = (((is_loopback_address(view.ip) or view.ip, view.config["dir"]), view) for view in known)
+    for group in group_pairs(places).values():
+        processes = {view.info.get("process_id", view.name) for view in group}
+        # Redis 6.2 does not show this setting.
+        locks = {view.config.get("cluster-config-file", view.name) for view in group}
+        if len(processes) > 1 and len(locks) > 1:
+            yield group
+
+
+def _shared_files(neighbors: list[View]) -> Iterator[tuple[tuple[str, ...], tuple[str, str]]]:
+    """Yield the names of nodes that share a file, with its path and the setting that names it."""
+    for path, group in group_pairs((_path(view, "dbfilename"), view) for view in neighbors).items():
+        # A full sync writes this file even without save points.
+        if len(group) > 1 and any(view.config.get("save") or view.me.is_replica for view in group):
+            yield tuple(view.name for view in group), (path, "dbfilename")
+    with_aof = (view for view in neighbors if view.config.get("appendonly") == "yes")
+    paths = ((_path(view, "appenddirname", "appendfilename"), view.name) for view in with_aof)
+    for path, names in group_pairs(paths).items():
+        if len(names) > 1:
+            yield tuple(names), (path, "appendfilename")
+
+
+def _path(view: View, *settings: str) -> str:
+    return join(view.config["dir"], *(view.config.get(setting, "") for setting in settings))

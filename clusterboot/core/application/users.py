@@ -1,0 +1,186 @@
+"""Compares the ACL users of nodes. Servers neither replicate users nor move them with slots. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from itertools import combinations
+from typing import NamedTuple
+
+from clusterboot.base.command_lines import call_line
+from clusterboot.base.wording import join_few, with_verb
+from clusterboot.core.application.odd_nodes import name_group, odd_groups
+from clusterboot.core.nodes.parsing import parse_client
+from clusterboot.core.nodes.views import Views, group_pairs, to_int
+from clusterboot.errors import Problem, refusal, warning
+from clusterboot.topology import Auth, Node, Topology
+
+_ANY_LOGIN = "nopass"
+# The payload flags depend on how a user was created, and do not limit what it may do.
+_FLAGS = {"on", "off", "sanitize-payload", "skip-sanitize-payload"}
+# What monitoring, replicas and administrators send. CLIENT LIST shows NULL before a client's first command.
+_NOT_DATA = {
+    *("null", "auth", "hello", "ping", "echo", "select", "readonly", "readwrite", "reset", "quit", "time"),
+    *("info", "role", "dbsize", "lastsave", "slowlog", "commandlog", "latency", "memory", "monitor"),
+    *("acl", "client", "cluster", "command", "config", "debug", "function", "module", "pubsub", "script"),
+    *("replconf", "psync", "sync", "save", "bgsave", "bgrewriteaof"),
+}
+# What client libraries send on connecting. Redis 7.0 shows NULL after CLIENT SETINFO, which it lacks.
+_HANDSHAKE = {"null", "auth", "hello", "readonly", "client|setinfo", "cluster|slots", "cluster|shards"}
+# Connections that have moved keys stay open for a while.
+_MOVING_KEYS = {"migrate", "restore-asking"}
+# Long enough for the pooled connections of a quiet application, but not for a forgotten redis-cli.
+_MAX_IDLE_SECONDS = 300
+
+
+class User(NamedTuple):
+    """An ACL user. `passwords` has the hashes, which are secrets."""
+
+    enabled: bool
+    passwords: frozenset[str]
+    rules: frozenset[frozenset[object]]
+
+    def grants(self, signs: str) -> set[str]:
+        """Return the rules that start with `signs`: + for commands, ~ or % for keys, & for channels."""
+        return {rule for rules in self.rules for rule in rules if isinstance(rule, str) and rule[0] in signs}
+
+    def __repr__(self) -> str:
+        return f"User(enabled={self.enabled})"
+
+
+Users = Mapping[str, User]
+
+
+def parse_users(lines: Sequence[str]) -> dict[str, User]:
+    """Return the users in a reply to ACL LIST, whose lines are "user NAME on #HASH RULES (MORE RULES)"."""
+    users = {}
+    for line in lines:
+        name, _, definition = line.removeprefix("user ").partition(" ")
+        first, *selectors = definition.split(" (")
+        words = first.split()
+        passwords = frozenset(word for word in words if word.startswith("#") or word == _ANY_LOGIN)
+        rules = [[word for word in words if word not in passwords and word not in _FLAGS]]
+        rules += [selector.removesuffix(")").split() for selector in selectors]
+        users[name] = User("on" in words, passwords, frozenset(map(_comparable_rules, rules)))
+    return users
+
+
+def _comparable_rules(rules: Sequence[str]) -> frozenset[object]:
+    """Return the rules without their order, except where a category may override an earlier rule."""
+    pairs = combinations((rule for rule in rules if rule[0] in "+-"), 2)
+    return frozenset((*rules, *((old, new) for old, new in pairs if new[1:2] == "@" and old[0] != new[0])))
+
+
+def is_data_command(command: str) -> bool:
+    """Return whether a command, as CLIENT LIST and INFO name it, works with keys or messages."""
+    return command.lower().partition("|")[0] not in _NOT_DATA
+
+
+def is_from_application(line: str) -> bool:
+    """Return whether a line of CLIENT LIST looks like an application's connection, however long idle."""
+    client = parse_client(line)
+    flags, command = {*client.get("flags", "")}, client.get("cmd", "null").lower()
+    if flags & {*"MSO"} or command in _MOVING_KEYS:  # a primary, a replica, or MONITOR
+        return False
+    kept_alive = command == "ping" and bool(client.get("lib-name"))
+    return "P" in flags or kept_alive or command in _HANDSHAKE or is_data_command(command)
+
+
+def active_users(client_list: str) -> set[str]:
+    """Return the users who are running data commands, according to a reply to CLIENT LIST."""
+    active = set()
+    for line in client_list.splitlines():
+        client = parse_client(line)
+        flags = {*client.get("flags", "")}
+        has_data_command = is_data_command(client.get("cmd", "null"))
+        recent = "b" in flags or to_int(client.get("idle", "")) <= _MAX_IDLE_SECONDS  # b: blocked
+        # P is a subscriber, and M the stream of writes from a primary.
+        if "P" in flags or (has_data_command and recent and "M" not in flags):
+            active.add(client.get("user", ""))
+    return active
+
+
+def locked_out(source: Users, target: Users) -> dict[str, str]:
+    """Return the users who can work on `source` but not on `target`, each with a verb for `target`."""
+    faults = {}
+    for name, user in source.items():
+        if not (user.enabled and user.passwords):
+            continue
+        if name not in target:
+            faults[name] = "lacks"
+        elif not target[name].enabled:
+            faults[name] = "has disabled"
+        elif target[name].passwords.isdisjoint({*user.passwords, _ANY_LOGIN}):
+            faults[name] = "has a different password for"
+        elif user.grants("+") and not target[name].grants("+"):
+            faults[name] = "allows no commands for"
+    return faults
+
+
+def declared_users(nodes: Collection[Node]) -> set[str]:
+    """Return the users that may differ between `nodes`, because the topology gives them different logins."""
+    logins = {node.auth or Auth() for node in nodes}
+    return {auth.username or "default" for auth in logins} if len(logins) > 1 else set()
+
+
+def name_users(names: Sequence[str]) -> str:
+    """Return "the user app" or "the users app and jobs"."""
+    return f"the user{'s' if len(names) > 1 else ''} {join_few(names)}"
+
+
+def definitions_line(node: str) -> str:
+    """Return the line that shows a node's users in the syntax of a config file."""
+    return call_line([node], "ACL LIST")
+
+
+def user_warnings(topology: Topology, views: Views, users: Mapping[str, Users]) -> Iterator[Problem]:
+    """Yield the warnings about users that differ. `users` has the nodes that could be asked."""
+    nodes = [node for node in topology.nodes if node.name in users]
+    declared = declared_users(nodes)
+    by_login = group_pairs((node.auth, node.name) for node in nodes).values()
+    differences = group_pairs(
+        ((tuple(staying), verb, tuple(others)), user)
+        for user in sorted(set().union(*users.values()))
+        for names in (by_login if user in declared else [[*users]])
+        for odd, verb, others in _differences({name: users[name].get(user) for name in names}, views)
+        if (staying := [name for name in odd if name not in topology.leaving])
+    )
+    for (odd, verb, others), names in differences.items():
+        if verb:
+            message = f"{with_verb(odd, verb)} {name_users(names)}, unlike {name_group(others)}, so "
+            message += "logins may work on only some nodes."
+        else:
+            message = f"the ACL rules of {name_users(names)} on {join_few(odd)} may differ from those on "
+            message += f"{name_group(others)}."
+        hint = "give all nodes the same users, with ACL SETUSER "
+        hint += "and in the config file or aclfile. To see the definitions, run:"
+        lines = (call_line((others[0], odd[0]), "ACL LIST"),)
+        yield warning("users-differ", message, odd[0], others[0], hint=hint, extra_lines=lines)
+
+
+def _differences(
+    user_on: Mapping[str, User | None], views: Views
+) -> Iterator[tuple[list[str], str, list[str]]]:
+    """Yield the nodes on which a user differs, a verb for how ("" for its rules), and the other nodes."""
+    present = {name: user for name, user in user_on.items() if user}
+    if present:
+        yield [name for name in user_on if name not in present], "lacks", [*present]
+    for odd, others in odd_groups({name: user.enabled for name, user in present.items()}, views):
+        yield odd, "has enabled" if present[odd[0]].enabled else "has disabled", others
+    enabled = {name: user for name, user in present.items() if user.enabled}
+    for odd, others in odd_groups({name: user.passwords for name, user in enabled.items()}, views):
+        is_open = _ANY_LOGIN in enabled[odd[0]].passwords
+        yield odd, "requires no password for" if is_open else "has a different password for", others
+    # Each version prints equal rules in its own way.
+    known = (view for view in views.only(enabled).values() if not view.hides_info)
+    for names in group_pairs(((view.kind, view.version), view.name) for view in known).values():
+        for odd, others in odd_groups({name: enabled[name].rules for name in names}, views):
+            yield odd, "", others
+
+
+def missing_user_refusal(target: str, source: str, user: str, fault: str) -> Problem:
+    """Return the refusal to hand clients over to `target`. `fault` is from `locked_out`."""
+    message = f"{target} {fault} the user {user}, which clients are using on {source}, so it cannot take "
+    message += "over slots."
+    hint = "give it the same user, with ACL SETUSER and in its config file or aclfile, then rerun the same "
+    hint += f"command. '{definitions_line(source)}' shows the definition"
+    return refusal("user-missing", message, target, source, hint)

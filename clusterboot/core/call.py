@@ -1,0 +1,85 @@
+"""Sends a user's command to many nodes concurrently."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.wording import inflect, join_few
+from clusterboot.core.results import Answer, CallResult
+from clusterboot.errors import NodeFailed, Problem, node_problem
+from clusterboot.wire import replies
+from clusterboot.wire.ask import ROLE, Asker, ask_all, ask_or_raise
+from clusterboot.wire.node_commands import command_name, is_read_only
+from clusterboot.wire.replies import PROCESS_HINT, Command, Rejected, Reply, as_list
+
+# These commands get either no reply or more than one.
+UNSUPPORTED_COMMANDS = (
+    *("MONITOR", "SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "SYNC", "PSYNC", "HELLO", "CLUSTER SYNCSLOTS"),
+    *("CLIENT REPLY OFF", "CLIENT REPLY SKIP", "REPLCONF ACK", "REPLCONF GETACK"),
+)
+# When a server carries out these commands, it closes the connection instead of replying.
+SHUTDOWN_COMMANDS = (
+    "SHUTDOWN",
+    *(f"DEBUG {crash}" for crash in ("SEGFAULT", "PANIC", "ASSERT", "OOM", "RESTART", "CRASH-AND-RECOVER")),
+)
+
+
+def match_command(command: Sequence[str], names: Iterable[str]) -> str | None:
+    """Return the entry in `names` that the command starts with, or None."""
+    words = f"{' '.join(command)} ".upper()
+    return next((name for name in names if words.startswith(f"{name} ")), None)
+
+
+async def nodes_with_role(fleet: Asker, names: Sequence[str], role: str) -> tuple[list[str], list[Problem]]:
+    """Return the nodes that report this role, and the problems of those that do not answer."""
+    word = {"primary": "master", "replica": "slave"}[role]
+    by_node, problems = await ask_all(names, lambda name: ask_or_raise(fleet, name, ROLE))
+    nodes = [name for name, [reply] in by_node.items() if as_list(reply)[:1] == [word]]
+    return nodes, [*problems.values()]
+
+
+def _rejection_problems(nodes: Sequence[str], command: Command, reply: Rejected) -> Iterable[Problem]:
+    explained = [replies.explain_reply(reply, node) for node in nodes]
+    if reply.needs_login or reply.denied:
+        return explained
+    reason = replies.sanitize_error(reply)
+    message = f"{join_few(nodes)} {inflect('rejects', nodes)} {command_name(command)}: {reason}"
+    remedy = explained[0].remedy if explained[0].cause in Cause.BUSY | Cause.LOADING else {}
+    return [node_problem("call-refused", message, nodes[0], **remedy)]
+
+
+async def _ask(fleet: Asker, name: str, command: Command, seconds: float) -> Reply:
+    """Return a node's reply, or None if the command stopped the node."""
+    stops_server = match_command(command, SHUTDOWN_COMMANDS) is not None
+    if stops_server:  # a closed connection will count as success, so first check that the node answers at all
+        await fleet.ask(name, ("PING",), timeout=seconds)
+    try:
+        [reply] = await fleet.ask(name, command, timeout=seconds)
+    except NodeFailed as error:
+        [problem] = error.problems
+        if stops_server and problem.cause is Cause.HUNG_UP:
+            return None
+        if problem.cause is Cause.SILENT:
+            hint = f"if {command_name(command)} needs more time, raise --timeout; otherwise {PROCESS_HINT}"
+            raise NodeFailed(problem.with_hint(hint)) from error
+        raise
+    return reply
+
+
+async def call(fleet: Asker, names: Sequence[str], command: Command, seconds: float) -> CallResult:
+    """Send a command to nodes and return their replies, grouping nodes with the same reply or error."""
+    by_node, silent = await ask_all(names, lambda name: _ask(fleet, name, command, seconds))
+    problems = [*silent.values()]
+    answers: list[Answer] = []
+    while by_node:
+        first = next(iter(by_node.values()))
+        nodes = [name for name, reply in by_node.items() if reply == first and type(reply) is type(first)]
+        if isinstance(first, Rejected):
+            problems += _rejection_problems(nodes, command, first)
+        else:
+            answers.append(Answer(tuple(nodes), first))
+        by_node = {name: reply for name, reply in by_node.items() if name not in nodes}
+    # A node that did not answer may still have run the command.
+    ran = bool(answers) or any(problem.cause in Cause.SILENT | Cause.HUNG_UP for problem in silent.values())
+    return CallResult(tuple(answers), tuple(problems), changed=ran and not is_read_only(command))

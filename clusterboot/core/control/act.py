@@ -1,0 +1,115 @@
+"""Sends a plan's steps to the nodes as commands: one pipeline per node, and all nodes concurrently.
+
+A node that does not answer is not an error here, because the next look shows which steps it has carried out.
+An error reply stops the run, unless the error is transient.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+
+from clusterboot.base.slots import Slots
+from clusterboot.core.nodes.views import View, group_pairs
+from clusterboot.core.plan import steps
+from clusterboot.errors import NodeFailed, Problem
+from clusterboot.events import Reporter, StepDone
+from clusterboot.wire.ask import Asker
+from clusterboot.wire.replies import Command, Rejected, explain_reply
+
+# Max commands per pipeline. The node that sends all MEETs in a 1,000-node cluster needs ten pipelines.
+_MAX_PIPELINED = 100
+_WITHOUT_ARGUMENTS = {steps.BumpEpoch: "BUMPEPOCH", steps.Failover: "FAILOVER", steps.Reset: "RESET HARD"}
+
+
+def command_for(step: steps.CommandStep, views: Mapping[str, View]) -> Command:
+    """Return the command for a step; `views` provide IDs and versions."""
+    match step:
+        case steps.SetEpoch(_, epoch):
+            words = ["SET-CONFIG-EPOCH", str(epoch)]
+        case steps.AddSlots(node, slots):
+            words = _add_slots_arguments(slots, views[node])
+        case steps.DropSlots(_, _, slots):
+            words = ["DELSLOTS", *map(str, slots)]
+        case steps.Meet(_, _, host, port, bus_port):
+            words = ["MEET", host, str(port), *([str(bus_port)] if bus_port else [])]
+        case steps.Replicate(_, primary):
+            words = ["REPLICATE", views[primary].id]
+        case steps.Detach(_, _, by):
+            words = by.split()
+        case steps.TakeOver():
+            # FORCE needs a majority vote, so it cannot split the cluster in two.
+            words = ["FAILOVER", "FORCE" if step.votes else "TAKEOVER"]
+        case steps.Forget(_, _, node_id):
+            words = ["FORGET", node_id]
+        case _:
+            words = _WITHOUT_ARGUMENTS[type(step)].split()
+    return ("CLUSTER", *words)
+
+
+def _add_slots_arguments(slots: Slots, view: View) -> list[str]:
+    if view.kind == "valkey" or view.version.major >= 7:
+        return ["ADDSLOTSRANGE", *(str(end) for pair in slots.ranges for end in pair)]
+    return ["ADDSLOTS", *map(str, slots)]
+
+
+class Actor:
+    """Sends steps. `done` lists the successful ones, in order.
+
+    `unreachable` has the nodes that did not answer last time, and `rejections` the steps whose last try was
+    rejected for a transient reason.
+    """
+
+    def __init__(self, fleet: Asker, report: Reporter) -> None:
+        self._fleet = fleet
+        self._report = report
+        self.done: list[StepDone] = []
+        self.unreachable: dict[str, Problem] = {}
+        self.rejections: dict[steps.CommandStep, Problem] = {}
+
+    async def send(
+        self,
+        plan: Iterable[steps.CommandStep],
+        views: Mapping[str, View],
+        *,
+        again: bool = False,
+        extra: bool = False,
+        then: Sequence[Command] = (),
+    ) -> set[steps.CommandStep]:
+        """Send a plan's steps; return those that were rejected for a transient reason.
+
+        `again` means that the steps are being resent, and `extra` that they are not part of the plan. Both
+        flags are recorded in `done`. Permissions for such steps were not checked up front, so a permission
+        error counts as transient. Any other error that is not transient raises NodeFailed. Nodes that do not
+        answer are skipped. The commands in `then` follow a node's steps in the same packet, and their replies
+        are ignored.
+        """
+        by_node = group_pairs((step.node, step) for step in plan)
+        refused: set[steps.CommandStep] = set()
+        fatal: list[Problem] = []
+
+        async def send_to(node: str, planned: Sequence[steps.CommandStep]) -> None:
+            for start in range(0, len(planned), _MAX_PIPELINED):
+                batch = planned[start : start + _MAX_PIPELINED]
+                try:
+                    commands = [command_for(step, views) for step in batch]
+                    replies = await self._fleet.ask(node, *commands, *then)
+                except NodeFailed as error:
+                    self.unreachable[node] = error.problems[0]
+                    return
+                self.unreachable.pop(node, None)
+                for step, reply in zip(batch, replies, strict=False):
+                    self.rejections.pop(step, None)
+                    if not isinstance(reply, Rejected):
+                        self.done.append(StepDone(step, resent=again, extra=extra))
+                        self._report(self.done[-1])
+                    elif reply.transient or ((again or extra) and reply.denied_or_unknown):
+                        refused.add(step)
+                        self.rejections[step] = explain_reply(reply, node)
+                    else:
+                        fatal.append(explain_reply(reply, node))
+
+        await asyncio.gather(*(send_to(*planned) for planned in by_node.items()))
+        if fatal:
+            raise NodeFailed(*fatal)
+        return refused

@@ -1,0 +1,397 @@
+"""Changes ("borrows") node settings for the duration of a run, and reverts them at the end.
+
+The boost lowers timers while a cluster forms. In a live cluster, a run overrides settings on single
+nodes instead, for example to turn off elections (`nodes.borrowed`). Each node keeps its original values in a
+number, the mark, so any later run can `revert` them. A helper process does so if this process is killed.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable, Mapping
+from contextlib import suppress
+from math import inf
+from statistics import median
+from typing import Protocol
+
+from clusterboot.core.control.boost_problems import (
+    no_helper_warning,
+    not_borrowed_warning,
+    not_reverted_problem,
+    reverted_for_others_warning,
+)
+from clusterboot.core.control.revert import Configurator, Reverter
+from clusterboot.core.nodes import borrowed, timeouts
+from clusterboot.core.nodes.borrowed import BARRIER, DISKLESS_LOAD, NODE_TIMEOUT, Settings, decode_mark
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.results import BoostReport
+from clusterboot.errors import NodeFailed, Problem
+from clusterboot.wire.ask import CLUSTER_INFO, FAST_POLL_SECONDS, Asker, as_text, now, poll_while
+
+# Max seconds for reverting settings that an interrupted run left lowered in a live cluster.
+_EARLY_REVERT_SECONDS = 5.0
+# Max seconds for one more change to a node's timeout, and for a new primary to keep its low one.
+_SET_TIMEOUT_SECONDS, _REJOIN_WAIT_SECONDS = 5.0, 0.3
+
+
+class Helper(Protocol):
+    """A process that reverts settings if this process dies first (`helper_client.HelperClient`)."""
+
+    async def start(self) -> None:
+        """Start the helper if necessary, and wait until it is ready. Raises OSError if it cannot start."""
+
+    def stop(self) -> None:
+        """Stop the helper, because nothing is left to revert."""
+
+
+class Boost:
+    """Changes settings on nodes, and tracks the changes until they are reverted.
+
+    `warnings` report settings that were reverted on behalf of another run, or could not be borrowed or
+    reverted. `revert_problem` is the problem for settings that could not be reverted.
+    """
+
+    def __init__(self, fleet: Asker, names: Iterable[str], helper: Helper | None = None) -> None:
+        """Without a `helper`, settings that a killed run leaves lowered are reverted by the next run."""
+        self._fleet = fleet
+        self._names = tuple(names)
+        self._helper = helper
+        self._configurator = Configurator(fleet)
+        # Original values by node. `_lowered` has the nodes with lowered timers, `_borrowed` the live nodes
+        # with overridden settings, and `_once_lowered` the nodes that were lowered and have been reverted.
+        self._lowered: dict[str, Settings] = {}
+        self._borrowed: dict[str, Settings] = {}
+        self._once_lowered: dict[str, Settings] = {}
+        # Nodes that another run left lowered, and whether they may still be lowered.
+        self._left_lowered: dict[str, bool] = {}
+        self._reverted: set[str] = set()
+        self._low_values: dict[str, str] = {}  # the values of the lowered timers
+        self.high_timeout_ms = 0  # for large or busy clusters, even if a node's original timeout is lower
+        self._too_low: set[str] = set()  # nodes whose timeout may be below `high_timeout_ms`
+        self._last_timeout: dict[str, str] = {}  # the timeout last set on each node
+        self._reason: str | None = None  # why a node was not lowered
+        self.warnings: list[Problem] = []
+        self.revert_problem: Problem | None = None
+
+    def adopt_lowered(self, views: Views) -> None:
+        """Record the nodes that another run left lowered, so that this run reverts them."""
+        self._left_lowered |= dict.fromkeys(borrowed.lowered_nodes(views), True)
+
+    @property
+    def must_revert(self) -> bool:
+        """Whether there is something to revert."""
+        return bool(self._lowered or self._borrowed) or any(self._left_lowered.values())
+
+    def handshake_seconds(self, minimum: float) -> float:
+        """Return the lifetime of a handshake: `minimum` seconds, or longer once timeouts have been raised."""
+        return max(minimum, borrowed.handshake_seconds(self.high_timeout_ms / 1000))
+
+    async def _start_helper(self) -> str | None:
+        """Start the helper, if there is one. Return the reason if it cannot start, otherwise None."""
+        try:
+            if self._helper is not None:
+                await self._helper.start()
+        except OSError as error:
+            return f"cannot start the helper process: {error.strerror or error}"
+        return None
+
+    async def lower(self, views: Mapping[str, View], *, linking: bool = True) -> float:
+        """Lower the timers on all nodes; return the node timeout now in effect, in seconds.
+
+        A node that rejects the change keeps its original values and is named in the report. `linking` means
+        that the nodes are about to open links to each other, the only case that may need a high timeout.
+        """
+        if reason := await self._start_helper():
+            self._reason = reason
+            return max(view.node_timeout for view in views.values())
+        linked = len(views) if linking else 0
+        self._low_values = borrowed.boost_settings(linked)
+        self.high_timeout_ms = timeouts.high_timeout(linked)
+        timeout = int(self._low_values[NODE_TIMEOUT])
+        start = now()
+
+        async def lower_node(view: View) -> tuple[float, float]:
+            return await self._lower(view, self._lowered, timeout), now() - start
+
+        in_effect, seconds = zip(*await asyncio.gather(*map(lower_node, views.values())), strict=True)
+        # Raise the timeout now. Once nodes flag each other as failing, raising it only prolongs the flags.
+        await self.adapt_timeouts(timeouts.expected_answer_seconds(linked, median(seconds)), ())
+        if not any(DISKLESS_LOAD in original for original in self._lowered.values()):
+            del self._low_values[DISKLESS_LOAD]
+        return max(*in_effect, self.high_timeout_ms / 1000)
+
+    async def lower_again(self, views: Iterable[View]) -> None:
+        """Lower the timers on nodes that have restarted; do nothing if no node was lowered."""
+        if self._lowered:
+            timeout = int(self._low_values[NODE_TIMEOUT])
+            await asyncio.gather(*(self._lower(view, self._lowered, timeout) for view in views))
+
+    async def _lower(self, view: View, originals: dict[str, Settings], max_timeout: float) -> float:
+        try:
+            # Read all values in one command and set them in one, because another run may be changing them.
+            current, _ = await self._configurator.read(view.name)
+            original = borrowed.original_timers(view, current)
+            wanted = borrowed.lowered_values(original, max_timeout, self.high_timeout_ms)
+            if wanted is None:
+                key = borrowed.oversized_setting(original) or NODE_TIMEOUT
+                value = original.get(key, "hidden")
+                self._reason = f"{view.name} has {key} {value}, which a run cannot restore"
+                return view.node_timeout
+            self._last_timeout[view.name] = wanted[NODE_TIMEOUT]
+            wanted = borrowed.pins_to_revert(current) | wanted
+            refused = await self._override(originals, view.name, original, wanted)
+        except NodeFailed as error:
+            self._reason = error.problems[0].message
+            return view.node_timeout
+        self._reason = refused or self._reason
+        return int(wanted[NODE_TIMEOUT]) / 1000 if view.name in originals else view.node_timeout
+
+    async def _override(
+        self, originals: dict[str, Settings], name: str, original: Settings, wanted: Settings
+    ) -> str | None:
+        """Set `wanted` on a node and save its `original` values in `originals`; return any error text."""
+        # Record the values before sending, because the reply may be lost.
+        originals[name] = original
+        current, refused = await self._configurator.write(name, wanted)
+        # If the error only means that another client just changed one value, the rest still need reverting.
+        if refused is not None and borrowed.is_reverted(original, current):
+            del originals[name]
+        return refused
+
+    async def adapt_timeouts(self, answer_seconds: float, away: Iterable[str]) -> None:
+        """Raise the timeouts if they are too low for nodes that take `answer_seconds` to answer.
+
+        Also updates nodes that missed an earlier raise or still have a nudge's timeout, unless `away`.
+        """
+        if not self._lowered:
+            return
+        if high := timeouts.raised_timeout(int(self._low_values[NODE_TIMEOUT]), answer_seconds):
+            self._too_low |= self._lowered.keys() if high > self.high_timeout_ms else set()
+            self.high_timeout_ms, self._low_values[NODE_TIMEOUT] = high, str(high)
+        due = self._too_low.intersection(self._lowered).difference(away)
+        await self._set_timeouts(due, self.high_timeout_ms)
+
+    async def nudge(self, names: Collection[str]) -> float | None:
+        """Make nodes with the high timeout ping all their peers; return the seconds taken (None: no pings).
+
+        Pings spread roles. But a node pings a peer only if it has had no sign of life from that peer for half
+        its timeout, and gossip from other nodes counts as one (clusterProcessGossipSection renews
+        pong_received). With a constantly low timeout, all nodes keep vouching for each other this way, and a
+        view can stay stale for minutes. Lowering the timeout for only a moment does make the node send pings.
+        """
+        names = [name for name in names if name in self._lowered]
+        if not (names and self.high_timeout_ms):
+            return None
+        await self._set_timeouts(names, timeouts.NUDGE_TIMEOUT_MS)
+        self._too_low.update(names)
+        start = now()
+        await asyncio.sleep(timeouts.NUDGE_SECONDS)
+        await self._set_timeouts(names, self.high_timeout_ms)
+        return now() - start
+
+    async def relax_timeouts(self) -> float | None:
+        """Quadruple the low timeouts, because nodes that are short of CPU lose their links with them.
+
+        Returns the resulting node timeout in seconds, or None if no timeout was low.
+        """
+        current_ms = int(self._low_values.get(NODE_TIMEOUT, "0"))
+        timeout = timeouts.relaxed_timeout(current_ms)
+        lowered = {} if self.high_timeout_ms else self._lowered
+        low = [name for name, original in lowered.items() if to_int(original[NODE_TIMEOUT]) > current_ms]
+        in_effect = await self._set_timeouts(low, timeout)
+        if not any(in_effect):
+            return None
+        self._low_values[NODE_TIMEOUT] = str(timeout)
+        return max(in_effect) / 1000
+
+    async def _set_timeouts(self, names: Collection[str], timeout: int) -> list[int]:
+        """Call `_set_timeout` for several nodes; return the results from those that answered."""
+        in_effect = await asyncio.gather(*(self._set_timeout(name, timeout) for name in names))
+        answered = {name: ms for name, ms in zip(names, in_effect, strict=True) if ms is not None}
+        self._too_low -= answered.keys()
+        return [*answered.values()]
+
+    async def lower_new_primaries(self, views: Iterable[View]) -> list[str]:
+        """Lower all timers but the timeout on a live cluster's new primaries; return those that accepted.
+
+        This prepares for `end_rejoin_delay`. These nodes are tracked and reverted as in `borrow`.
+        """
+        views, reason = tuple(views), self._reason
+        if views and await self._start_helper() is None:
+            await asyncio.gather(*(self._lower(view, self._borrowed, inf) for view in views))
+        self._reason = reason  # the report still has to say why the boost itself was skipped
+        return [view.name for view in views if view.name in self._borrowed]
+
+    async def end_rejoin_delay(self, name: str) -> bool:
+        """Briefly lower a new primary's timeout, so that it serves clients at its next check (every 100 ms).
+
+        Returns whether the timeout was lowered and then reverted (see `up/new_primaries`).
+        """
+        original = to_int(self._borrowed[name][NODE_TIMEOUT])
+        lowered = await self._set_timeout(name, borrowed.REJOIN_TIMEOUT_MS)
+
+        async def is_down() -> bool:
+            [reply] = await self._fleet.ask(name, CLUSTER_INFO, timeout=_REJOIN_WAIT_SECONDS)
+            return "cluster_state:ok" not in as_text(reply)
+
+        with suppress(NodeFailed):
+            await poll_while(is_down, _REJOIN_WAIT_SECONDS, FAST_POLL_SECONDS)
+        return await self._set_timeout(name, original) == original and lowered != 0
+
+    async def _set_timeout(self, name: str, timeout: int) -> int | None:
+        """Set a new timeout and return it: 0 if it was rejected or left unchanged, None if there is no reply.
+
+        The timeout is changed only if a run set the current one. Otherwise another run may have reverted the
+        node, and that must not be undone.
+        """
+        original = self._lowered.get(name) or self._borrowed[name]
+        wanted = borrowed.lowered_values(original, timeout, self.high_timeout_ms)
+        assert wanted is not None, "it was lowered before"
+        # Skip the delay: it is already low, or the user has put full syncs on hold (`safety/held_syncs`).
+        wanted.pop(borrowed.SYNC_DELAY, None)
+        with suppress(NodeFailed, TimeoutError):
+            async with asyncio.timeout(_SET_TIMEOUT_SECONDS):
+                current, _ = await self._configurator.read(name)
+                current_ms = current.get(NODE_TIMEOUT, "")
+                expected = borrowed.is_boost_timeout(current_ms) or current_ms == self._last_timeout[name]
+                if decode_mark(current) is None or not expected:
+                    return 0
+                self._last_timeout[name] = wanted[NODE_TIMEOUT]
+                _, refused = await self._configurator.write(name, wanted)
+                return 0 if refused else int(wanted[NODE_TIMEOUT])
+        return None
+
+    async def skip(self, reason: str, views: Mapping[str, View]) -> float:
+        """Skip the boost for `reason`; return the node timeout now in effect, in seconds.
+
+        If any node holds keys, the cluster is in use, so settings that another run left lowered are reverted
+        now instead of at the end of this run.
+        """
+        self._reason = reason
+        in_effect = [view.node_timeout for view in views.values()]
+        if self._left_lowered and any(view.key_count for view in views.values()):
+            reverter = self.reverter()
+            with suppress(TimeoutError):  # retried at the end of the run
+                async with asyncio.timeout(_EARLY_REVERT_SECONDS):
+                    await reverter.run()
+            self._record_reverted(reverter)
+            originals = [decode_mark(views[name].config) or {} for name in reverter.reverted]
+            in_effect += [to_int(original.get(NODE_TIMEOUT, "")) / 1000 for original in originals]
+        return max(in_effect)
+
+    async def borrow(
+        self,
+        names: Iterable[str],
+        *,
+        elections: bool = False,
+        migration: bool = False,
+        slot_stats: str = "",
+        job_log: bool = False,
+        stale_reads: bool = False,
+        sync_delay: bool = False,
+    ) -> None:
+        """Turn off elections, replica migration, stale reads or the sync delay (`nodes.borrowed` says why).
+
+        `slot_stats` ("yes" or "cpu") turns on per-slot CPU statistics. `job_log` shortens the migration log.
+
+        `revert_borrowed` or `revert` undoes this. Nodes that lack the setting or already have it off are
+        skipped. If a setting cannot be changed, `warnings` says why. Raises NodeFailed for a silent node.
+        """
+        names = tuple(names)
+        if not names:
+            return
+        if reason := await self._start_helper():
+            self.warnings.append(no_helper_warning(reason))
+        options = {"elections": elections, "migration": migration, "job_log": job_log}
+        options |= {"stale_reads": stale_reads, "sync_delay": sync_delay}
+        await asyncio.gather(*(self._borrow(name, slot_stats, options) for name in names))
+
+    async def _borrow(self, name: str, slot_stats: str, options: Mapping[str, bool]) -> None:
+        current, _ = await self._configurator.read(name)
+        original = borrowed.originals_to_pin(current, slot_stats=bool(slot_stats), **options)
+        if current and not original:
+            return
+        wanted = borrowed.pinned_values(original, current, slot_stats)
+        if not current:
+            refused: str | None = "it does not answer CONFIG GET"
+        elif wanted is None:
+            refused = f"it has {BARRIER} {original[BARRIER]}, which is too high to save and restore"
+        else:
+            before = self._borrowed.get(name)
+            refused = await self._override(self._borrowed, name, original, wanted)
+            if refused is not None and before is not None and name in self._borrowed:
+                self._borrowed[name] = before
+        if refused is not None and not options["sync_delay"]:  # the delay only costs time
+            self.warnings.append(not_borrowed_warning(name, refused, slot_stats, options))
+
+    async def revert_borrowed(self, names: Iterable[str], *, after_sync: bool = True) -> None:
+        """Undo `borrow` on the nodes in `names`. For `after_sync`, see `Reverter`.
+
+        Raises NodeFailed if a node does not accept its original values.
+        """
+        if originals := {name: self._borrowed[name] for name in names if name in self._borrowed}:
+            await self._revert(Reverter(self._fleet, originals, originals, after_sync=after_sync))
+
+    async def revert(self) -> bool:
+        """Revert everything, waiting for nodes that do not answer. The caller sets the time limit.
+
+        Returns True if there was no need to wait for a failing, silent or syncing node. Otherwise the cluster
+        may no longer be Ready. Raises NodeFailed if a node rejects its original values and so stays lowered.
+        """
+        reverter = self.reverter()
+        await self._revert(reverter, retry_seconds=inf)
+        return not reverter.waited
+
+    async def _revert(self, reverter: Reverter, retry_seconds: float = 0.0) -> None:
+        await reverter.run(retry_seconds=retry_seconds)
+        self.finish_revert(reverter)
+        if self.revert_problem is not None:
+            raise NodeFailed(self.revert_problem)
+
+    def reverter(self) -> Reverter:
+        """Return a `Reverter` for all nodes that may need it, including members not in the topology."""
+        everyone = dict.fromkeys((*self._names, *self._borrowed, *self._left_lowered))
+        return Reverter(self._fleet, everyone, {**self._lowered, **self._borrowed})
+
+    def finish_revert(self, reverter: Reverter) -> None:
+        """Record which nodes are reverted and which are not; stop the helper once all are."""
+        self._record_reverted(reverter)
+        if reasons := reverter.not_reverted:
+            self._reason = next(iter(reasons.values()))
+            retries = self._helper is not None and bool(self._lowered or self._borrowed)
+            self.revert_problem = not_reverted_problem(reasons, self._borrowed, helper_retries=retries)
+            return
+        self._left_lowered |= dict.fromkeys(self._left_lowered.keys() & set(reverter.names), False)
+        if not self.must_revert:
+            self.revert_problem = None  # the nodes that were away are back
+        self.stop_idle_helper()
+
+    def stop_idle_helper(self) -> None:
+        """Stop the helper unless it has settings to watch over."""
+        if self._helper is not None and not (self._lowered or self._borrowed):
+            self._helper.stop()
+
+    def _record_reverted(self, reverter: Reverter) -> None:
+        ours = {*self._lowered, *self._borrowed, *self._once_lowered}
+        others = [name for name in reverter.reverted if name in self._left_lowered and name not in ours]
+        if others:
+            self.warnings.append(reverted_for_others_warning(others))
+        self._reverted |= set(reverter.reverted)
+        # The same run may lower or borrow from them again.
+        for name in reverter.reverted:
+            self._borrowed.pop(name, None)
+            if name in self._lowered:
+                self._once_lowered[name] = self._lowered.pop(name)
+        if not self._lowered:
+            self.high_timeout_ms = 0
+
+    def report(self) -> BoostReport:
+        """Return a report of what has been lowered and reverted so far."""
+        lowered = {**self._once_lowered, **self._lowered}
+        nodes = set(lowered or self._left_lowered)
+        settings = {}
+        if marks := {borrowed.encode_mark(original) for original in lowered.values()} - {None}:
+            mark = str(marks.pop()) if len(marks) == 1 else "different on each node"
+            settings = {**self._low_values, BARRIER: mark}
+        reverted = len(self._reverted & nodes)
+        return BoostReport(bool(lowered), settings, len(nodes), reverted, self._reason)

@@ -1,0 +1,50 @@
+"""The warnings and errors about settings that a run borrows or reverts."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from clusterboot.base.command_lines import STATUS, UP
+from clusterboot.base.wording import count_of, join_few
+from clusterboot.core.nodes.borrowed import JOB_LOG, NODE_TIMEOUT, SERVE_STALE, Settings
+from clusterboot.core.nodes.leftover_settings import describe_borrowed
+from clusterboot.errors import Kind, Problem, node_problem, warning
+
+
+def no_helper_warning(reason: str) -> Problem:
+    """Return the warning that nothing reverts the settings if this run is killed."""
+    message = f"this run temporarily changes node settings without a safeguard: {reason}."
+    return warning("no-helper", message, hint=f"if this run is killed, run '{UP}' to restore the settings")
+
+
+def not_borrowed_warning(name: str, reason: str, slot_stats: str, options: Mapping[str, bool]) -> Problem:
+    """Return the warning that a node rejected the settings that `Boost.borrow` asked for."""
+    what = "elections" if options["elections"] else "replica migration"
+    what = f"lower {JOB_LOG}" if options["job_log"] else f"turn off {what}"
+    what = "track load" if slot_stats else what
+    hint = f"after this run, check the cluster with '{STATUS}'"
+    if options["stale_reads"]:
+        what = f"turn off {'elections and ' if options['elections'] else ''}{SERVE_STALE}"
+        hint = f"until it has synced, it tells READONLY clients that keys are missing; {hint}"
+    return warning("not-held", f"could not temporarily {what} on {name}: {reason}.", name, hint=hint)
+
+
+def reverted_for_others_warning(names: Sequence[str]) -> Problem:
+    """Return the warning that this run has reverted another run's settings."""
+    message = f"{count_of(len(names), 'node')} had temporary settings from another run (active or "
+    message += f"interrupted). Restored the original values on {join_few(names)}."
+    return warning("lowered-timers-found", message, names[0], kind=Kind.SETTINGS_LOWERED)
+
+
+def not_reverted_problem(
+    reasons: Mapping[str, str], originals: Mapping[str, Settings], *, helper_retries: bool
+) -> Problem:
+    """Return the problem for nodes that were not reverted; `reasons` says why, by node."""
+    name, reason = next(iter(reasons.items()))
+    hint = f"run '{UP}' to restore the settings"
+    if helper_retries:
+        wait = f"wait while a helper process retries; if '{STATUS}' still reports the problem afterward"
+        hint = f"{wait}, {hint}"
+    what = describe_borrowed(originals.get(name, {NODE_TIMEOUT: ""}))
+    message = f"{join_few(list(reasons))} may still have {what}: {reason}."
+    return node_problem("not-given-back", message, name, hint=hint, kind=Kind.NOT_REVERTED)

@@ -1,0 +1,89 @@
+"""Handles a run that stops early: reverts node settings within a grace period, and reports what was done."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager
+
+from clusterboot.core.control.boost import Boost
+from clusterboot.errors import ClusterbootError, Exit, Interrupted
+from clusterboot.wire.ask import finish_tasks
+
+# Max seconds for reverting settings when a run stops early. After that, the helper process takes over.
+GRACE_SECONDS = 1.6
+_STABLE_WAIT_SECONDS = 1.0
+
+
+@contextmanager
+def on_early_exit(add_outcome: Callable[[ClusterbootError], None]) -> Iterator[None]:
+    """Let `add_outcome` add the partial result to the block's error. A cancellation becomes Interrupted."""
+    try:
+        yield
+    except (ClusterbootError, asyncio.CancelledError) as raised:
+        error = raised if isinstance(raised, ClusterbootError) else Interrupted()
+        add_outcome(error)
+        raise error from raised.__cause__
+
+
+@asynccontextmanager
+async def revert_on_failure(
+    boost: Boost,
+    explain_error: Callable[[BaseException], Awaitable[BaseException]],
+    adopt_lowered: Callable[[], Awaitable[None]] | None = None,
+) -> AsyncIterator[None]:
+    """If the block fails or is canceled, revert all settings that `boost` knows of within GRACE_SECONDS.
+
+    `adopt_lowered` runs first, to tell `boost` which nodes a killed run left lowered. While the settings are
+    being reverted, `explain_error` turns the block's error into the error to raise.
+    """
+
+    async def revert() -> None:
+        try:
+            if adopt_lowered is not None:
+                await adopt_lowered()
+        finally:
+            await revert_within_grace(boost)
+
+    try:
+        yield
+    except BaseException as error:
+        final_error = error
+        reverting = asyncio.ensure_future(revert())
+        try:
+            final_error = await explain_error(error)
+        except asyncio.CancelledError as interruption:
+            final_error = interruption  # reverting still runs to completion
+        try:
+            await reverting
+        except (asyncio.CancelledError, Interrupted) as interruption:
+            final_error = interruption  # by now, reverting has done all that it can
+        raise with_revert_problem(boost, final_error) from error.__cause__
+
+
+async def revert_within_grace(boost: Boost) -> None:
+    """Revert as much as possible within GRACE_SECONDS, even if canceled.
+
+    Afterward, `boost.revert_problem` is the problem for any settings that could not be reverted.
+    """
+    if boost.revert_problem is not None:
+        return
+    if not boost.must_revert:
+        boost.stop_idle_helper()  # it starts before the first setting is lowered
+        return
+    reverter = boost.reverter()
+    reverting = asyncio.ensure_future(reverter.run(stable_wait=_STABLE_WAIT_SECONDS))
+    cancelled = await finish_tasks([reverting], GRACE_SECONDS)
+    boost.finish_revert(reverter)
+    if cancelled is not None:
+        raise with_revert_problem(boost, cancelled)
+
+
+def with_revert_problem(boost: Boost, error: BaseException) -> BaseException:
+    """Return the exception to raise instead of `error`, so that unreverted settings are always reported."""
+    if (problem := boost.revert_problem) is None or problem in getattr(error, "problems", ()):
+        return error
+    if isinstance(error, asyncio.CancelledError):
+        return Interrupted(problem)
+    boost.warnings.append(problem._replace(exit=Exit.DONE))
+    return error

@@ -1,0 +1,78 @@
+"""The helper process, which reverts lowered settings if clusterboot dies first.
+
+`helper_client` starts the helper in a new session before anything is lowered. The helper acts when its
+standard input closes, or after `seconds` without a HEARTBEAT, so a suspended clusterboot counts as
+dead. It reads the original values from the nodes themselves. During its first second the helper imports
+almost nothing, because it competes with clusterboot for CPU.
+
+Input: marshaled (sys.path, seconds, pickled (topology, credentials, on_exchange)). Output: READY.
+"""
+
+from __future__ import annotations
+
+import marshal
+import os
+import select
+import signal
+import sys
+from collections.abc import Callable
+from contextlib import suppress
+
+READY = b"r"
+HEARTBEAT = b"."
+# Seconds to keep retrying nodes that do not answer.
+_RETRY_SECONDS = 60.0
+# Once a run has lasted this many seconds, the helper imports and reads everything it needs. Waiting longer is
+# risky: a temporary installation (as with `uvx`) and the certificates may be removed when clusterboot exits.
+_SHORT_RUN_SECONDS = 1.0
+_MAX_WAIT_SECONDS = 1e8  # a timeout that select accepts on every platform
+# Ctrl-C, a closed terminal and SIGTERM are meant for clusterboot, not for the helper.
+_IGNORED_SIGNALS = (
+    *(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGPIPE),
+    *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGTSTP),
+)
+
+
+def main() -> None:
+    """Wait for clusterboot to exit, then revert any settings that it left lowered."""
+    for signum in _IGNORED_SIGNALS:
+        signal.signal(signum, signal.SIG_IGN)
+    os.write(1, READY)
+    try:
+        sys.path[:], seconds, pickled = marshal.load(sys.stdin.buffer)  # noqa: S302 (from our own parent)
+    except EOFError:
+        return  # clusterboot exited before it lowered anything
+    revert = None
+    if not _wait_for_eof(_SHORT_RUN_SECONDS):
+        with suppress(Exception):  # retried below
+            revert = _prepare_revert(pickled)
+        _wait_for_eof(min(seconds, _MAX_WAIT_SECONDS))
+    (revert or _prepare_revert(pickled))()
+
+
+def _wait_for_eof(seconds: float) -> bool:
+    """Return True when clusterboot exits, or False after `seconds` without a HEARTBEAT."""
+    while select.select([0], [], [], seconds)[0]:
+        if not os.read(0, len(HEARTBEAT)):
+            return True
+    return False
+
+
+def _prepare_revert(pickled: bytes) -> Callable[[], None]:
+    """Import and read everything needed to revert settings; return the function that reverts them."""
+    import asyncio
+    import pickle
+
+    from clusterboot.core.control.revert import Reverter
+    from clusterboot.wire.client import Fleet
+
+    topology, credentials, on_exchange = pickle.loads(pickled)  # noqa: S301 (from our own parent)
+    fleet = Fleet(topology, lambda node: credentials[node.name], on_exchange=on_exchange)
+
+    async def revert() -> None:
+        try:
+            await Reverter(fleet, credentials).run(retry_seconds=_RETRY_SECONDS)
+        finally:
+            await fleet.close()
+
+    return lambda: asyncio.run(revert())

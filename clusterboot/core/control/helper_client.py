@@ -1,0 +1,135 @@
+"""Starts the helper process (`helper`), and stops it once all settings are reverted."""
+
+from __future__ import annotations
+
+import asyncio
+import marshal
+import os
+import pickle
+import subprocess
+import sys
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING
+
+from clusterboot.base.background import python_command
+from clusterboot.core.control.helper import HEARTBEAT, READY
+from clusterboot.topology import Credential, Topology
+
+if TYPE_CHECKING:
+    from clusterboot.wire.traffic import OnExchange
+
+
+# Max seconds to wait for the helper to be ready, allowing for a busy machine.
+_START_SECONDS = 10.0
+# Seconds between heartbeats.
+_HEARTBEAT_SECONDS = 5.0
+
+
+class HelperClient:
+    """Controls a helper process that reverts lowered settings if this process dies."""
+
+    def __init__(
+        self,
+        topology: Topology,
+        credentials: Mapping[str, Credential],
+        seconds: float,
+        *,
+        heartbeats: bool = False,
+        on_exchange: OnExchange | None = None,
+    ) -> None:
+        """Store what the helper needs to reach the nodes. After `seconds`, it treats this process as dead.
+
+        The helper passes the commands that it sends to `on_exchange`, which must be picklable.
+
+        With `heartbeats`, this process counts as dead only once its event loop has not run for `seconds`. A
+        run can then take any amount of time, and the helper still notices if it is suspended.
+        """
+        self._arguments = (topology, dict(credentials), on_exchange)
+        self._seconds = seconds
+        self._heartbeats = heartbeats
+        self._heartbeat_task: asyncio.Task[None] | None = None
+        self._process: subprocess.Popen[bytes] | None = None
+        self._launched: subprocess.Popen[bytes] | None = None
+
+    def launch(self) -> None:
+        """Launch the helper early, so that it gets ready while this process is still loading modules.
+
+        Errors are ignored here: `start` tries again and reports them.
+        """
+        with suppress(OSError):
+            self._launched = _popen()
+
+    def kill_if_unused(self) -> None:
+        """Kill the helper if it was launched but `start` was never called."""
+        launched, self._launched = self._launched, None
+        _kill(launched)
+
+    async def start(self) -> None:
+        """Start the helper if necessary, and wait until it is ready. Raises OSError if it cannot start."""
+        if self._process is not None:
+            return
+        process, self._launched = self._launched or _popen(), None
+        assert process.stdin is not None
+        assert process.stdout is not None
+        try:
+            with process.stdout as ready:
+                await _wait_readable(ready.fileno())
+                if ready.read(1) != READY:
+                    raise OSError("it never became ready")
+            # Send passwords only through the pipe, because other users can read arguments and environment.
+            marshal.dump((sys.path, self._seconds, pickle.dumps(self._arguments)), process.stdin)
+            process.stdin.flush()
+        except BaseException:
+            process.kill()
+            process.wait()
+            raise
+        self._process = process
+        if self._heartbeats:
+            self._heartbeat_task = asyncio.create_task(self._send_heartbeats(process.stdin.fileno()))
+
+    async def _send_heartbeats(self, descriptor: int) -> None:
+        """Send heartbeats to the helper until it exits."""
+        with suppress(OSError):
+            while True:
+                await asyncio.sleep(min(_HEARTBEAT_SECONDS, self._seconds / 4))
+                os.write(descriptor, HEARTBEAT)
+
+    def stop(self) -> None:
+        """Kill the helper once everything is reverted. A normal exit can take seconds on a busy machine."""
+        if self._heartbeat_task is not None:
+            self._heartbeat_task.cancel()
+        process, self._process = self._process, None
+        _kill(process)
+
+
+def _kill(process: subprocess.Popen[bytes] | None) -> None:
+    if process is not None:
+        with process:
+            process.kill()
+
+
+def _popen() -> subprocess.Popen[bytes]:
+    """Start the helper. This avoids threads, which cannot start once the process limit is reached."""
+    argv, env = python_command("clusterboot.core.control.helper.main")
+    pipe = subprocess.PIPE
+    # The helper keeps our working directory, because certificate paths may be relative to it.
+    return subprocess.Popen(
+        argv, env=env, stdin=pipe, stdout=pipe, stderr=subprocess.DEVNULL, start_new_session=True
+    )
+
+
+async def _wait_readable(descriptor: int) -> None:
+    """Wait until a descriptor is readable or its other end is closed."""
+    # select cannot handle descriptors above 1,023, and every node uses a descriptor.
+    loop = asyncio.get_running_loop()
+    readable = asyncio.Event()
+    loop.add_reader(descriptor, readable.set)
+    try:
+        # Avoid wait_for: before Python 3.12 it can swallow the cancellation that a signal causes.
+        async with asyncio.timeout(_START_SECONDS):
+            await readable.wait()
+    except TimeoutError:
+        raise OSError("it never became ready") from None
+    finally:
+        loop.remove_reader(descriptor)

@@ -1,0 +1,274 @@
+"""A lock that lets only one run at a time move slots or restart nodes in a cluster. It writes no data.
+
+Runs detect each other through connection names: each run sets its name with CLIENT SETNAME, and CLIENT LIST
+shows the names of all runs. The name includes the run's state. To take the lock, a run:
+
+1. sets its state to `wants`, and checks that no other run connected earlier or is in state `moves`;
+2. sets its state to `moves`, and checks again that no other run connected earlier.
+
+Suppose that run A connected before run B, but sets its name only after B has finished both checks. A then
+sees in step 1 that B is already in state `moves`, and backs off. A name lasts only as long as its connection,
+so a killed run leaves nothing behind.
+
+A server closes connections that are idle for longer than its `timeout`, and forgets all names on restart. So
+a run keeps checking its name, and sets it again wherever it is missing. As long as one node still has the
+name, all other runs are locked out.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import AsyncIterator, Collection, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from typing import Literal, NamedTuple
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.wording import join_words
+from clusterboot.core.nodes.views import Views, to_int
+from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
+from clusterboot.events import Warn
+from clusterboot.wire.ask import Asker, as_text, ask_or_raise
+from clusterboot.wire.replies import Command, FilteredCommand
+
+# How many nodes carry the lock. These arbiters are the members with the lowest IDs. One would not be enough,
+# because it may restart or leave the cluster during the run.
+_ARBITER_COUNT = 3
+# A competing run may be about to back off, so check up to _ATTEMPTS times, _RETRY_SECONDS apart.
+_ATTEMPTS, _RETRY_SECONDS = 3, 0.1
+# Seconds between checks of the name. The checks also keep the connection from being closed as idle, because
+# a server's `timeout` is at least one second.
+_KEEP_ALIVE_SECONDS = 0.5
+
+_PREFIX = "clusterboot"
+_LIST_RUNS = FilteredCommand(("CLIENT", "LIST"), f" name={_PREFIX}:")
+State = Literal["wants", "moves"]
+
+
+class Client(NamedTuple):
+    """A run's connection, with the `state` and `token` from its name; `age` and `idle` are in seconds."""
+
+    id: int
+    address: str
+    state: str
+    token: str
+    age: int
+    idle: int
+
+
+def parse_clients(reply: str) -> tuple[Client, ...]:
+    """Return the connections in a CLIENT LIST reply that belong to clusterboot runs."""
+    clients = []
+    for line in reply.splitlines():
+        fields = dict(field.split("=", 1) for field in line.split(" ") if "=" in field)
+        if named := re.fullmatch(rf"{_PREFIX}:(wants|moves):(.*)", fields.get("name", "")):
+            id_, age, idle = (to_int(fields.get(key, "")) for key in ("id", "age", "idle"))
+            clients.append(Client(id_, fields.get("addr", "?"), named[1], named[2], age, idle))
+    return tuple(clients)
+
+
+def clients_with_priority(clients: Sequence[Client], token: str, state: State) -> list[Client]:
+    """Return the clients that have priority over this run, which has the given `token` and `state`.
+
+    A client has priority if it connected earlier. While this run is in state `wants`, any client in state
+    `moves` also has priority. Client IDs increase with every connection, so two runs always agree on which
+    connected first, and never yield to each other in the same check.
+    """
+    first = min((client.id for client in clients if client.token == token), default=0)
+    others = [client for client in clients if client.token != token]
+    return [client for client in others if client.id < first or (state, client.state) == ("wants", "moves")]
+
+
+class Lock:
+    """Locks out other runs. `waited` means that this run waited for another, which may have moved slots."""
+
+    def __init__(self, fleet: Asker, views: Views, warn: Warn, leaving: Collection[str] = ()) -> None:
+        self._fleet = fleet
+        self._warn = warn
+        self.token = os.urandom(4).hex()
+        self.nodes = _arbiters(views, leaving)
+        self._renewing = asyncio.Lock()
+        self.waited = False
+
+    async def acquire(self) -> None:
+        """Take the lock. Raises Refused if another run is active, and NodeFailed if a node is away."""
+        for node in self.nodes:
+            if not await self._acquire(node):
+                # This run cannot list the connections on this node. Its name is already set on the nodes
+                # before this one, so other runs can see this run even though it cannot see them.
+                self.nodes = self.nodes[: self.nodes.index(node)]
+                break
+        # Check all nodes once more. While this run was setting its name on one node, it may have lost the
+        # name on the other nodes, and another run may have taken the lock.
+        if (other_run := await _find_active_run(self._fleet, self.nodes, self.token)) is not None:
+            raise Refused(other_run)
+
+    async def renew(self) -> None:
+        """Set the name again wherever it is missing. Raises Refused if another run has become active."""
+        async with self._renewing:
+            nodes = self.nodes
+            named = dict(zip(nodes, await asyncio.gather(*map(self._is_named, nodes)), strict=True))
+            if not any(named.values()):
+                await self.acquire()
+                return
+            # Some nodes still have the name, so no other run can have taken the lock.
+            for node in (node for node, is_named in named.items() if not is_named):
+                with suppress(NodeFailed):  # it may be restarting
+                    await self._fleet.ask(node, self._setname_command("moves"))
+
+    def descriptors(self) -> list[int]:
+        """Return the named connections' file descriptors. A name lasts while any process keeps one open."""
+        return self._fleet.descriptors()
+
+    async def keep_alive(self, node: str) -> None:
+        """Keep the name on a node until canceled. Raises Refused if another run has become active."""
+        while True:
+            await asyncio.sleep(_KEEP_ALIVE_SECONDS)
+            if not await self._is_named(node):
+                with suppress(NodeFailed):  # the nodes cannot be checked right now
+                    await self.renew()
+
+    async def _is_named(self, node: str) -> bool:
+        try:
+            [name] = await self._fleet.ask(node, ("CLIENT", "GETNAME"))
+        except NodeFailed:
+            return False
+        return name == self._setname_command("moves")[-1]
+
+    async def _acquire(self, node: str) -> bool:
+        """Set the name on one node. If the ACL user cannot list connections, warn and return False."""
+        for state in ("wants", "moves"):
+            for attempt in range(_ATTEMPTS):
+                clients = await self._set_name(node, state)
+                if clients is None:
+                    return False
+                rivals = clients_with_priority(clients, self.token, state)
+                if not rivals:
+                    break
+                if state == "moves" or attempt == _ATTEMPTS - 1:
+                    raise Refused(await self._rival_refusal(node, rivals[0]))
+                self.waited = True
+                await asyncio.sleep(_RETRY_SECONDS)
+        return True
+
+    async def _rival_refusal(self, node: str, rival: Client) -> Problem:
+        """Return the refusal that describes `rival`'s run, which is usually connected to all arbiters."""
+        clients = {node: rival}
+        with suppress(NodeFailed):
+            for name, client in await _list_clients(self._fleet, self.nodes):
+                if client.token == rival.token:
+                    clients.setdefault(name, client)
+        return _other_run_refusal(clients)
+
+    async def _set_name(self, node: str, state: State) -> tuple[Client, ...] | None:
+        """Set the name on a node and return all runs' clients. If that is forbidden, warn and return None."""
+        try:
+            _, listed = await ask_or_raise(self._fleet, node, self._setname_command(state), _LIST_RUNS)
+        except NodeFailed as error:
+            [problem] = error.problems
+            if problem.cause not in Cause.FORBIDDEN:
+                raise
+            message = f"cannot detect another 'up --rebalance' or 'roll' on this cluster: {problem.message}"
+            self._warn([warning("rebalance-unseen", message, problem.node, **problem.remedy)])
+            return None
+        return parse_clients(as_text(listed))
+
+    def _setname_command(self, state: State) -> Command:
+        return ("CLIENT", "SETNAME", f"{_PREFIX}:{state}:{self.token}")
+
+
+@asynccontextmanager
+async def cluster_lock(
+    fleet: Asker, views: Views, warn: Warn = lambda problems: None, leaving: Collection[str] = ()
+) -> AsyncIterator[Lock]:
+    """Prevent other runs from moving slots or restarting nodes in the cluster while the block runs.
+
+    `leaving` names the members that this run retires. Raises Refused (`rebalance-running`) if another run is
+    active. If one appears later, the block is canceled with the same error. If the ACL user is not allowed to
+    list connections, the run continues with a warning.
+    """
+    # Use separate connections, because a connection that is abandoned mid-reply is closed and loses its name.
+    with fleet.separate_connections() as lock_fleet:
+        lock = Lock(lock_fleet, views, warn, leaving)
+        await lock.acquire()
+        async with _keep_alive(lock):
+            yield lock
+
+
+@asynccontextmanager
+async def _keep_alive(lock: Lock) -> AsyncIterator[None]:
+    """Keep the name on all nodes while the block runs, and cancel the block if another run takes over."""
+    block = asyncio.current_task()
+    lost: list[Refused] = []
+    assert block is not None, "this is part of a task"
+
+    async def keep_alive(node: str) -> None:
+        try:
+            await lock.keep_alive(node)
+        except Refused as refused:
+            if not lost:
+                block.cancel()
+            lost.append(refused)
+
+    tasks = [asyncio.ensure_future(keep_alive(node)) for node in lock.nodes]
+    try:
+        yield
+    except BaseException as error:
+        # If a signal also arrived, the block was canceled twice.
+        if lost and not block.uncancel():
+            # Keep the block's own problems too, such as settings that it could not revert.
+            raise Refused(*lost[0].problems, *getattr(error, "problems", ())) from None
+        raise
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+async def find_other_run(fleet: Asker, views: Views, own: Lock | None = None) -> Problem | None:
+    """Return the refusal if a run other than `own` is moving slots or restarting nodes, otherwise None.
+
+    While another run is active, its temporary settings and migration jobs are in use. They must not be
+    cleaned up as if a killed run had left them.
+    """
+    return await _find_active_run(fleet, _arbiters(views), "" if own is None else own.token)
+
+
+async def _find_active_run(fleet: Asker, nodes: Sequence[str], token: str) -> Problem | None:
+    """Return the refusal if any of `nodes` lists a run in state `moves` whose token is not `token`."""
+    others = [(name, client) for name, client in await _list_clients(fleet, nodes) if client.token != token]
+    moving = next((client.token for _, client in others if client.state == "moves"), None)
+    clients = {name: client for name, client in others if client.token == moving}
+    return _other_run_refusal(clients) if moving else None
+
+
+async def _list_clients(fleet: Asker, nodes: Sequence[str]) -> list[tuple[str, Client]]:
+    """Return all runs' connections to `nodes`, each with the name of its node."""
+    replies = await asyncio.gather(*(fleet.ask(name, _LIST_RUNS) for name in nodes))
+    lists = zip(nodes, replies, strict=True)
+    return [(name, client) for name, [reply] in lists for client in parse_clients(as_text(reply))]
+
+
+def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
+    """Return the nodes that carry the lock, in the order in which every run acquires them.
+
+    Two runs can see each other only if they share an arbiter. But other runs may not know the nodes with the
+    lowest IDs: a new node may not have joined yet, and a retiring node may already be forgotten. So the
+    lowest IDs are picked three times: among all nodes, among those that have joined, and among those that
+    are not retiring.
+    """
+    nodes = sorted(views, key=lambda name: views[name].id)
+    members = [name for name in nodes if len(views[name].peers) > 1]
+    staying = [name for name in nodes if name not in leaving]
+    chosen = {*nodes[:_ARBITER_COUNT], *members[:_ARBITER_COUNT], *staying[:_ARBITER_COUNT]}
+    return [name for name in nodes if name in chosen]
+
+
+def _other_run_refusal(clients: Mapping[str, Client]) -> Problem:
+    """Return the refusal for another active run, given its connection to each node."""
+    node, client = next(iter(clients.items()))
+    kill = join_words([f"'CLIENT KILL ID {rival.id}' on {name}" for name, rival in clients.items()])
+    seen = f"from {client.address} (connected to {node} for {client.age} s, idle for {client.idle} s)"
+    message = f"another 'clusterboot up --rebalance' or 'roll' is running {seen}."
+    hint = f"wait for it to finish; if its machine is gone, run {kill}"
+    return refusal("rebalance-running", message, node, hint=hint)

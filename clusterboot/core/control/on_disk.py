@@ -1,0 +1,165 @@
+"""Gets the keys that nodes have in memory onto their disks, before another copy is given up.
+
+    with an AOF       wait until the rewrite after a full sync has ended. Until then, the AOF has the old data
+    with save points  run BGSAVE, because no INFO field proves that the last save began late enough
+    with neither      nothing
+
+A save forks and writes all keys, so the nodes on a host take turns.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Iterable, Sequence
+from itertools import chain
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import STATUS
+from clusterboot.core.control.replica_wait import wait_for_replicas
+from clusterboot.core.control.write_disks import read_persistence, wait_for_aof, wait_for_saves
+from clusterboot.core.nodes.data_files import Persistence
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
+from clusterboot.core.safety import unsaved_keys
+from clusterboot.errors import NodeFailed, Problem, raise_problems
+from clusterboot.events import Note, Reporter, Warn
+from clusterboot.wire.ask import INFO_PERSISTENCE, POLL_SECONDS, Asker, poll_while
+from clusterboot.wire.replies import Rejected, raise_errors
+
+# With 'appendfsync everysec', a server holds its writes back for up to two seconds while a disk is slow
+# (flushAppendOnlyFile).
+_AOF_BUFFER_SECONDS = 2.5
+
+
+async def failed_save_refusals(fleet: Asker, nodes: Iterable[View]) -> list[Problem]:
+    """Return a refusal for each of these nodes that would have to save, but whose last save has failed."""
+    failing = (view for view in nodes if view.info.get("rdb_last_bgsave_status") == "err")
+    disks = [await read_persistence(fleet, view) for view in failing]
+    return [unsaved_keys.failed_save_refusal(disk) for disk in disks if disk.needs_bgsave]
+
+
+class Saver:
+    """Saves nodes for one run.
+
+    `done` has the nodes that it has saved, need not save, or has warned about. `failed` has those whose
+    error shows the command that saves them.
+    """
+
+    def __init__(self, fleet: Asker, report: Reporter, warn: Warn) -> None:
+        self._fleet = fleet
+        self._report = report
+        self._warn = warn
+        self.done: set[str] = set()
+        self.failed: set[str | None] = set()
+
+    async def read_disks(self, nodes: Iterable[View]) -> list[Persistence]:
+        """Return the state of those nodes that `save` has work on. Warns if that cannot be known."""
+        disks = await asyncio.gather(*map(self._read_disk, nodes))
+        if unknown := [disk for disk in disks if disk.hides_persistence]:
+            self._warn([unsaved_keys.unknown_persistence_warning(unknown, self._fleet.tls)])
+        persistent = [disk for disk in disks if disk.has_aof or disk.needs_bgsave]
+        self.done |= {disk.view.name for disk in disks} - {disk.view.name for disk in persistent}
+        return persistent
+
+    async def _read_disk(self, view: View) -> Persistence:
+        disk = await read_persistence(self._fleet, view)
+        if view.info.get("aof_enabled") == "1" and not disk.has_aof:  # a full sync turns the AOF off
+            raise_problems([unsaved_keys.interruption_problem(view, disk.info)])
+        return disk
+
+    async def save(self, disks: Sequence[Persistence], views: Views) -> None:
+        """Return once these nodes have on disk all that their shards had at the call. `views` has the shards.
+
+        Warns about nodes that reject BGSAVE. Raises NodeFailed if a save fails or stalls, or if a node
+        restarts, loses its primary or does not answer.
+        """
+        rejected: list[Persistence] = []
+
+        async def save_in_turn(neighbors: Sequence[Persistence]) -> None:
+            # A failure stops the host's other saves. They would most likely fail too, and stop more writes.
+            for disk in sorted(neighbors, key=lambda disk: disk.view.me.is_replica):
+                await self._catch_up(disk.view, views)
+                if not await self._run_bgsave(disk):
+                    rejected.append(disk)
+                self.done.add(disk.view.name)
+
+        async def finish_aof(disk: Persistence) -> None:
+            await self._catch_up(disk.view, views)
+            await self._wait_for_aof(disk)
+            self.done.add(disk.view.name)
+
+        by_host = group_pairs((disk.view.ip, disk) for disk in disks if disk.needs_bgsave)
+        saves = [save_in_turn(neighbors) for neighbors in by_host.values()]
+        rewrites = [finish_aof(disk) for disk in disks if disk.has_aof]
+        failures = await asyncio.gather(*map(_problems_of, (*saves, *rewrites)))
+        self._report(Note(""))
+        if rejected:
+            self._warn([unsaved_keys.rejected_save_warning(rejected, self._fleet.tls)])
+        problems = [*chain(*failures)]
+        self.failed = {problem.node for problem in problems if problem.commands}
+        raise_problems(problems)
+
+    async def _catch_up(self, view: View, views: Views) -> None:
+        primary = views.primary_of(view)
+        if primary.name == view.name:
+            return
+        try:
+            await wait_for_replicas(self._fleet, primary, Views({view.name: view}))
+        except NodeFailed as failed:
+            [problem] = failed.problems
+            if (
+                problem.cause is Cause.OTHER
+            ):  # its hint is for a move, and each command resumes in its own way
+                raise NodeFailed(problem.with_hint(f"check the shard with '{STATUS}'")) from failed
+            raise
+
+    async def _run_bgsave(self, disk: Persistence) -> bool:
+        """Save a node. Returns False if it does not allow BGSAVE."""
+        name = disk.view.name
+        while True:
+            # A save that is running may have begun before the keys arrived.
+            await wait_for_saves(self._fleet, disk.view, self._report)
+            server, reply = await self._fleet.ask(name, ("INFO", "server"), ("BGSAVE",))
+            if isinstance(reply, Rejected):
+                if reply.denied_or_unknown:
+                    return False
+                await self._check_node(disk)
+                if "in progress" not in reply and "Another child" not in reply:
+                    raise NodeFailed(unsaved_keys.failed_save_problem(disk))  # it could not fork
+                await asyncio.sleep(POLL_SECONDS)
+                continue
+            self._report(Note(f"saving the keys of {name}"))
+            await wait_for_saves(self._fleet, disk.view, self._report)
+            fields = await self._check_node(disk)
+            if fields.get("rdb_last_bgsave_status") != "ok":
+                raise NodeFailed(unsaved_keys.failed_save_problem(disk))
+            # A canceled save, as after BGSAVE CANCEL, leaves both the status and the time unchanged.
+            started = to_int(parse_fields(server).get("server_time_usec", "")) // 10**6
+            if to_int(fields.get("rdb_last_save_time", "")) >= started:
+                return True
+
+    async def _wait_for_aof(self, disk: Persistence) -> None:
+        async def holds_writes_back() -> bool:
+            fields = parse_fields(*await self._fleet.ask(disk.view.name, INFO_PERSISTENCE))
+            return fields.get("aof_buffer_length", "0") != "0"
+
+        await wait_for_aof(self._fleet, disk.view, self._report)
+        await poll_while(holds_writes_back, _AOF_BUFFER_SECONDS)
+        if (await self._check_node(disk)).get("aof_last_write_status") == "err":
+            raise NodeFailed(unsaved_keys.failed_aof_problem(disk.view.name))
+
+    async def _check_node(self, disk: Persistence) -> dict[str, str]:
+        """Return a node's INFO fields. Raises NodeFailed if it may no longer have the keys in memory."""
+        [reply] = await self._fleet.ask(disk.view.name, ("INFO",))
+        raise_errors(disk.view.name, reply)
+        fields = parse_fields(reply)
+        raise_problems([unsaved_keys.interruption_problem(disk.view, fields)])
+        return fields
+
+
+async def _problems_of(work: Awaitable[None]) -> Sequence[Problem]:
+    try:
+        await work
+    except NodeFailed as failed:
+        return failed.problems
+    return ()

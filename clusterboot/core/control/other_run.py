@@ -1,0 +1,53 @@
+"""Explains a half-changed cluster by the `up --rebalance` or `roll` that is changing it right now."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
+
+from clusterboot.core.control.lock import find_other_run
+from clusterboot.core.diagnosis.priority import is_hidden
+from clusterboot.core.nodes.views import Views
+from clusterboot.errors import Exit, NodeFailed, Problem, Urgency
+from clusterboot.wire.ask import Asker, now
+
+# Max seconds for the query. The problems are worth showing even without their explanation.
+_QUERY_SECONDS = 1.0
+# Warnings that are false during another run, which is still using these keys and settings.
+_FALSE = {"keys-unserved", "lowered-timers-found"}
+# Warnings that describe its unfinished work. Scripts may wait for them to clear.
+_UNFINISHED = {
+    *("primary-without-slots", "shares-differ", "slots-moving", "slots-open", "failed-over"),
+    *("primaries-differ", "replica-moved", "replicas-fewer", "retire-pending", "settings-differ"),
+}
+
+
+def beside_other_run(warnings: Iterable[Problem]) -> Iterator[Problem]:
+    """Yield the warnings that are true while another run is active, without hints that compete with it."""
+    for warning in warnings:
+        if not is_hidden({*_FALSE, "rebalance-running"}, warning):
+            yield warning.with_hint(None) if is_hidden(_UNFINISHED, warning) else warning
+
+
+async def other_run_warning(
+    fleet: Asker, views: Views, problems: Collection[Problem], until: float
+) -> Problem | None:
+    """Return a warning if another run is active and may have caused `problems`.
+
+    Nodes are queried only if there is something to explain, because CLIENT LIST is slow with many clients.
+    """
+    errors = [problem for problem in problems if problem.exit is not Exit.DONE]
+    # Advice that saves keys must not be delayed, or contradicted by advice to wait.
+    if views.fresh or any(error.urgency is Urgency.KEYS_IN_DANGER for error in errors):
+        return None
+    if not errors and not any(is_hidden(_FALSE | _UNFINISHED, problem) for problem in problems):
+        return None
+    hint = "wait for it to finish"
+    if errors:
+        hint = "check that run's output before you act: it may be restarting a node or changing roles"
+    with suppress(NodeFailed, TimeoutError):
+        async with asyncio.timeout_at(min(until, now() + _QUERY_SECONDS)):
+            if refusal := await find_other_run(fleet, views):
+                return refusal.with_hint(hint)._replace(exit=Exit.DONE)
+    return None

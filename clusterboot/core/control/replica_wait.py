@@ -1,0 +1,127 @@
+"""Waits until replicas have all the writes that their primary has had so far."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from dataclasses import replace
+
+from clusterboot.base.deadline import Deadline, note_progress
+from clusterboot.base.wording import duration
+from clusterboot.core.nodes.parsing import parse_fields, parse_nodes
+from clusterboot.core.nodes.replication_history import is_in_sync_with
+from clusterboot.core.nodes.views import Peer, View, Views, to_int
+from clusterboot.errors import NodeFailed, Problem, node_problem
+from clusterboot.wire import ask
+from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, now
+from clusterboot.wire.pauses import timeout_without_pauses
+from clusterboot.wire.replies import Rejected, Reply, raise_errors
+
+# The move fails if a replica makes no progress for this many seconds.
+_STALL_SECONDS = 10.0
+RESUME_HINT = "rerun the same command to resume"
+
+
+async def read_replication(fleet: Asker, name: str) -> dict[str, str]:
+    """Return a node's INFO replication fields, or none if it rejects the command."""
+    return parse_fields(*await fleet.ask(name, ask.INFO_REPLICATION))
+
+
+async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
+    """Wait until `target`'s replicas have all its writes so far, and return how many seconds that took.
+
+    Only replicas that are in sync according to `views` count. They are queried directly, because a primary
+    learns their offsets only once a second. The servers may move a replica to another shard at any time
+    (clusterHandleSlaveMigration), and it then stops counting.
+
+    Raises NodeFailed if a replica does not answer, is no longer a replica, or makes no progress for ten
+    seconds. Also raises it if all replicas have left the shard.
+    """
+    synced = (view for view in views.values() if view.me.is_replica and view.in_sync)
+    replicas = [view for view in synced if view.me.primary_id == target.id]
+    if not replicas:
+        return 0.0
+    start = now()
+    fields = await read_replication(fleet, target.name)
+    if fields.get("role") != "master":
+        raise role_changed_error(target.name, "a primary")
+    primary = replace(target, info=fields)
+    waits = [_wait_for_replica(fleet, primary, replica, _STALL_SECONDS) for replica in replicas]
+    if not any(await asyncio.gather(*waits)):
+        raise role_changed_error(replicas[0].name, f"a replica of {target.name}")
+    return now() - start
+
+
+async def catches_up_within(fleet: Asker, primary: View, replica: View, seconds: float) -> bool:
+    """Return whether a replica catches up, within `seconds`, to the offset in its primary's view."""
+    try:
+        async with timeout_without_pauses(seconds):
+            return await _wait_for_replica(fleet, primary, replica, stall_seconds=seconds)
+    except (NodeFailed, TimeoutError):
+        return False
+
+
+async def _wait_for_replica(fleet: Asker, primary: View, replica: View, stall_seconds: float) -> bool:
+    """Wait until a replica has reached the offset in its primary's view. Return False if it left the shard.
+
+    Raises NodeFailed if it does not answer, is no longer a replica, or makes no progress for `stall_seconds`.
+    """
+    written = to_int(primary.info.get("master_repl_offset", ""))
+    deadline = Deadline(stall_seconds, bounded=False)
+    while True:
+        offset = await _replica_offset(fleet, replica.name, primary.info)
+        if offset >= written:
+            return True
+        if offset < 0 and await _follows_another(fleet, replica, primary):
+            return False
+        deadline.note_progress(offset)
+        note_progress(offset, key=("replicate", replica.name))
+        if deadline.expired:
+            raise NodeFailed(_lag_problem(replica.name, primary.name))
+        await asyncio.sleep(FAST_POLL_SECONDS)
+
+
+async def _replica_offset(fleet: Asker, name: str, primary: Mapping[str, str]) -> int:
+    """Return a replica's offset, or -1 unless it is connected to the primary with these INFO fields."""
+    fields = await read_replication(fleet, name)
+    if fields.get("role") != "slave":
+        raise role_changed_error(name, "a replica")
+    if not is_in_sync_with(fields, primary):
+        return -1
+    return to_int(fields.get("slave_repl_offset", ""))
+
+
+async def _follows_another(fleet: Asker, replica: View, primary: View) -> bool:
+    [reply] = await fleet.ask(replica.name, ask.CLUSTER_NODES)
+    if isinstance(reply, Rejected):  # it is loading a full sync
+        return False
+    [own_line] = parse_peers(reply, replica, replica)
+    return own_line.primary_id not in (None, primary.id)
+
+
+def role_changed_error(name: str, role: str) -> NodeFailed:
+    """Return the error for a node that no longer has this role."""
+    message = f"{name} is no longer {role}: its role changed during the run."
+    return NodeFailed.of("role-changed", message, node=name, hint=RESUME_HINT)
+
+
+def _lag_problem(name: str, primary: str) -> Problem:
+    message = f"{name} has made no progress replicating its primary {primary} for {duration(_STALL_SECONDS)}."
+    hint = f"check the replication link and load of {name}, then rerun the same command"
+    return node_problem("replica-lags", message, name, primary, hint)
+
+
+def parse_peers(reply: Reply, view: View, *nodes: View) -> list[Peer]:
+    """Return the lines for `nodes` in the reply of `view` to CLUSTER NODES."""
+    raise_errors(view.name, reply)
+    ids = tuple(node.id for node in nodes)
+    try:
+        return [*parse_nodes("\n".join(line for line in as_text(reply).splitlines() if line.startswith(ids)))]
+    except ValueError as error:
+        raise node_changed_error(view, str(error)) from error
+
+
+def node_changed_error(node: View, reason: str) -> NodeFailed:
+    """Return the error for a node whose state has changed since the move began."""
+    message = f"{node.name} changed while slots were moving: {reason}."
+    return NodeFailed.of("role-changed", message, node=node.name, hint=RESUME_HINT)

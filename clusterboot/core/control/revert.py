@@ -1,0 +1,316 @@
+"""Reverts the settings that a run changed on nodes, both after a normal run and after a killed one.
+
+All it needs is each node's mark, the number that stores the node's original values (`nodes.borrowed`).
+
+The order matters: if elections came back on while timeouts are low, a replica would replace a primary that is
+merely slow. So there are three steps:
+
+1. Wait briefly until the cluster is stable, which means that no node reports failing slots.
+2. Revert the timeouts.
+3. Revert each node's other settings in one command. A replica waits until no node reports its primary as
+   failing, but only for twice the timeout. A primary that is still failing then is dead and should fail over.
+
+If a run turned off a live node's elections or stale reads, step 3 also waits for that node's sync: up to the
+same limit for it to start, and then while the data arrives.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from clusterboot.core.nodes import borrowed
+from clusterboot.core.nodes.borrowed import NODE_TIMEOUT, Settings, decode_mark, mark_repair_values
+from clusterboot.core.nodes.parsing import parse_fields, parse_nodes
+from clusterboot.core.nodes.views import Peer, to_int
+from clusterboot.errors import NodeFailed
+from clusterboot.wire.ask import CLUSTER_INFO, CLUSTER_NODES, INFO_REPLICATION, Asker, as_text, now
+from clusterboot.wire.replies import Command, Rejected, Reply, as_list, parse_config
+
+# Appears in the error reply of every server that accepts only one setting per command.
+_ARITY_ERROR = "number of arguments"
+
+
+class Configurator:
+    """Reads and sets a node's `borrowed.SETTINGS` in one step, all or nothing.
+
+    Redis 7.0 and later accept several settings in one CONFIG GET or CONFIG SET. Older servers accept one per
+    command, so MULTI and EXEC keep other clients out. If such a server rejects one setting, it still applies
+    the rest, which this class then rolls back. If the user may not run MULTI, the commands run one by one.
+    """
+
+    def __init__(self, fleet: Asker) -> None:
+        self._fleet = fleet
+        self._old_servers: set[str] = set()  # nodes that accept only one setting per command
+
+    async def read(
+        self, name: str, *more: Command, ahead: Sequence[Command] = ()
+    ) -> tuple[dict[str, str], list[Reply]]:
+        """Return a node's settings, and the replies to any extra commands. Raises like `Asker.ask`.
+
+        The commands in `ahead` are sent before the settings are read, and those in `more` afterward.
+        """
+        gets: Sequence[Command] = [("CONFIG", "GET", *borrowed.SETTINGS)]
+        one_each = name in self._old_servers
+        if one_each:
+            gets = _in_transaction([("CONFIG", "GET", setting) for setting in borrowed.SETTINGS])
+        replies = await self._fleet.ask(name, *ahead, *gets, *more)
+        begin, end = len(ahead), len(ahead) + len(gets)
+        first = replies[begin]
+        if not one_each and isinstance(first, Rejected) and _ARITY_ERROR in first.lower():
+            self._old_servers.add(name)
+            return await self.read(name, *more)
+        return _parse_settings(replies[begin:end]), replies[:begin] + replies[end:]
+
+    async def write(self, name: str, settings: Mapping[str, str]) -> tuple[dict[str, str], str | None]:
+        """Set `settings`; return all current values, and the reason if the change failed (otherwise None).
+
+        Until `read` shows otherwise, a node is assumed to run Redis 7.0 or later. Raises like `Asker.ask`.
+        """
+        before: Mapping[str, str] = {}
+        sets: Sequence[Command] = [("CONFIG", "SET", *(word for pair in settings.items() for word in pair))]
+        if name in self._old_servers:
+            before, _ = await self.read(name)
+            sets = _set_commands(settings)
+        current, replies = await self.read(name, ahead=sets)
+        wrong = next((key for key, value in settings.items() if current.get(key) != value), None)
+        if wrong is None:
+            return current, None
+        # Find the values that this call changed. Leave alone any that a user set at the same moment.
+        applied = [key for key, new in settings.items() if current.get(key) == new != before.get(key, new)]
+        if applied:
+            # An older server applied some settings. Roll them back in reverse, so that the mark goes last.
+            changed = {key: before[key] for key in reversed(applied)}
+            current, _ = await self.read(name, ahead=_set_commands(changed))
+        refused = next((reply for reply in replies if isinstance(reply, Rejected)), None)
+        return current, f"{name} rejected CONFIG SET {wrong}" + (f": {refused}" if refused else "")
+
+
+def _set_commands(settings: Mapping[str, str]) -> tuple[Command, ...]:
+    return _in_transaction([("CONFIG", "SET", *pair) for pair in settings.items()])
+
+
+def _in_transaction(commands: Sequence[Command]) -> tuple[Command, ...]:
+    return (("MULTI",), *commands, ("EXEC",))
+
+
+def _parse_settings(replies: Sequence[Reply]) -> dict[str, str]:
+    """Return the settings in CONFIG GET replies, including replies nested in an EXEC reply."""
+    answers = [answer for reply in replies for answer in (reply, *as_list(reply))]
+    return {key: value for key, value in parse_config(*answers).items() if key in borrowed.SETTINGS}
+
+
+# Max seconds to wait for the cluster to be stable while timers are low.
+STABLE_WAIT_SECONDS = 1.5
+_MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.1, 1.0
+# Max seconds to wait for a reply: normally, and from a node that did not answer last time.
+_ANSWER_SECONDS, _SILENT_SECONDS = 1.0, 0.3
+# The reply timeout and the pause between rounds grow with the cluster. A busy machine gets about
+# _ANSWERS_PER_SECOND replies per second, and the pause is one second for every _NODES_PER_PAUSE nodes.
+_ANSWERS_PER_SECOND, _NODES_PER_PAUSE = 200, 500
+# Max seconds to wait for a sync that has started.
+_MAX_SYNC_SECONDS = 3600.0
+_FAIL_FLAGS = frozenset({"fail", "fail?"})
+
+
+class _NodeState(NamedTuple):
+    """A node's reply: its settings, whether it sees no failing slots (`stable`), and its peers if requested.
+
+    `synced` is true if the node's link to its primary is up. It is also true for a primary, and for a node
+    that does not report the link. `receiving` means that its full sync has started.
+    """
+
+    settings: Settings
+    synced: bool
+    receiving: bool
+    stable: bool
+    peers: tuple[Peer, ...]
+
+    @property
+    def saved_values(self) -> Settings | None:
+        return decode_mark(self.settings)
+
+    @property
+    def me(self) -> Peer | None:
+        return next((peer for peer in self.peers if peer.myself), None)
+
+
+class Reverter:
+    """One attempt to revert the settings on all nodes that have a mark.
+
+    `reverted` lists the nodes that have their original values again, and `not_reverted` the rest, with the
+    reason. Both are valid at any time, even after `run` is canceled. `waited` means that it had to wait for a
+    node, for example because the cluster was not stable.
+    """
+
+    def __init__(
+        self,
+        fleet: Asker,
+        names: Iterable[str],
+        lowered: Mapping[str, Settings] | None = None,
+        *,
+        after_sync: bool = True,
+    ) -> None:
+        """`lowered` has the original values of the nodes that this run lowered, in case a mark is lost.
+
+        Without `after_sync`, no node waits for its sync.
+        """
+        self._after_sync = after_sync
+        self._lowered = dict(lowered or {})
+        self._config = Configurator(fleet)
+        self.names = tuple(names)
+        self._timeout = max(_ANSWER_SECONDS, len(self.names) / _ANSWERS_PER_SECOND)
+        self._pause = max(_MIN_POLL_SECONDS, len(self.names) / _NODES_PER_PAUSE)
+        self._states: dict[str, _NodeState] = {}
+        self._unreachable: dict[str, str] = {}
+        self._refused: dict[str, str] = {}
+        self._looked = False
+        self.waited = False
+        self.reverted: list[str] = []
+
+    @property
+    def not_reverted(self) -> dict[str, str]:
+        """The nodes that are not known to be reverted, with the reason."""
+        reason = "a primary is failing or was failing a moment ago" if self._looked else "time ran out"
+        unsynced = {name: f"{name} has not finished its sync" for name in self._unsynced_nodes()}
+        pending = {name: self._refused.get(name, unsynced.get(name, reason)) for name in self._pending()}
+        return {**pending, **(self._unreachable if self._looked else dict.fromkeys(self.names, reason))}
+
+    async def run(self, *, stable_wait: float = STABLE_WAIT_SECONDS, retry_seconds: float = 0.0) -> None:
+        """Revert all marked nodes; return when none are left or when waiting longer would not help.
+
+        Waits up to `stable_wait` seconds for a stable cluster before reverting timeouts. Retries for twice
+        the longest timeout, and for at least `retry_seconds` if a node does not answer. Never raises.
+        """
+        start = now()
+        await self._poll(self.names)
+        while self._pending() and not self._is_stable() and now() - start < stable_wait:
+            self.waited = True
+            await asyncio.sleep(self._pause)
+            await self._poll(self.names)
+        dead_at, pause = None, self._pause
+        while self._pending() or self._unreachable:
+            await self._revert(self.names, borrowed.timeout_to_revert)
+            # Servers clear a primary's fail flag after twice the timeout (clearNodeFailureIfNeeded).
+            dead_at = dead_at or now() + 2 * self._longest_timeout() + 1.0
+            if self._pending():
+                await self._poll(self.names, with_peers=not self._is_stable())
+            safe = self.names if now() >= dead_at else self._safe_nodes()
+            receiving = self._receiving_nodes() if now() < start + _MAX_SYNC_SECONDS else set()
+            await self._revert((name for name in safe if name not in receiving), borrowed.values_to_revert)
+            if (
+                now() >= dead_at
+                and not receiving
+                and not (self._unreachable and now() < start + retry_seconds)
+            ):
+                return
+            if self._pending() or self._unreachable:
+                self.waited = True
+                # Once only silent nodes are left, query only those, at growing intervals.
+                pause = self._pause if self._pending() else min(1.5 * pause, _MAX_POLL_SECONDS)
+                await asyncio.sleep(pause)
+                await self._poll(self.names if self._pending() else tuple(self._unreachable))
+
+    def _pending(self) -> list[str]:
+        lowered = self._lowered.keys() - set(self.reverted)
+        return [
+            name for name, state in self._states.items() if state.saved_values is not None or name in lowered
+        ]
+
+    def _longest_timeout(self) -> float:
+        """The longest original timeout of any marked node, in seconds."""
+        states = self._states.values()
+        originals = [
+            {**state.settings, **state.saved_values} for state in states if state.saved_values is not None
+        ]
+        return max([to_int(original.get(NODE_TIMEOUT, "")) / 1000 for original in originals], default=0.0)
+
+    def _is_stable(self) -> bool:
+        return not self._unreachable and all(state.stable for state in self._states.values())
+
+    def _safe_nodes(self) -> Collection[str]:
+        """The nodes whose elections can be turned back on: they have their data, and no failing primary."""
+        unsynced = self._unsynced_nodes()
+        if all(state.stable for state in self._states.values()):
+            return [name for name in self.names if name not in unsynced]
+        peers = (peer for state in self._states.values() for peer in state.peers)
+        failing = {peer.id for peer in peers if peer.flags & _FAIL_FLAGS}
+        return [
+            name
+            for name, state in self._states.items()
+            if name not in unsynced
+            if state.me is not None and not (state.me.is_replica and state.me.primary_id in failing)
+        ]
+
+    def _unsynced_nodes(self) -> set[str]:
+        """The nodes that are pinned until they have their shard's data, and do not have it yet."""
+        syncing = (name for name, state in self._states.items() if self._after_sync and not state.synced)
+        return {name for name in syncing if borrowed.is_pinned_until_synced(self._states[name].settings)}
+
+    def _receiving_nodes(self) -> set[str]:
+        return {name for name in self._unsynced_nodes() if self._states[name].receiving}
+
+    async def _poll(self, names: Iterable[str], *, with_peers: bool = False) -> None:
+        """Query the nodes' settings and whether anything is failing; `with_peers` adds CLUSTER NODES."""
+        more: list[Command] = [INFO_REPLICATION, CLUSTER_INFO, *([CLUSTER_NODES] if with_peers else [])]
+
+        async def ask(name: str) -> None:
+            seconds = _SILENT_SECONDS if name in self._unreachable else self._timeout
+            try:
+                async with asyncio.timeout(seconds):
+                    settings, replies = await self._config.read(name, *more)
+                self._states[name] = _parse_state(settings, *replies)
+                self._unreachable.pop(name, None)
+            except NodeFailed as error:
+                self._record_silent(name, error.problems[0].message.removesuffix("."))
+            except TimeoutError:
+                self._record_silent(name, f"{name} does not answer")
+
+        await asyncio.gather(*map(ask, names))
+        self._looked = True
+        lowered = self._lowered.keys() & self._states.keys() - set(self.reverted)
+        unmarked = {name: self._lowered[name] for name in lowered if self._states[name].saved_values is None}
+        marks = {name: mark_repair_values(unmarked[name], self._states[name].settings) for name in unmarked}
+        await self._write(marks)
+        # A node with no lowered values, for example after a restart, needs no change.
+        for name, original in unmarked.items():
+            if name not in self.reverted and borrowed.is_reverted(original, self._states[name].settings):
+                self.reverted.append(name)
+
+    def _record_silent(self, name: str, reason: str) -> None:
+        self._unreachable[name] = reason
+        # Discard the node's last state, because it may have been restarted.
+        self._states.pop(name, None)
+
+    async def _revert(self, names: Iterable[str], select: Callable[[Settings], Settings]) -> None:
+        answering = (name for name in names if name in self._states)
+        await self._write({name: select(self._states[name].settings) for name in answering})
+
+    async def _write(self, wanted: Mapping[str, Settings]) -> None:
+        async def write(name: str, values: Settings) -> None:
+            try:
+                async with asyncio.timeout(self._timeout):
+                    settings, refused = await self._config.write(name, values)
+            except (NodeFailed, TimeoutError):
+                return  # the next look shows what was set
+            if refused is not None:
+                self._refused[name] = refused
+            self._states[name] = self._states[name]._replace(settings=settings)
+            if decode_mark(settings) is None and refused is None:
+                self.reverted.append(name)
+
+        await asyncio.gather(*(write(name, values) for name, values in wanted.items() if values))
+
+
+def _parse_state(settings: Settings, replication: Reply, cluster: Reply, nodes: Reply = "") -> _NodeState:
+    """Return a node's state from its replies. An unknown cluster state does not count as stable."""
+    fields = parse_fields(replication, cluster)
+    synced = fields.get("master_link_status", "up") == "up"
+    receiving = fields.get("master_sync_in_progress") == "1"
+    failing = any(fields.get(f"cluster_slots_{what}", "0") != "0" for what in ("pfail", "fail"))
+    stable = "cluster_state" in fields and not failing
+    try:
+        return _NodeState(settings, synced, receiving, stable, parse_nodes(as_text(nodes)))
+    except ValueError:
+        return _NodeState(settings, synced, receiving, stable, ())

@@ -1,0 +1,127 @@
+"""Makes nodes write their memory to disk, so that a restart changes nothing. `nodes/data_files` says when."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import replace
+
+from clusterboot.base.deadline import Deadline, note_progress
+from clusterboot.base.wording import duration
+from clusterboot.core.nodes.data_files import (
+    REWRITE_AOF,
+    SAVE,
+    STOP_WRITES,
+    Persistence,
+    outdated_disk_warning,
+)
+from clusterboot.core.nodes.parsing import parse_fields, parse_info
+from clusterboot.core.nodes.replication_history import AOF_PREAMBLE
+from clusterboot.core.nodes.saves import describe_save, is_saving, is_writing_aof, save_progress
+from clusterboot.core.nodes.views import View
+from clusterboot.core.safety.unsaved_keys import failed_aof_problem
+from clusterboot.errors import Exit, Lasting, NodeFailed, Problem, node_problem
+from clusterboot.events import Note, Reporter
+from clusterboot.wire.ask import COMMAND_STATS, INFO_PERSISTENCE, POLL_SECONDS, Asker, now, poll_while
+from clusterboot.wire.replies import Command, Rejected, parse_config
+
+# FLUSHALL does not delete function libraries. Only a primary accepts this command, and logs it in its AOF.
+FLUSH_FUNCTIONS: Command = ("FUNCTION", "FLUSH")
+# Max seconds that a save may go without progress. The run's own limit is longer, but names no node.
+_STUCK_SECONDS = 45.0
+# Max seconds for a server to repeat an AOF rewrite that has failed. After three failures, it pauses a minute.
+_RETRY_SECONDS = 5.0
+# A wait is reported after _QUIET_SECONDS, and its progress every _PROGRESS_SECONDS.
+_QUIET_SECONDS, _PROGRESS_SECONDS = 1.0, 5.0
+
+
+async def read_persistence(fleet: Asker, view: View) -> Persistence:
+    """Return what a node reports about its files. Raises NodeFailed if it does not answer."""
+    reads = (("CONFIG", "GET", setting) for setting in (AOF_PREAMBLE, "save", STOP_WRITES))
+    info, stats, *config = await fleet.ask(view.name, ("INFO",), COMMAND_STATS, *reads)
+    if not isinstance(info, Rejected):
+        fields, databases = parse_info(info)
+        # The caller's run ID stays, so that a restart since its look can be noticed.
+        view = replace(view, info={**view.info, **fields, "run_id": view.run_id}, databases=databases)
+    return Persistence(view, parse_fields(info, stats), parse_config(*config))
+
+
+def commands_after_reset(disk: Persistence) -> list[Command]:
+    """Return the commands to send in one packet with a node's reset, so that a kill cannot separate them.
+
+    They are rejected while the node is saving, so call `wait_for_saves` before and `persist` afterward.
+    """
+    # With keys, the node may be a promoted replica that needs its functions. The rewrite drops them instead.
+    functions = [FLUSH_FUNCTIONS] if disk.has_functions and not disk.view.key_count else []
+    return [*functions, *((command,) for command in disk.commands_after_reset)]
+
+
+async def wait_for_saves(fleet: Asker, view: View, report: Reporter = lambda event: None) -> dict[str, str]:
+    """Wait until a node has no save or AOF rewrite running or scheduled, and return its INFO persistence.
+
+    Raises NodeFailed if the node does not answer, or if its save is stuck.
+    """
+    return await _wait_while(lambda fields: is_saving(fields) or is_writing_aof(fields), fleet, view, report)
+
+
+async def wait_for_aof(fleet: Asker, view: View, report: Reporter) -> bool:
+    """Wait until the AOF of a node that is in sync has all its keys. Returns whether it has an AOF.
+
+    Raises NodeFailed if the node does not answer, or if it cannot write that file.
+    """
+    if view.info.get("aof_enabled") != "1":
+        return False
+    await _wait_while(is_writing_aof, fleet, view, report)
+    return True
+
+
+async def _wait_while(
+    is_busy: Callable[[Mapping[str, str]], bool], fleet: Asker, view: View, report: Reporter
+) -> dict[str, str]:
+    deadline = Deadline(_STUCK_SECONDS, bounded=False)
+    report_at = now() + _QUIET_SECONDS
+    while is_busy(fields := parse_fields(*await fleet.ask(view.name, INFO_PERSISTENCE))):
+        if deadline.note_progress(*save_progress(view, fields)):
+            note_progress()
+        keeps_failing = fields.get("aof_last_bgrewrite_status") == "err" and not is_saving(fields)
+        if keeps_failing and deadline.idle_seconds > _RETRY_SECONDS:
+            raise NodeFailed(failed_aof_problem(view.name))
+        if deadline.expired:
+            waited = duration(_STUCK_SECONDS)
+            message = f"a save or AOF rewrite on {view.name} has made no progress for {waited}."
+            problem = node_problem("save-stuck", message, view.name, lasting=Lasting.UNTIL_FIXED)
+            raise NodeFailed(problem.with_hint("check that node's log and disk"))
+        if now() >= report_at:
+            report(Note(describe_save(view.name, fields)))
+            report_at = now() + _PROGRESS_SECONDS
+        await asyncio.sleep(POLL_SECONDS)
+    return fields
+
+
+async def persist(
+    fleet: Asker, disk: Persistence, commands: Sequence[str], report: Reporter = lambda event: None
+) -> Iterable[Problem]:
+    """Run SAVE, BGREWRITEAOF or both on a node, and wait for the files. Returns a warning if it refuses.
+
+    SAVE blocks, so it is only for empty nodes. Raises NodeFailed if the node does not answer, or if it cannot
+    write its AOF.
+    """
+    view, rejected = disk.view, dict[str, Rejected]()
+
+    async def must_retry() -> bool:
+        await wait_for_saves(fleet, view, report)
+        replies = zip(commands, await fleet.ask(view.name, *((name,) for name in commands)), strict=True)
+        rejected.clear()
+        rejected.update({name: reply for name, reply in replies if isinstance(reply, Rejected)})
+        return any("already in progress" in reply for reply in rejected.values())
+
+    if commands:
+        await poll_while(must_retry)
+    if (required := REWRITE_AOF if disk.has_aof else SAVE) in rejected:
+        return [outdated_disk_warning(disk, f"it rejected {required}", fleet.tls)]
+    persistence = await wait_for_saves(fleet, view, report) if REWRITE_AOF in commands else {}
+    if persistence.get("aof_last_bgrewrite_status") == "err":
+        problem = outdated_disk_warning(disk, "the rewrite of its AOF failed", fleet.tls)
+        steps = f"check the log and disk of {view.name}"
+        raise NodeFailed(problem._replace(exit=Exit.NODE, server_steps=steps))
+    return ()

@@ -1,0 +1,249 @@
+"""Finds missing links (gaps) on the cluster bus by comparing what both ends report. Pure.
+
+When a node MEETs a peer or learns of it through gossip, it connects to the peer's bus port and lists the peer
+as `handshake` until the peer answers. So a persistent handshake, a link that is down, `fail?` and `fail` all
+mean that the node cannot reach that bus port. If only the return path is blocked, the sender lists the peer
+but the peer does not list the sender (cluster_legacy.c, clusterProcessPacket and
+clusterNodeCronHandleReconnect).
+
+A node "lists" a peer if its CLUSTER NODES has a line with the peer's ID. It "sees" the peer if that line is
+also connected and has none of the flags that indicate trouble (`Peer.healthy`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field
+from functools import cached_property, partial
+from typing import Literal, NamedTuple
+
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint
+from clusterboot.base.x509 import Certificate
+from clusterboot.core.diagnosis.replica_buffer import BufferStats
+from clusterboot.core.nodes.addressing import meet_address
+from clusterboot.core.nodes.clones import listed_addresses
+from clusterboot.core.nodes.views import Peer, Views, group_pairs
+from clusterboot.core.plan.steps import mutual_groups, names_in
+from clusterboot.errors import Lasting, not_ready
+from clusterboot.topology import Topology
+
+GapKind = Literal["handshake", "noaddr", "fail", "fail?", "down", "one-sided", "met"]
+ProbeResult = Literal["open", "refused", "silent", "unreachable"]
+
+Handshakes = Mapping[str, set[Endpoint]]
+"""For each node, the client addresses that it has had a handshake with."""
+
+# Builds a problem that explains missing links. It hides the problems about outdated roles and slots too,
+# because gossip travels over the same links.
+bus_problem = partial(
+    not_ready, hides=frozenset({"state-fail", "not-seen", "roles-disagree"}), lasting=Lasting.NETWORK
+)
+# Maximum gaps kept per node. A node that cannot reach even more peers is itself cut off.
+_MAX_GAPS = 50
+_ASCII_ONE = ord("1")
+
+
+class Gap(NamedTuple):
+    """`node` cannot reach the bus port of `peer` at the endpoint `address`. `kind` is the symptom."""
+
+    node: str
+    peer: str
+    kind: GapKind
+    address: Endpoint
+
+
+@dataclass(frozen=True, slots=True)
+class Evidence:
+    """The results of the extra queries in `observe/investigate`. Results that came too late are missing.
+
+    `rerun`: the last part of a hint, which tells the user how to continue after fixing the cause.
+    `ports`: the outcome of connecting from this machine to each bus port.
+    `links`: for each node and address, whether the link is established (CLUSTER LINKS, since Redis 7).
+    `healed`: (node, peer) pairs whose gap was temporary, because the node has seen the peer since.
+    `tls`: whether each node uses TLS on the bus.
+    `certificates`, `tls_settings`: each node's certificate; its certificate files and tls-auth-clients.
+    `replication`: INFO replication of out-of-sync replicas and their primaries.
+    `frozen`: the replicas that had stopped answering by the end, although they had just answered.
+    `masteruser`: the user that each of those replicas logs in as.
+    `ran_meet`, `ran_forget`: nodes that have run CLUSTER MEET or CLUSTER FORGET (known since Redis 7).
+    `dropped`: (node, peer) pairs where the node listed the peer by ID and no longer does.
+    `handshakes`: the client addresses that each node has had a handshake with at any time in this run.
+
+    These fields describe the primaries of out-of-sync replicas:
+    `denied`: the error with which each primary is currently rejecting replicas.
+    `sync_delay`: its repl-diskless-sync-delay, in seconds.
+    `syncs`: how many full syncs were requested from it while the evidence was collected.
+    `first_syncs`: its sync_full when the run began (only for `up`).
+    `failed_saves`: the primaries that could not save their data, and whether each is retrying now.
+    `buffers`: an earlier and a later reading of each primary's buffer limit and counters.
+    `rejecting`: the primaries that are currently rejecting connections.
+    """
+
+    rerun: str = "then rerun the same command"
+    ports: dict[Endpoint, ProbeResult] = field(default_factory=dict)
+    links: dict[str, dict[Endpoint, bool]] = field(default_factory=dict)
+    healed: set[tuple[str, str]] = field(default_factory=set)
+    tls: dict[str, bool] = field(default_factory=dict)
+    certificates: dict[str, Certificate] = field(default_factory=dict)
+    tls_settings: dict[str, Mapping[str, str]] = field(default_factory=dict)
+    replication: dict[str, Mapping[str, str]] = field(default_factory=dict)
+    frozen: set[str] = field(default_factory=set)
+    masteruser: dict[str, str] = field(default_factory=dict)
+    denied: dict[str, str] = field(default_factory=dict)
+    sync_delay: dict[str, int] = field(default_factory=dict)
+    syncs: dict[str, int] = field(default_factory=dict)
+    first_syncs: dict[str, int] = field(default_factory=dict)
+    failed_saves: dict[str, bool] = field(default_factory=dict)
+    buffers: dict[str, tuple[BufferStats, BufferStats]] = field(default_factory=dict)
+    rejecting: set[str] = field(default_factory=set)
+    ran_meet: set[str] = field(default_factory=set)
+    ran_forget: set[str] = field(default_factory=set)
+    dropped: set[tuple[str, str]] = field(default_factory=set)
+    handshakes: dict[str, set[Endpoint]] = field(default_factory=dict)
+
+
+class BusView:
+    """The state of the bus according to all views: which nodes see and list which peers, and every gap.
+
+    `capped` is set if gaps were omitted because some node has too many of them.
+    """
+
+    def __init__(self, topology: Topology, views: Views, met: Iterable[tuple[str, str]] = ()) -> None:
+        """Take the views and `met`, the (sender, receiver) pairs for which a MEET was accepted."""
+        self.nodes = {node.name: node for node in topology.nodes}
+        self.views = views
+        self.met = frozenset(met)
+        self.names = [name for name in self.nodes if name in views]
+        self._bit = {name: 1 << index for index, name in enumerate(self.names)}
+        # One bit per node, as in `steps.connected_groups`.
+        self._sees = dict.fromkeys(self.names, 0)
+        self._lists = dict.fromkeys(self.names, 0)
+        self._seen = 0
+        self.gaps: dict[tuple[str, str], Gap] = {}
+        self.capped = False
+        self._read_lines()
+        self._add_one_sided_gaps()
+        for node, peer in self.met:
+            if node in self._bit and peer in self._bit and not self._lists[node] & self._bit[peer]:
+                self._add(Gap(node, peer, "met", self.bus_endpoint(peer)))
+
+    def peers_seen_by(self, node: str) -> list[str]:
+        """Return the other nodes that a node sees."""
+        return list(names_in(self._sees[node], self.names))
+
+    def is_seen(self, node: str) -> bool:
+        """Return whether any other node sees `node`."""
+        return bool(self._seen & self._bit[node])
+
+    def one_sided_pairs(self) -> list[tuple[str, str]]:
+        """Return (node, peer) pairs, up to a limit, in which the peer sees a node that does not list it."""
+        pairs: list[tuple[str, str]] = []
+        all_nodes = (1 << len(self.names)) - 1
+        for name in self.names:
+            own_bit = self._bit[name]
+            if not self._seen & own_bit:
+                continue
+            others = names_in(all_nodes & ~self._lists[name] & ~own_bit, self.names)
+            pairs += [(name, other) for other in others if self._sees[other] & own_bit]
+            if len(pairs) > _MAX_GAPS * _MAX_GAPS:
+                break
+        return pairs
+
+    def groups(self) -> list[list[str]]:
+        """Return the groups of nodes that see each other, in topology order."""
+        sees = list(self._sees.values())
+        return [list(names_in(mask, self.names)) for mask in mutual_groups(sees, sees)]
+
+    def bus_endpoint(self, name: str) -> Endpoint:
+        """Return the address and bus port at which a node's peers should reach it."""
+        host, port, bus_port = meet_address(self.nodes[name], self.views[name])
+        return Endpoint(host, bus_port or port + BUS_OFFSET)
+
+    @cached_property
+    def by_address(self) -> Mapping[Endpoint, list[str]]:
+        """The nodes, grouped by the client address at which their peers should reach them."""
+        return group_pairs(
+            (self.bus_endpoint(name)._replace(port=self.views[name].me.port), name) for name in self.names
+        )
+
+    def _read_lines(self) -> None:
+        by_address: dict[Endpoint, str] = {}
+        for name in self.names:
+            for address in listed_addresses(self.nodes[name], self.views[name]):
+                by_address.setdefault(address, name)
+        # Equal lines share one `Peer` object, so most of the N² lines need only a lookup in `seen_lines`.
+        # Each node gets a row with one binary digit per peer, which is then converted to a bit mask.
+        columns = {name: len(self.names) - 1 - index for index, name in enumerate(self.names)}
+        seen_lines: dict[int, int] = {}
+        for name in self.names:
+            row = bytearray(b"0" * len(self.names))
+            other_lines: list[Peer] = []
+            for line in self.views[name].peers:
+                column = seen_lines.get(id(line))
+                if column is None:
+                    other_lines.append(line)
+                else:
+                    row[column] = _ASCII_ONE
+            missed: list[tuple[str, Peer]] = []
+            for line in other_lines:
+                peer = self.views.name_by_id.get(line.id)
+                if peer not in columns or peer == name:
+                    continue
+                if line.healthy:
+                    row[columns[peer]] = _ASCII_ONE
+                    seen_lines[id(line)] = columns[peer]
+                else:
+                    missed.append((peer, line))
+            self._sees[name] = int(row, 2)
+            self._seen |= self._sees[name]
+            self._lists[name] = self._sees[name] | sum(self._bit[peer] for peer in dict(missed))
+            self.capped |= len(missed) > _MAX_GAPS
+            for peer, line in missed[:_MAX_GAPS]:
+                self._add(Gap(name, peer, _gap_kind(line), self._gap_address(name, peer, line)))
+            self._add_handshakes(name, other_lines, by_address)
+
+    def _add_handshakes(self, name: str, lines: Iterable[Peer], by_address: Mapping[Endpoint, str]) -> None:
+        """Add a gap for each handshake with the address of a node that `name` does not list by ID yet."""
+        for line in lines:
+            peer = by_address.get(Endpoint(line.ip, line.port), name)
+            new = line.handshake and line.id not in self.views.name_by_id and peer != name
+            if new and not self._lists[name] & self._bit[peer]:
+                self._add(Gap(name, peer, "handshake", self._gap_address(name, peer, line)))
+
+    def _add_one_sided_gaps(self) -> None:
+        with_gaps = {gap.node for gap in self.gaps.values()}
+        active = sum(self._bit[name] for name, mask in self._sees.items() if mask)
+        for name in self.names:
+            # Skip a node that sees any peer, because it learns of the rest by gossip. Also skip a node that
+            # already has a gap, because that gap explains why it does not list its peers.
+            if self._sees[name] or name in with_gaps:
+                continue
+            for other in names_in(active & ~self._lists[name] & ~self._bit[name], self.names):
+                if self._sees[other] & self._bit[name]:
+                    self._add(Gap(name, other, "one-sided", self.bus_endpoint(other)))
+
+    def _gap_address(self, name: str, other: str, line: Peer) -> Endpoint:
+        return self.dialed_address(name, line) if line.ip else self.bus_endpoint(other)
+
+    def dialed_address(self, name: str, line: Peer) -> Endpoint:
+        """Return the bus endpoint that node `name` dials for the peer in `line`.
+
+        The line itself may show the peer's address for clients rather than its bus address.
+        """
+        other = self.views.name_by_id.get(line.id)
+        if other in self.nodes and self.views[other].shows_client_address(self.views[name].ip):
+            return self.bus_endpoint(other)
+        return Endpoint(line.ip, line.bus_port or line.port + BUS_OFFSET)
+
+    def _add(self, gap: Gap) -> None:
+        self.gaps.setdefault((gap.node, gap.peer), gap)
+
+
+def _gap_kind(line: Peer) -> GapKind:
+    flags: tuple[GapKind, ...] = ("noaddr", "fail", "fail?", "handshake")
+    return next((flag for flag in flags if flag in line.flags), "down")
+
+
+def gaps_by_peer(gaps: Iterable[Gap]) -> Mapping[str, list[Gap]]:
+    """Group the gaps by the node that cannot be reached."""
+    return group_pairs((gap.peer, gap) for gap in gaps)

@@ -1,0 +1,119 @@
+"""Problems caused by enabling TLS on the cluster bus on only some nodes, or without a restart. Pure.
+
+A server opens its bus port once, at startup (clusterInit). But unless the bus port is configured explicitly,
+the port that the server announces follows the current value of tls-cluster (deriveAnnouncedPorts). Changing
+tls-cluster at runtime therefore makes the server announce a port that it does not listen on.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.command_lines import config_set_lines
+from clusterboot.base.wording import inflect, join_few, join_words, with_verb
+from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, bus_problem
+from clusterboot.core.nodes.addressing import ANNOUNCE_BUS_PORT
+from clusterboot.core.nodes.ports import bus_has_tls, default_bus_port, syncs_by_tls_cluster
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.errors import Lasting, Problem, Remedy
+
+
+def _derives_port(view: View) -> bool:
+    """Whether the bus port that a node announces changes with tls-cluster."""
+    configured = any(to_int(view.config.get(setting, "")) for setting in (ANNOUNCE_BUS_PORT, "cluster-port"))
+    return "tls-cluster" in view.config and not configured
+
+
+def _bus_addresses(view: View) -> tuple[Endpoint, Endpoint] | None:
+    """Return the bus address that a node announces, and the address it would use with tls-cluster flipped."""
+    tls = bus_has_tls(view)
+    announced, other = default_bus_port(view, tls=tls), default_bus_port(view, tls=not tls)
+    if not (_derives_port(view) and announced and other):
+        return None
+    return Endpoint(view.ip, announced), Endpoint(view.ip, other)
+
+
+def possible_bus_addresses(bus: BusView) -> Iterator[Endpoint]:
+    """Yield both addresses at which the bus may be listening, for each node that a peer cannot reach."""
+    for name in dict.fromkeys(gap.peer for gap in bus.gaps.values()):
+        yield from _bus_addresses(bus.views[name]) or ()
+
+
+def old_ports(bus: BusView, evidence: Evidence) -> dict[str, int]:
+    """Return the port that the bus still listens on, for each node whose tls-cluster changed at runtime."""
+    ports = {}
+    for name in bus.names:
+        view = bus.views[name]
+        if (addresses := _bus_addresses(view)) is None:
+            continue
+        at_announced, at_other = map(evidence.ports.get, addresses)
+        other = addresses[1].port
+        # The node's own line in CLUSTER NODES keeps the old port until another CONFIG SET updates it.
+        listed = view.me.bus_port == other and at_announced != "open"
+        if listed or (at_announced, at_other) == ("refused", "open"):
+            ports[name] = other
+    return ports
+
+
+def old_port_problem(bus: BusView, ports: Mapping[str, int], evidence: Evidence) -> Problem:
+    """Return the problem for nodes that listen on these bus `ports` but announce different ones."""
+    names = [*ports]
+    views = [bus.views[name] for name in names]
+    announced = dict.fromkeys(str(default_bus_port(view, tls=bus_has_tls(view))) for view in views)
+    old = dict.fromkeys(map(str, ports.values()))
+    message = (
+        f"{join_few(names)} still {inflect('listens on its', names)} old bus port ({join_few([*old])}) but "
+        f"{inflect('announces', names)} a new one ({join_few([*announced])}), because tls-cluster was "
+        "changed without a restart."
+    )
+    hint = (
+        f"announce the old port with the commands below; {evidence.rerun}. Keep {ANNOUNCE_BUS_PORT} out of "
+        "the config files, because a restart moves the bus to the new port"
+    )
+    commands = config_set_lines({name: {ANNOUNCE_BUS_PORT: port} for name, port in ports.items()})
+    return bus_problem(
+        "old-bus-port", message, names[0], hint=hint, commands=commands, lasting=Lasting.UNTIL_FIXED
+    )
+
+
+def mixed_tls_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+    """Return the problem for a bus on which some nodes use TLS and some do not."""
+    names = list(dict.fromkeys(name for gap in gaps for name in (gap.node, gap.peer)))
+    with_tls = [name for name in names if evidence.tls[name]]
+    plaintext = [name for name in names if not evidence.tls[name]]
+    message = (
+        f"{with_verb(with_tls, 'uses')} TLS on the cluster bus but {with_verb(plaintext, 'does')} not, so "
+        "their handshake never completes (CONFIG GET tls-cluster on both)."
+    )
+    problem = bus_problem("bus-tls-differs", message, with_tls[0], plaintext[0], lasting=Lasting.UNTIL_FIXED)
+    views = {name: bus.views[name] for name in bus.names}
+    return problem.with_hint(**enable_tls_remedy(views, old_ports(bus, evidence), evidence))
+
+
+def enable_tls_remedy(views: Mapping[str, View], old: Mapping[str, int], evidence: Evidence) -> Remedy:
+    """Return the remedy that enables TLS on every node's bus without a restart. `old` is from `old_ports`."""
+    with_tls = [name for name, view in views.items() if evidence.tls.get(name, bus_has_tls(view))]
+    plaintext = {name: view for name, view in views.items() if name not in with_tls}
+    ports = {name: view.me.bus_port for name, view in plaintext.items() if _derives_port(view)}
+    ports |= old
+    # Only Redis before 7.2 gets tls-replication at runtime. Newer servers would keep dialing their primary's
+    # plaintext port, so they get the setting from their config file when they restart.
+    old_redis = (name for name, view in views.items() if syncs_by_tls_cluster(view))
+    replication = [name for name in old_redis if views[name].config.get("tls-replication") == "no"]
+    commands = (
+        *config_set_lines({name: {ANNOUNCE_BUS_PORT: port} for name, port in ports.items()}),
+        *config_set_lines({name: {"tls-replication": "yes"} for name in replication}),
+        *config_set_lines({name: {"tls-cluster": "yes"} for name in plaintext}),
+    )
+    server_steps = None
+    if unprepared := [name for name, view in views.items() if not default_bus_port(view, tls=True)]:
+        server_steps = (
+            f"set tls-cert-file, tls-key-file, tls-ca-cert-file and tls-port on {join_words(unprepared)}, "
+            f"both with CONFIG SET and in {inflect('its', unprepared)} config file"
+        )
+    hint = (
+        "first switch all running nodes with the commands below. Next, add 'tls-cluster yes' and "
+        f"'tls-replication yes' (but not {ANNOUNCE_BUS_PORT}) to all config files; {evidence.rerun}"
+    )
+    return {"server_steps": server_steps, "hint": hint, "commands": commands}

@@ -1,0 +1,59 @@
+"""Explains in a few problems why a cluster is not Ready, using the views and further evidence. Pure.
+
+Symptoms with a common cause become one problem. For example, an unreachable node is reported once, although
+every other node fails to see it. Symptoms without a known cause are reported by the rules in `reasons`.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from clusterboot.base.command_lines import UP
+from clusterboot.base.wording import join_few
+from clusterboot.core.diagnosis import wrong_address
+from clusterboot.core.diagnosis.bus import BusView, Evidence, bus_problem
+from clusterboot.core.diagnosis.gaps import MAX_PER_KIND, explain_gaps
+from clusterboot.core.diagnosis.old_owners import old_owner_problems
+from clusterboot.core.diagnosis.priority import prioritize
+from clusterboot.core.diagnosis.reasons import Explained, Findings, find_symptoms
+from clusterboot.core.diagnosis.replicas import sync_problems
+from clusterboot.errors import Lasting, Problem
+
+
+def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Problem, ...]:
+    """Return every reason why the cluster is not Ready, causes first, omitting their consequences."""
+    banned = wrong_address.banned_nodes(bus, evidence)
+    reset = wrong_address.reset_nodes(bus)
+    # Any node that ran CLUSTER FORGET may be rejecting the forgotten node. Even if it lists that node right
+    # now, it may be about to drop it again.
+    ports = evidence.ports
+    banning = {name for name in evidence.ran_forget if ports.get(bus.bus_endpoint(name), "open") == "open"}
+    nodes = {problem.node for problem in findings.causes if problem.node}.union(*reset.values())
+    pairs = {frozenset((node, peer)) for peer, names in banned.items() for node in banning.union(names)}
+    explained = Explained(nodes, pairs)
+    gaps = [gap for pair, gap in bus.gaps.items() if not explained(*pair) and pair not in evidence.healed]
+    shown = islice(banned.items(), MAX_PER_KIND)
+    causes = [wrong_address.forgotten_problem(bus, evidence, peer, names) for peer, names in shown]
+    causes += [wrong_address.reset_problem(names, cause) for cause, names in reset.items()]
+    causes += explain_gaps(bus, gaps, evidence)
+    if not causes and evidence.healed.isdisjoint(bus.gaps):
+        causes = _not_met_problems(bus)
+    # Do not report a forgotten replica as out of sync. Its peers keep dropping it, so it cannot finish its
+    # first sync.
+    unsynced = sync_problems(findings, evidence, bus.nodes.values())
+    replicas = (problem for problem in unsynced if problem.node not in banned)
+    causes += [*replicas, *old_owner_problems(findings)]
+    return prioritize((*findings.causes, *find_symptoms(findings, explained), *causes))
+
+
+def _not_met_problems(bus: BusView) -> list[Problem]:
+    """Report groups that never tried to connect, because no node has met a node of another group."""
+    groups = bus.groups()
+    if len(groups) < 2:
+        return []
+    parts = [join_few(group) for group in groups[:MAX_PER_KIND]]
+    more = f" | and {len(groups) - MAX_PER_KIND} more" if len(groups) > MAX_PER_KIND else ""
+    first, second = groups[0][0], groups[1][0]
+    message = f"the nodes form {len(groups)} groups that do not know each other: {' | '.join(parts)}{more}."
+    hint = f"run '{UP}' to join them"
+    return [bus_problem("not-met", message, first, second, hint, commands=(UP,), lasting=Lasting.UNTIL_UP)]

@@ -1,0 +1,55 @@
+"""Detects full syncs that start over because the replica cannot store what it receives. Pure.
+
+No INFO field reports this, and the attempts are often too far apart to catch two during an investigation.
+But they leave traces. A replica with a full disk has received data and kept none of it. A replica that cannot
+create its temporary file tries five times, a second apart, and answers nobody in between (syncWithMaster).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from clusterboot.core.diagnosis.replica_buffer import BufferStats
+from clusterboot.core.nodes.views import Views, to_int
+from clusterboot.errors import Lasting, Problem, not_ready
+
+_FREEZE_SECONDS = 5
+
+
+def extra_syncs(stats: BufferStats, views: Views, since: int | None = 0) -> int:
+    """Return how many full syncs a primary has been asked for beyond one per replica.
+
+    `since` is an earlier value of its sync_full, or None if that is unknown.
+    """
+    primary = views[stats.primary].id
+    replicas = sum(view.me.primary_id == primary for view in views.values())
+    return 0 if since is None else stats.attempts - since - max(1, replicas)
+
+
+def has_frozen(info: Mapping[str, str], delay: int) -> bool:
+    """Whether a replica has been unresponsive for five seconds, possibly since its link went down."""
+    down = info.get("master_link_down_since_seconds", "")
+    longest = to_int(info.get("eventloop_duration_max", "")) // 10**6  # in INFO debug, since Redis 7.2
+    return longest == _FREEZE_SECONDS and (down == "-1" or to_int(down) >= delay + _FREEZE_SECONDS)
+
+
+def has_dropped_data(info: Mapping[str, str]) -> bool:
+    """Whether a replica has received data from a primary, but has never completed a sync."""
+    never = info.get("master_link_down_since_seconds") == "-1" and info.get("slave_repl_offset") in ("0", "1")
+    return never and to_int(info.get("total_net_repl_input_bytes", "")) > 0
+
+
+def failed_syncs_problem(replica: str, primary: str, rerun: str, *, lasts: bool = True) -> Problem:
+    """Return the problem for syncs that start over. Without `lasts`, the next attempt may yet succeed."""
+    message = (
+        f"{replica} is not in sync with {primary}. Full syncs keep starting over and never finish, "
+        f"most likely because {replica} cannot write to its data directory."
+    )
+    hint = f"{disk_advice(replica)}; {rerun}"
+    lasting = Lasting.NETWORK if lasts else Lasting.MAY_CLEAR
+    return not_ready("replica-out-of-sync", message, replica, primary, hint, lasting=lasting)
+
+
+def disk_advice(name: str) -> str:
+    """Return the step for a node that cannot write its files."""
+    return f"free disk space on {name}, or make its data directory writable (its log has the exact error)"

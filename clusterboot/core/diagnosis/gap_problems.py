@@ -1,0 +1,283 @@
+"""Builds the problems that describe gaps on the cluster bus. Pure.
+
+A gap means that one node cannot reach another node's bus port (`bus.Gap`). Gaps with the same cause share one
+problem. Each problem gives the nodes, the address and bus port, what was observed and where, the most likely
+cause, and the next step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_loopback_address
+from clusterboot.base.command_lines import UP, config_set_lines
+from clusterboot.base.wording import count_of, inflect, it_or_them, join_few, join_words, with_verb
+from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, GapKind, bus_problem
+from clusterboot.core.nodes.addressing import ANNOUNCE_IP
+from clusterboot.errors import Lasting, Problem
+
+_CLEAREST_FIRST: tuple[GapKind, ...] = ("handshake", "noaddr", "fail", "fail?", "down", "one-sided", "met")
+
+
+def unreachable_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+    """Return the problem for bus ports that the same set of nodes cannot reach."""
+    peers, nodes = _peers(gaps), _nodes(gaps)
+    node = nodes[0] if len(nodes) == 1 else None
+    symptom = symptom_text(gaps, evidence)
+    if is_handshake_stuck(gaps, evidence):
+        message = (
+            f"{join_few(nodes)} and {join_few(peers)} never finish their handshake on the cluster bus at "
+            f"{_join_addresses(gaps)}: {symptom}. Most likely something else is answering there."
+        )
+        addresses = join_words([str(address) for address in _addresses(gaps)])
+        advice = f"check that {addresses} leads directly to {join_words(peers)}"
+        hint = f"{advice} and not to a proxy, and check the logs on both sides; {evidence.rerun}"
+        return bus_problem("handshake-stuck", message, peers[0], node, hint)
+    ports = "its bus port" if len(peers) == 1 else "their bus ports"
+    message = (
+        f"{cannot_reach_phrase(bus, gaps)} {join_few(peers)} on {ports} {_join_addresses(gaps)}"
+        f"{_bus_port_note(bus, gaps)}: {symptom}{probe_note(gaps, evidence)}."
+    )
+    hint = f"open TCP port {_join_ports(gaps)} on {join_words(peers)} to the other nodes; {evidence.rerun}"
+    return bus_problem("bus-unreachable", message, peers[0], node, hint)
+
+
+def both_ways_problem(first: Gap, second: Gap, evidence: Evidence) -> Problem:
+    """Return the problem for two nodes that cannot reach each other."""
+    gaps = [second, first]
+    both = f"{first.node} and {second.node}"
+    symptom = ", and ".join(symptom_text([gap], evidence, gap.peer) for gap in (first, second))
+    symptom += probe_note(gaps, evidence)
+    message = f"{both} cannot reach each other on their bus ports {_join_addresses(gaps)}: {symptom}."
+    hint = f"open TCP port {_join_ports(gaps)} between {both} in both directions; {evidence.rerun}"
+    return bus_problem("bus-unreachable", message, first.node, second.node, hint)
+
+
+def cut_off_problem(isolated: Sequence[str], gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+    """Return the problem for the nodes in `isolated`, which are cut off in both directions.
+
+    `gaps` are those in which other nodes fail to reach them.
+    """
+    names = join_few(isolated)
+    message = (
+        f"{names} {inflect('is', isolated)} cut off from all other nodes on the cluster bus, in both "
+        f"directions: {symptom_text(gaps, evidence)}, and {names} {inflect('sees', isolated)} no other node"
+        f"{probe_note(gaps, evidence)}."
+    )
+    advice = f"open TCP port {_join_ports(gaps)} between {join_words(isolated)} and the other nodes"
+    hint = f"{advice} in both directions; {evidence.rerun}"
+    return bus_problem("bus-cut-off", message, isolated[0], hint=hint)
+
+
+def outgoing_blocked_problem(name: str, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+    """Return the problem for a node that cannot reach any peer, although others can reach those peers."""
+    symptom = f"{symptom_text(gaps, evidence)}{probe_note(gaps, evidence)}"
+    message = f"{name} cannot reach any other node on the cluster bus at {_join_addresses(gaps)}: {symptom}."
+    hint = f"allow {name} to connect to TCP port {_join_ports(gaps)} on the other nodes; {evidence.rerun}"
+    return bus_problem("bus-outgoing-blocked", message, name, hint=hint)
+
+
+def split_problem(groups: Sequence[Sequence[str]], evidence: Evidence) -> Problem:
+    """Return the problem for groups whose nodes see each other but cannot reach the other groups."""
+    parts = "; ".join(f"{join_few(group)} see each other" for group in groups)
+    message = (
+        f"the cluster bus is split: {parts}. No traffic gets from one group to another (CLUSTER NODES on all "
+        "nodes)."
+    )
+    first, second = groups[0][0], groups[1][0]
+    hint = f"open the bus ports between {first} and {second} in both directions; {evidence.rerun}"
+    return bus_problem("bus-split", message, first, second, hint)
+
+
+def more_gaps_problem(gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+    """Return one problem for gaps that are too numerous to report individually."""
+    pairs = [f"{gap.node} to {gap.peer} ({gap.address})" for gap in gaps]
+    more = count_of(len(gaps), "more connection")
+    message = f"{more} between nodes {inflect('is', gaps)} blocked on the cluster bus: {join_few(pairs)}."
+    hint = f"open the bus ports between all nodes in both directions; {evidence.rerun}"
+    return bus_problem("bus-unreachable", message, gaps[0].peer, gaps[0].node, hint)
+
+
+def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+    """Return the problem for a node that does not answer at its announced address, as happens with NAT."""
+    name, address = gaps[0].peer, gaps[0].address
+    view, node = bus.views[name], bus.nodes[name]
+    # Omit the usual guess at the cause, because here the address is wrong.
+    symptom = f"{symptom_text(gaps, evidence)}{probe_note(gaps[:1], evidence, guess=False)}"
+    origin = "that the other nodes have for it"
+    if node.announce and node.announce.host == address.host:
+        origin = "announced in the topology"
+    elif view.config.get("cluster-announce-ip") != "":
+        origin = "that it announces"
+    message = (
+        f"{cannot_reach_phrase(bus, gaps)} {name} at {address}, the address {origin}, although clusterboot "
+        f"reached it at {Endpoint(view.ip, node.port)}: {symptom}."
+    )
+    announce = f"set cluster-announce-ip (and -port, -bus-port) on {name} to an address its peers can reach"
+    hint = f"{announce}, and set 'announce' in the topology to match; {evidence.rerun}"
+    commands: tuple[str, ...] = ()
+    announced = view.config.get(ANNOUNCE_IP) == address.host and node.announce is None
+    # A loopback address is right only if the other nodes use one too. Containers do not.
+    others = (other for other in bus.views.values() if other is not view)
+    local = all(is_loopback_address(other.me.ip or other.ip) for other in others)
+    if announced and view.me.port == node.port and (local or not is_loopback_address(view.ip)):
+        hint = (
+            f"make {name} announce {view.ip}, both at runtime and in its config file; {evidence.rerun}. If "
+            f"{address.host} is correct, open TCP port {address.port} there instead"
+        )
+        commands = config_set_lines({name: {ANNOUNCE_IP: view.ip}})
+    return bus_problem("announced-unreachable", message, name, hint=hint, commands=commands)
+
+
+def is_former_address(bus: BusView, gap: Gap) -> bool:
+    """Return whether a node is being dialed at an old address, and this run has sent no MEET to fix that.
+
+    Peers keep dialing the last address at which they heard from the node. The address that the node announces
+    never counts as old. If CONFIG is refused, the announced address is read from the node's own line in
+    CLUSTER NODES.
+    """
+    if gap.kind == "noaddr":
+        # The noaddr flag means that a different node answered at the peer's address.
+        return not bus.met
+    node, view = bus.nodes[gap.peer], bus.views[gap.peer]
+    known = gap.kind in ("down", "fail?", "fail") and not bus.met
+    announced = view.config.get("cluster-announce-ip", view.me.ip)
+    elsewhere = gap.address.host != announced and gap.address != bus.bus_endpoint(gap.peer)
+    return known and elsewhere and node.announce is None
+
+
+def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+    """Return the problem for nodes that their peers still dial at an old address."""
+    names = _peers(gaps)
+    tried = [gap for gap in gaps if gap.kind != "noaddr"]
+    message = f"{with_verb(names, 'has')} changed address: {symptom_text(gaps, evidence)}."
+    if tried:
+        now = join_few([str(Endpoint(bus.views[name].ip, bus.nodes[name].port)) for name in names])
+        message = (
+            f"{with_verb(names, 'is')} now at {now}, but the other nodes still try to reach "
+            f"{it_or_them(names)} at {_join_addresses(tried)}: {symptom_text(tried, evidence)}."
+        )
+    hint = f"run '{UP}' to give the nodes each other's new addresses"
+    step = None
+    # A node that changed address must have restarted, which resets its counters. So any MEET that it has
+    # counted came after the change, as an attempt to reconnect it.
+    if met := [gap for gap in tried if gap.node in names and evidence.ran_meet & {gap.node, gap.peer}]:
+        message += " A MEET did not help, so the network is most likely down as well."
+        step = f"repair the network between {met[0].node} and {met[0].peer} (bus ports, both directions)"
+    problem = bus_problem("node-moved", message, names[0], lasting=Lasting.UNTIL_UP)
+    return problem.with_hint(hint, server_steps=step, commands=(UP,))
+
+
+def reconnected_problem(gaps: Sequence[Gap]) -> Problem:
+    """Return the problem for nodes that failed and have reconnected.
+
+    Peers wait before they clear the fail flag of a node that owns slots, in case its replica takes over
+    (clearNodeFailureIfNeeded).
+    """
+    names, nodes = _peers(gaps), _nodes(gaps)
+    back = join_few(names)
+    message = (
+        f"{back} {inflect('has', names)} just come back: {with_verb(nodes, 'has')} reconnected "
+        f"but still {inflect('lists', nodes)} {back} as fail (CLUSTER NODES)."
+    )
+    hint = "wait for this to clear, which takes seconds (at most twice cluster-node-timeout)"
+    return bus_problem("node-back", message, names[0], hint=hint, lasting=Lasting.MAY_CLEAR)
+
+
+def cannot_reach_phrase(bus: BusView, gaps: Sequence[Gap]) -> str:
+    """Return "no other node can reach" or "a and b cannot reach". The caller appends the peers."""
+    nodes = _nodes(gaps)
+    all_others = len(nodes) > 1 and len(nodes) == len(bus.names) - len(_peers(gaps))
+    return "no other node can reach" if all_others else f"{join_few(nodes)} cannot reach"
+
+
+def _bus_port_note(bus: BusView, gaps: Sequence[Gap]) -> str:
+    """Return a remark if the bus port is not the default."""
+    node = bus.nodes[gaps[0].peer]
+    port = gaps[0].address[1]
+    if len(_peers(gaps)) > 1 or node.bus_port is not None or node.announce or port == node.port + BUS_OFFSET:
+        return ""
+    return f" (it reports {port}, not port + 10000)"
+
+
+def uses_tls(gaps: Sequence[Gap], evidence: Evidence) -> bool:
+    """Return whether both ends of all gaps use TLS on the bus."""
+    return all(evidence.tls.get(name) for gap in gaps for name in (gap.node, gap.peer))
+
+
+def is_handshake_stuck(gaps: Sequence[Gap], evidence: Evidence) -> bool:
+    """Return whether the connections are established but the handshakes never finish."""
+    links = [evidence.links.get(gap.node, {}).get(gap.address) for gap in gaps if gap.kind == "handshake"]
+    return bool(links) and all(links)
+
+
+def symptom_text(gaps: Sequence[Gap], evidence: Evidence, peer: str = "") -> str:
+    """Return the clearest symptom of the gaps, and the command that showed it."""
+    kind = min((gap.kind for gap in gaps), key=_CLEAREST_FIRST.index)
+    clearest = [gap for gap in gaps if gap.kind == kind]
+    nodes, peers = _nodes(clearest), _peers(clearest)
+    names = join_few(nodes)
+    peer = peer or it_or_them(peers)
+    if kind == "handshake":
+        links = [evidence.links[gap.node].get(gap.address) for gap in clearest if gap.node in evidence.links]
+        if links and not any(links):
+            return f"CLUSTER LINKS on {names} shows no connection to {peer}"
+        if links and all(links):
+            return f"{names} can connect to {peer} but {inflect('gets', nodes)} no reply (CLUSTER LINKS)"
+        return f"{names} {inflect('is', nodes)} stuck in a handshake with {peer} (CLUSTER NODES)"
+    they = "they" if peer == "them" else peer
+    symptoms = {
+        "noaddr": f"{names} no longer {inflect('has', nodes)} an address for {peer} (CLUSTER NODES)",
+        "down": f"{names} {inflect('has', nodes)} lost the link to {peer} (CLUSTER NODES)",
+        "one-sided": f"{they} {inflect('lists', peers)} {names}, but {names} {inflect('does', nodes)} not "
+        f"list {peer} (CLUSTER NODES on both)",
+        "met": f"{names} {inflect('was', nodes)} told to meet {peer} but {inflect('does', nodes)} not list "
+        f"{peer} (CLUSTER NODES)",
+    }
+    return symptoms.get(kind, f"{names} {inflect('lists', nodes)} {peer} as {kind} (CLUSTER NODES)")
+
+
+def probe_note(gaps: Sequence[Gap], evidence: Evidence, *, guess: bool = True) -> str:
+    """Return a sentence on whether this machine can connect to the peers. `guess` adds the likely cause."""
+    addresses = _addresses(gaps)
+    outcomes = {evidence.ports.get(address) for address in addresses}
+    outcome = outcomes.pop() if len(outcomes) == 1 else None
+    port = "the port" if len(addresses) == 1 else "the ports"
+    match outcome:
+        case "open":
+            result = f"{port} {inflect('accepts', addresses)} connections"
+            likely = "there is a firewall or a missing route between the nodes"
+            if uses_tls(gaps, evidence):
+                likely = f"a node rejects a certificate, or {likely}"
+        case "refused":
+            result = f"{port} also {inflect('refuses', addresses)} connections"
+            likely = "nothing is listening or a firewall is rejecting them"
+        case "silent":
+            result = f"{port} {inflect('does', addresses)} not answer either"
+            likely = "a firewall is dropping packets"
+        case "unreachable":
+            result = f"there is no route to {port} either"
+            likely = "the address is wrong or a route is missing"
+        case None:
+            return ""
+    return f". From this machine, {result}" + (f", so most likely {likely}" if guess else "")
+
+
+def _join_addresses(gaps: Sequence[Gap]) -> str:
+    return join_few([str(address) for address in _addresses(gaps)])
+
+
+def _join_ports(gaps: Sequence[Gap]) -> str:
+    return join_words(list(dict.fromkeys(str(gap.address.port) for gap in gaps)))
+
+
+def _nodes(gaps: Sequence[Gap]) -> list[str]:
+    return list(dict.fromkeys(gap.node for gap in gaps))
+
+
+def _peers(gaps: Sequence[Gap]) -> list[str]:
+    return list(dict.fromkeys(gap.peer for gap in gaps))
+
+
+def _addresses(gaps: Sequence[Gap]) -> list[Endpoint]:
+    return list(dict.fromkeys(gap.address for gap in gaps))

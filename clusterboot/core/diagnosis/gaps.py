@@ -1,0 +1,192 @@
+"""Finds the causes of gaps on the cluster bus, with one rule for each cause. Pure.
+
+Each rule receives the gaps that earlier rules left unexplained, and yields problems along with the gaps that
+they explain. The broadest causes come first, so that a network split is reported once rather than per link.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from clusterboot.core.diagnosis import bus_tls, certificates, gap_problems, wrong_address
+from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, gaps_by_peer
+from clusterboot.core.nodes.ports import bus_has_tls
+from clusterboot.core.nodes.views import group_pairs
+from clusterboot.errors import Problem
+
+_MAX_GAPS = 2000  # maximum number of gaps that are explained individually
+MAX_PER_KIND = 5  # maximum number of problems of one kind; the rest are merged into one
+
+Explanation = tuple[Problem, Iterable[Gap]]
+Rule = Callable[[BusView, Sequence[Gap], Evidence], Iterator[Explanation]]
+
+
+def explain_gaps(bus: BusView, gaps: Iterable[Gap], evidence: Evidence) -> list[Problem]:
+    """Return one problem for each cause of `gaps`, broadest cause first."""
+    position = {name: index for index, name in enumerate(bus.names)}
+    unexplained = sorted(gaps, key=lambda gap: (position[gap.peer], position[gap.node]))
+    problems: list[Problem] = []
+    for rules in (_RULES, _FALLBACK_RULES):
+        for rule in rules:
+            explained: set[Gap] = set()
+            for problem, group in rule(bus, unexplained, evidence):
+                problems.append(problem)
+                explained.update(group)
+            unexplained = [gap for gap in unexplained if gap not in explained]
+        del unexplained[_MAX_GAPS:]  # the first of the remaining gaps are enough to show the cause
+    return problems
+
+
+def _just_reconnected(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    # Rely on CLUSTER LINKS, because CLUSTER NODES shows a link as connected while it is still being dialed.
+    established = (gap for gap in gaps if evidence.links.get(gap.node, {}).get(gap.address))
+    if returned := [gap for gap in established if gap.kind == "fail"]:
+        yield gap_problems.reconnected_problem(returned), returned
+
+
+def _tls_on_one_side(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    tls = evidence.tls
+    known = (gap for gap in gaps if gap.node in tls and gap.peer in tls)
+    if mixed := [gap for gap in known if tls[gap.node] != tls[gap.peer]]:
+        yield bus_tls.mixed_tls_problem(bus, mixed, evidence), mixed
+
+
+def _old_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    # The problem names every node that is on its old port, even a node without a gap, because links to such
+    # a node may work briefly after a MEET.
+    ports = bus_tls.old_ports(bus, evidence)
+    if explained := [gap for gap in gaps if gap.peer in ports]:
+        yield bus_tls.old_port_problem(bus, ports, evidence), explained
+
+
+def _server_only_certificate(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    names = {name for name in certificates.server_only_nodes(evidence) if bus_has_tls(bus.views[name])}
+    if rejected := [gap for gap in gaps if gap.node in names]:
+        yield certificates.server_only_problem(evidence), rejected
+
+
+def _untrusted_certificate(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    if failing := [gap for gap in gaps if certificates.may_be_distrust(bus, gap, evidence)]:
+        yield certificates.distrust_problem(bus, failing, evidence), failing
+
+
+def _wrong_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    for group in gaps_by_peer(gaps).values():
+        if wrong_address.has_wrong_bus_port(bus, group, evidence):
+            yield wrong_address.wrong_bus_port_problem(bus, group, evidence), group
+
+
+def _mapped_ports(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    if published := [gap for gap in gaps if wrong_address.is_port_mapped(bus, gap)]:
+        yield wrong_address.mapped_port_problem(bus, published, evidence), published
+
+
+def _other_source_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    if elsewhere := [gap for gap in gaps if wrong_address.unexpected_sources(bus, gap, evidence)]:
+        peers = {gap.peer for gap in elsewhere}
+        # The hint sets cluster-announce-ip on all nodes, so it also covers gaps where this cause is
+        # possible but not certain.
+        unclear = {gap for gap in gaps if wrong_address.is_ambiguous(bus, gap, evidence)}
+        explained = unclear.union(gap for gap in gaps if peers & {gap.node, gap.peer})
+        yield wrong_address.source_address_problem(bus, elsewhere, evidence), explained
+
+
+def _former_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    peers = gaps_by_peer(gaps).values()
+    former = [group for group in peers if all(gap_problems.is_former_address(bus, gap) for gap in group)]
+    if moved := [gap for group in former for gap in group]:
+        yield gap_problems.moved_problem(bus, moved, evidence), moved
+
+
+def _announced_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    for name, group in gaps_by_peer(gaps).items():
+        if all(gap.address.host != bus.views[name].ip for gap in group):
+            explained = [gap for gap in gaps if name in (gap.node, gap.peer)]
+            yield gap_problems.announced_address_problem(bus, group, evidence), explained
+
+
+def _network_split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    """Explain gaps in both directions between two or more groups of at least two nodes each."""
+    groups = [group for group in bus.groups() if len(group) > 1]
+    side = {name: index for index, group in enumerate(groups) for name in group}
+    inside = (gap for gap in gaps if gap.node in side and gap.peer in side)
+    across = [gap for gap in inside if side[gap.node] != side[gap.peer]]
+    directions = {(side[gap.node], side[gap.peer]) for gap in across}
+    if across and all((there, here) in directions for here, there in directions):
+        yield gap_problems.split_problem(groups, evidence), across
+
+
+def _cut_off_nodes(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    """Explain nodes that see no peer and that no peer sees. Three or more such nodes share one problem."""
+    if len(bus.names) < 3:
+        return
+    dialing, unreached = {gap.node for gap in gaps}, {gap.peer for gap in gaps}
+    isolated = [name for name in bus.names if name in dialing and (name in unreached or bus.capped)]
+    isolated = [name for name in isolated if not bus.peers_seen_by(name) and not bus.is_seen(name)]
+    for names in [[name] for name in isolated] if len(isolated) < 3 else [isolated]:
+        explained = [gap for gap in gaps if gap.node in names or gap.peer in names]
+        incoming = [gap for gap in explained if gap.peer in names]
+        yield gap_problems.cut_off_problem(names, incoming, evidence), explained
+
+
+def _outgoing_blocked(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    outgoing = group_pairs((gap.node, gap) for gap in gaps)
+    for name in bus.names:
+        group = outgoing.get(name, [])
+        reachable = all(evidence.ports.get(gap.address) == "open" or bus.is_seen(gap.peer) for gap in group)
+        if len(group) > 1 and reachable and not bus.peers_seen_by(name):
+            yield gap_problems.outgoing_blocked_problem(name, group, evidence), group
+
+
+def _blocked_both_ways(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    directions = {(gap.node, gap.peer): gap for gap in gaps}
+    for gap in gaps:
+        reverse = directions.get((gap.peer, gap.node))
+        if reverse is not None and not gap_problems.is_handshake_stuck([gap, reverse], evidence):
+            del directions[gap.node, gap.peer]  # so that `reverse` does not report the same pair again
+            yield gap_problems.both_ways_problem(reverse, gap, evidence), [gap, reverse]
+
+
+def _ambiguous_gaps(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    unclear = (gap for gap in gaps if wrong_address.is_ambiguous(bus, gap, evidence))
+    for group in gaps_by_peer(unclear).values():
+        yield wrong_address.ambiguous_gap_problem(bus, group, evidence), group
+
+
+def _unreachable_peers(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
+    """Yield one problem per set of peers that the same nodes fail to reach in the same way, up to a limit."""
+
+    def signature(group: Sequence[Gap]) -> tuple[str | None, ...]:
+        texts = gap_problems.cannot_reach_phrase(bus, group), gap_problems.symptom_text(group, evidence)
+        return *texts, evidence.ports.get(group[0].address)
+
+    similar = group_pairs((signature(group), gap) for group in gaps_by_peer(gaps).values() for gap in group)
+    groups = list(similar.values())
+    for group in groups[:MAX_PER_KIND]:
+        yield gap_problems.unreachable_problem(bus, group, evidence), group
+    if more := [gap for group in groups[MAX_PER_KIND:] for gap in group]:
+        yield gap_problems.more_gaps_problem(more, evidence), more
+
+
+_RULES: tuple[Rule, ...] = (
+    _tls_on_one_side,
+    # Must precede `_just_reconnected`. After a MEET, a node on its old port has a link until the next ping,
+    # so it could be mistaken for a node that has just come back.
+    _old_bus_port,
+    _server_only_certificate,
+    _just_reconnected,
+    _wrong_bus_port,
+    _mapped_ports,
+    _other_source_address,
+    _former_address,
+    _announced_address,
+    _untrusted_certificate,
+    _network_split,
+    _cut_off_nodes,
+)
+_FALLBACK_RULES: tuple[Rule, ...] = (
+    _outgoing_blocked,
+    _blocked_both_ways,
+    _ambiguous_gaps,
+    _unreachable_peers,
+)

@@ -1,0 +1,63 @@
+"""Decides which problems are shown, and in what order. Pure.
+
+This is the only module that hides or sorts problems by their code.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from collections.abc import Set as AbstractSet
+
+from clusterboot.base.command_lines import UP
+from clusterboot.core.nodes.views import group_pairs
+from clusterboot.errors import Exit, Kind, Problem, Urgency
+
+
+def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
+    """Return the problems, most urgent first, omitting those that a more urgent problem hides.
+
+    Advice that would come too early is changed:
+
+    - While keys are in danger, only the problems about that danger give advice.
+    - While a server is down, the other problems offer no commands to paste, except for `up`.
+    - While there is a refusal, `up` does nothing, so a hint to run it says to correct the refusal first.
+    """
+    by_rank = group_pairs((_rank(problem), problem) for problem in dict.fromkeys(problems))
+    shown: list[Problem] = []
+    hidden: set[object] = set()
+    for rank in sorted(by_rank):
+        shown += [problem for problem in by_rank[rank] if not is_hidden(hidden, problem)]
+        hidden.update(*(problem.hides for problem in by_rank[rank]))
+    first = _rank(shown[0]) if shown else Urgency.WARNING
+    if any(problem.exit is Exit.NODE for problem in shown):
+        shown = [*map(_without_release_advice, shown)]
+    refused = any(_rank(problem) in (Urgency.CLONE, Urgency.REFUSAL) for problem in shown)
+    return tuple(_defer_advice(first, problem, refused=refused) for problem in shown)
+
+
+def is_hidden(hides: AbstractSet[object], problem: Problem) -> bool:
+    """Whether another problem's `hides` covers `problem`."""
+    return not hides.isdisjoint((problem.code, problem.exit, (problem.code, problem.node)))
+
+
+def _without_release_advice(problem: Problem) -> Problem:
+    """Remove any advice to release held syncs, because an unreachable node may have newer data."""
+    releases = problem.kind is Kind.RELEASES_HOLD
+    keep = "keep full syncs on hold until each node answers or has been moved to 'retire'"
+    return problem.with_hint(keep) if releases else problem
+
+
+def _rank(problem: Problem) -> Urgency:
+    return Urgency.WARNING if problem.exit is Exit.DONE else problem.urgency
+
+
+def _defer_advice(top_rank: Urgency, problem: Problem, *, refused: bool) -> Problem:
+    """Return a problem as it should appear below the first problem, whose urgency is `top_rank`."""
+    harmless = _rank(problem) is Urgency.WARNING and not problem.commands
+    in_danger = top_rank is Urgency.KEYS_IN_DANGER and not harmless
+    too_early = top_rank is Urgency.SERVER_STEP and {*problem.commands} - {UP}
+    if (in_danger or too_early) and _rank(problem) is not top_rank:
+        return problem.with_hint(None)
+    if refused and problem.commands == (UP,):
+        return problem._replace(server_steps="correct the problems above first")
+    return problem

@@ -1,0 +1,337 @@
+"""The reasons why a cluster is not Ready that a single look can show. Pure.
+
+The rules report what is wrong with the nodes, and omit the consequences of known causes. `diagnose` finds
+more causes after further queries to the nodes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence, Set
+from functools import partial
+from typing import NamedTuple
+
+from clusterboot.base.command_lines import REBALANCE, UP, call_line
+from clusterboot.base.slots import NO_SLOTS, Slots, union
+from clusterboot.base.wording import count_of, inflect, join_few, join_words, with_verb
+from clusterboot.core.diagnosis.priority import prioritize
+from clusterboot.core.diagnosis.verdict import Judge, NodeHealth, Verdict
+from clusterboot.core.nodes.disputes import find_disputes
+from clusterboot.core.nodes.memory import is_full
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.safety.fence import fenced_problem, is_fenced
+from clusterboot.errors import Exit, Kind, Lasting, Problem, Urgency, not_ready
+
+_UP_HINT = f"run '{UP}' to make the missing changes"
+_GOSSIP_HINT = "gossip may still be spreading; check again in a moment"
+# The hint for servers before Redis 7. They do not count CLUSTER FORGET calls, so that cause is possible.
+_FORGET_HINT = (
+    "gossip may still be spreading, and after CLUSTER FORGET a node rejects the forgotten node for 60 s. "
+    f"Wait a minute and run '{UP}' again"
+)
+symptom = partial(not_ready, urgency=Urgency.SYMPTOM)
+
+
+class Findings(NamedTuple):
+    """The result of a look: the `verdict` that `judge` reached on the `views`, and the known `causes`.
+
+    Each cause is a problem about a node that is unreachable or has the same ID as another server. Whatever
+    its peers report about such a node is just a consequence, and is not shown.
+    """
+
+    verdict: Verdict
+    judge: Judge
+    views: Views
+    causes: tuple[Problem, ...] = ()
+
+    @property
+    def usable_views(self) -> Views:
+        """The views, without the nodes that already have a problem in `causes`."""
+        return self.views.only(self.views.keys() - {problem.node for problem in self.causes})
+
+    def unsynced_replicas(self) -> Iterator[tuple[str, str | None]]:
+        """Yield each replica that is out of sync, with its planned primary."""
+        views = self.usable_views
+        for name, health in self.verdict.nodes.items():
+            if name in views and not health.in_sync:
+                yield name, self.judge.target.places[name].primary
+
+
+class Explained(NamedTuple):
+    """The nodes and pairs of nodes whose missing links have a known cause."""
+
+    nodes: Set[str]
+    pairs: Set[frozenset[str]] = frozenset()
+
+    def __call__(self, node: str, peer: str) -> bool:
+        """Whether it is known why `node` does not see `peer`."""
+        return node in self.nodes or peer in self.nodes or frozenset((node, peer)) in self.pairs
+
+
+class Facts:
+    """The input to the rules below: the nodes that answer, and what is wrong with them."""
+
+    def __init__(self, findings: Findings, explained: Explained | None) -> None:
+        """Take a look's findings and the missing links that are already `explained`.
+
+        By default, those are the links of the nodes that have a problem in `findings.causes`.
+        """
+        verdict, judge, views, causes = findings
+        # Ignore what a node reported before it became unreachable. Keep a node that shares its ID with
+        # another server, because it still answers.
+        away = {problem.node for problem in causes if problem.exit is Exit.NODE}
+        self.judge, self.views = judge, views.only(views.keys() - away)
+        self.explained = explained or Explained({problem.node for problem in causes if problem.node})
+        self.nodes = {name: health for name, health in verdict.nodes.items() if name in self.views}
+        self.unserved = _unserved_slots(verdict, judge, views)
+        self.before_redis_7 = any(0 < view.version.major < 7 for view in self.views.values())
+        # Nodes whose own CLUSTER NODES line differs from the plan. Peers may merely be repeating that line.
+        self.off_plan = {name: views[name].me for name, health in self.nodes.items() if name in health.stale}
+        # The nodes in `off_plan` that are planned as replicas and do not replicate their primary yet.
+        planned = judge.target.primary_of
+        slotless = (name for name, me in self.off_plan.items() if not me.slots)
+        self.pending_replicas = {name: planned[name] for name in slotless if name in planned}
+
+    def is_pending(self, name: str) -> bool:
+        """Whether a node only needs to start replicating its primary, or to be given unassigned slots."""
+        me, target = self.off_plan[name], self.judge.target
+        # A replica that has lost its primary is expected to take over, so treat it like a primary that is
+        # still waiting for its slots.
+        takes_over = me.primary_id is not None and me.primary_id not in self.judge.names
+        is_primary = name not in target.primary_of and (takes_over or not me.is_replica)
+        awaits_slots = is_primary and me.slots == target.places[name].slots - self.unserved
+        return awaits_slots or name in self.pending_replicas
+
+
+def with_reasons(verdict: Verdict, judge: Judge, views: Views, away: Mapping[str, Problem]) -> Verdict:
+    """Return the verdict with its reasons added. `away` holds the nodes that did not answer."""
+    if verdict.ready:
+        return verdict
+    findings = Findings(verdict, judge, views, tuple(away.values()))
+    reasons = prioritize((*findings.causes, *find_symptoms(findings), *_out_of_sync_problems(findings)))
+    return verdict._replace(reasons=reasons)
+
+
+def find_symptoms(findings: Findings, explained: Explained | None = None) -> Iterator[Problem]:
+    """Yield what is wrong with the nodes, except for out-of-sync replicas, which `replicas` explains."""
+    facts = Facts(findings, explained)
+    for rule in _RULES:
+        yield from rule(facts)
+
+
+def memory_problems(judge: Judge, views: Views) -> Iterator[Problem]:
+    """Yield a problem if any nodes reject writes because their memory is full.
+
+    `Judge` does not check for full memory, because `up` must not wait for it to clear. Instead, `up` has to
+    continue so that it can move slots off such nodes.
+    """
+    full = [name for name, view in views.items() if is_full(view)]
+    if full and not judge.mesh_only:
+        yield not_ready(
+            "writes-refused",
+            f"{with_verb(full, 'rejects')} writes (OOM) because maxmemory has been reached and "
+            "maxmemory-policy leaves nothing to evict.",
+            full[0],
+            hint="raise maxmemory with CONFIG SET and in the config file, also on the replicas. Otherwise "
+            "delete keys, or move slots: add a node (or set "
+            f"'balance: memory' if other nodes have room), then run '{REBALANCE}'",
+            kind=Kind.MEMORY_FULL,
+            lasting=Lasting.UNTIL_FIXED,
+            hides=frozenset(),
+        )
+
+
+def with_memory_problems(verdict: Verdict, judge: Judge, views: Views) -> Verdict:
+    """Return the verdict, changed to not Ready if any node's memory is full."""
+    reasons = tuple(memory_problems(judge, views))
+    return verdict._replace(ready=verdict.ready and not reasons, reasons=(*verdict.reasons, *reasons))
+
+
+def missing_slots_problem(slots: Slots, hint: str, commands: tuple[str, ...] = ()) -> Problem:
+    """Return the problem for slots that no node serves."""
+    details = slots.phrase
+    if not details.endswith(")"):  # a long list of ranges already includes the count
+        details += f" ({len(slots)} of 16384)"
+    message = f"no node serves {details}."
+    return symptom("slots-missing", message, hint=hint, commands=commands, lasting=Lasting.UNTIL_UP)
+
+
+def _unserved_slots(verdict: Verdict, judge: Judge, views: Views) -> Slots:
+    """Return the slots that no node serves, and that `up` would assign."""
+    unserved = NO_SLOTS if judge.mesh_only else judge.target.slots - verdict.covered
+    if unserved and any(health.unlisted for health in verdict.nodes.values()):
+        # An unlisted member may be serving them.
+        unserved -= union(peer.slots for peer in views.lines if peer.healthy and peer.id not in judge.names)
+    return unserved
+
+
+def _writes_refused(facts: Facts) -> Iterator[Problem]:
+    """Yield problems for nodes that reject writes because they cannot save their data.
+
+    PING confirms this. If the user is not allowed to run PING, the message says "most likely".
+    """
+    names = [name for name, view in facts.views.items() if not view.writable]
+    unconfirmed = [name for name in names if not facts.views[name].misconf.startswith("MISCONF")]
+    replicas = [name for name in names if facts.views[name].me.is_replica]
+    if primaries := [name for name in names if name not in (*unconfirmed, *replicas)]:
+        yield _cannot_save_problem(
+            primaries,
+            f"{with_verb(primaries, 'rejects')} all client writes (MISCONF) because "
+            f"{inflect('it', primaries)} cannot save {inflect('its', primaries)} data.",
+        )
+    if replicas:
+        yield _cannot_save_problem(
+            replicas,
+            f"{with_verb(replicas, 'replicates')} another node and cannot save "
+            f"{inflect('its', replicas)} data (MISCONF). The next write will crash "
+            f"{inflect('its', replicas)} server unless replica-ignore-disk-write-errors is set to yes.",
+        )
+    if unconfirmed:
+        yield _cannot_save_problem(
+            unconfirmed,
+            f"{join_few(unconfirmed)} most likely {inflect('rejects', unconfirmed)} all client writes "
+            "because a save failed (INFO persistence). PING would confirm this, but this user is not "
+            "allowed to run it.",
+        )
+
+
+def _cannot_save_problem(names: Sequence[str], message: str) -> Problem:
+    step = (
+        f"free disk space on {join_words(names)}, or fix any other cause shown in the server log. The error "
+        "persists until the next save, so then run:"
+    )
+    problem = not_ready("writes-refused", message, names[0], lasting=Lasting.UNTIL_FIXED)
+    return problem.with_hint(server_steps=step, commands=(call_line(names, "BGSAVE SCHEDULE"),))
+
+
+def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
+    """Yield, for each node, the peers that it does not see or that it lists with the wrong role or slots."""
+    off_plan = facts.off_plan
+    claims = {me.id: me.assignment for me in off_plan.values()}
+    # Find the lines in which peers merely repeat what a node in `off_plan` says about itself.
+    lines = facts.views.lines if off_plan else ()
+    repeats = {id(peer) for peer in lines if peer.assignment == claims.get(peer.id)}
+    for name, health in facts.nodes.items():
+        yield from _link_problems(facts, name, health)
+        stale = [other for other in health.stale if other != name or not facts.is_pending(name)]
+        if any(other in off_plan for other in stale if other != name):
+            repeated = {facts.judge.names[peer.id] for peer in facts.views[name].peers if id(peer) in repeats}
+            stale = [other for other in stale if other == name or other not in repeated]
+        peer = stale[0] if len(stale) == 1 and stale != [name] else None
+        if stale and facts.explained.nodes.isdisjoint((name, peer)):
+            details = join_few(["itself" if other == name else other for other in stale])
+            message = f"{name} lists roles or slots for {details} that differ from the plan."
+            yield symptom("roles-disagree", message, name, peer, _GOSSIP_HINT)
+
+
+def _disputed_owners(facts: Facts) -> Iterator[Problem]:
+    for owner, former, slots, dissenters in () if facts.judge.mesh_only else find_disputes(facts.views):
+        yield not_ready(
+            "slots-disputed",
+            f"{slots.phrase} moved to {owner}, but {with_verb(dissenters, 'lists')} {former} as the owner. "
+            f"Gossip will not correct this, because {owner} has the lower config epoch.",
+            owner,
+            former,
+            f"run '{REBALANCE}', which raises the config epoch of {owner} if no keys can be lost as a result",
+            commands=(REBALANCE,),
+            lasting=Lasting.UNTIL_FIXED,
+            hides=frozenset({"roles-disagree"}),
+        )
+
+
+def _link_problems(facts: Facts, name: str, health: NodeHealth) -> Iterator[Problem]:
+    explained = facts.explained
+    unseen: Sequence[str] = health.unseen
+    if explained.nodes or explained.pairs:  # 1,000 fresh nodes would mean checking a million links
+        unseen = [other for other in unseen if not explained(name, other)]
+    if unseen:
+        peer = unseen[0] if len(unseen) == 1 else None
+        message = f"{name} does not see {join_few(unseen)}."
+        yield symptom("not-seen", message, name, peer, _FORGET_HINT if facts.before_redis_7 else _GOSSIP_HINT)
+    elif health.handshakes and not (health.unseen or any(name in pair for pair in explained.pairs)):
+        # If a node is unseen, the handshake is most likely with that node and needs no separate report.
+        yield symptom("handshake", f"{name} still has an unfinished handshake.", name, hint=_GOSSIP_HINT)
+    if health.unlisted:
+        ids = f"{'ID' if len(health.unlisted) == 1 else 'IDs'} {join_few(health.unlisted)}"
+        message = f"{name} lists {ids}, which {inflect('is', health.unlisted)} not in the topology."
+        yield symptom("stranger", message, name)
+
+
+def _slots_unserved(facts: Facts) -> Iterator[Problem]:
+    if facts.unserved:
+        yield missing_slots_problem(facts.unserved, _UP_HINT, (UP,))
+
+
+def _replicas_missing(facts: Facts) -> Iterator[Problem]:
+    """Yield a problem for planned replicas that see their primary but do not replicate it yet."""
+    pairs = [pair for pair in facts.pending_replicas.items() if pair[1] not in facts.nodes[pair[0]].unseen]
+    if not pairs:
+        return
+    name, primary = pairs[0]
+    message = f"{name} is not a replica of {primary} yet."
+    if len(pairs) > 1:
+        details = join_few([f"{name} of {primary}" for name, primary in pairs])
+        message = f"{len(pairs)} nodes are not replicas of their primaries yet: {details}."
+    peer = primary if len(pairs) == 1 else None
+    yield symptom("replicas-missing", message, name, peer, _UP_HINT, commands=(UP,), lasting=Lasting.UNTIL_UP)
+
+
+def _too_few_replicas(facts: Facts) -> Iterator[Problem]:
+    if fenced := [name for name, view in facts.views.items() if is_fenced(view)]:
+        yield fenced_problem(fenced)._replace(exit=Exit.NOT_READY, urgency=Urgency.SYMPTOM)
+    for view in facts.views.values():
+        if not view.lacks_replicas or is_fenced(view):
+            continue
+        good, wanted = view.replica_quorum
+        attached = sum(other.me.primary_id == view.id for other in facts.views.values())
+        message = (
+            f"{view.name} rejects all client writes (NOREPLICAS) because it needs "
+            f"{count_of(wanted, 'replica')} in sync (min-replicas-to-write) but has {good}."
+        )
+        problem = symptom("replicas-too-few", message, view.name)
+        if attached >= wanted:
+            yield problem.with_hint("wait until its replicas are in sync")
+        else:
+            step = "if you cannot risk losing any write, start or add replicas instead, and stop here"
+            hint = f"lower min-replicas-to-write to {attached}, both at runtime and in the config file"
+            lines = (call_line([view.name], f"CONFIG SET min-replicas-to-write {attached}"),)
+            problem = problem.with_hint(hint, server_steps=step, commands=lines)
+            yield problem._replace(lasting=Lasting.UNTIL_FIXED)
+
+
+def _cluster_down(facts: Facts) -> Iterator[Problem]:
+    """Yield a problem for nodes that report the cluster as down although all slots are served."""
+    failing = [name for name in facts.nodes if not facts.views[name].state_ok]
+    # By default, a server reports cluster_state:fail as long as any slot is not served.
+    if failing and not (facts.judge.mesh_only or facts.unserved):
+        names = f"all {len(failing)} nodes" if len(failing) == len(facts.nodes) > 1 else join_few(failing)
+        hint = (
+            "a node reports this for a few seconds after it starts, or after it has seen most primaries fail"
+        )
+        message = f"{names} {inflect('reports', failing)} cluster_state:fail."
+        yield symptom("state-fail", message, failing[0], hint=hint)
+
+
+_RULES = (
+    _writes_refused,
+    _disputed_owners,
+    _link_and_role_problems,
+    _slots_unserved,
+    _replicas_missing,
+    _too_few_replicas,
+    _cluster_down,
+)
+
+
+def _out_of_sync_problems(findings: Findings) -> Iterator[Problem]:
+    """Yield a problem for each out-of-sync replica, based only on its own INFO."""
+    for name, primary in findings.unsynced_replicas():
+        info = findings.views[name].info
+        link = info.get("master_link_status", "unknown")
+        syncing = ", and a sync is in progress" if info.get("master_sync_in_progress") == "1" else ""
+        message = f"{name} is not in sync with its primary. Its replication link is {link}{syncing}."
+        yield symptom("replica-out-of-sync", message, name, primary)
+
+
+def not_rebalanced_problem(steps: str) -> Problem:
+    """Return the problem for a run that stopped before it completed these steps."""
+    return not_ready("not-rebalanced", f"the rebalance is not finished. Still to do: {steps}.")

@@ -1,0 +1,124 @@
+"""Detects replicas that are disconnected because their primary buffers too many writes for them. Pure.
+
+During a full sync, the primary buffers all writes for the replica. When the buffer reaches
+client-output-buffer-limit, the primary closes the connection and the replica requests another full sync.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from typing import NamedTuple, Self
+
+from clusterboot.base.command_lines import call_line
+from clusterboot.core.nodes.views import to_int
+from clusterboot.errors import Lasting, Problem, Remedy, not_ready
+
+LIMIT_SETTING = "client-output-buffer-limit"
+_COUNTER = "client_output_buffer_limit_disconnections"
+_REPLICA_LIMITS = re.compile(r"(?:slave|replica) (\d{1,19}) (\d{1,19}) ", re.ASCII)
+# The advice is to multiply the limit by _GROWTH_FACTOR, and to set at least _MIN_MEGABYTES. Never advise
+# removing the limit. The primary could then run out of memory while it holds the only copy of a key.
+_GROWTH_FACTOR, _MIN_MEGABYTES = 4, 1024
+_IDLE_KILOBYTES_PER_SECOND = 50  # more than polling causes
+
+
+class BufferStats(NamedTuple):
+    """One reading of a primary's output buffer limit for replicas, and of the related counters.
+
+    `limit` is the larger of the hard and soft limits in bytes: 0 for no limit, None if CONFIG is refused.
+    `syncs` counts the full syncs since the server started. `disconnections` counts the clients of any kind
+    that it has disconnected at their limit, and is None on servers without that counter.
+    `idle` means that clients are sending it next to nothing. `abandoned` counts the requests for a full sync
+    that replicas gave up before it began, which Redis 8 leaves out of `syncs`.
+    """
+
+    primary: str
+    limit: int | None
+    syncs: int
+    disconnections: int | None
+    idle: bool = False
+    abandoned: int = 0
+
+    @classmethod
+    def parse(cls, primary: str, stats: Mapping[str, str], setting: str) -> Self:
+        """Build a reading from INFO stats and commandstats, and the value of client-output-buffer-limit."""
+        limits = _REPLICA_LIMITS.search(setting)
+        limit = max(map(int, limits.groups())) if limits else None
+        disconnections = to_int(stats[_COUNTER]) if _COUNTER in stats else None
+        rate = stats.get("instantaneous_input_kbps", "").partition(".")[0]
+        idle = bool(rate) and to_int(rate) < _IDLE_KILOBYTES_PER_SECOND
+        full, partial = (to_int(stats.get(field, "")) for field in ("sync_full", "sync_partial_ok"))
+        psync = dict(re.findall(r"(\w+)=(\d+)", stats.get("cmdstat_psync", "")))
+        requests = to_int(psync.get("calls", "")) - to_int(psync.get("failed_calls", ""))
+        # With a separate channel for the RDB file, a full sync takes a second PSYNC.
+        return cls(primary, limit, full, disconnections, idle, max(0, requests - partial - 2 * full))
+
+    @property
+    def attempts(self) -> int:
+        """How many full syncs replicas have asked for."""
+        return self.syncs + self.abandoned
+
+    @property
+    def may_overflow(self) -> bool:
+        """Whether the limit could be the reason why syncs start over."""
+        return self.limit != 0 and self.disconnections != 0 and not self.idle
+
+
+def has_overflowed(before: BufferStats, after: BufferStats) -> bool:
+    """Whether a sync hit the limit and started over between two readings.
+
+    The disconnection counter alone is not enough, because it also counts subscribers that hit their limit.
+    """
+    disconnected = (after.disconnections or 0) > (before.disconnections or 0)
+    return disconnected and after.syncs > max(1, before.syncs) and after.limit != 0
+
+
+def overflow_problem(replica: str, before: BufferStats, after: BufferStats) -> Problem | None:
+    """Return a problem if the replica's sync hit the limit and started over between two readings."""
+    if not has_overflowed(before, after):
+        return None
+    primary = after.primary
+    message = (
+        f"{replica} is not in sync with {primary}. Writes during each full sync exceed the {LIMIT_SETTING} "
+        f"on {primary}, so the sync starts over (sync_full and {_COUNTER} are rising in INFO stats)."
+    )
+    remedy = raise_limit_remedy(after)
+    # Not UNTIL_FIXED, because a sync succeeds as soon as clients write less.
+    return not_ready("replica-out-of-sync", message, replica, primary, **remedy, lasting=Lasting.NETWORK)
+
+
+def raise_limit_remedy(buffer: BufferStats) -> Remedy:
+    """Return the remedy that gives a primary a larger buffer for its replicas."""
+    primary = buffer.primary
+    if buffer.limit is None:
+        hint = f"raise the {LIMIT_SETTING} for replicas on {primary}, or reduce client writes for a while"
+        return {"hint": hint}
+    hint = (
+        f"if {primary} has {_next_limit_mb(buffer)} MB of memory to spare, raise its limit, both at runtime "
+        "and in its config file; otherwise reduce client writes for a while"
+    )
+    return {"hint": hint, "commands": (_config_line(buffer),)}
+
+
+def overflow_remark(buffer: BufferStats, replicas: int) -> str:
+    """Return a remark if a primary's counters suggest that the buffer has overflowed in earlier syncs.
+
+    This covers syncs that start over too rarely to be caught between two readings.
+    """
+    # Each replica needs one full sync, and one extra sync is not unusual.
+    if buffer.syncs <= max(1, replicas) + 1 or not buffer.may_overflow:
+        return ""
+    remark = f"if the sync keeps starting over, the {LIMIT_SETTING} on {buffer.primary} may be too small"
+    return (
+        remark if buffer.limit is None else f"{remark}. If it has enough memory, run {_config_line(buffer)}"
+    )
+
+
+def _next_limit_mb(buffer: BufferStats) -> int:
+    """Return the next limit to try, in megabytes."""
+    return max(_MIN_MEGABYTES, _GROWTH_FACTOR * (buffer.limit or 0) // 2**20)
+
+
+def _config_line(buffer: BufferStats) -> str:
+    return call_line([buffer.primary], f"CONFIG SET {LIMIT_SETTING} 'replica {_next_limit_mb(buffer)}mb 0 0'")

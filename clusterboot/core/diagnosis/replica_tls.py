@@ -1,0 +1,71 @@
+"""Explains why TLS keeps a replica from connecting to its primary. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.command_lines import call_line
+from clusterboot.core.diagnosis import certificates
+from clusterboot.core.diagnosis.bus import Evidence
+from clusterboot.core.diagnosis.bus_tls import enable_tls_remedy
+from clusterboot.core.nodes.ports import bus_has_tls, peer_port, syncs_by_tls_cluster
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.safety.held_syncs import save_and_stop_step
+from clusterboot.errors import Lasting, Problem, Remedy, join_steps, not_ready
+
+
+def setting_problems(replica: View, primary: View, views: Views, evidence: Evidence) -> Iterator[Problem]:
+    """Yield a problem if a replica's tls-replication does not match the port that it dials."""
+    name, setting = replica.name, replica.config.get("tls-replication")
+    if setting is None or "master_port" not in replica.info:
+        return
+    tls, dialed = setting == "yes", to_int(replica.info["master_port"])
+    has_tls_port = to_int(primary.config.get("tls-port", "")) > 0
+    right, wrong = peer_port(primary, tls=tls), peer_port(primary, tls=not tls)
+    # The port is 0 if the primary has only a TLS port.
+    stale = right != dialed == wrong or (tls and has_tls_port and not dialed)
+    remedy: Remedy
+    if replica.kind == "valkey" and stale:
+        detail = (
+            f"Its tls-replication was changed to {setting} without a restart, so it still connects to "
+            f"{Endpoint(replica.sync_source.host, dialed)}, the port {'without' if tls else 'with'} TLS"
+        )
+        edit = f"add the TLS settings of {name} to its config file, including 'tls-replication {setting}'"
+        remedy = _restart_remedy(name, edit, views, evidence)
+    elif not tls and has_tls_port and dialed in (0, wrong):
+        detail = f"It has 'tls-replication no', but {primary.name} expects TLS"
+        # Primaries need the setting too, because a failover turns them into replicas.
+        edit = "add 'tls-replication yes' to all config files"
+        command = call_line((), "CONFIG SET tls-replication yes")
+        remedy = {"hint": f"{edit}, and set it at runtime; {evidence.rerun}", "commands": (command,)}
+        if replica.kind == "valkey":
+            remedy = _restart_remedy(name, edit, views, evidence)
+            remedy["hint"] = f"set it at runtime too; {evidence.rerun}"
+            remedy["commands"] = (command,)
+    elif tls and syncs_by_tls_cluster(replica) and not bus_has_tls(replica) and right != dialed == wrong:
+        detail = "It uses TLS on the plaintext port, because before Redis 7.2 tls-cluster chooses the port"
+        remedy = enable_tls_remedy(views, {}, evidence)
+    else:
+        return
+    message = f"{name} is not in sync with {primary.name}. {detail}."
+    yield not_ready("replica-out-of-sync", message, name, primary.name, **remedy, lasting=Lasting.UNTIL_FIXED)
+
+
+def _restart_remedy(name: str, edit: str, views: Views, evidence: Evidence) -> Remedy:
+    """Only a restart makes Valkey dial another port, because it ignores a repeated CLUSTER REPLICATE."""
+    steps = join_steps(edit, save_and_stop_step([name], views.values()), f"start {name} with its data")
+    return {"server_steps": steps, "hint": evidence.rerun.removeprefix("then ")}
+
+
+def certificate_problems(replica: View, primary: View, evidence: Evidence) -> Iterator[Problem]:
+    """Yield a problem if the certificates explain why a replica does not get as far as its login."""
+    if replica.config.get("tls-replication") != "yes":
+        return
+    verifies = evidence.tls_settings.get(primary.name, {}).get("tls-auth-clients") in ("yes", "optional")
+    line = replica.line_for(primary.id)
+    trusted = bus_has_tls(replica) and line is not None and line.healthy
+    if verifies and replica.name in certificates.server_only_nodes(evidence):
+        yield certificates.server_only_problem(evidence)
+    elif not trusted and certificates.issuers_differ(replica.name, primary.name, evidence):
+        yield certificates.issuers_problem(replica.name, primary.name, evidence)

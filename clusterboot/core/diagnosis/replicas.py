@@ -1,0 +1,361 @@
+"""Explains why a replica is not in sync with its primary. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import replace
+from itertools import chain
+from typing import Any
+
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import UP
+from clusterboot.base.wording import duration
+from clusterboot.core.diagnosis import failed_syncs, replica_tls
+from clusterboot.core.diagnosis.bus import Evidence
+from clusterboot.core.diagnosis.reasons import Findings
+from clusterboot.core.diagnosis.replica_buffer import overflow_problem, overflow_remark, raise_limit_remedy
+from clusterboot.core.nodes.masterauth import masterauth_remedy
+from clusterboot.core.nodes.ports import dialed_port, dials_old_address
+from clusterboot.core.nodes.replication_history import bytes_ahead
+from clusterboot.core.nodes.versions import missing_modules, version_problem
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.nodes.waiting_replicas import HOLD_MIN_SECONDS
+from clusterboot.core.safety.held_syncs import hold_warnings
+from clusterboot.errors import Kind, Lasting, Problem, Urgency, join_steps, not_ready
+from clusterboot.topology import Node
+
+_LOAD_STEP = (
+    "make {0} load the same modules as the other nodes (loadmodule in its config), and start it again"
+)
+_UNCOMPARED_STEP = (
+    "the sync may delete keys that only {0} has, so run SAVE on it and copy its data directory now"
+)
+# The maximum uptime, in seconds, of a server that crashes on every sync and is restarted by its supervisor.
+_CRASH_LOOP_SECONDS = 10
+
+
+def sync_problems(findings: Findings, evidence: Evidence, nodes: Collection[Node]) -> Iterator[Problem]:
+    """Yield a problem for every replica that is out of sync. `nodes` are the nodes in the topology."""
+    views = findings.usable_views
+    cloned = {problem.node for problem in findings.causes if problem.urgency is Urgency.CLONE}
+    for name, primary in findings.unsynced_replicas():
+        replica = _Replica(views[name], primary, views, evidence, nodes)
+        problem = next(chain.from_iterable(rule(replica) for rule in _RULES))
+        source = replica.primary_view
+        # A sync cannot finish while another server has the primary's ID, and cannot start while the primary
+        # is unable to save. Both are reported as problems of the primary.
+        blocked = primary in cloned or (source is not None and not source.writable)
+        if source and views[name].compare_error and views[name].key_count > source.key_count:
+            # All other advice leads to the sync.
+            steps = join_steps(_UNCOMPARED_STEP.format(name), problem.server_steps or "")
+            problem = problem._replace(server_steps=steps)
+        if problem.transient or not blocked:
+            yield problem
+
+
+def with_sync_crash_advice(problem: Problem, views: Views) -> Problem:
+    """Extend the problem of a node that stopped listening, if the node probably crashed in its first sync."""
+    name = problem.node or ""
+    view = views.get(name)
+    down = problem.cause is Cause.NOT_LISTENING
+    if not down or view is None or view.me.slots or (view.me.is_replica and view.in_sync):
+        return problem
+    message = f"{problem.message.removesuffix('.')}. Most likely it exited during its first sync"
+    if modules := missing_modules(view, views.values()):
+        message += f" because it lacks the {modules}."
+        return problem._replace(message=message).with_hint(server_steps=_LOAD_STEP.format(name))
+    if not view.me.is_replica:
+        return problem
+    cause = f"fix the cause shown in the log of {name}, such as too little memory"
+    return problem._replace(message=f"{message}.").with_hint(server_steps=f"{cause}, and start {name} again")
+
+
+class _Replica:
+    """An out-of-sync replica, with everything that the rules need to know about it and its primary."""
+
+    def __init__(
+        self, view: View, primary: str | None, views: Views, evidence: Evidence, nodes: Collection[Node]
+    ) -> None:
+        self.view, self.views, self.evidence, self.nodes = view, views, evidence, nodes
+        self.name, self.peer, self.primary = view.name, primary, primary or "its primary"
+        self.primary_view = views.get(self.primary)  # its primary's view
+        self.info = {**view.info, **evidence.replication.get(view.name, {})}
+        self.link = self.info.get("master_link_status", "unknown")  # to its primary: up, down, …
+        address = Endpoint(self.info.get("master_host", ""), to_int(self.info.get("master_port", "")))
+        self.dialed = str(address) if all(address) else self.primary  # where it connects to its primary
+        primary_info = evidence.replication.get(self.primary, {})
+        self.state = sync_state(view, primary_info, views)  # its state according to its primary
+        # A primary lists only the replicas that it has accepted. If it lists this replica, the errors that it
+        # has counted came from another one.
+        refused = self.link == "down" and not self.state
+        self.auth_error = evidence.denied.get(self.primary, "") if refused else ""  # the error
+        self.rejected_prefix = (
+            f". Its link to {self.dialed} is down (INFO replication), and {self.primary} has rejected"
+        )
+        # Whether full syncs keep restarting. One initial sync per replica is normal, even in parallel.
+        replicas = to_int(primary_info.get("connected_slaves", ""))
+        self.sync_repeats = evidence.syncs.get(self.primary, 0) > max(1, replicas)
+        self.buffers = evidence.buffers.get(self.primary)
+        asked = self.buffers is not None and self.buffers[1].attempts > self.buffers[0].attempts
+        self.accepted = bool(self.state) or asked  # whether it gets past the login
+        self.overflow_remark = overflow_remark(self.buffers[1], replicas) if self.buffers else ""
+
+    def problem(self, code: str, message: str, hint: str | None, **fields: Any) -> Problem:
+        return not_ready(code, message, self.name, self.peer, hint, **fields)
+
+    def sync_problem(self, code: str, detail: str, hint: str | None, **fields: Any) -> Problem:
+        message = f"{self.name} is not in sync with {self.primary}{detail}."
+        return self.problem(code, message, hint, **fields)
+
+    def lag_problem(self, cause: str, hint: str | None, *, transient: bool = False, **fields: Any) -> Problem:
+        lasting = Lasting.TRANSIENT if transient else Lasting.NETWORK
+        return self.sync_problem("replica-out-of-sync", cause, hint, lasting=lasting, **fields)
+
+
+def _versions_differ(replica: _Replica) -> Iterator[Problem]:
+    if problem := version_problem(replica.view, replica.primary_view):
+        yield problem
+
+
+def _primary_lost(replica: _Replica) -> Iterator[Problem]:
+    primary = replica.view.line_for(replica.view.me.primary_id or "")
+    if primary and primary.id not in replica.views.name_by_id and primary.ip and not primary.healthy:
+        message = (
+            f"{replica.name} has lost its primary, {primary.address}, and should take over once a majority "
+            "of the primaries list that node as fail (CLUSTER NODES)."
+        )
+        wait = duration(replica.view.node_timeout)
+        hint = f"check again in a little over {wait} (cluster-node-timeout)"
+        hides = frozenset({"state-fail", "slots-missing"})
+        yield replica.problem("replica-waits", message, hint, hides=hides)
+
+
+def _just_synced(replica: _Replica) -> Iterator[Problem]:
+    if replica.link == "up" and replica.primary_view:
+        message = f"{replica.name} has just finished syncing with {replica.primary} (INFO replication)."
+        yield replica.problem("replica-waits", message, "check again; this replica needs no action")
+
+
+def _old_primary_address(replica: _Replica) -> Iterator[Problem]:
+    view, source = replica.view, replica.primary_view
+    if source is not None and view.me.primary_id == source.id:
+        # Valkey may list a different address for clients.
+        known = ("", None, source.ip, source.me.ip, source.config.get("cluster-announce-ip"))
+        if replica.info.get("master_host") not in known or dials_old_address(view, source):
+            detail = f" because it still connects to the primary's old address, {replica.dialed}"
+            hint = f"run '{UP}' to give {replica.name} the new address"
+            yield replica.lag_problem(detail, hint, commands=(UP,))
+
+
+def _tls_settings(replica: _Replica) -> Iterator[Problem]:
+    if source := replica.primary_view:
+        view = replace(replica.view, info=replica.info)
+        yield from replica_tls.setting_problems(view, source, replica.views, replica.evidence)
+
+
+def _certificate_rejected(replica: _Replica) -> Iterator[Problem]:
+    if replica.primary_view and not replica.accepted:
+        yield from replica_tls.certificate_problems(replica.view, replica.primary_view, replica.evidence)
+
+
+def _lacks_module(replica: _Replica) -> Iterator[Problem]:
+    evidence, primary = replica.evidence, replica.primary
+    modules = missing_modules(replica.view, [replica.primary_view] if replica.primary_view else [])
+    uptime = to_int(replica.info.get("uptime_in_seconds", ""))
+    restarted = uptime < _CRASH_LOOP_SECONDS + evidence.sync_delay.get(primary, 0)
+    can_sync = replica.link == "down" and not replica.auth_error and primary not in evidence.failed_saves
+    if modules and restarted and can_sync:
+        detail = f". It lacks the {modules}, and it exits whenever a sync includes data from such a module"
+        yield replica.lag_problem(detail, None, server_steps=_LOAD_STEP.format(replica.name))
+
+
+def _primary_cannot_save(replica: _Replica) -> Iterator[Problem]:
+    primary, unsaved = replica.primary, replica.evidence.failed_saves
+    if primary in unsaved and replica.link == "down":
+        symptom = "rdb_last_bgsave_status:err in INFO persistence"
+        detail = f". Syncs fail because {primary} cannot save its data ({symptom})"
+        hint = f"{failed_syncs.disk_advice(primary)}; {replica.evidence.rerun}"
+        yield replica.lag_problem(detail, hint, transient=unsaved[primary] and not replica.sync_repeats)
+
+
+def _buffer_overflows(replica: _Replica) -> Iterator[Problem]:
+    if replica.buffers and (problem := overflow_problem(replica.name, *replica.buffers)):
+        yield problem
+
+
+def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
+    if not replica.sync_repeats:
+        return
+    name, primary = replica.name, replica.primary
+    buffer = replica.buffers[1] if replica.buffers else None
+    # On a server that does not count disconnections, only its log shows whether the limit is the cause.
+    if buffer and buffer.disconnections is None and buffer.may_overflow:
+        detail = ". Full syncs keep starting over and never finish (sync_full in INFO stats)"
+        server_steps = (
+            f"the client-output-buffer-limit on {primary} may be too small. If its log does not mention "
+            f"'output buffer limits', check the disk and log of {name} instead"
+        )
+        problem = replica.lag_problem(detail, None).with_hint(**raise_limit_remedy(buffer))
+        yield problem._replace(server_steps=server_steps)
+    else:
+        yield failed_syncs.failed_syncs_problem(name, primary, replica.evidence.rerun)
+
+
+def _syncs_have_failed(replica: _Replica) -> Iterator[Problem]:
+    """Detect syncs that start over too rarely for `_syncs_fail`."""
+    evidence, primary, info = replica.evidence, replica.primary, replica.info
+    delay = evidence.sync_delay.get(primary, 0)
+    if not (replica.buffers and replica.accepted) or replica.auth_error or delay > HOLD_MIN_SECONDS:
+        return
+    stats, waits = replica.buffers[1], info.get("master_sync_in_progress") != "1"
+    # One extra sync is not unusual, so it counts only if the replica shows a trace of the failure.
+    repeats = failed_syncs.extra_syncs(stats, replica.views, evidence.first_syncs.get(primary)) > 1
+    retries = waits and failed_syncs.extra_syncs(stats, replica.views) > 0
+    frozen = retries and (replica.name in evidence.frozen or failed_syncs.has_frozen(info, delay))
+    # A connection that breaks once or twice leaves the same trace as a full disk.
+    often = failed_syncs.extra_syncs(stats, replica.views) > 2
+    dropped = waits and often and failed_syncs.has_dropped_data(info)
+    if frozen or ((repeats or dropped) and not stats.may_overflow):
+        yield failed_syncs.failed_syncs_problem(
+            replica.name, primary, evidence.rerun, lasts=repeats and waits
+        )
+
+
+def _lacks_permission(replica: _Replica) -> Iterator[Problem]:
+    if replica.auth_error == "NOPERM":
+        user = replica.evidence.masteruser.get(replica.name) or "default"
+        yield replica.sync_problem(
+            "replica-turned-away",
+            f"{replica.rejected_prefix} replication commands with NOPERM (INFO errorstats). Most likely "
+            f"{replica.name} logs in as the user {user}, which is not allowed to replicate",
+            f"run 'ACL SETUSER {user} +psync +replconf +ping' on {replica.primary} and on every node that "
+            f"could become a primary; {replica.evidence.rerun}",
+            lasting=Lasting.UNTIL_FIXED,
+        )
+
+
+def _cannot_log_in(replica: _Replica) -> Iterator[Problem]:
+    if replica.auth_error:
+        # Set masterauth on all nodes. A primary with an old value could not replicate after a failover.
+        remedy = masterauth_remedy(replica.views, replica.nodes)
+        if replica.evidence.masteruser.get(replica.name):
+            remedy = {"hint": f"set masterauth and masteruser on {replica.name}; {replica.evidence.rerun}"}
+        yield replica.sync_problem(
+            "replica-turned-away",
+            f"{replica.rejected_prefix} logins with {replica.auth_error} (INFO errorstats). Most likely "
+            f"masterauth or masteruser on {replica.name} does not match what {replica.primary} expects",
+            **remedy,
+            lasting=Lasting.UNTIL_FIXED,
+        )
+
+
+def _sync_in_progress(replica: _Replica) -> Iterator[Problem]:
+    if replica.info.get("master_sync_in_progress") == "1":
+        log = f"If it is still not in sync after that, check the log of {replica.name}"
+        hint = f"wait for the sync to finish, for example with --wait 60. {log}"
+        problem = replica.lag_problem(" yet. A sync is in progress (INFO replication)", hint, transient=True)
+        yield problem.with_remarks(replica.overflow_remark)
+
+
+def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
+    if replica.state != "wait_bgsave":
+        return
+    name, primary, source = replica.name, replica.primary, replica.primary_view
+    # If there is no delay, the primary is waiting for another save to finish.
+    cause, sooner = "has not started the sync, which happens while another save is running", ""
+    if source is not None and not source.config:
+        cause = "has not started the sync"
+    if delay := replica.evidence.sync_delay.get(primary, 0):
+        cause = f"delays each sync by {delay} s (repl-diskless-sync-delay)"
+        # Do not suggest an earlier sync if the replica is ahead of its primary, which may have come back with
+        # less data. The sync would delete the replica's newer writes.
+        if source and bytes_ahead(replica.view, source) <= 0:
+            sooner = f", or start it immediately with CONFIG SET repl-diskless-sync-delay 0 on {primary}"
+    symptom = f"state=wait_bgsave in INFO replication on {primary}"
+    detail = f" yet. It is waiting ({symptom}) because {primary} {cause}"
+    log = f"If it is still waiting after that, check the disk and log of {name}"
+    hint = f"wait for the sync, for example with --wait 60{sooner}. {log}"
+    problem = replica.sync_problem("replica-waits", detail, hint)
+    if source is not None and not source.config:
+        problem = problem.with_remarks(
+            f"{primary} rejects CONFIG, so a held sync cannot be detected. If you put the sync on hold, back "
+            f"up the data directory of {name}, then stop {primary} with 'SHUTDOWN SAVE' and start it without "
+            "the extra options"
+        )
+    problem = problem.with_remarks(replica.overflow_remark)
+    # A delay as long as an hour means that the user has put full syncs on hold.
+    for held in hold_warnings(replica.views) if delay > HOLD_MIN_SECONDS else ():
+        problem = problem.with_hint(**held.remedy)._replace(kind=held.kind, lasting=Lasting.UNTIL_FIXED)
+        # While the hold has to stay, other problems come first. Keys are compared once the cluster is up.
+        if held.kind is not Kind.RELEASES_HOLD:
+            problem = problem._replace(urgency=Urgency.SYMPTOM)
+    yield problem
+
+
+def _connections_rejected(replica: _Replica) -> Iterator[Problem]:
+    if (primary := replica.primary) in replica.evidence.rejecting:
+        detail = f"{replica.rejected_prefix} connections (rejected_connections is rising in INFO stats)"
+        hint = f"raise maxclients on {primary} or, if it is below that limit, check its protected-mode"
+        if replica.view.config.get("tls-replication") == "yes":
+            hint = f"check the log of {replica.name} for a TLS error. If there is none, {hint}"
+        yield replica.lag_problem(detail, hint)
+
+
+def _link_down(replica: _Replica) -> Iterator[Problem]:
+    never = " and has never been up" if replica.info.get("master_link_down_since_seconds") == "-1" else ""
+    link = f"Its link to {replica.dialed} is {replica.link}{never}"
+    yield replica.lag_problem(
+        f". {link}, and no sync is in progress (INFO replication)",
+        f"check that {replica.name} can connect to {replica.dialed}; if it can, its log shows the cause",
+    ).with_remarks(replica.overflow_remark)
+
+
+# The first rule that applies explains why a replica is out of sync.
+_RULES: tuple[Callable[[_Replica], Iterator[Problem]], ...] = (
+    _versions_differ,
+    _primary_lost,
+    _just_synced,
+    _tls_settings,
+    _old_primary_address,
+    _lacks_module,
+    # Must precede `_syncs_fail`. A primary without save points lets syncs start even though it cannot save.
+    # Those syncs keep failing, and `_syncs_fail` would report them without naming the cause.
+    _primary_cannot_save,
+    _buffer_overflows,
+    _syncs_fail,
+    _syncs_have_failed,
+    _lacks_permission,
+    _cannot_log_in,
+    # Must follow the two rules above, because a rejected replica reports a sync in progress until it has read
+    # the error.
+    _sync_in_progress,
+    _waits_for_sync,
+    # Must precede `_connections_rejected`, because a failed TLS handshake may count as a rejected connection.
+    _certificate_rejected,
+    _connections_rejected,
+    _link_down,
+)
+
+
+def sync_state(view: View, primary_info: Mapping[str, str], views: Views) -> str:
+    """Return the state that a primary reports for an out-of-sync replica, or an empty string.
+
+    `primary_info` is the primary's INFO replication. It may list the replica at a different address, as
+    happens behind NAT. In that case, use the first replica line whose state is not online, provided that
+    there are at least as many such lines as out-of-sync replicas.
+    """
+    waiting = []
+    for key, line in primary_info.items():
+        if key.startswith("slave") and key[5:].isdigit():
+            fields = dict(field.split("=", 1) for field in line.split(",") if "=" in field)
+            state = fields.get("state", "")
+            ports = view.me.port, dialed_port(view, view, "replication")
+            if to_int(fields.get("port", "")) in ports and fields.get("ip") in (view.ip, view.me.ip):
+                return state
+            if state != "online":
+                waiting.append(state)
+    unsynced = sum(
+        other.me.primary_id == view.me.primary_id and not other.in_sync for other in views.values()
+    )
+    return waiting[0] if len(waiting) >= unsynced > 0 else ""

@@ -1,0 +1,100 @@
+"""Finds nodes that answer much more slowly than the rest, and nodes that need more samples. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from statistics import median_low
+from typing import NamedTuple
+
+from clusterboot.base.command_lines import call_line
+from clusterboot.base.wording import milliseconds
+from clusterboot.core.nodes.views import group_pairs
+from clusterboot.errors import Problem, warning
+
+# A reply is late if it takes at least this many seconds, and this many times the usual response time.
+MIN_LATE_SECONDS, LATE_RATIO = 0.05, 10
+# A single late reply may be due to a fork or a lost packet, so it takes this many to call a node slow.
+LATE_REPLIES = 3
+# The maximum number of nodes that get more samples. Sampling more in parallel would keep clusterboot busy.
+_MAX_SUSPECTS = 16
+
+
+class Timing(NamedTuple):
+    """A node's timings, in seconds.
+
+    `replies` has the time of each sampled reply. `look` is the total time for all of the look's queries.
+    `slow_command` is set if its slow log has a recent command that took at least `MIN_LATE_SECONDS`.
+    """
+
+    replies: tuple[float, ...]
+    look: float = 0.0
+    slow_command: bool = False
+    zone: str | None = None
+
+    @property
+    def response(self) -> float:
+        """The node's response time: its third slowest reply, or its fastest if there are fewer than three.
+
+        An average would hide a node that is blocked part of the time, since most samples miss the stalls.
+        """
+        return min(sorted(self.replies)[-LATE_REPLIES:])
+
+    def is_often_late(self, limit: float) -> bool:
+        """Return whether at least `LATE_REPLIES` replies took `limit` seconds or longer."""
+        return len(self.replies) >= LATE_REPLIES and self.response >= limit
+
+
+def usual_times(timings: Mapping[str, Timing]) -> dict[str, float]:
+    """Return each node's baseline response time: the median of its zone, or of all nodes."""
+    if not timings:
+        return {}
+    overall = median_low(timing.response for timing in timings.values())
+    by_zone = group_pairs((timing.zone, timing.response) for timing in timings.values() if timing.zone)
+    medians = {zone: median_low(responses) for zone, responses in by_zone.items() if len(responses) > 1}
+
+    def usual(timing: Timing) -> float:
+        if timing.zone in medians:
+            return medians[timing.zone]
+        # The only node in a zone may simply be far away, so use its fastest reply as its baseline.
+        return max(overall, min(timing.replies)) if timing.zone and not timing.slow_command else overall
+
+    return {name: usual(timing) for name, timing in timings.items()}
+
+
+def late_threshold(usual: float) -> float:
+    """Return the threshold, in seconds, at which a reply counts as late."""
+    return max(MIN_LATE_SECONDS, LATE_RATIO * usual)
+
+
+def nodes_to_resample(timings: Mapping[str, Timing]) -> dict[str, float]:
+    """Return the nodes that need more than one sample, each with its threshold for a late reply.
+
+    The first sample is taken right after the node has sent other replies, so it tends to fall between two
+    stalls. A node is therefore also a suspect if its slow log has a slow command, or if its look was slow.
+    """
+    if len(timings) < 2:
+        return {}
+    limits = {name: late_threshold(usual) for name, usual in usual_times(timings).items()}
+    usual_look = median_low(timing.look for timing in timings.values())
+
+    def is_suspect(name: str) -> bool:
+        timing = timings[name]
+        # The first threshold excludes a node that is just far away: even with TLS and login, a look takes
+        # fewer than `LATE_RATIO` round trips. The second excludes a busy machine, where all looks are slow
+        # and vary widely.
+        slow_look = timing.look - usual_look >= max(late_threshold(timing.response), 2 * usual_look)
+        return timing.response >= limits[name] or timing.slow_command or slow_look
+
+    slowest_first = sorted(filter(is_suspect, timings), key=lambda name: -timings[name].response)
+    return {name: limits[name] for name in slowest_first[:_MAX_SUSPECTS]}
+
+
+def slow_node_warnings(timings: Mapping[str, Timing]) -> Iterator[Problem]:
+    """Yield a warning for each node that has answered late several times."""
+    for name, usual in usual_times(timings).items():
+        timing = timings[name]
+        if timing.is_often_late(late_threshold(usual)):
+            times = f"{milliseconds(timing.response)} instead of {milliseconds(usual)}"
+            message = f"{name} answers much more slowly than the other nodes: {times}."
+            hint = f"check for slow commands with '{call_line([name], 'SLOWLOG GET')}'"
+            yield warning("node-slow", message, name, hint=hint)

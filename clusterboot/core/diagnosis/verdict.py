@@ -1,0 +1,211 @@
+"""Decides whether a cluster is Ready, and what is wrong with each node. Pure.
+
+Ready means that all of the following hold in one snapshot:
+
+- Every node lists exactly the topology's node IDs, each connected and not flagged handshake, noaddr, fail or
+  fail?. This condition alone is called the mesh.
+- All nodes agree on every role, primary and slot, and the planned slots are covered.
+- cluster_state is ok on every node, and every replica's link to its primary is up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Mapping
+from typing import NamedTuple
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.slots import SLOT_COUNT, Slots, union
+from clusterboot.core.nodes.memory import is_full
+from clusterboot.core.nodes.views import Peer, View, Views
+from clusterboot.core.plan.placement import Placement
+from clusterboot.errors import Problem
+
+_MAX_CACHED_LINES = 100_000
+# If clusterboot cannot use a node for one of these causes, and no peer sees it either, it serves no clients.
+UNRESPONSIVE = Cause.SILENT | Cause.NOT_LISTENING
+
+
+class NodeHealth(NamedTuple):
+    """What is wrong with one node. With the default values, nothing is.
+
+    `unseen` names the nodes that it does not see. `unlisted` holds the IDs that it lists but the topology
+    does not. `stale` names the nodes whose role, primary or slots it lists differently from the plan.
+    `handshakes` counts its lines in handshake state. `serves` and `in_sync` come from the node's own report;
+    `serves` is False if it rejects writes.
+    """
+
+    unseen: tuple[str, ...] = ()
+    unlisted: tuple[str, ...] = ()
+    stale: tuple[str, ...] = ()
+    serves: bool = True
+    in_sync: bool = True
+    handshakes: int = 0
+
+    @property
+    def meshed(self) -> bool:
+        """Whether the node sees exactly the nodes in the topology."""
+        return not (self.unseen or self.unlisted or self.handshakes)
+
+    @property
+    def ready(self) -> bool:
+        """Whether nothing at all is wrong with the node."""
+        return self.meshed and not self.stale and self.serves and self.in_sync
+
+
+class Verdict(NamedTuple):
+    """Whether the cluster is Ready or at least a mesh, and what is wrong with each node.
+
+    `reasons` explain why it is not Ready, and are filled in by `diagnosis.reasons`. `links` counts the links
+    seen, out of `total_links` = N(N-1). `covered` holds the slots that have an owner, and `served` the slots
+    for which clients get replies (`served_slots`).
+    """
+
+    ready: bool
+    mesh: bool
+    nodes: Mapping[str, NodeHealth]
+    links: int
+    total_links: int
+    covered: Slots
+    reasons: tuple[Problem, ...] = ()
+    served: Slots | None = None
+
+    @property
+    def ready_count(self) -> int:
+        """The number of nodes with nothing wrong."""
+        return sum(health.ready for health in self.nodes.values())
+
+
+def failed_slots(views: Views) -> Slots:
+    """Return the slots whose owners are flagged as failed by their peers, and that no other node serves."""
+    served = union(peer.slots for peer in views.lines if "fail" not in peer.flags)
+    return union(peer.slots for peer in views.lines if "fail" in peer.flags) - served
+
+
+def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[str, bool]) -> Slots | None:
+    """Return the slots for which clients get replies, or None if that is uncertain.
+
+    It is uncertain if a node without a view may be serving clients, or if the nodes with views do not see
+    each other. `away` has the ID of each node that clusterboot cannot use. Its value is True if the cause is
+    in `UNRESPONSIVE`, which means that the node is silent or not listening.
+    """
+    served = union(view.me.slots for view in views.values() if view.state_ok)
+    if not views or (served and any(name in views for health in nodes.values() for name in health.unseen)):
+        return None
+    for view in views.values():
+        if view.lacks_replicas or is_full(view) or not (view.writable or view.me.is_replica):
+            return None  # only reads succeed
+    for peer in views.lines:
+        dead = "fail" in peer.flags or (away.get(peer.id) and not peer.healthy)
+        if peer.slots and peer.id not in views.name_by_id and not dead:
+            return None
+    listed = {peer.id for peer in views.lines}
+    unknown = any(node_id not in listed and not unresponsive for node_id, unresponsive in away.items())
+    return None if unknown else served
+
+
+def served_suffix(served: Slots | None) -> str:
+    """Return the end of a headline, such as ", all slots served" or ", 5 slots not served". "" if unknown."""
+    if served is None:
+        return ""
+    missing = SLOT_COUNT - len(served)
+    partly = f"{missing:,} slot{'' if missing == 1 else 's'} not served"
+    return f", {'all slots served' if not missing else partly if served else 'no slots served'}"
+
+
+class _PeerCheck(NamedTuple):
+    """A `Peer` compared with the target. `name` is None for an ID that is not in the topology."""
+
+    peer: Peer
+    name: str | None
+    seen: bool
+    agrees: bool
+    fine: bool
+
+
+class Judge:
+    """Compares views with a target, and caches the result for each `Peer`.
+
+    Equal lines share one `Peer` (see `parsing.parse_nodes`). In a mesh of N nodes, only about N peers are
+    compared, and the N² lines are merely looked up.
+    """
+
+    def __init__(
+        self,
+        target: Placement,
+        ids: Mapping[str, str],
+        *,
+        mesh_only: bool = False,
+        gone: frozenset[str] = frozenset(),
+    ) -> None:
+        """Take the target, every node's ID by name, and whether only the mesh is required.
+
+        Lines about the IDs in `gone` (members that are waiting to be forgotten) do not affect Ready.
+        """
+        self.target = target
+        self.ids = dict(ids)
+        self.names = {node_id: name for name, node_id in ids.items()}
+        self.mesh_only = mesh_only
+        self._gone = gone
+        # Keyed by the id() of each `Peer`. The `_PeerCheck` keeps the `Peer` alive, so no id() is reused.
+        self._lines: dict[int, _PeerCheck] = {}
+        self._latest: dict[str, tuple[tuple[Peer, ...], NodeHealth]] = {}
+
+    def health(self, view: View) -> NodeHealth:
+        """Return what is wrong with one node, based only on its own view."""
+        peers, health = self._latest.get(view.name, ((), None))
+        if health is None or peers is not view.peers:
+            health = self._compare(view)
+            self._latest[view.name] = (view.peers, health)
+        if self.mesh_only:
+            return health
+        serves = view.state_ok and view.writable and not view.lacks_replicas
+        return health._replace(serves=serves, in_sync=view.in_sync)
+
+    def _compare(self, view: View) -> NodeHealth:
+        lines = self._lines
+        if len(lines) > _MAX_CACHED_LINES:
+            # Limits memory use when lines change with every reply.
+            lines.clear()
+        wrong: list[_PeerCheck] = []
+        peers = view.peers
+        if self._gone:
+            peers = tuple(peer for peer in peers if peer.id not in self._gone)
+        for peer in peers:
+            line = lines.get(id(peer))
+            if line is None:
+                line = lines[id(peer)] = self._compare_line(peer)
+            if not line.fine:
+                wrong.append(line)
+        if not wrong and len(peers) == len(self.ids):
+            return NodeHealth()
+        seen = {line.name for peer in peers if (line := lines[id(peer)]).seen}
+        stale = {line.name for line in wrong if not line.agrees}
+        unknown = [line.peer for line in wrong if line.name is None]
+        return NodeHealth(
+            unseen=tuple(name for name in self.ids if name not in seen),
+            # Sorted, because servers list nodes in arbitrary order.
+            unlisted=tuple(sorted(peer.id for peer in unknown if not peer.handshake)),
+            stale=tuple(name for name in self.ids if name in stale) if stale else (),
+            handshakes=sum(peer.handshake for peer in unknown),
+        )
+
+    def _compare_line(self, peer: Peer) -> _PeerCheck:
+        name = self.names.get(peer.id)
+        if name is None:
+            return _PeerCheck(peer, None, seen=False, agrees=False, fine=False)
+        place = self.target.places[name]
+        agrees = self.mesh_only or (
+            peer.is_replica == (place.role == "replica")
+            and (place.primary is None or peer.primary_id == self.ids.get(place.primary))
+            and peer.slots == place.slots
+        )
+        return _PeerCheck(peer, name, peer.healthy, agrees, fine=peer.healthy and agrees)
+
+    def verdict(self, views: Views, away: Collection[str] = ()) -> Verdict:
+        """Return the verdict on `views`, without reasons. `away` holds the nodes that did not answer."""
+        nodes = {name: self.health(view) for name, view in views.items() if name in self.ids}
+        others = len(self.ids) - 1
+        links = sum(others - len(node.unseen) + (name in node.unseen) for name, node in nodes.items())
+        mesh = not away and len(nodes) == len(self.ids) and all(node.meshed for node in nodes.values())
+        ready = mesh and all(health.ready for health in nodes.values())
+        return Verdict(ready, mesh, nodes, links, len(self.ids) * others, views.served_slots)

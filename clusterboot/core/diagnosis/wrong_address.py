@@ -1,0 +1,310 @@
+"""Explains gaps that are caused by a wrong address or by CLUSTER FORGET, rather than by a firewall. Pure.
+
+A node that learns of a peer through MEET dials the source address of the peer's packets, unless the peer
+announces an address (cluster_legacy.c, nodeIp2String). It uses the bus port that the peer announces
+(clusterBuildMessageHdr).
+
+CLUSTER FORGET bans an ID for 60 s on the node that receives the command, which ignores gossip about that ID
+(cluster_legacy.c, clusterBlacklistExists). A MEET still adds the banned node. However, Valkey and Redis 7.2
+and later send their bans in every ping, and receivers drop the node again (clusterProcessPingExtensions). So
+a banned node is either not listed by a peer that it sees, or listed and then dropped. Nothing else ever
+removes a known ID.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_loopback_address
+from clusterboot.base.command_lines import UP, call_line, config_set_lines
+from clusterboot.base.slots import SLOT_COUNT
+from clusterboot.base.wording import inflect, it_or_them, join_few, join_words, with_verb
+from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, bus_problem
+from clusterboot.core.diagnosis.gap_problems import cannot_reach_phrase, is_handshake_stuck, symptom_text
+from clusterboot.core.nodes.addressing import ANNOUNCE_BUS_PORT, ANNOUNCE_IP, ANNOUNCE_PORT, PUBLISH_BUS_PORTS
+from clusterboot.core.nodes.ports import bus_has_tls, default_bus_port
+from clusterboot.core.nodes.views import View, group_pairs, to_int
+from clusterboot.core.safety.held_syncs import unheld_nodes
+from clusterboot.core.safety.newer_replicas import promote_remedy
+from clusterboot.errors import Lasting, Problem, Remedy, Urgency, join_steps
+
+# Fields of CLUSTER INFO.
+_COUNTERS = (
+    *("cluster_stats_messages_ping_sent", "cluster_stats_messages_ping_received"),
+    *("cluster_stats_messages_meet_sent", "cluster_stats_messages_meet_received"),
+    *("cluster_current_epoch", "cluster_my_epoch"),
+)
+_ANNOUNCE_HINT = "make each node announce its address, both at runtime and in its config file"
+
+
+def unexpected_sources(bus: BusView, gap: Gap, evidence: Evidence) -> set[str]:
+    """Return the unexpected source addresses from which `gap.peer` connects to `gap.node`.
+
+    The node dials the peer back at such an address. That shows up as a handshake with the peer's port, at an
+    address that belongs to no other node. When both nodes share a host, the source is the address that the
+    peer dialed, or 127.0.0.1. The node then has a handshake with itself or, after a MEET, lists the peer's ID
+    at that address.
+    """
+    peer, expected = bus.views[gap.peer], bus.bus_endpoint(gap.peer).host
+    if not _announces_no_ip(bus, gap.peer):
+        return set()
+    tried = (address for address in evidence.handshakes.get(gap.node, ()) if address.port == peer.me.port)
+    hosts = {address.host for address in tried if not {*bus.by_address.get(address, ())} - {gap.node}}
+    dialed = gap.address.host
+    one_host = dialed != expected and (
+        dialed == bus.bus_endpoint(gap.node).host or is_loopback_address(dialed)
+    )
+    return hosts | {dialed} if bus.met and one_host else hosts
+
+
+def _announces_no_ip(bus: BusView, name: str) -> bool:
+    """Whether a node announces no address, so that its peers use the source address of its packets."""
+    return bus.views[name].config.get(ANNOUNCE_IP) == "" and bus.nodes[name].announce is None
+
+
+def source_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+    """Return the problem for nodes that connect from an address other than the one they are known by."""
+    names = list(dict.fromkeys(gap.peer for gap in gaps))
+    nodes = list(dict.fromkeys(gap.node for gap in gaps))
+    hosts = sorted({host for gap in gaps for host in unexpected_sources(bus, gap, evidence)})
+    return bus_problem(
+        "announce-ip-missing",
+        f"{with_verb(names, 'connects')} to {join_few(nodes)} from {join_few(hosts)}. "
+        f"Because {ANNOUNCE_IP} is not set, {with_verb(nodes, 'dials')} back to that address, "
+        "which is wrong (CLUSTER NODES).",
+        names[0],
+        nodes[0],
+        f"{_ANNOUNCE_HINT}; {evidence.rerun}",
+        commands=_announce_commands(bus),
+        # Any handshake is with the node itself, or with an address where nothing is listening.
+        hides=frozenset({"state-fail", "not-seen", "roles-disagree", "handshake"}),
+        lasting=Lasting.UNTIL_FIXED,
+    )
+
+
+def is_ambiguous(bus: BusView, gap: Gap, evidence: Evidence) -> bool:
+    """Return whether a gap could be caused by either an unexpected source address or a firewall.
+
+    The node has dropped its handshake with the peer, so the address that it dialed is no longer visible.
+    """
+    tried = Endpoint(gap.address.host, bus.views[gap.peer].me.port) in evidence.handshakes.get(gap.node, ())
+    open_here = evidence.ports.get(gap.address) == "open"
+    return gap.kind == "one-sided" and open_here and not tried and _announces_no_ip(bus, gap.peer)
+
+
+def ambiguous_gap_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+    """Return the problem for nodes that cannot reach a peer, due to its source address or to a firewall."""
+    name, address = gaps[0].peer, gaps[0].address
+    nodes = [gap.node for gap in gaps]
+    node = nodes[0] if len(nodes) == 1 else None
+    message = (
+        f"{cannot_reach_phrase(bus, gaps)} {name} on its bus port {address}: {symptom_text(gaps, evidence)}. "
+        f"From this machine, the port accepts connections, so most likely {name} connects to "
+        f"{join_few(nodes)} from an address other than {address.host}, or there is a firewall "
+        "between the nodes."
+    )
+    fallback = f"If the problem persists, open TCP port {address.port} on {name} to the other nodes"
+    hint = f"{_ANNOUNCE_HINT}; {evidence.rerun}. {fallback}"
+    return bus_problem("bus-unreachable", message, name, node, hint, commands=_announce_commands(bus))
+
+
+def _announce_commands(bus: BusView) -> tuple[str, ...]:
+    """Return the commands that make every node announce the address that MEET uses for it.
+
+    Every node needs cluster-announce-ip. If only some have it, they lose track of a peer without it as soon
+    as that peer sends its next ping (nodeUpdateAddressIfNeeded).
+    """
+    names = (name for name in bus.names if _announces_no_ip(bus, name))
+    return config_set_lines({name: {ANNOUNCE_IP: bus.bus_endpoint(name).host} for name in names})
+
+
+def is_port_mapped(bus: BusView, gap: Gap) -> bool:
+    """Return whether the peer gives other nodes its own port, but clusterboot reaches it on another port."""
+    node, view = bus.nodes[gap.peer], bus.views[gap.peer]
+    own = _announces_own_port(view) and view.me.port != node.port
+    return own and node.announce is None and gap.address == bus.bus_endpoint(gap.peer)
+
+
+def _announces_own_port(view: View) -> bool:
+    """Whether the port that a node gives its peers is the one it listens on, rather than an override."""
+    return view.me.port in (to_int(view.info.get("tcp_port", "")), to_int(view.config.get("tls-port", "")))
+
+
+def mapped_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+    """Return the problem for nodes that announce their port inside a container, not the published port."""
+    names = list(dict.fromkeys(gap.peer for gap in gaps))
+    settings = {}
+    for name in bus.names:
+        host, port = bus.bus_endpoint(name).host, bus.nodes[name].port
+        if bus.views[name].me.port != port:
+            settings[name] = {ANNOUNCE_IP: host, ANNOUNCE_PORT: port, ANNOUNCE_BUS_PORT: port + BUS_OFFSET}
+    return bus_problem(
+        "announce-port-missing",
+        f"{cannot_reach_phrase(bus, gaps)} {join_few(names)} on port {bus.views[names[0]].me.port}, which "
+        f"{inflect('it announces', names)}: {symptom_text(gaps, evidence)}. However, clusterboot "
+        f"reached {join_few([str(Endpoint(bus.views[name].ip, bus.nodes[name].port)) for name in names])}, "
+        "which is typical of published container ports.",
+        names[0],
+        hint=f"{_ANNOUNCE_HINT} (before Redis 7.0, restart the node afterward); {evidence.rerun}",
+        server_steps=PUBLISH_BUS_PORTS,
+        commands=config_set_lines(settings),
+        lasting=Lasting.UNTIL_FIXED,
+    )
+
+
+def real_bus_addresses(bus: BusView) -> Iterator[Endpoint]:
+    """Yield the real bus address of each node that announces a different port and cannot be reached."""
+    for name in dict.fromkeys(gap.peer for gap in bus.gaps.values()):
+        if (address := _real_bus_address(bus, name)) is not None:
+            yield address
+
+
+def has_wrong_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> bool:
+    """Return whether the peer of `gaps` announces the wrong bus port, and NAT does not explain it."""
+    name, dialed = gaps[0].peer, gaps[0].address
+    real = _real_bus_address(bus, name)
+    if real is None or real.host != dialed.host or evidence.ports.get(real) != "open":
+        return False
+    # The announced port may be in use for something else: a client port, or another node's bus port.
+    in_use = [Endpoint(view.ip, bus.nodes[other].port) for other, view in bus.views.items()]
+    in_use += [bus.bus_endpoint(other) for other in bus.names if other != name]
+    return evidence.ports.get(dialed) != "open" or is_handshake_stuck(gaps, evidence) or dialed in in_use
+
+
+def _real_bus_address(bus: BusView, name: str) -> Endpoint | None:
+    """Return the real bus address of a node that announces a different port, or None if that may be intended.
+
+    The difference may be intended, as with NAT, if the node also announces a different client port, or if the
+    topology has an `announce` for the node.
+    """
+    view = bus.views[name]
+    announced = to_int(view.config.get(ANNOUNCE_BUS_PORT, ""))
+    if not (announced and _announces_own_port(view)) or bus.nodes[name].announce:
+        return None
+    real = to_int(view.config.get("cluster-port", "")) or default_bus_port(view, tls=bus_has_tls(view))
+    return Endpoint(view.ip, real) if real not in (0, announced) else None
+
+
+def wrong_bus_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
+    """Return the problem for a node that announces a bus port that it does not listen on."""
+    name, dialed = gaps[0].peer, gaps[0].address
+    view = bus.views[name]
+    real = _real_bus_address(bus, name)
+    assert real is not None, "has_wrong_bus_port has found it"
+    remove = f"remove {ANNOUNCE_BUS_PORT} from the config file of {name}"
+    remedy: Remedy = {
+        "server_steps": remove,
+        "hint": f"make {name} announce its real bus port; {evidence.rerun}",
+        "commands": (call_line([name], f"CONFIG SET {ANNOUNCE_BUS_PORT} 0"),),
+    }
+    if view.kind == "redis" and view.version.major < 7:
+        # These versions apply their own announced port only at startup (clusterInit).
+        restart = f"run 'SHUTDOWN SAVE' on {name}, and start it again"
+        remedy = {"server_steps": join_steps(remove, restart), "hint": evidence.rerun.removeprefix("then ")}
+    message = (
+        f"{cannot_reach_phrase(bus, gaps)} {name} at {dialed}, the bus port that it announces "
+        f"({ANNOUNCE_BUS_PORT} {dialed.port}): {symptom_text(gaps, evidence)}. "
+        f"Its real bus port is {real.port}."
+    )
+    return bus_problem("announced-bus-port", message, name, **remedy, lasting=Lasting.UNTIL_FIXED)
+
+
+def banned_nodes(bus: BusView, evidence: Evidence) -> dict[str, list[str]]:
+    """Return each banned node with the nodes that reject it, in topology order."""
+    banned = (pair for pair in bus.one_sided_pairs() if _has_banned(bus, evidence, *pair))
+    refusing = group_pairs((peer, node) for node, peer in (*banned, *evidence.dropped))
+    return {
+        name: [node for node in bus.names if node in refusing[name]] for name in bus.names if name in refusing
+    }
+
+
+def _has_banned(bus: BusView, evidence: Evidence, node: str, peer: str) -> bool:
+    """Whether `node` has most likely banned `peer`, given that `peer` sees `node` but is not listed by it."""
+    if (node, peer) in evidence.healed or evidence.ports.get(bus.bus_endpoint(peer), "open") != "open":
+        return False
+    gap = bus.gaps.get((node, peer))
+    if gap is not None and gap.kind == "handshake":
+        # A ban aborts a handshake immediately, so a handshake that persists has a different cause.
+        links = evidence.links.get(node)
+        if links is None or gap.address in links:
+            return False
+    view = bus.views[node]
+    gossips_bans = view.kind == "valkey" or view.version[:2] >= (7, 2)
+    return node in evidence.ran_forget or (gossips_bans and bool(evidence.ran_forget))
+
+
+def forgotten_problem(bus: BusView, evidence: Evidence, peer: str, nodes: Sequence[str]) -> Problem:
+    """Return the problem for a `peer` that `nodes` reject, including the evidence."""
+    dropping = [node for node in nodes if (node, peer) in evidence.dropped]
+    if dropping == list(nodes):
+        drops = inflect("drops", nodes)
+        symptom = f"{with_verb(nodes, 'lists')} {peer} and then {drops} it again (CLUSTER NODES)"
+    else:
+        sees = f"{peer} sees {it_or_them(nodes)}"
+        symptom = f"{with_verb(nodes, 'does')} not list {peer}, although {sees} (CLUSTER NODES on both)"
+    address = bus.bus_endpoint(peer)
+    if evidence.ports.get(address) == "open":
+        symptom += f". From this machine, its bus port {address} accepts connections"
+    # commandstats does not show when FORGET was run, so the ban may have expired. It is certain only if the
+    # peer was seen being dropped again.
+    caveat = "" if dropping else ". Alternatively, gossip about it may still be spreading"
+    ran_forget = list(nodes)
+    if not evidence.ran_forget.issuperset(nodes):
+        ran_forget = [name for name in bus.names if name in evidence.ran_forget]
+    cause = f"{with_verb(ran_forget, 'was')} told to forget a node (INFO commandstats)"
+    message = f"{symptom}. {cause}, most likely {peer}, and a forgotten node is rejected for 60 s{caveat}."
+    problem = bus_problem("forgotten", message, nodes[0], peer, lasting=Lasting.MAY_CLEAR)
+    if remedy := _takeover_remedy(bus, peer):
+        return problem.with_hint(**remedy)
+    fallback = f"If the problem persists, open TCP port {address.port} on {peer} to {join_words(nodes)}"
+    # A forgotten node without slots does not matter to clients. If slots are unserved, report those first.
+    served = len(bus.views.served_slots) in (0, SLOT_COUNT) or bus.views[peer].me.slots
+    problem = problem._replace(urgency=Urgency.CAUSE if served else Urgency.SYMPTOM)
+    return problem.with_hint(f"run '{UP}'. {fallback}", server_steps="wait a minute", commands=(UP,))
+
+
+def _takeover_remedy(bus: BusView, name: str) -> Remedy | None:
+    """Return the remedy that promotes a forgotten primary's replica, if all nodes know such a replica."""
+    primary, views = bus.views[name], bus.views.values()
+    for replica in views if primary.me.slots else ():
+        in_sync = replica.me.primary_id == primary.id and replica.in_sync
+        if in_sync and all(view.line_for(replica.id) for view in views):
+            # Clients may still be writing to the forgotten node, which will later sync from this replica.
+            advice = f"promote {replica.name}, which all nodes still know, to get the slots served right away"
+            return promote_remedy([replica.name], unheld_nodes([replica]), advice)
+    return None
+
+
+def reset_nodes(bus: BusView) -> dict[str, list[str]]:
+    """Return the nodes that know no peers but that other nodes still list, grouped by the cause.
+
+    - The node started without peers in nodes.conf if it has received PINGs but has neither sent one nor taken
+      part in a MEET. A node that has known any peer since startup has sent a PING.
+    - The node was reset if it knows a higher epoch than its own, which it can only have learned from other
+      members. CLUSTER RESET SOFT keeps the ID and the epochs (clusterReset).
+
+    Returns nothing if this run has sent MEETs, because those make such nodes rejoin.
+    """
+    views = [bus.views[name] for name in bus.names]
+    # Peers simply reconnect when such a node closes its links, so they never stop listing it.
+    listed_ids = {peer.id for view in views if len(view.peers) > 1 for peer in view.peers}
+    by_cause: dict[str, list[str]] = {}
+    for view in views:
+        if bus.met or len(view.peers) > 1 or view.id not in listed_ids:
+            continue
+        sent, heard, met, met_by, epoch, own = (to_int(view.cluster.get(field, "")) for field in _COUNTERS)
+        if heard and not (sent or met or met_by):
+            by_cause.setdefault("nodes.conf listed no other node at startup", []).append(view.name)
+        elif epoch > own:
+            by_cause.setdefault("CLUSTER RESET was run", []).append(view.name)
+    return by_cause
+
+
+def reset_problem(names: Sequence[str], cause: str) -> Problem:
+    """Return the problem for nodes that no longer know their cluster."""
+    message = (
+        f"{join_few(names)} no longer {inflect('knows', names)} any other node, because {cause}. The other "
+        f"nodes still list {it_or_them(names)} (CLUSTER NODES)."
+    )
+    hint = f"run '{UP}' to rejoin {join_words(names)} to the cluster"
+    return bus_problem("node-reset", message, names[0], hint=hint, commands=(UP,), lasting=Lasting.UNTIL_UP)

@@ -1,0 +1,63 @@
+"""Plans for an existing cluster: the next target, the stages after it, and what forbids them. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from clusterboot.core.goal.differences import difference_warnings
+from clusterboot.core.goal.refusals import topology_refusals
+from clusterboot.core.goal.situation import Situation
+from clusterboot.core.goal.stages import final_target
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.plan.contents import SlotUsage
+from clusterboot.core.plan.placement import Placement
+from clusterboot.core.plan.shared_domains import rebalance_hint, shared_domain_warnings
+from clusterboot.core.plan.steps import Step
+from clusterboot.core.safety.leaving import Leaver
+from clusterboot.errors import Problem
+from clusterboot.topology import Topology
+
+
+class Adoption(NamedTuple):
+    """The target layout, built around what already exists, and the refusals (empty if it is safe to proceed).
+
+    `stages` are the steps that `--rebalance` takes once the target is reached, stage by stage. Refusals that
+    are `unconfirmed` count only if a second look confirms them.
+    """
+
+    target: Placement
+    refusals: tuple[Problem, ...] = ()
+    stages: tuple[tuple[Step, ...], ...] = ()
+    unconfirmed: frozenset[Problem] = frozenset()
+
+
+def adopt_cluster(
+    topology: Topology,
+    views: Views,
+    leavers: Sequence[Leaver] = (),
+    contents: SlotUsage | None = None,
+    *,
+    rebalance: bool = False,
+) -> Adoption:
+    """Return the target for a topology, given a view of every one of its nodes.
+
+    `contents` describes what all slots contain, if known.
+    """
+    situation = Situation(topology, views, leavers, contents, rebalance=rebalance)
+    problems, unconfirmed = topology_refusals(situation)
+    target = situation.target
+    if topology.slots != "none":
+        target = target._replace(warnings=_warnings(situation))
+    return Adoption(target, problems, situation.stages, unconfirmed)
+
+
+def _warnings(situation: Situation) -> tuple[Problem, ...]:
+    """Return the warnings, advising --rebalance where it would separate replicas from their primaries."""
+    topology, formats, before = situation.topology, situation.formats, situation.final.placement.primary_of
+    curable = {}
+    for domain, problem in shared_domain_warnings(topology.without_leaving, before, formats).items():
+        after = final_target(topology, situation.current, formats, rebalance=True).placement.primary_of
+        if hint := rebalance_hint(domain, topology, before, after):
+            curable[problem] = problem.with_hint(hint)
+    return tuple(curable.get(problem, problem) for problem in difference_warnings(situation))

@@ -1,0 +1,275 @@
+"""Warnings about differences between a running cluster and its topology that a run leaves in place. Pure.
+
+Each warning that mentions --rebalance has a matching step in `stages`.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator, Mapping
+
+from clusterboot.base.addresses import is_loopback
+from clusterboot.base.command_lines import REBALANCE, UP
+from clusterboot.base.slots import Slots
+from clusterboot.base.wording import count_of, join_few, join_words
+from clusterboot.core.goal.primaries import more_primaries_hint, primaries_value
+from clusterboot.core.goal.situation import Situation
+from clusterboot.core.goal.stages import FRESH, slots_owned_and_wanted
+from clusterboot.core.nodes.versions import RdbFormats, failover_warnings, rdb_readable
+from clusterboot.core.plan.placement import (
+    Placement,
+    Places,
+    declared_primaries,
+    declared_role,
+    few_primaries_warnings,
+    place_nodes,
+)
+from clusterboot.core.plan.shares import SlotsOrWeights, plan_moves, slot_shares
+from clusterboot.core.plan.steps import MoveSlots
+from clusterboot.errors import Kind, Problem, warning
+from clusterboot.topology import Node, Topology
+
+
+def _failover_warning(fact: str, node: str, peer: str | None, hint: str) -> Problem:
+    message = f"{fact}. The roles from the failover are kept."
+    return warning("failed-over", message, node, peer, hint, kind=Kind.FAILOVER)
+
+
+def difference_warnings(situation: Situation) -> Iterator[Problem]:
+    """Yield a warning for every difference from the topology that remains."""
+    for rule in _RULES:
+        yield from rule(situation)
+
+
+def _weak_placement(situation: Situation) -> Iterator[Problem]:
+    """Yield the placement's warnings, except "no slots" for primaries that are about to receive slots."""
+    receivers = {step.peer for stage in situation.stages for step in stage if isinstance(step, MoveSlots)}
+    if situation.rebalance and not situation.measured:
+        receivers = {*situation.target.places}  # the best guess until the slots are measured
+    for problem in situation.target.warnings:
+        if problem.kind is Kind.FEW_PRIMARIES:
+            # Without --rebalance, retiring primaries keep their slots, and so their votes.
+            places, leaving = situation.after_run.places, situation.topology.leaving
+            roles = [place.role for name, place in places.items() if place.slots or name not in leaving]
+            yield from few_primaries_warnings(roles.count("primary"))
+        elif problem.kind is not Kind.NO_SLOTS or problem.node not in receivers:
+            yield problem
+
+
+def _roles_differ(situation: Situation) -> Iterator[Problem]:
+    topology, formats = situation.topology.without_leaving, situation.formats
+    # With mixed versions, also try the layout that ignores versions: the cluster may predate the mix.
+    layouts = (situation.fresh, place_nodes(topology)) if formats else (situation.fresh,)
+    options = ([*role_warnings(topology, layout, situation.staying, formats)] for layout in layouts)
+    yield from min(options, key=len)
+
+
+def _primary_count_differs(situation: Situation) -> Iterator[Problem]:
+    topology, current, fresh = situation.topology.without_leaving, situation.staying, situation.fresh
+    serving = sum(place.role == "primary" for place in current.values())
+    wanted = sum(place.role == "primary" for place in fresh.places.values())
+    free = len(fresh.places) - len(current)
+    if topology.primaries:
+        serving = sum(situation.after_run.places[node.name].role == "primary" for node in topology.nodes)
+    # Nodes that have no place yet can still become the missing primaries.
+    elif serving < wanted and free:
+        return
+    if situation.mid_failover or not current or serving == wanted:
+        return
+    old, new = primaries_value(topology, serving), primaries_value(topology, wanted)
+    hint = f"set 'primaries: {new}' in the topology and run '{REBALANCE}'"
+    if topology.primaries:
+        hint = f"run '{REBALANCE}' to change the number of primaries"
+        serving, wanted = serving - (wanted - topology.primaries), topology.primaries
+    elif old - new == serving - wanted:  # otherwise the topology's roles rule out the current number
+        hint = f"to stay at {old}, set 'primaries: {old}' in the topology. To change to {new}, set "
+        hint += f"'primaries: {new}' and run '{REBALANCE}'"
+    verb, primaries = "is" if serving == 1 else "are", count_of(serving, "primary", "primaries")
+    message = f"there {verb} {primaries}, but the topology calls for {wanted}. The current number is kept."
+    yield warning("primaries-differ", message, hint=hint)
+
+
+def _fewer_replicas(situation: Situation) -> Iterator[Problem]:
+    if not situation.mid_failover:
+        staying = situation.topology.without_leaving
+        yield from replica_count_warnings(staying, situation.fresh, situation.after_run, situation.staying)
+
+
+def _shares_differ(situation: Situation) -> Iterator[Problem]:
+    topology, final = situation.topology, situation.final
+    if topology.primaries and any(_primary_count_differs(situation)):
+        return  # the shares depend on the number of primaries, which has its own warning
+    # A new node that has no slots yet already has its own warning.
+    slotless = any(problem.kind is Kind.NO_SLOTS for problem in situation.target.warnings)
+    owned, wanted = slots_owned_and_wanted(topology, situation.current, final)
+    if owned and topology.balance == "slots" and not (situation.rebalance or slotless or final.drained):
+        yield from share_warnings(owned, wanted)
+
+
+def _older_replicas(situation: Situation) -> Iterator[Problem]:
+    yield from failover_warnings(situation.after_run.primary_of, situation.views)
+
+
+_RULES: tuple[Callable[[Situation], Iterator[Problem]], ...] = (
+    _weak_placement,
+    _roles_differ,
+    _primary_count_differs,
+    _fewer_replicas,
+    _shares_differ,
+    _older_replicas,
+)
+
+
+def role_warnings(
+    topology: Topology, fresh: Placement, current: Places, formats: RdbFormats
+) -> Iterator[Problem]:
+    """Yield warnings where the `current` roles differ from those that `fresh` nodes would get."""
+    primaries = (node.name for node in topology.nodes if declared_role(node) == "primary")
+    demoted = {current.get(name, FRESH).primary for name in primaries}
+    # If two nodes have swapped roles, the warning about the new replica names both.
+    others = (node for node in topology.nodes if node.name not in demoted)
+    problems = [problem for node in others for problem in _node_role_warnings(topology, node, current)]
+    yield from problems
+    at_risk = [*_majority_at_risk(topology, current, formats)]
+    named = {problem.node for problem in problems}
+    for name, place in current.items():
+        # A retiring primary has no place in the fresh layout.
+        planned = fresh.places.get(place.primary or "")
+        # An upgrade promotes the newer node, and the older one should not take over again.
+        upgraded = not rdb_readable(formats.get(place.primary or ""), formats.get(name))
+        if planned is not None and planned.primary == name and name not in named and not upgraded:
+            fact = f"{name} is a replica of {place.primary}, but would be its primary in a new cluster"
+            hint = f"run CLUSTER FAILOVER on {name} to swap the roles back"
+            hint += "" if at_risk else " (optional)"
+            yield _failover_warning(fact, name, place.primary, hint)
+    yield from at_risk
+
+
+def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iterator[Problem]:
+    name, wanted, role = node.name, node.replica_of, declared_role(node)
+    place = current.get(name)
+    if place is None:
+        return
+    if place.role == "replica" and role == "primary":
+        hint = f"'{REBALANCE}' swaps the roles back; or swap them in the topology"
+        if {other for other in current if current[other].role == "primary"} <= declared_primaries(topology):
+            edit = "" if topology.primaries else f"{more_primaries_hint(topology, current)}, then "
+            hint = f"{edit}run '{REBALANCE}' to make it a primary; or change its role in the topology"
+        fact = f"{name} is a replica of {place.primary}, but the topology lists it as a primary"
+        yield _failover_warning(fact, name, place.primary, hint)
+    elif place.primary and wanted and place.primary not in (wanted, current.get(wanted, FRESH).primary):
+        message = f"{name} replicates {place.primary}, but the topology says {wanted}. It is left as it is."
+        hint = f"'{REBALANCE}' moves {name}; or change the topology"
+        yield warning("replica-moved", message, name, place.primary, hint)
+    elif place.role == "primary" and role == "replica":
+        hint = f"'{REBALANCE}' swaps the roles or drains the node; or change the topology"
+        fact = f"{name} is a primary, but the topology lists it as a replica"
+        yield _failover_warning(fact, name, wanted, hint)
+
+
+def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) -> Iterator[Problem]:
+    """Yield a warning if most primaries share a zone or a host, and failovers could spread them out again.
+
+    No replica is elected without a majority of the primaries that serve slots.
+    """
+    nodes = {node.name: node for node in topology.nodes}
+    # With only two zones, one of them always has at least half of the primaries.
+    zoned = len({node.zone for node in topology.nodes}) > 2
+
+    def domains(name: str) -> set[str]:
+        node = nodes[name]
+        zone = {f"in zone {node.zone}"} if zoned and node.zone is not None else set()
+        return zone if is_loopback(node.host) else {*zone, f"on host {node.host}"}
+
+    primaries = {name for name, place in current.items() if place.role == "primary" and place.slots}
+    limit = (len(primaries) - 1) // 2
+    counts = Counter(domain for name in primaries for domain in domains(name))
+    crowded = max(counts, key=lambda domain: (counts[domain], domain), default="")
+    if not crowded or counts[crowded] <= limit:
+        return
+    declared, total, crowd_size = declared_primaries(topology), len(primaries), counts[crowded]
+    to_promote: list[str] = []
+    for replica, place in current.items():
+        primary = place.primary or ""
+        if primary not in primaries - declared or declared_role(nodes[replica]) == "replica":
+            continue  # the topology specifies these roles
+        source, target = domains(primary) - domains(replica), domains(replica) - domains(primary)
+        relieves = any(counts[domain] > limit for domain in source)
+        has_room = all(counts[domain] < limit for domain in target)
+        if relieves and has_room and rdb_readable(formats.get(replica), formats.get(primary)):
+            primaries.remove(primary)
+            to_promote.append(replica)
+            counts.update(target)
+            counts.subtract(source)
+    if max(counts.values()) <= limit:
+        message = (
+            f"{crowd_size} of {total} primaries are {crowded}. If they fail together, the remaining "
+            "primaries have no majority, so no replica can take over."
+        )
+        hint = f"run CLUSTER FAILOVER on {join_words(to_promote)} to spread the primaries out again"
+        yield warning("majority-at-risk", message, to_promote[0], current[to_promote[0]].primary, hint)
+
+
+def replica_count_warnings(
+    topology: Topology, fresh: Placement, target: Placement, current: Places
+) -> Iterator[Problem]:
+    """Yield one warning if primaries have fewer replicas than the topology calls for.
+
+    The cause may be a failover, cluster-migration-barrier, or a node removed from the topology. The cluster
+    may still be Ready, but if a primary without replicas fails, its slots are lost. `fresh` is the topology's
+    layout, and `target` includes the replicas that have yet to join.
+    """
+    actual, wanted = Counter(target.primary_of.values()), _wanted_replicas(topology, fresh)
+    owners = (name for name, place in target.places.items() if place.role == "primary" and place.slots)
+    lacking = [name for name in owners if name in current and actual[name] < wanted[name]]
+    if not lacking:
+        return
+    primary_of = {name: place.primary for name, place in current.items() if place.primary}
+    spares = (name for name, primary in primary_of.items() if actual[primary] > wanted.get(primary, 0))
+    hint = f"add a node to the topology and run '{UP}', which adds it as a replica"
+    if spare := next(spares, None):
+        hint = f"'{REBALANCE}' reassigns {spare}, a spare replica of {primary_of[spare]}; or {hint}"
+    elif topology.primaries and len(target.primary_of) < len(fresh.primary_of):
+        hint = f"run '{REBALANCE}' to turn the extra primaries into replicas"
+    details = join_few([f"{name} has {actual[name] or 'none'} of {wanted[name]}" for name in lacking])
+    primaries = count_of(len(lacking), "primary has", "primaries have")
+    message = f"{primaries} fewer replicas than the topology calls for: {details}."
+    yield warning("replicas-fewer", message, lacking[0], spare, hint)
+
+
+def _wanted_replicas(topology: Topology, fresh: Placement) -> dict[str, int]:
+    """Return how many replicas each node's shard should have.
+
+    That is the number that every shard gets, or more if the topology names more replicas for the shard.
+    """
+    counts = Counter(fresh.primary_of.values())
+    # If the topology has too few nodes for its `replicas`, no replica counts as missing.
+    primaries = [name for name, place in fresh.places.items() if place.role == "primary"]
+    minimum = min((counts[name] for name in primaries), default=0)
+    if not any(map(declared_role, topology.nodes)):
+        minimum = min(minimum, topology.replicas)
+    # It is arbitrary which primaries get an extra replica, unless the topology names them.
+    declared = Counter(node.replica_of for node in topology.nodes)
+    return {name: max(minimum, declared[place.primary or name]) for name, place in fresh.places.items()}
+
+
+def share_warnings(owned: Mapping[str, Slots], wanted: SlotsOrWeights) -> Iterator[Problem]:
+    """Yield a warning if slots would have to move, which requires --rebalance.
+
+    The arguments are those of `plan_moves`. Retiring members have their own warning, so they are not named.
+    """
+    steps, goal = plan_moves(owned, wanted), slot_shares(wanted)
+    concerned = {name for step in steps for name in (step.node, step.peer)}
+    differing = [name for name in wanted if name in concerned]
+    if not differing:
+        return
+    texts = []
+    for name in differing:
+        if len(owned[name]) == goal[name]:
+            foreign = sum(len(step.slots) for step in steps if step.node == name)
+            texts.append(f"{name} has {count_of(foreign, 'slot')} meant for other nodes")
+        else:
+            texts.append(f"{name} has {count_of(len(owned[name]), 'slot')} instead of {goal[name]}")
+    message = f"slot distribution differs from the topology: {join_few(texts)}."
+    hint = f"run '{REBALANCE}' to move the slots"
+    yield warning("shares-differ", message, differing[0], hint=hint)

@@ -1,0 +1,144 @@
+"""Draws all conclusions from one look: what forbids changing the cluster, and how to reach its target. Pure.
+
+Both `up` and `status` use this module, so that they always agree.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from types import MappingProxyType
+from typing import NamedTuple
+
+from clusterboot.base.addresses import Endpoint
+from clusterboot.core.diagnosis.priority import prioritize
+from clusterboot.core.diagnosis.verdict import Judge
+from clusterboot.core.goal.adopt import Adoption, adopt_cluster
+from clusterboot.core.nodes.masterauth import primary_by_replica
+from clusterboot.core.nodes.versions import failover_warnings, mixed_formats
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.plan.contents import SlotUsage
+from clusterboot.core.plan.placement import Placement, place_nodes
+from clusterboot.core.plan.steps import Plan, Step, plan_steps
+from clusterboot.core.safety import preflight, rescue
+from clusterboot.core.safety.leaving import Leaving
+from clusterboot.core.safety.ordinary_outages import retire_remedy
+from clusterboot.core.safety.separate_clusters import plan_slot_drops, with_merge_caution
+from clusterboot.errors import Exit, Problem, Remedy, Urgency, node_problem
+from clusterboot.topology import Topology
+
+_NO_LEAVERS = Leaving()
+
+
+class Goal(NamedTuple):
+    """Everything that follows from one look at the nodes.
+
+    `target` is the layout to reach next, and `plan` has the steps to get there. `judge` decides whether later
+    looks show a Ready cluster. `stages` has the steps that `--rebalance` takes afterward, stage by stage.
+
+    It is safe to proceed if there are no `refusals`. The refusals in `unconfirmed` count only if a second
+    look confirms them. `clones` has the problems of nodes that share their ID with another server, if a
+    search for such servers has run.
+    """
+
+    views: Views
+    target: Placement
+    judge: Judge
+    plan: Plan = Plan((), 1)
+    stages: tuple[tuple[Step, ...], ...] = ()
+    refusals: tuple[Problem, ...] = ()
+    unconfirmed: frozenset[Problem] = frozenset()
+    warnings: tuple[Problem, ...] = ()
+    clones: tuple[Problem, ...] = ()
+
+    @property
+    def full_plan(self) -> Plan:
+        """The whole plan, with the steps of all stages."""
+        later = (step for stage in self.stages for step in stage)
+        return Plan((*self.plan.steps, *later), self.plan.groups)
+
+
+def examine(
+    topology: Topology,
+    views: Views,
+    leaving: Leaving = _NO_LEAVERS,
+    contents: SlotUsage | None = None,
+    *,
+    away: Mapping[str, str] = MappingProxyType({}),
+    rebalance: bool = False,
+    mesh_only: bool = False,
+    seen_before: Collection[Problem] = (),
+) -> Goal:
+    """Return the goal that follows from `views`. `topology` must include the retiring members in `leaving`.
+
+    `away` has the IDs of nodes that did not answer, by name. If there are any, some roles are unknown, so the
+    goal only checks that the nodes see each other (the mesh). `seen_before` has the unconfirmed refusals from
+    the previous look. `contents` describes what all slots contain, if known.
+    """
+    mesh_only = mesh_only or topology.slots == "none"
+    views, drops = plan_slot_drops(views) if rebalance else (views, ())
+    if away:
+        adopted = Adoption(place_nodes(topology))
+    elif topology.retire or not views.fresh:
+        adopted = adopt_cluster(topology, views, leaving.leavers, contents, rebalance=rebalance)
+    else:
+        adopted = _adopt_fresh_nodes(topology, views)
+    target = adopted.target
+    pairs = primary_by_replica(views) if away else target.primary_of
+    refusals = preflight.node_refusals(topology, views, (*away.values(), *topology.gone))
+    refusals += (*leaving.refusals, *(leaving.removal_refusals if rebalance else ()))
+    # A node that is listed twice also looks like two clusters, so report only the cause.
+    if not any(problem.urgency is Urgency.CLONE for problem in refusals):
+        to_confirm = adopted.unconfirmed.difference(seen_before)
+        refusals += tuple(problem for problem in adopted.refusals if problem not in to_confirm)
+        if away or not mesh_only:
+            refusals += preflight.replication_refusals(pairs, views, topology.nodes)
+    if not (away or views.fresh):
+        # If a replica is about to take over, wait for it.
+        urgent = (problem for problem in rescue.urgent_problems(views, {}) if not problem.transient)
+        refusals = prioritize((*urgent, *refusals))
+    refusals = tuple(with_merge_caution(problem, views) for problem in refusals)
+    ids = {**views.id_by_name, **away}
+    steps = Plan((), 1)
+    if not (refusals or away):
+        steps = plan_steps(topology, target, views)
+        steps = steps._replace(steps=steps.meets if mesh_only else (*drops, *steps.steps))
+        refusals = preflight.loopback_refusals(topology, steps.meets, views)
+    judge = Judge(target, ids, mesh_only=mesh_only or bool(away), gone=topology.gone)
+    warnings = (*topology.warnings, *preflight.node_warnings(views, pairs, topology.nodes), *target.warnings)
+    return Goal(views, target, judge, steps, adopted.stages, refusals, adopted.unconfirmed, warnings)
+
+
+def _adopt_fresh_nodes(topology: Topology, views: Views) -> Adoption:
+    """Return the target for empty nodes that know no other node, so that there is nothing to keep."""
+    target = place_nodes(topology, formats=mixed_formats(views))
+    warnings = (*target.warnings, *failover_warnings(target.primary_of, views))
+    return Adoption(target._replace(warnings=warnings))
+
+
+def mid_run_problems(
+    ids: Mapping[str, str], views: Views, problems: Iterable[Problem], *, acted: bool
+) -> tuple[Problem, ...]:
+    """Return the problems that forbid continuing in the middle of a run.
+
+    `ids` has the nodes' IDs at the start of the run. A node whose ID has changed is a new, empty node, and
+    the other nodes still list the old ID. `problems` come from the current look.
+
+    `acted` means that the run has already changed something. All problems then count as node failures,
+    because a refusal's exit status promises that nothing was changed.
+    """
+    replaced = (view for name, view in views.items() if ids.get(name, view.id) != view.id)
+    problems = prioritize((*(_replaced_problem(view, ids[view.name], views) for view in replaced), *problems))
+    return tuple(problem._replace(exit=Exit.NODE) if acted else problem for problem in problems)
+
+
+def _replaced_problem(view: View, old_id: str, views: Views) -> Problem:
+    hint = "if it was meant to leave, remove it from 'nodes'; otherwise rerun the same command to add it"
+    return node_problem(
+        "node-replaced",
+        f"{view.name} was replaced during this run. {Endpoint(view.ip, view.me.port)} now answers with "
+        f"node ID {view.id} instead of {old_id}.",
+        view.name,
+        urgency=Urgency.CLONE,
+        hides=frozenset({"ghost", "stranger"}),
+        **(retire_remedy([old_id]) if views.lines_about(old_id) else Remedy(hint=hint)),
+    )

@@ -1,0 +1,44 @@
+"""Turns views into the table of nodes that `up` and `status` return. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from clusterboot.base.slots import Slots
+from clusterboot.core.diagnosis.verdict import Verdict
+from clusterboot.core.nodes.memory import memory_and_limit
+from clusterboot.core.nodes.views import Views, group_pairs
+from clusterboot.core.results import NodeRow
+from clusterboot.topology import Node, Topology
+
+
+def node_rows(
+    topology: Topology, views: Views, verdict: Verdict, ids: Mapping[str, str]
+) -> tuple[NodeRow, ...]:
+    """Return a row for each node in the topology, based on what the nodes report about themselves."""
+    names = {node_id: name for name, node_id in ids.items()}
+    unseen_by = group_pairs((peer, name) for name, health in verdict.nodes.items() for peer in health.unseen)
+
+    def row(node: Node) -> NodeRow:
+        view = views.get(node.name)
+        if view is None:
+            return NodeRow(node.name, node.address, None, None, None, Slots(), state="away")
+        me, (used, limit) = view.me, memory_and_limit(view)
+        return NodeRow(
+            name=node.name,
+            address=node.address,
+            id=view.id,
+            role="replica" if me.is_replica else "primary",
+            primary=names.get(me.primary_id, me.primary_id) if me.primary_id else None,
+            slots=me.slots,
+            version=f"{view.kind} {view.version}",
+            state="ok" if view.state_ok else "fail",
+            unseen=verdict.nodes[node.name].unseen if node.name in verdict.nodes else (),
+            unseen_by=tuple(unseen_by.get(node.name, ())),
+            ip=view.ip or None,
+            keys=None if view.hides_info else view.key_count,
+            memory=used,
+            maxmemory=limit,
+        )
+
+    return tuple(map(row, topology.nodes))

@@ -1,0 +1,147 @@
+"""Chooses the nodes to promote or demote to reach the topology's number of primaries. Pure.
+
+Only the `primaries` key changes the number of primaries with slots. `replicas` also implies a number of
+primaries, but that number is not enforced. It drops when a dead node is removed from the topology, so
+enforcing it would drain a healthy primary.
+
+After an interrupted run, the next run chooses the same nodes.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, union
+from clusterboot.core.plan.placement import Place, Places, declared_primaries, declared_role, primary_count
+from clusterboot.core.plan.spread import pick_evenly
+from clusterboot.topology import Node, Topology
+
+
+def additional_primaries(topology: Topology, current: Places, shards: int) -> list[str]:
+    """Return the replicas that the topology lists as primaries and that can each start a new shard.
+
+    `shards` is the current number of shards, which limits how many can be added. A replica is left out if the
+    topology gives it most of its primary's slots, because it should take over by failover instead.
+    """
+    declared = declared_primaries(topology) if topology.primaries else set()
+    room = primary_count(topology) - shards - len(declared - current.keys())
+    replicas = (node for node in topology.nodes if node.name in declared and node.name in current)
+    served = {node: current[primary].slots for node in replicas if (primary := current[node.name].primary)}
+    names = [
+        node.name for node, slots in served.items() if 2 * len(slots & (node.slots or NO_SLOTS)) <= len(slots)
+    ]
+    return names[: max(0, room)]
+
+
+def surplus_primaries(
+    topology: Topology, current: Places, successors: Mapping[str, str], planned: Collection[str]
+) -> list[str]:
+    """Return the primaries that have to become replicas because there are too many.
+
+    `successors` maps each current primary to the node that will lead its shard, which may be itself. It omits
+    shards that are being dissolved anyway. `planned` has the primaries in the layout for fresh nodes.
+    """
+    declared = declared_primaries(topology)
+    promoted = _replicas_to_promote(topology, current, successors)
+    too_many = len(successors) + len(promoted) - primary_count(topology)
+    undeclared = [name for name, successor in successors.items() if successor not in declared]
+    # A primary without slots gives way to a new node that is listed as a primary, even without `primaries`.
+    waiting = len(declared - current.keys())
+    to_demote = max(0, min(waiting, too_many + waiting), too_many if topology.primaries else 0)
+    empty = [name for name in undeclared if not current[name].slots][:to_demote]
+    if not topology.primaries or too_many <= len(empty):
+        return empty
+    serving = [name for name in undeclared if name not in empty]
+    # Primaries that have already given up most of their slots are the first to be demoted.
+    drained = {name for name in serving if len(current[name].slots) < SLOT_COUNT // len(successors) // 2}
+    nodes = {node.name: node for node in topology.nodes}
+    serving.sort(key=lambda name: (name in drained, _rank(nodes[successors[name]], planned)))
+    fixed = [node for node in topology.nodes if node.name in declared]
+    keep = pick_evenly([nodes[successors[name]] for name in serving], fixed, len(undeclared) - too_many)
+    kept = {node.name for node in keep}
+    return [*empty, *(name for name in serving if successors[name] not in kept)]
+
+
+def spare_replicas(
+    topology: Topology, current: Places, successors: Mapping[str, str], planned: Collection[str]
+) -> list[str]:
+    """Return the replicas that become additional primaries, in order. New nodes are used before replicas.
+
+    The arguments are those of `surplus_primaries`.
+    """
+    if not topology.primaries:
+        return []
+    fixed = _replicas_to_promote(topology, current, successors)
+    primaries = {*successors.values(), *fixed}
+    eligible = [node for node in topology.nodes if declared_role(node) != "replica"]
+    taken = [node for node in eligible if node.name in primaries or node.name not in current]
+    spare = [node for node in eligible if node.name in current and current[node.name].primary]
+    spare = sorted((node for node in spare if node.name not in primaries), key=lambda n: _rank(n, planned))
+    others = current.keys() - primaries
+    replicas = Counter(current[node.name].primary for node in topology.nodes if node.name in others)
+    count = primary_count(topology) - len(taken)
+    # Use only as many barred replicas as it takes.
+    unwanted = [node for node in spare if node.name in topology.barred][::-1][: max(0, len(spare) - count)]
+    spare = [node for node in spare if node not in unwanted]
+    return [*fixed, *_pick_spares(spare, taken, count, current, replicas)]
+
+
+def primaries_key_text(topology: Topology, places: Places) -> str:
+    """Return text such as "'primaries: 3' in the topology", for the number of primaries in `places`.
+
+    If that number is not valid for this topology, the nearest valid value is used.
+    """
+    primaries = sum(place.role == "primary" for place in places.values())
+    return f"'primaries: {primaries_value(topology, primaries)}' in the topology"
+
+
+def more_primaries_hint(topology: Topology, places: Places) -> str:
+    """Return the topology edit that lets --rebalance promote the replicas that are listed as primaries."""
+    declared = dict.fromkeys(declared_primaries(topology), Place("primary"))
+    return f"set {primaries_key_text(topology, {**places, **declared})}"
+
+
+def primaries_value(topology: Topology, primaries: int) -> int:
+    """Return the value of the `primaries` key for this many primaries, or the nearest valid value."""
+    maximum = sum(declared_role(node) != "replica" for node in topology.nodes)
+    declared = declared_primaries(topology)
+    given = [node.slots for node in topology.nodes if node.slots is not None]
+    # Some primary has to take the slots that the topology does not assign.
+    minimum = len(declared) + (len(given) == len(declared) and union(given) != ALL_SLOTS)
+    valid = min(max(primaries, minimum), maximum)
+    return max(1, valid - sum(node.slots == NO_SLOTS for node in topology.nodes))
+
+
+def _rank(node: Node, planned: Collection[str]) -> tuple[float, bool]:
+    """Sort the best primaries first: by weight, then those that are primaries in the fresh layout."""
+    return -node.weight, node.name not in planned
+
+
+def _replicas_to_promote(topology: Topology, current: Places, successors: Mapping[str, str]) -> list[str]:
+    """Return the replicas that the topology lists as primaries and that do not take over a shard."""
+    names = declared_primaries(topology) - {*successors.values()} if topology.primaries else set()
+    return [name for name, place in current.items() if place.primary and name in names]
+
+
+def _pick_spares(
+    spare: list[Node], taken: Sequence[Node], count: int, current: Places, replicas: Counter[str | None]
+) -> Iterator[str]:
+    """Yield the names of `count` replicas from `spare` to promote.
+
+    Prefer the zone and host with the fewest primaries, then the shard with the most replicas.
+    """
+    zones = Counter(node.zone for node in taken)
+    hosts = Counter((node.zone, node.host) for node in taken)
+    for _ in range(min(count, len(spare))):
+        ranks = [(zones[n.zone], hosts[n.zone, n.host], -replicas[current[n.name].primary]) for n in spare]
+        lowest = min(ranks)
+        best = [node for node, rank in zip(spare, ranks, strict=True) if rank == lowest]
+        # Pick from the host with the fewest candidates first, because later picks may leave it with none.
+        choices = Counter((node.zone, node.host) for node in best)
+        node = min(best, key=lambda node: choices[node.zone, node.host])
+        spare.remove(node)
+        zones[node.zone] += 1
+        hosts[node.zone, node.host] += 1
+        replicas[current[node.name].primary] -= 1
+        yield node.name

@@ -1,0 +1,253 @@
+"""Rules that explain why a cluster cannot be changed to match its topology. Pure.
+
+Refusals that follow from the nodes alone, whatever the topology says, are in `safety/preflight`. The rules
+here do not apply to fresh nodes, or while a node does not answer. With `slots: none`, only the rules in
+`_MEET_RULES` apply.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+
+from clusterboot.base.command_lines import REBALANCE, TAKEOVER, call_line, config_set_lines
+from clusterboot.base.slots import NO_SLOTS, union
+from clusterboot.base.wording import count_of, join_few, join_words, with_verb
+from clusterboot.core.goal.primaries import more_primaries_hint, primaries_key_text
+from clusterboot.core.goal.situation import Situation
+from clusterboot.core.nodes.views import group_pairs, to_int
+from clusterboot.core.plan.contents import no_stats_refusal, stats_on_value
+from clusterboot.core.plan.placement import declared_primaries
+from clusterboot.core.plan.steps import connected_groups
+from clusterboot.core.safety.fence import fenced_problem, is_fenced
+from clusterboot.core.safety.separate_clusters import join_refusals, outranked_owner_refusals
+from clusterboot.errors import Problem, refusal
+
+
+def topology_refusals(situation: Situation) -> tuple[tuple[Problem, ...], frozenset[Problem]]:
+    """Return all refusals, and the subset that a second look has to confirm.
+
+    A failover can briefly trigger that subset, because nodes are not read at the same moment and may stall.
+    """
+    rules = _MEET_RULES if situation.topology.slots == "none" else _RULES
+    problems = {rule: tuple(rule(situation)) for rule in rules}
+    unconfirmed = frozenset(problem for rule in _RULES_TO_CONFIRM for problem in problems.get(rule, ()))
+    return tuple(problem for of_rule in problems.values() for problem in of_rule), unconfirmed
+
+
+def _separate_clusters(situation: Situation) -> Iterator[Problem]:
+    topology, views, fresh = situation.topology, situation.views, situation.fresh
+    yield from join_refusals(topology, views, fresh, rebalance=situation.rebalance)
+
+
+def _outranked_owners(situation: Situation) -> Iterator[Problem]:
+    if situation.rebalance:
+        yield from outranked_owner_refusals(situation.views)
+
+
+def _fenced_source(situation: Situation) -> Iterator[Problem]:
+    if names := [name for name, view in situation.views.items() if is_fenced(view)]:
+        yield fenced_problem(names)
+
+
+def _orphaned_replicas(situation: Situation) -> Iterator[Problem]:
+    """Refuse replicas without a primary. If they replicate each other, promoting one of them is enough."""
+    views, orphans = situation.views, situation.orphans
+    if orphans:
+        name = max(orphans, key=lambda name: views[name].key_count)
+        primary, keys = orphans[name], views[name].key_count
+        message = f"{name} is a replica but has no known primary."
+        if primary:
+            message = f"{name} replicates {primary}, but no node in that chain is a primary."
+        hint = f"{'promote' if keys else 'reset'} {name}, which has {count_of(keys, 'key')}:"
+        commands = (call_line([name], TAKEOVER if keys else "CLUSTER RESET HARD"), REBALANCE)
+        yield refusal("replica-without-primary", message, name, primary, hint, commands=commands)
+
+
+def _importing_replicas(situation: Situation) -> Iterator[Problem]:
+    """Refuse to make a replica of a node that is importing its first slots, because it may have keys."""
+    for name, view in situation.views.items():
+        place = situation.target.places[name]
+        if view.me.has_open_slots and not view.me.is_replica and place.role == "replica":
+            message = (
+                f"{name} would become a replica of {place.primary}, but it is importing slots. A move is "
+                "in progress or was interrupted."
+            )
+            hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
+            yield refusal("resharding", message, name, place.primary, hint)
+
+
+def _busy_slots(situation: Situation) -> Iterator[Problem]:
+    """Refuse to assign slots to a node that still lists a former owner for them.
+
+    Nodes announce only the slots that they own. So if the owner runs DELSLOTS, other nodes never learn of it.
+    They reject ADDSLOTS (`Slot N is already busy`) until they also get a DELSLOTS. This rule does not apply
+    to --rebalance, which assigns the slots to the node that has their keys.
+    """
+    if situation.rebalance:
+        return
+    views = situation.views
+    # Nodes are not read at the same moment, so a moving slot may briefly appear to have no owner.
+    moving = union(view.me.open_slots for view in views.values())
+    for name, view in views.items():
+        missing = situation.target.places[name].slots - view.me.slots
+        for peer in view.peers if missing else ():
+            owner = views.name_by_id.get(peer.id)
+            if peer.myself or owner is None:
+                continue  # preflight refuses nodes outside the topology
+            if busy := (peer.slots & missing) - views[owner].me.slots - moving:
+                reporters = [other for other, line in views.lines_about(peer.id).items() if line.slots & busy]
+                hint = f"clear them with CLUSTER DELSLOTS on {join_words(reporters)}, then retry"
+                # Suggest the former owner only if it does not list the slots under another node. If it does,
+                # it also rejects them as busy.
+                if not any(line.slots & busy for line in views[owner].peers):
+                    hint = f"assign them to {owner} again with CLUSTER ADDSLOTS, or {hint}"
+                message = (
+                    f"{name} should own {busy.phrase}, but would reject them as busy. It still lists them "
+                    f"under {owner}, which no longer owns them (compare CLUSTER NODES on both)."
+                )
+                yield refusal("slots-held", message, name, owner, hint)
+
+
+def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
+    views = situation.views
+    served = any(peer.slots for peer in views.lines)
+    if served and situation.rebalance:
+        return  # once all nodes have met, the keys are moved to the slot owners or compared with theirs
+    for name, view in views.items():
+        if not view.key_count or view.me.slots or view.me.is_replica or view.me.has_open_slots:
+            continue
+        keys = count_of(view.key_count, "key")
+        message = f"{name} has {keys} but owns no slots, so its keys would be lost or unreachable."
+        if served:
+            hint = f"run '{REBALANCE}' with this topology to merge its keys into the cluster"
+            yield refusal("keys-without-slots", message, name, hint=hint, commands=(REBALANCE,))
+        else:
+            # The node claims the slots when it loads the keys (verifyClusterConfigWithData).
+            step = f"run SAVE on {name} and restart it, so that it claims the slots of its keys"
+            hint = "rerun the same command; or, instead of restarting the node, remove it from 'nodes'"
+            yield refusal("keys-without-slots", message, name, hint=hint, server_steps=step)
+
+
+def _load_not_tracked(situation: Situation) -> Iterator[Problem]:
+    if situation.rebalance and situation.topology.balance == "load" and not situation.measured:
+        owners = (view for view in situation.views.primaries if view.me.slots)
+        yield from (no_stats_refusal(view) for view in owners if not stats_on_value(view))
+
+
+def _unpromotable_replicas(situation: Situation) -> Iterator[Problem]:
+    """Refuse replicas that the topology lists as primaries if there is no primary that they can replace."""
+    declared = declared_primaries(situation.topology.without_leaving) if situation.rebalance else ()
+    for name in situation.final.placement.primary_of:
+        if name in declared and name in situation.current:
+            primary = situation.current[name].primary
+            message = (
+                f"{name} is listed as a primary in the topology, but is a replica of {primary}. There is no "
+                "primary that it could replace."
+            )
+            edit = more_primaries_hint(situation.topology.without_leaving, situation.staying)
+            hint = f"{edit}, then rerun the same command; or change its role in the topology"
+            yield refusal("role-out-of-reach", message, name, primary, hint)
+
+
+def _failing_members(situation: Situation) -> Iterator[Problem]:
+    views = situation.views
+    # Members that have lost each other's addresses flag each other until the run's MEETs, which come first.
+    if not situation.stages or len(connected_groups(views)) > len(connected_groups(views, connected=False)):
+        return
+    lines = (
+        (view.name, peer) for view in views.values() for peer in view.peers if peer.id in views.name_by_id
+    )
+    failing = ((views.name_by_id[peer.id], name) for name, peer in lines if peer.flags & {"fail", "fail?"})
+    for name, reporters in group_pairs(failing).items():
+        report = with_verb(reporters, "reports")
+        message = f"{report} {name} as failing. Nothing is moved while a member may be down."
+        hint = "wait until it recovers, or list it under 'retire' if it is gone, then rerun the same command"
+        yield refusal("member-failing", message, reporters[0], name, hint)
+
+
+def _too_many_leave(situation: Situation) -> Iterator[Problem]:
+    topology, drained = situation.topology, situation.final.drained
+    owners = [name for name, place in situation.current.items() if place.slots]
+    leaving = [name for name in owners if name in topology.leaving | drained]
+    excess = len(leaving) - len(owners) // 2
+    # With `primaries`, the topology says what remains, and each stage drains at most half of the primaries.
+    if not situation.stages or excess <= 0 or topology.primaries:
+        return
+    verb = "leave or become replicas"
+    key = primaries_key_text(topology.without_leaving, situation.after_run.places)
+    hint = f"set {key} to drain them in stages"
+    if drained <= topology.leaving:
+        verb, later = "leave", join_words(leaving[-excess:])
+        hint = f"use two runs, and in the first, list {later} under 'nodes' instead of 'retire'; or {hint}"
+    serving = count_of(len(owners), "primary that serves", "primaries that serve")
+    message = f"{join_few(leaving)} would {verb}. That is more than half of the {serving} slots."
+    yield refusal("retire-too-many", message, leaving[0], hint=hint)
+
+
+def _too_few_replicas_left(situation: Situation) -> Iterator[Problem]:
+    topology, placement = situation.topology, situation.final.placement
+    replicas = Counter(placement.primary_of.values())
+    primaries = [name for name, place in placement.places.items() if place.role == "primary"]
+    lacking = [name for name in primaries if replicas[name] < topology.replicas]
+    if situation.stages and topology.leaving and lacking:
+        details = [f"{name} would have {replicas[name] or 'none'} of {topology.replicas}" for name in lacking]
+        hint = "add nodes, or lower 'replicas' in the topology"
+        if topology.primaries:
+            hint = "add nodes, or lower 'primaries' or 'replicas' in the topology"
+        elif len(placement.places) >= 3 * (1 + topology.replicas):
+            hint = f"set 'role: replica' on one of the remaining primaries; or {hint}"
+        message = f"without the retiring nodes, there would be too few replicas: {join_few(details)}."
+        yield refusal("retire-too-few-left", message, lacking[0], hint=hint)
+
+
+def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
+    """Refuse stages that would leave a slot owner with fewer replicas than its min-replicas-to-write."""
+    final, current, views = situation.final, situation.current, situation.views
+    at_end = Counter(final.placement.primary_of.values())
+    # Replicas are promoted first, and only then do other replicas join their former shards.
+    staying = Counter(place.primary for name, place in current.items() if name not in final.promoted)
+    remaining = {current[name].primary: staying[current[name].primary] for name in final.promoted}
+    fewest = {
+        node.name: min(at_end[node.name], remaining.get(node.name, at_end[node.name]))
+        for node in situation.topology.without_leaving.nodes
+        if situation.stages and node.slots != NO_SLOTS and final.placement.places[node.name].role == "primary"
+    }
+    needed = {name: to_int(view.config.get("min-replicas-to-write", "")) for name, view in views.items()}
+    # A primary that already rejects writes is reported as a reason why the cluster is not Ready.
+    if blocked := [name for name in fewest if fewest[name] < needed[name] and not views[name].lacks_replicas]:
+        least = min(fewest[name] for name in blocked)
+        # Include replicas, because any of them may be promoted.
+        stricter = [name for name in views if needed[name] > least]
+        message = f"{join_few(blocked)} would drop below min-replicas-to-write and reject all writes."
+        step = "if every write has to reach a replica, add nodes to the topology instead, and stop here"
+        hint, when = f"lower min-replicas-to-write to {least} for this run:", "afterward"
+        if any(at_end[name] < needed[name] for name in blocked):
+            hint = f"lower min-replicas-to-write to {least}, and make the same change in the config files"
+            when = "only after you have added enough replicas"
+        lines = (call_line(stricter, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE)
+        members = (name for name in stricter if name not in situation.topology.leaving)
+        restore = config_set_lines({name: {"min-replicas-to-write": needed[name]} for name in members})
+        shown = (*lines, f"{when}, restore the setting:", *restore)
+        problem = refusal("writes-would-stop", message, blocked[0])
+        yield problem.with_hint(hint, server_steps=step, commands=lines, extra_lines=shown)
+
+
+Rule = Callable[[Situation], Iterator[Problem]]
+_MEET_RULES: tuple[Rule, ...] = (_separate_clusters, _outranked_owners)
+_RULES: tuple[Rule, ...] = (
+    *_MEET_RULES,
+    _fenced_source,
+    _orphaned_replicas,
+    _importing_replicas,
+    _busy_slots,
+    _keys_without_slots,
+    _load_not_tracked,
+    _unpromotable_replicas,
+    _failing_members,
+    _too_many_leave,
+    _too_few_replicas_left,
+    _writes_would_stop,
+)
+# Problems from these rules count only if a second look confirms them.
+_RULES_TO_CONFIRM: tuple[Rule, ...] = (_outranked_owners, _orphaned_replicas, _busy_slots, _failing_members)

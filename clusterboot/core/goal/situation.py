@@ -1,0 +1,121 @@
+"""The facts that the rules use: the cluster's current layout, and the one that its topology wants. Pure.
+
+Roles and slots in the topology describe the initial layout. A later failover or replica move is kept.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from clusterboot.base.slots import union
+from clusterboot.core.goal.stages import balances_by_contents, final_target, next_target, plan_stages
+from clusterboot.core.nodes.lost_primaries import successor_of
+from clusterboot.core.nodes.versions import mixed_formats
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.plan.contents import SlotUsage
+from clusterboot.core.plan.placement import Place, Placement, Places, place_nodes
+from clusterboot.core.plan.steps import Step
+from clusterboot.core.safety.leaving import Leaver
+from clusterboot.core.safety.unlisted_nodes import nodes_from_backups
+from clusterboot.topology import Topology
+
+
+class Situation:
+    """The current and planned places of all nodes. A place is a node's role, primary and slots.
+
+    `current` has the current places. `fresh` is the layout that fresh nodes would get, `target` the layout
+    to reach next, and `final` the final layout. `stages` has the steps that `--rebalance` takes from
+    `target` to `final`, stage by stage. `orphans` has the replicas whose replication chain leads to no
+    primary, each with the node that it replicates.
+    """
+
+    def __init__(
+        self,
+        topology: Topology,
+        views: Views,
+        leavers: Sequence[Leaver] = (),
+        contents: SlotUsage | None = None,
+        *,
+        rebalance: bool = False,
+    ) -> None:
+        """Compare the topology with a view of every node; `contents` describes all slots, if known."""
+        self.topology, self.views, self.contents, self.rebalance = topology, views, contents, rebalance
+        self.formats = mixed_formats(views)
+        self.current, self.orphans = current_places(topology, views)
+        self.final = final_target(topology, self.current, self.formats, rebalance=rebalance)
+        self.fresh = place_nodes(topology.without_leaving, formats=self.formats)
+        self.target = next_target(topology, self.current, self.final)
+        self.stages: tuple[tuple[Step, ...], ...] = ()
+        if rebalance:
+            self.target = _keep_primaries_with_keys(self.target, views)
+        if rebalance and topology.slots != "none":
+            self.stages = plan_stages(topology, self.current, self.final, leavers, views, contents)
+
+    @property
+    def staying(self) -> Places:
+        """The places of the members that stay; with `--rebalance`, their places once it has finished."""
+        places = self.final.placement.places if self.rebalance else self.current
+        return {name: places[name] for name in self.current if name not in self.topology.leaving}
+
+    @property
+    def after_run(self) -> Placement:
+        """The places of all nodes once this run has done its work."""
+        return self.final.placement if self.rebalance else self.target
+
+    @property
+    def measured(self) -> bool:
+        """Whether the slots' contents are known, or are not needed."""
+        return self.contents is not None or not balances_by_contents(self.topology, self.views)
+
+    @property
+    def mid_failover(self) -> bool:
+        """Whether two nodes own the same slot, because a former primary does not yet know it was replaced."""
+        owned = [place.slots for place in self.current.values()]
+        return sum(map(len, owned)) > len(union(owned))
+
+
+def _keep_primaries_with_keys(target: Placement, views: Views) -> Placement:
+    """Return the target, changed so that nodes with keys but no slots stay primaries and keep their keys."""
+    with_keys = [view.name for view in views.primaries if view.key_count and not view.me.slots]
+    primaries = {name: Place("primary") for name in with_keys if target.places[name].primary}
+    return target._replace(places={**target.places, **primaries})
+
+
+def current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], dict[str, str | None]]:
+    """Return the current places of the nodes that already have a role, and the orphaned replicas.
+
+    Those nodes are primaries that own slots, replicas of the topology's nodes, and those replicas'
+    primaries. An orphan is a replica whose replication chain leads to no primary. It gets no place, because
+    clusterboot never promotes such a replica. `preflight` refuses replicas of nodes outside the topology.
+    """
+    replicas = (view for view in views.values() if view.me.is_replica)
+    primary_of = {view.name: views.name_by_id.get(view.me.primary_id or "") for view in replicas}
+    places = {view.name: Place("primary", None, view.me.slots) for view in views.primaries if view.me.slots}
+    for name, slots in nodes_from_backups(views).values():
+        places[name] = Place("primary", None, places[name].slots | (slots - views.served_slots))
+    orphans: dict[str, str | None] = {}
+    for name, primary in primary_of.items():
+        # A replica of a replica must end up replicating the primary at the top of the chain.
+        root = root_primary(name, primary_of)
+        gone = views[root].line_for(views[root].me.primary_id or "") if root in primary_of else None
+        if root not in primary_of:
+            if name in topology.leaving and not views[root].me.slots and root not in topology.leaving:
+                continue  # this replica is retiring, so its empty primary is free to take another place
+            places[name] = Place("replica", root)
+            places.setdefault(root, Place("primary"))
+        elif gone and (unserved := gone.slots - views.served_slots):
+            # The primary is gone, so a replica should take over. It may have the last copy of the keys.
+            chosen = (successor_of(gone.id, views) or views[root]).name
+            places[name] = Place("primary", None, unserved) if chosen == name else Place("replica", chosen)
+        elif primary_of[root] is not None or views[name].line_for(views[name].me.primary_id or "") is None:
+            orphans[name] = primary
+    return places, orphans
+
+
+def root_primary(name: str, primaries: Mapping[str, str | None]) -> str:
+    """Return the primary at the top of a replica chain; `primaries` maps each replica to its primary."""
+    visited = {name}
+    while (primary := primaries.get(name)) is not None and primary not in visited:
+        visited.add(primary)
+        name = primary
+    return name

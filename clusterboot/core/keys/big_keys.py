@@ -1,0 +1,188 @@
+"""Estimates how long copying a key blocks its source, and finds keys that are too big to copy."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Mapping, Sequence
+from math import ceil, inf
+from typing import NamedTuple
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.deadline import progress_counter
+from clusterboot.base.slots import Slots, slot_of
+from clusterboot.core.keys.node_keys import ask_in_db, ask_per_key, iter_keys, used_databases
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.errors import NodeFailed, Problem, refusal
+from clusterboot.wire.ask import ANSWER_SECONDS, Asker, as_text, now, round_trip_seconds
+
+# MIGRATE blocks the source and the target until a key has moved, and a node that is silent for the node
+# timeout is failed over. So one key may take at most half that timeout.
+# Measured on Redis 6.2 to 8.10 and Valkey 8.0: a key takes 5 ns per byte, which is doubled here to allow for
+# slower machines. For some types, the target also adds the members one by one. That takes 0.5 to 1.5 µs per
+# member of a hash, set or sorted set, and 0.2 µs per array element.
+_SECONDS_PER_BYTE = 10e-9
+# By type: the command that counts the members, and the seconds per member.
+_MEMBER_COSTS = {
+    "hash": ("HLEN", 1e-6),
+    "set": ("SCARD", 1e-6),
+    "zset": ("ZCARD", 1e-6),
+    "array": ("ARCOUNT", 0.25e-6),  # since Redis 8.10
+}
+# The worst case, which assumes the smallest possible members. Unless a value is stored as one block, a member
+# uses at least 24 bytes, and an array element at least 8.
+MAX_SECONDS_PER_BYTE = _SECONDS_PER_BYTE + 1e-6 / 24
+# To find out how slow or busy a source is, we time MEMORY USAGE while it samples _SAMPLES members, and take
+# the best of _TIMINGS tries. An idle machine needs up to _SECONDS_PER_SAMPLE per member. A source that takes
+# longer will also take longer for MIGRATE.
+_SAMPLES, _SECONDS_PER_SAMPLE, _TIMINGS = 100_000, 0.2e-6, 3
+# Below these sizes, the bytes of a key, or of all keys together, make no difference to the pace of a copy.
+_SMALL_KEY_BYTES, _TINY_DATASET_BYTES = 256, 4_000_000
+# The sizes of so many keys are read in one request: few if the node is near, so that its clients hardly wait,
+# and otherwise as many as take about one round trip.
+_MIN_BATCH_KEYS, _MAX_BATCH_KEYS, _SECONDS_PER_SIZE = 500, 8000, 3e-6
+
+
+class KeyCost(NamedTuple):
+    """The cost of copying a key: its size in bytes, and its members if the target adds them one by one."""
+
+    key: str
+    size: int = 0
+    members: int = 0
+    seconds_per_member: float = 0.0  # seconds
+    slowness: float = 1.0  # how many times slower the source is than an idle machine
+
+    @property
+    def seconds(self) -> float:
+        """How long MIGRATE blocks the source."""
+        return self.slowness * (self.size * _SECONDS_PER_BYTE + self.members * self.seconds_per_member)
+
+
+def max_dump_bytes(owner: View) -> float:
+    """Return the size in bytes up to which DUMP and RESTORE are safe for a value in `owner`'s slots.
+
+    Like MIGRATE, both commands block a node. They must neither cause a failover nor time out.
+    """
+    return min(owner.node_timeout, ANSWER_SECONDS) / 2 / MAX_SECONDS_PER_BYTE
+
+
+async def measure_key(fleet: Asker, name: str, database: int, key: str) -> KeyCost:
+    """Return a key's cost, which is 0 if the key no longer exists. Raises NodeFailed."""
+
+    async def time_command(*command: str) -> float:
+        start = now()
+        await ask_in_db(fleet, name, database, command)
+        return now() - start
+
+    size, kind = await ask_in_db(fleet, name, database, ("MEMORY", "USAGE", key), ("TYPE", key))
+    if not isinstance(size, int) or as_text(kind) not in _MEMBER_COSTS:
+        return KeyCost(key, size if isinstance(size, int) else 0)
+    count_command, per_member = _MEMBER_COSTS[as_text(kind)]
+    [members] = await ask_in_db(fleet, name, database, (count_command, key))
+    if not isinstance(members, int) or members < _SAMPLES:
+        return KeyCost(key, size, members if isinstance(members, int) else 0, per_member)
+    sampling = ("MEMORY", "USAGE", key, "SAMPLES", str(_SAMPLES))
+    round_trip = min([await time_command("TYPE", key) for _ in range(_TIMINGS)])
+    seconds_sampling = min([await time_command(*sampling) for _ in range(_TIMINGS)]) - round_trip
+    slowness = max(1.0, seconds_sampling / _SAMPLES / _SECONDS_PER_SAMPLE)
+    return KeyCost(key, size, members, per_member, slowness)
+
+
+class KeySizes(NamedTuple):
+    """The average bytes per key of each slot that has more than small keys, and why not to copy the slots."""
+
+    key_bytes: Mapping[int, float] = {}
+    refusals: Sequence[Problem] = ()
+
+
+async def measure_keys(
+    fleet: Asker, source: View, slots: Slots, keys: Mapping[int, int], node_timeout: float
+) -> KeySizes:
+    """Measure all keys in `slots`, and refuse the biggest if copying it would block `source` for too long.
+
+    `keys` has the key count of each slot. Raises NodeFailed.
+    """
+    safe_bytes = node_timeout / 2 / MAX_SECONDS_PER_BYTE
+    dataset = to_int(source.info.get("used_memory_dataset", "")) or inf
+    if not keys or dataset < min(safe_bytes, _TINY_DATASET_BYTES):
+        return KeySizes()
+    totals: Counter[int] = Counter()
+    biggest, note_progress = KeyCost(""), progress_counter("measure", source.name, slots)
+    try:
+        for database in used_databases(source):
+            async for batch in iter_key_sizes(fleet, source.name, database, slots, keys, _SMALL_KEY_BYTES):
+                for key, size in batch:
+                    totals[slot_of(key)] += size
+                    if size > safe_bytes:
+                        cost = await measure_key(fleet, source.name, database, key)
+                        biggest = max(biggest, cost, key=lambda cost: cost.seconds)
+                        note_progress()
+    except NodeFailed as failed:
+        if dataset >= safe_bytes or failed.problems[0].cause not in Cause.FORBIDDEN | Cause.CLUSTER_DOWN:
+            raise
+        # No key of so small a dataset can be too big, and the pace can do with an estimate.
+        return KeySizes(dict.fromkeys(keys, dataset / source.key_count))
+    key_bytes = {slot: total / keys.get(slot, 1) for slot, total in totals.items()}
+    too_slow = biggest.seconds > node_timeout / 2
+    return KeySizes(key_bytes, [slow_key_refusal(source, biggest, node_timeout)] if too_slow else [])
+
+
+async def iter_key_sizes(
+    fleet: Asker, name: str, database: int, slots: Slots, keys: Mapping[int, int], min_bytes: int = 0
+) -> AsyncIterator[list[tuple[str, int]]]:
+    """Yield batches of the keys in `slots` of one database that have `min_bytes`, with their sizes."""
+    batch_keys = _MIN_BATCH_KEYS + int(await round_trip_seconds(fleet, name) / _SECONDS_PER_SIZE)
+    async for batch in iter_keys(fleet, name, database, slots, keys, min(batch_keys, _MAX_BATCH_KEYS)):
+        sizes = await ask_per_key(fleet, name, database, "MEMORY USAGE", batch, asking=False)
+        # None means that the key has just been deleted.
+        pairs = zip(batch, sizes, strict=True)
+        yield [(key, size) for key, size in pairs if isinstance(size, int) and size >= min_bytes]
+
+
+def slow_key_refusal(
+    source: View, cost: KeyCost, node_timeout: float, waited: float = 0.0, *, slot_open: bool = False
+) -> Problem:
+    """Return the refusal to copy a key that blocks too long. `waited` is how long a failed MIGRATE ran.
+
+    `slot_open` means that the move has begun, so the hint does not offer to leave the slot on the source.
+    """
+    seconds = max(cost.seconds, 2 * waited)
+    slot = slot_of(cost.key)
+    # Leave a margin: the first MIGRATE waits for only a quarter of the node timeout, and hosts get busier.
+    timeout_ms = 1000 * ceil(4 * seconds + 1)
+    hint = f"set cluster-node-timeout to {timeout_ms} on all nodes {_until_moved(current_timeout(source))}; "
+    if slot_open or slot in source.me.open_slots:
+        hint += "then rerun the same command to resume"
+    else:
+        hint += f"or keep slot {slot} on {source.name} ('slots' in the topology)"
+    message = f"{_describe(source, cost)}. Copying it would block {source.name} for about {seconds:.1f} s, "
+    message += f"and a node that is silent for {node_timeout:g} s is failed over."
+    return refusal("key-too-big", message, source.name, hint=hint)
+
+
+# The default of client-query-buffer-limit.
+_QUERY_BUFFER_BYTES = 2**30
+
+
+def bulk_limit_refusal(source: View, target: View, cost: KeyCost, max_bytes: int) -> Problem:
+    """Return the refusal to copy a key that is larger than the `max_bytes` that `target` accepts."""
+    limit = cost.size * 5 // 4
+    excess = f"more than {target.name} accepts as a single value (proto-max-bulk-len)"
+    hint = f"set proto-max-bulk-len to {limit} on {target.name} {_until_moved(max_bytes)}; "
+    if limit > _QUERY_BUFFER_BYTES:
+        hint += "client-query-buffer-limit must be at least as high; "
+    hint += "then rerun the same command to resume"
+    return refusal("key-too-big", f"{_describe(source, cost)}, {excess}.", source.name, target.name, hint)
+
+
+def current_timeout(view: View) -> str:
+    """Return a node's cluster-node-timeout for a hint, without guessing it if CONFIG is refused."""
+    return view.config.get("cluster-node-timeout", "its current value")
+
+
+def _until_moved(original: int | str) -> str:
+    return f"(and back to {original} once the key has moved), or split the key"
+
+
+def _describe(source: View, cost: KeyCost) -> str:
+    members = f"{cost.members:,} members and " if cost.members else ""
+    return f"the key {cost.key!r} on {source.name} has {members}a size of {cost.size / 1e6:,.0f} MB"

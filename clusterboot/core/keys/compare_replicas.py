@@ -1,0 +1,122 @@
+"""Compares the keys of out-of-sync replicas with those of the servers that they are about to sync from.
+
+Key counts alone do not show which side is newer: new keys can make up for lost ones, and a changed value does
+not change the count.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.slots import Slots
+from clusterboot.core.keys.compare_values import has_same_value, small_equal_keys
+from clusterboot.core.keys.node_keys import ask_per_key, count_keys_by_db, iter_keys, visible_counts
+from clusterboot.core.nodes.replication_history import bytes_ahead_of_replica
+from clusterboot.core.nodes.views import KeyDifference, View, Views
+from clusterboot.core.nodes.waiting_replicas import (
+    has_syncs_on_hold,
+    may_be_newer,
+    newest_replica,
+    waiting_replicas,
+)
+from clusterboot.errors import NodeFailed
+from clusterboot.wire.ask import Asker, ask_or_raise, now
+
+# Max seconds for a comparison if the full sync could start at any moment.
+_QUICK_COMPARE_SECONDS = 1.0
+# The fraction of the time limit that a comparison may use.
+_TIME_SHARE = 0.6
+
+
+async def with_replica_diffs(fleet: Asker, views: Views, until: float) -> Views:
+    """Return the views with `difference` set for each replica that may have newer data than its source.
+
+    If the full sync is on hold, the comparison may use most of the time that is left before `until`.
+    """
+
+    async def compare_shard(source: View, replicas: list[View]) -> list[View]:
+        budget = _TIME_SHARE * (until - now())
+        end = now() + (budget if has_syncs_on_hold(source) else min(_QUICK_COMPARE_SECONDS, budget))
+        best = newest_replica(replicas)
+
+        async def compare(replica: View) -> View:
+            difference = await _compare(fleet, replica, source, end)
+            covered = replica is best or bytes_ahead_of_replica(replica, best) <= 0
+            covered = covered or (await _compare(fleet, replica, best, end)).harmless
+            return replace(replica, difference=difference._replace(covered_by_newest=covered))
+
+        # Compare one replica at a time, because all comparisons query the same source and newest replica.
+        return [await compare(replica) for replica in replicas]
+
+    shards = [
+        compare_shard(views[name], suspects)
+        for name, replicas in waiting_replicas(views).items()
+        if (suspects := [replica for replica in replicas if may_be_newer(replica, views[name])])
+    ]
+    if not shards:
+        return views
+    return views.with_views({view.name: view for shard in await asyncio.gather(*shards) for view in shard})
+
+
+async def _compare(fleet: Asker, replica: View, other: View, end: float) -> KeyDifference:
+    """Return the keys that `replica` has in its shard's slots and `other` lacks or has with another value.
+
+    If the comparison is not done by `end` (loop time), the result is partial.
+    """
+    comparison = _Comparison(fleet, replica, other)
+    try:
+        with suppress(TimeoutError):
+            async with asyncio.timeout_at(end):
+                await comparison.run()
+    except NodeFailed as failed:
+        [problem, *_] = failed.problems
+        down = problem.cause is Cause.CLUSTER_DOWN
+        return comparison.result._replace(error=problem.message, cluster_down=down)
+    return comparison.result
+
+
+class _Comparison:
+    """One comparison. `result` is always up to date, because time may run out at any moment."""
+
+    def __init__(self, fleet: Asker, replica: View, other: View) -> None:
+        self._fleet, self._replica, self._other = fleet, replica, other
+        self.result = KeyDifference()
+
+    async def run(self) -> None:
+        fleet, replica, other = self._fleet, self._replica, self._other
+        primary = replica.line_for(replica.me.primary_id or "")
+        # Keys in other slots do not count, because the replica may have just come from another shard.
+        slots = primary.slots if primary else Slots()
+        as_owner = replace(replica, peers=(replica.me._replace(slots=slots),))
+        counts = await count_keys_by_db(fleet, as_owner, slots)
+        if any(counts.values()):
+            # Without READONLY, a replica redirects every read to its primary.
+            names = replica.name, other.name
+            await asyncio.gather(*(ask_or_raise(fleet, name, ("READONLY",)) for name in names))
+        for database, sizes in counts.items():
+            occupied = Slots.from_numbers(sizes)
+            async for keys in iter_keys(fleet, replica.name, database, occupied, sizes):
+                await self._compare_batch(database, keys)
+        shared = self.result.compared - self.result.missing
+        others = sum(await visible_counts(fleet, other, slots)) - shared
+        self.result = self.result._replace(source_only=max(0, others), complete=True)
+
+    async def _compare_batch(self, database: int, keys: list[str]) -> None:
+        fleet, replica, other = self._fleet, self._replica, self._other
+        # A replica keeps expired keys until its primary deletes them, but reports that they do not exist.
+        on_replica = await ask_per_key(fleet, replica.name, database, "EXISTS", keys)
+        on_other = await ask_per_key(fleet, other.name, database, "EXISTS", keys)
+        replies = zip(keys, on_replica, on_other, strict=True)
+        other_has = {key: reply == 1 for key, exists, reply in replies if exists == 1}
+        shared = [key for key, exists in other_has.items() if exists]
+        same = await small_equal_keys(fleet, replica, other, database, shared)
+        suspects = [key for key in shared if key not in same]
+        changed = [key for key in suspects if not await has_same_value(fleet, replica, other, database, key)]
+        self.result = self.result._replace(
+            compared=self.result.compared + len(other_has),
+            missing=self.result.missing + len(other_has) - len(shared),
+            changed=self.result.changed + len(changed),
+        )

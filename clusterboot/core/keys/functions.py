@@ -1,0 +1,125 @@
+"""Copies function libraries to a target before its keys arrive, so that FCALL keeps working for those keys.
+
+Functions exist in Redis 7.0 and later, and in Valkey. Only atomic slot migration in Redis copies them on its
+own. A library is just a name and code, so FUNCTION LIST WITHCODE and FUNCTION LOAD copy it without loss.
+Replicas get the library from their primary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from typing import NamedTuple
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.wording import it_or_them, join_words
+from clusterboot.core.nodes.views import View
+from clusterboot.errors import NodeFailed, Problem, refusal
+from clusterboot.wire.ask import Asker, as_text
+from clusterboot.wire.permissions import missing_permissions
+from clusterboot.wire.replies import Rejected, Reply, as_list, as_strings, explain_reply, raise_errors
+
+_FUNCTION_LIST = ("FUNCTION", "LIST", "WITHCODE")
+
+
+class Library(NamedTuple):
+    """A library's source code and the names of its functions."""
+
+    script: str
+    functions: frozenset[str]
+
+
+Libraries = Mapping[str, Library]
+"""A node's libraries, by name."""
+
+
+async def read_libraries(fleet: Asker, view: View) -> Libraries:
+    """Return a node's libraries, or none if FUNCTION is unknown or disabled. Raises NodeFailed."""
+    if view.kind == "redis" and view.version.major < 7:
+        return {}
+    [reply] = await fleet.ask(view.name, _FUNCTION_LIST)
+    if isinstance(reply, Rejected):
+        problem = explain_reply(reply, view.name)
+        if problem.cause is Cause.UNKNOWN_COMMAND:
+            return {}
+        raise NodeFailed(problem)
+    return dict(map(_parse_library, as_list(reply)))
+
+
+def _parse_library(entry: Reply) -> tuple[str, Library]:
+    fields = _fields(entry)
+    names = [_fields(function).get("name") for function in as_list(fields.get("functions"))]
+    script = as_text(fields.get("library_code"))
+    return as_text(fields.get("library_name")), Library(script, frozenset(map(as_text, names)))
+
+
+def _fields(reply: Reply) -> dict[str, Reply]:
+    """Return the fields of a reply in which names and values alternate."""
+    return dict(zip(as_strings(reply)[::2], as_list(reply)[1::2], strict=False))
+
+
+def taken_functions(name: str, library: Library, present: Libraries) -> dict[str, str]:
+    """Return the functions of `library` that a `present` library not called `name` has, with its name."""
+    others = (other for other in present if other != name)
+    return {function: other for other in others for function in present[other].functions & library.functions}
+
+
+def library_refusals(
+    source: View, incoming: Libraries, target: View, present: Libraries
+) -> Iterable[Problem]:
+    """Yield a refusal for each library that differs on `target`, or whose function names are taken there."""
+    for name, library in sorted(incoming.items()):
+        detail, hint = "", f"load the same code on both, with 'FUNCTION LOAD REPLACE' on {target.name}"
+        if name in present:
+            if present[name].script != library.script:
+                detail = f"a version of the library {name} that differs from the one on {target.name}"
+        elif both := sorted(taken := taken_functions(name, library, present)):
+            other = taken[both[0]]
+            detail = f"{join_words(both)} in the library {name}, but {target.name} has {it_or_them(both)} "
+            detail += f"in the library {other}"
+            hint = f"if the code is the same, run 'FUNCTION DELETE {other}' on {target.name}, which "
+            hint += f"will get {name} instead"
+        if detail:
+            message = f"{source.name} has {detail}, so functions would behave differently after the move."
+            yield refusal("functions-differ", message, source.name, target.name, hint)
+
+
+async def copy_functions(fleet: Asker, source: View, target: View) -> int:
+    """Load the libraries that `target` lacks, and return how many there were.
+
+    Raises NodeFailed if `target` does not list them afterward. A library that differs is left unchanged (see
+    `library_refusals`).
+    """
+    incoming = await read_libraries(fleet, source)
+    missing = sorted(incoming.keys() - (await read_libraries(fleet, target)).keys()) if incoming else []
+    if not missing:
+        return 0
+    load = [("FUNCTION", "LOAD", incoming[name].script) for name in missing]
+    # Another client may have loaded the library at the same moment. The check below compares the code.
+    raise_errors(target.name, *await fleet.ask(target.name, *load), ignore="already exists")
+    present = await read_libraries(fleet, target)
+    for name in missing:
+        if name not in present or present[name].script != incoming[name].script:
+            message = f"the function library {name} was loaded on {target.name}, but is missing there or "
+            message += f"differs from the one on {source.name}."
+            hint = f"load it manually with 'FUNCTION LOAD' on {target.name}"
+            raise NodeFailed.of("functions-differ", message, node=target.name, hint=hint)
+    return len(missing)
+
+
+async def function_copy_problems(fleet: Asker, pairs: Sequence[tuple[View, View]]) -> list[Problem]:
+    """Return the problems that prevent targets from getting their sources' functions."""
+    members = {view.name: view for pair in pairs for view in pair}
+    lists = await asyncio.gather(*(read_libraries(fleet, view) for view in members.values()))
+    by_node = dict(zip(members, lists, strict=True))
+    problems: list[Problem] = []
+    load = []
+    for name in sorted({target.name for _, target in pairs}):
+        # The sources must also agree with each other, because their libraries all go to the same target.
+        nodes = [members[name], *(source for source, target in pairs if target.name == name)]
+        for index, view in enumerate(nodes):
+            for other in nodes[:index]:
+                problems += library_refusals(view, by_node[view.name], other, by_node[other.name])
+            if by_node[view.name].keys() - by_node[name].keys():
+                load.append((name, ("FUNCTION", "LOAD")))
+    return [*problems, *await missing_permissions(fleet, load)]

@@ -1,0 +1,208 @@
+"""Finds out which nodes have which keys, for replicas that lost their primary and for duplicated shards."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+from itertools import starmap
+
+from clusterboot.core.keys.node_keys import count_commands, getkeys_commands, visible_counts
+from clusterboot.core.nodes.failovers import took_over_with_data, was_elected
+from clusterboot.core.nodes.ports import is_dialing
+from clusterboot.core.nodes.replication_history import shares_history
+from clusterboot.core.nodes.views import Peer, View, Views, to_int
+from clusterboot.core.nodes.waiting_replicas import is_superseded, kept_running
+from clusterboot.errors import NodeFailed
+from clusterboot.wire.ask import Asker, ask_or_raise
+from clusterboot.wire.replies import as_strings
+
+# Max replicas compared concurrently. After a large cluster restarts, many are out of sync.
+_COMPARED_AT_ONCE = 64
+# A primary that got a replica's slots without their data has at most this fraction of the replica's keys.
+# A larger overlap shows that the primary has kept the shard's data.
+_MIN_KEPT_SHARE = 0.1
+# To compare two nodes, count the keys in about _MAX_SLOTS slots at a time. Then pick the _SAMPLE_SLOTS
+# non-empty slots with the fewest keys, and list up to _MAX_KEYS keys from each.
+_MAX_SLOTS, _SAMPLE_SLOTS, _MAX_KEYS = 2000, 8, 5000
+# Two nodes are copies if one has at least this fraction of the other's keys. Clients may have added more.
+_MIN_COPY_SHARE = 0.6
+
+
+async def with_shard_keys(fleet: Asker, views: Views) -> Views:
+    """Return the views with `shard_keys` set for each replica: how many of its keys its primary lacks.
+
+    Only keys in the shard's slots count, because the replica may have just come from another shard.
+    """
+    semaphore = asyncio.Semaphore(_COMPARED_AT_ONCE)
+
+    async def compare(view: View, primary: Peer, source: View | None) -> View:
+        slots = [*primary.slots]
+        async with semaphore:
+            try:
+                if source is not None:
+                    took_over = took_over_with_data(source, views)
+                    return await _with_lost_keys(fleet, view, source, slots, took_over)
+                return replace(view, shard_keys=sum(await visible_counts(fleet, view, slots)))
+            except NodeFailed as failed:
+                if source is not None:
+                    return replace(view, compare_error=failed.problems[0].message)
+                return replace(view, shard_keys=view.key_count)  # to be safe, count all keys as at risk
+
+    suspects = []
+    for view in views.values():
+        primary = view.line_for(view.me.primary_id or "")
+        if primary is None or not view.key_count:
+            continue
+        # Replicas connect by address. If another node now has the primary's address, it is the sync source.
+        at_address = (other for other in views.values() if is_dialing(view, other))
+        source = views.get(views.name_by_id.get(primary.id, "")) or next(at_address, None)
+        if source is None:
+            incomplete = not primary.healthy
+        else:
+            incomplete = not view.in_sync and (
+                source.key_count < view.key_count or not shares_history(view, source)
+            )
+        if incomplete:
+            suspects.append((view, primary, source))
+    return views.with_views({view.name: view for view in await asyncio.gather(*starmap(compare, suspects))})
+
+
+async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[int], took_over: bool) -> View:
+    """Return a replica's view with the number of its keys that are missing on `source`, its sync source.
+
+    `took_over` means that `source` was promoted with its shard's data. Raises NodeFailed if either node does
+    not answer or rejects a command.
+    """
+    counts = await visible_counts(fleet, view, slots)
+    if not any(counts):
+        return view
+    at_source = await visible_counts(fleet, source, slots)
+    # An elected primary may be empty because clients have deleted every key since.
+    if took_over and (any(at_source) or was_elected(source)) and is_superseded(view, source):
+        return view
+    pairs = [*zip(counts, at_source, strict=True)]
+    missing = sum(max(0, replica - primary) for replica, primary in pairs)
+    extra = sum(max(0, primary - replica) for replica, primary in pairs)
+    # Differences can be harmless, because clients keep deleting and adding keys while a replica is away.
+    harmless = extra >= missing or kept_running(source, view)
+    if harmless and (await _key_overlap(fleet, view, source, slots) or 0) > _MIN_KEPT_SHARE:
+        return view
+    if extra > missing / 10:
+        return replace(view, reassigned_keys=missing)
+    volatile = view.info.get("db0", "").partition("expires=")[2].partition(",")[0]
+    if source.key_count and missing <= to_int(volatile):
+        missing = 0  # a server skips expired keys when it loads its data, but a replica keeps them
+    return replace(view, shard_keys=missing)
+
+
+async def with_copy_of(fleet: Asker, views: Views) -> Views:
+    """Return the views with `copy_of` set for isolated nodes that have the same keys as another node.
+
+    This happens when nodes lose their nodes.conf: every node, even a replica, then claims the slots of its
+    keys. The node that is still part of a cluster counts as the original. If neither is, the node with more
+    keys does.
+    """
+    compared = dict(views)
+
+    async def compare(view: View, other: View) -> None:
+        with suppress(NodeFailed):  # on failure, both nodes keep these slots and are not joined
+            if await _are_copies(fleet, view, other, view.me.slots & other.me.slots):
+                compared[view.name] = replace(view, copy_of=other.name)
+
+    # Among nodes with overlapping slots, the first in this order is the original.
+    primaries = [view for view in views.primaries if view.key_count]
+    primaries.sort(key=lambda view: (len(view.peers) > 1, view.key_count), reverse=True)
+    pairs = []
+    for index, view in enumerate(primaries):
+        originals = (other for other in primaries[:index] if other.me.slots & view.me.slots)
+        if len(view.peers) == 1 and (original := next(originals, None)):
+            pairs.append((view, original))
+    await asyncio.gather(*(compare(*pair) for pair in pairs))
+    return Views(compared)
+
+
+async def _are_copies(fleet: Asker, view: View, other: View, slots: Iterable[int]) -> bool | None:
+    """Return whether either node has most of the other's keys, based on a sample; None if `view` has none.
+
+    Raises NodeFailed if either node does not answer or rejects a command.
+    """
+    slots = [*slots]
+    share = await _key_overlap(fleet, view, other, slots)
+    share_of_other = await _key_overlap(fleet, other, view, slots)
+    if share is None:
+        return None
+    return share_of_other is not None and max(share, share_of_other) > _MIN_COPY_SHARE
+
+
+async def _key_overlap(fleet: Asker, view: View, other: View, slots: list[int]) -> float | None:
+    """Return the fraction of `view`'s keys that `other` also has, or None if `view` has none in `slots`.
+
+    Raises NodeFailed if either node does not answer or rejects a command.
+    """
+    stride = max(1, len(slots) // _MAX_SLOTS)
+    for start in range(stride):  # with few keys or with hash tags, most slots are empty
+        counted = slots[start::stride]
+        counts = zip(counted, await ask_or_raise(fleet, view.name, *count_commands(counted)), strict=True)
+        if sample := sorted((keys, slot) for slot, keys in counts if isinstance(keys, int) and keys):
+            break
+    sample = sample[:_SAMPLE_SLOTS]
+    listed = [await _sample_keys(fleet, node, [slot for _, slot in sample]) for node in (view, other)]
+    total, same = 0, 0.0
+    for (_, keys), (size, other_keys) in zip(*listed, strict=True):
+        total += len(keys)
+        # Servers list keys in arbitrary order. Above _MAX_KEYS the list is partial, so scale up the overlap.
+        same += min(len(keys), len(keys & other_keys) * max(1, size / (len(other_keys) or 1)))
+    return same / total if total else None
+
+
+async def _sample_keys(fleet: Asker, view: View, slots: Iterable[int]) -> list[tuple[int, set[str]]]:
+    """Return a node's key count and up to _MAX_KEYS keys for each of `slots`."""
+    listed = []
+    for slot in slots:  # one at a time, because the replies count toward the node's maxmemory
+        commands = count_commands([slot]) + getkeys_commands([slot], _MAX_KEYS)
+        size, keys = await ask_or_raise(fleet, view.name, *commands)
+        listed.append((to_int(str(size)), set(as_strings(keys))))
+    return listed
+
+
+async def home_shards(fleet: Asker, views: Views) -> dict[str, str]:
+    """Map each replica whose keys belong to a different shard to the ID of that shard's primary.
+
+    This happens when a replica migrates to a primary that has lost its own replicas. As long as the full sync
+    is on hold, the replica keeps its old shard's keys. Raises NodeFailed if a node does not answer or rejects
+    a command.
+    """
+    homes = {}
+    for view in views.values():
+        if not (view.me.is_replica and view.key_count) or view.in_sync:
+            continue
+        keys = {
+            peer.id: sum(await visible_counts(fleet, view, peer.slots)) for peer in view.peers if peer.slots
+        }
+        if any(keys.values()) and not keys.get(view.me.primary_id or ""):
+            homes[view.name] = max(keys, key=keys.__getitem__)
+    return homes
+
+
+async def nodes_losing_keys(fleet: Asker, members: Views, unlisted: Views) -> tuple[str, ...]:
+    """Return the nodes that will lose their keys after a CLUSTER MEET has merged two clusters.
+
+    Such a node syncs from a node of the other cluster, or has the same slots as one, and the two have
+    different keys. If a node does not answer or rejects a command, this raises NodeFailed, unless it has
+    already found a node that will lose keys.
+    """
+    pairs = []
+    for side, opposite in ((members, unlisted), (unlisted, members)):
+        for view in side.values():
+            primary = view.line_for(view.me.primary_id or "")
+            for other in opposite.primaries if view.key_count else ():
+                syncs = primary is not None and not view.in_sync and is_dialing(view, other)
+                if slots := primary.slots if primary and syncs else view.me.slots & other.me.slots:
+                    pairs.append((view, other, slots))
+    results = await asyncio.gather(*(_are_copies(fleet, *pair) for pair in pairs), return_exceptions=True)
+    names = dict.fromkeys(pair[0].name for pair, same in zip(pairs, results, strict=True) if same is False)
+    if not names and (failed := next((same for same in results if isinstance(same, BaseException)), None)):
+        raise failed
+    return tuple(names)

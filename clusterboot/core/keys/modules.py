@@ -1,0 +1,82 @@
+"""Checks that keys of a module's data type move only to nodes that have the same server modules.
+
+A target rejects a key that it cannot read. Copying then fails on every attempt and leaves the slot open, and
+atomic slot migration in Redis loses the key.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.deadline import progress_counter
+from clusterboot.base.slots import Slots, slot_of
+from clusterboot.core.keys.node_keys import ask_per_key, scan, used_databases
+from clusterboot.core.nodes.parsing import parse_info
+from clusterboot.core.nodes.versions import missing_modules
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.errors import NodeFailed, Problem, refusal
+from clusterboot.wire.ask import Asker, as_text
+from clusterboot.wire.replies import Command
+
+# A module's type name always has nine characters (moduleTypeEncodeId in module.c), and no native type's does.
+# "vectorset" is a module type, but it is ignored because its module is built into Redis 8.
+_NAME_LENGTH, _BUILT_IN_TYPE = 9, "vectorset"
+# Keys to list, and then look up with TYPE, per batch. A batch delays other clients by a millisecond.
+_BATCH_KEYS = 1000
+# Redis 8 counts the keys of its most common types by size: "db0_distrib_sets_items:1=7,2K=3". If these counts
+# cover all keys, there are no module keys and no scan is needed.
+_INFO_KEYSIZES: Command = ("INFO", "keysizes", "keyspace")
+_HISTOGRAM = re.compile(
+    r"^db\d+_distrib_(?:strings_sizes|(?:lists|sets|zsets|hashes)_items):([\d=KMGT,]+)", re.MULTILINE
+)
+
+
+async def module_refusals(fleet: Asker, source: View, target: View, slots: Slots) -> list[Problem]:
+    """Return a refusal if `source` has module keys in `slots` and `target` lacks one of its modules.
+
+    Servers do not report which module a key belongs to, so any module key counts. Sends no queries unless a
+    module is missing or older on the target. Raises NodeFailed.
+    """
+    missing = "" if target.hides_info else missing_modules(target, [source])
+    if not missing or not source.key_count:
+        return []
+    try:
+        kind = await _find_module_type(fleet, source, slots)
+    except NodeFailed as failed:
+        # On Valkey, skip this check if the user may not read keys. If the target rejects a key, the job fails
+        # but loses no keys.
+        if source.kind == "valkey" and failed.problems[0].cause is Cause.NO_PERMISSION:
+            return []
+        raise
+    if not kind:
+        return []
+    message = f"{source.name} has keys of type {kind} in slots that would move, but {target.name} lacks the "
+    message += f"{missing} and could not read them."
+    hint = f"load the same modules on {target.name} (loadmodule in its config file) and restart it, or "
+    hint += "give it no slots ('slots: none' in the topology)"
+    return [refusal("module-missing", message, target.name, source.name, hint).as_server_step()]
+
+
+async def _find_module_type(fleet: Asker, view: View, slots: Slots) -> str:
+    """Return the type of a module key in `slots`, or "" if there is none."""
+    [sizes] = await fleet.ask(view.name, _INFO_KEYSIZES)
+    buckets = ",".join(_HISTOGRAM.findall(as_text(sizes))).split(",")
+    counted = [to_int(bucket.partition("=")[2]) for bucket in buckets]
+    if sum(counted) >= sum(parse_info(sizes)[1].values()) > 0:
+        return ""
+    moving, note_progress = frozenset(slots), progress_counter("types", view.name, slots)
+    for database in used_databases(view):
+        async for keys in scan(fleet, view.name, database, "SCAN", count=_BATCH_KEYS, asking=False):
+            if batch := [key for key in keys if slot_of(key) in moving]:
+                kinds = await ask_per_key(fleet, view.name, database, "TYPE", batch, asking=False)
+                if kind := first_module_type(map(as_text, kinds)):
+                    return kind
+            note_progress()
+    return ""
+
+
+def first_module_type(types: Iterable[str]) -> str:
+    """Return one of `types` that belongs to a module, or "" if none does."""
+    return min((kind for kind in types if len(kind) == _NAME_LENGTH and kind != _BUILT_IN_TYPE), default="")

@@ -1,0 +1,252 @@
+"""Queries, counts and lists a node's keys in each of its databases.
+
+Valkey 9 supports several databases in a cluster, and every command sees only the selected one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
+from itertools import chain, repeat
+from typing import TypeVar
+
+from clusterboot.base.deadline import progress_counter
+from clusterboot.base.slots import NO_SLOTS, Slots, leading_slots, slot_of
+from clusterboot.core.nodes.parsing import parse_info
+from clusterboot.core.nodes.views import View
+from clusterboot.errors import NodeFailed
+from clusterboot.wire.ask import Asker, Pacing, as_text, ask_atomically, ask_or_raise
+from clusterboot.wire.replies import Command, Rejected, Reply, as_strings, explain_reply, raise_errors
+
+ASKING: Command = ("ASKING",)
+KEYSPACE: Command = ("INFO", "keyspace")
+_REPLY_SECONDS = 5.0
+# This is short, so that a silent node does not hold up a run that is stopping.
+_UNWATCH_SECONDS = 1.0
+_Item = TypeVar("_Item")
+
+
+async def read_keyspace(fleet: Asker, view: View) -> dict[int, int]:
+    """Return a node's current key count by database, or the counts in `view` if the node rejects INFO."""
+    [reply] = await fleet.ask(view.name, KEYSPACE)
+    return parse_keyspace(reply, view)
+
+
+def parse_keyspace(reply: Reply, view: View) -> dict[int, int]:
+    """Like `read_keyspace`, for a reply to KEYSPACE."""
+    return dict(view.databases) if isinstance(reply, Rejected) else parse_info(reply)[1]
+
+
+async def ask_in_db(
+    fleet: Asker,
+    name: str,
+    database: int,
+    *commands: Command,
+    asking: bool = False,
+    timeout: float = _REPLY_SECONDS,
+    pacing: Pacing | None = None,
+) -> list[Reply]:
+    """Run commands in one of a node's databases, then select 0 again.
+
+    With `asking`, the node also answers for keys in slots that it is importing. Raises NodeFailed if it
+    rejects any command but MIGRATE or RESTORE-ASKING. If a key has just moved away during a slot move, the
+    reply for that key is None.
+    """
+    sent = [word for command in commands for word in (ASKING, command)] if asking else commands
+    # Database 0 is used without SELECT, which needs an extra permission.
+    replies = await fleet.ask(name, *in_database(database, *sent), timeout=timeout, pacing=pacing)
+    for index, reply in enumerate(replies):
+        if isinstance(reply, Rejected) and reply.command not in ("MIGRATE", "RESTORE-ASKING"):
+            # A source answers ASK for keys that it does not have (getNodeByQuery in cluster.c).
+            if not reply.startswith("ASK "):
+                raise NodeFailed(explain_reply(reply, name))
+            replies[index] = None
+    answers = replies[1:-1] if database else replies
+    return answers[1::2] if asking else answers
+
+
+async def ask_per_key(
+    fleet: Asker, name: str, database: int, command: str, keys: Iterable[str], *, asking: bool = True
+) -> list[Reply]:
+    """Like `ask_in_db`, but run a command such as "MEMORY USAGE" for each of `keys`."""
+    commands = zip(*map(repeat, command.split()), keys, strict=False)
+    return await ask_in_db(fleet, name, database, *commands, asking=asking)
+
+
+@asynccontextmanager
+async def unwatch_on_exit(fleet: Asker, name: str) -> AsyncIterator[None]:
+    """Cancel the block's WATCH on a node, however the block exits.
+
+    The connection is shared, so a key that stayed watched would abort a later transaction. An empty
+    transaction has the same effect as UNWATCH, which the documented ACL rules do not allow.
+    """
+    try:
+        yield
+    finally:
+        with suppress(NodeFailed):  # a failure closes the connection, which also cancels WATCH
+            await fleet.ask(name, ("MULTI",), ("EXEC",), timeout=_UNWATCH_SECONDS)
+
+
+# Keys per pipeline. This limits the size of replies and how long other clients wait.
+_BATCH_KEYS = 500
+# Max keys to list with GETKEYSINSLOT, which has no cursor. A slot with more keys is listed with SCAN.
+_MAX_LISTED_KEYS = 20_000
+# Slots are listed together up to this many keys, because a round trip for each slot would take minutes.
+_KEYS_PER_LISTING = 2000
+# Max slots per pipeline.
+_BATCH_SLOTS = 500
+
+
+async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
+    """Return the number of keys in each non-empty slot of `slots`, in the databases where `view` has keys.
+
+    Some servers hide the keys in slots that they do not own. To count those keys, this briefly sets the slots
+    to importing, so only a run that is allowed to make changes may ask about such slots. Raises NodeFailed if
+    the node does not answer or rejects a command.
+    """
+    totals: Counter[int] = Counter()
+    note_progress = progress_counter("count", view.name, *view.databases)
+
+    def add(slots: Iterable[int], replies: Iterable[Reply]) -> None:
+        counts = zip(slots, replies, strict=True)
+        totals.update({slot: keys for slot, keys in counts if isinstance(keys, int) and keys})
+        note_progress()
+
+    hidden = slots - view.accessible_slots if view.hides_unowned_keys else NO_SLOTS
+    for database in used_databases(view):
+        for batch in batches([*(slots - hidden)], _BATCH_SLOTS):
+            add(batch, await ask_in_db(fleet, view.name, database, *count_commands(batch)))
+    # A node that knows no other primary has nothing to import from, and no other node owns these slots.
+    others = [peer.id for peer in view.peers if not (peer.myself or peer.is_replica)]
+    if view.key_count and others:
+        for batch in batches([*hidden], _BATCH_SLOTS):
+            add(batch, await _count_hidden(fleet, view.name, batch, others[0]))
+    return totals
+
+
+async def count_keys_by_db(fleet: Asker, view: View, slots: Slots) -> dict[int, dict[int, int]]:
+    """Return the number of keys in each non-empty slot of `slots`, by database."""
+    return {
+        database: await count_keys(fleet, replace(view, databases={database: keys}), slots)
+        for database, keys in view.databases.items()
+    }
+
+
+def in_database(database: int, *commands: Command) -> tuple[Command, ...]:
+    """Wrap `commands` so that they run in `database` and leave the connection in database 0."""
+    return (("SELECT", str(database)), *commands, ("SELECT", "0")) if database else commands
+
+
+async def visible_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list[int]:
+    """Return the number of keys in each of `slots`. Raises NodeFailed if the node does not provide them.
+
+    Unlike `count_keys`, this never changes the node, so it does not count hidden keys.
+    """
+    commands = count_commands(slots)
+    keys = [0] * len(commands)
+    for database in used_databases(view):
+        replies = await ask_or_raise(fleet, view.name, *in_database(database, *commands))
+        keys = list(map(sum, zip(keys, (reply for reply in replies if isinstance(reply, int)), strict=True)))
+    return keys
+
+
+async def select_rejection(fleet: Asker, name: str, database: int) -> Rejected | None:
+    """Return the error with which a node rejects SELECT of a database other than 0, or None."""
+    reply, _ = await fleet.ask(name, *in_database(database))
+    return reply if isinstance(reply, Rejected) else None
+
+
+def used_databases(view: View) -> list[int]:
+    """Return the databases in which a node has keys."""
+    return sorted(database for database, keys in view.databases.items() if keys)
+
+
+def batches(items: Sequence[_Item], size: int) -> Iterator[Sequence[_Item]]:
+    """Yield `items` in order, at most `size` at a time."""
+    return (items[start : start + size] for start in range(0, len(items), size))
+
+
+def count_commands(slots: Iterable[int]) -> list[Command]:
+    """Return the commands that count the keys in each of `slots`."""
+    return [("CLUSTER", "COUNTKEYSINSLOT", str(slot)) for slot in slots]
+
+
+def getkeys_commands(slots: Iterable[int], max_keys: int) -> list[Command]:
+    """Return the commands that list at most `max_keys` keys of each of `slots`."""
+    return [("CLUSTER", "GETKEYSINSLOT", str(slot), str(max_keys)) for slot in slots]
+
+
+def setslot_commands(slots: Iterable[int], *arguments: str) -> list[Command]:
+    """Return a `CLUSTER SETSLOT` command for each of `slots`, with `arguments` as the remaining arguments."""
+    return [("CLUSTER", "SETSLOT", str(slot), *arguments) for slot in slots]
+
+
+async def _count_hidden(fleet: Asker, name: str, slots: Iterable[int], source_id: str) -> list[Reply]:
+    """Count the keys in slots that a node hides, by setting the slots to importing and back to stable.
+
+    This is one transaction, so that a crash cannot leave a slot in importing state. A node with such a slot
+    would reject all its clients as soon as the slot's owner failed over.
+    """
+    opening, closing = setslot_commands(slots, "IMPORTING", source_id), setslot_commands(slots, "STABLE")
+    replies = await ask_atomically(fleet, name, *opening, *count_commands(slots), *closing)
+    # Keys that an atomic move has delivered so far do not count, because they are deleted if it fails.
+    raise_errors(name, *replies, ignore="atomic slot migration")
+    return replies[len(opening) : -len(closing)]
+
+
+async def scan(
+    fleet: Asker, name: str, database: int, *command: str, count: int, asking: bool = True
+) -> AsyncIterator[list[str]]:
+    """Yield the results of SCAN, HSCAN or SSCAN, about `count` at a time."""
+    cursor = ""
+    while cursor != "0":
+        query = (*command, cursor or "0", "COUNT", str(count))
+        [reply] = await ask_in_db(fleet, name, database, query, asking=asking)
+        next_cursor, results = reply if isinstance(reply, list) and len(reply) == 2 else ("0", [])
+        yield as_strings(results)
+        cursor = as_text(next_cursor) or "0"
+
+
+async def iter_keys(
+    fleet: Asker, name: str, database: int, slots: Slots, keys: Mapping[int, int], size: int = _BATCH_KEYS
+) -> AsyncIterator[list[str]]:
+    """Yield the keys in `slots` of one database, about `size` at a time; `keys` is the key count per slot.
+
+    Each batch counts as progress.
+    """
+    note_progress = progress_counter("list", name, database, slots)
+    crowded = {slot for slot in slots if keys.get(slot, 0) > _MAX_LISTED_KEYS}
+    remaining = [slot for slot in slots if keys.get(slot) and slot not in crowded]
+    while group := leading_slots(remaining[:_BATCH_SLOTS], keys, max(size, _KEYS_PER_LISTING)):
+        del remaining[: len(group)]
+        replies = await ask_in_db(fleet, name, database, *getkeys_commands(group, _MAX_LISTED_KEYS))
+        note_progress()
+        for part in batches([*chain(*map(as_strings, replies))], size):
+            yield [*part]
+            note_progress()
+    if crowded:
+        async for batch in scan(
+            fleet, name, database, "SCAN", count=min(size, _KEYS_PER_LISTING), asking=False
+        ):
+            note_progress()
+            yield [key for key in batch if slot_of(key) in crowded]
+
+
+async def add_missing_keys(
+    fleet: Asker, name: str, database: int, keys: Sequence[str], values: Sequence[Reply]
+) -> frozenset[str]:
+    """Write `keys` to a node without overwriting existing keys, and return those that it accepted.
+
+    `values` alternates between the PTTL and DUMP replies for each key. Raises NodeFailed if the node rejects
+    a key for any reason other than that it already exists.
+    """
+    commands = [
+        ("RESTORE-ASKING", key, str(max(0, ttl) if isinstance(ttl, int) else 0), as_text(dump))
+        for key, ttl, dump in zip(keys, values[::2], values[1::2], strict=True)
+        if dump is not None  # otherwise the key has expired
+    ]
+    replies = await ask_in_db(fleet, name, database, *commands)
+    raise_errors(name, *replies, ignore="^BUSYKEY")
+    return frozenset(sent[1] for sent, reply in zip(commands, replies, strict=True) if reply == "OK")

@@ -1,0 +1,141 @@
+"""Finds keys that clients cannot reach, because they are in slots that their node neither owns nor imports.
+
+A failover in the middle of a move leaves such keys, and so does DELSLOTS. Newer servers delete them
+(`View.deletes_unowned_keys`). Redis 8.4 and later also hide them from COUNTKEYSINSLOT, GETKEYSINSLOT and
+SCAN. INFO keyspace still counts them, so this module takes that total and subtracts the keys in the
+accessible slots.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import REBALANCE
+from clusterboot.base.slots import ALL_SLOTS
+from clusterboot.base.wording import count_of
+from clusterboot.core.keys import node_keys
+from clusterboot.core.nodes.memory import memory_and_limit
+from clusterboot.core.nodes.parsing import parse_fields, parse_info
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.plan.steps import AddSlots, Step
+from clusterboot.core.safety.held_syncs import OLD_KEYS_CAUTION
+from clusterboot.errors import Kind, NodeFailed, Problem, refusal, warning
+from clusterboot.wire.ask import CLUSTER_INFO, DBSIZE, Asker, ask_atomically
+from clusterboot.wire.replies import Rejected, explain_reply, raise_errors
+
+# Count twice and use the lower number. A single count can be too high, because slots may move and replies may
+# be delayed.
+_COUNT_ROUNDS = 2
+# How many bytes of server memory the queued commands may use in a transaction that counts all slots' keys.
+_TRANSACTION_BYTES = 5_000_000
+
+
+async def count_unserved_keys(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
+    """Return the number of unreachable keys on each primary that has any.
+
+    A primary is skipped while an atomic move is adding or deleting its keys. Changes nothing. Raises
+    NodeFailed if a node does not answer or rejects a command.
+    """
+    primaries = [view for view in views if view.key_count and not view.me.is_replica]
+    totals = await asyncio.gather(*(_count_on_node(fleet, view) for view in primaries))
+    return {view.name: keys for view, keys in zip(primaries, totals, strict=True) if keys}
+
+
+async def _count_on_node(fleet: Asker, view: View) -> int:
+    least, (used, limit) = view.key_count, memory_and_limit(view)
+    nearly_full = used and limit and used + _TRANSACTION_BYTES > limit
+    others = ALL_SLOTS - view.accessible_slots
+    if (nearly_full or len(others) < len(view.accessible_slots)) and not view.hides_unowned_keys:
+        # The transaction in `_count_once` would make this node evict keys, or block it for milliseconds. So
+        # count the other slots without a transaction, and run `_count_once` only if they have any keys.
+        least = sum(await node_keys.visible_counts(fleet, view, others))
+    for _ in range(_COUNT_ROUNDS):
+        if least:
+            least = min(least, await _count_once(fleet, view))
+    return least
+
+
+async def _count_once(fleet: Asker, view: View) -> int:
+    counts = node_keys.count_commands(view.accessible_slots)
+    hidden = 0
+    for database in node_keys.used_databases(view):
+        # Only Valkey has several databases in a cluster.
+        counting = node_keys.in_database(database, DBSIZE if view.hides_info else node_keys.KEYSPACE, *counts)
+        state, *replies = await ask_atomically(fleet, view.name, CLUSTER_INFO, *counting)
+        raise_errors(view.name, state, *replies)
+        if _is_migrating(parse_fields(state)):
+            return 0
+        size, *counted = replies[1:] if database else replies
+        keys = size if isinstance(size, int) else parse_info(size)[1].get(database, 0)
+        hidden += max(0, keys - sum(reply for reply in counted if isinstance(reply, int)))
+    return hidden
+
+
+def _is_migrating(state: Mapping[str, str]) -> bool:
+    """Whether an atomic move on Redis is importing keys for slots not yet owned, or deleting moved keys."""
+    fields = ("active_tasks", "active_trim_running")
+    return any(to_int(state.get(f"cluster_slot_migration_{field}", "")) for field in fields)
+
+
+def unserved_warnings(views: Views, unserved_keys: Mapping[str, int]) -> Iterator[Problem]:
+    """Yield a warning for each node that has unreachable keys."""
+    hint = f"run '{REBALANCE}' with this topology to recover or save these keys"
+    for name, total in unserved_keys.items():
+        keys = f"{count_of(total, 'key')} that clients cannot reach, in slots that it does not own"
+        lost = ". It may delete such keys the next time it starts" if views[name].deletes_unowned_keys else ""
+        merged = "" if views[name].me.slots else f". {OLD_KEYS_CAUTION}"
+        message = f"{name} has {keys}{lost}."
+        yield warning("keys-unserved", message, name, hint=f"{hint}{merged}", kind=Kind.KEYS_UNSERVED)
+
+
+def unchecked_warnings(failed: NodeFailed) -> Iterator[Problem]:
+    """Yield a warning for each node that could not be checked for unreachable keys."""
+    for problem in failed.problems:
+        message = f"{problem.node} may have keys in slots that it does not own: {problem.message}"
+        kind = Kind.NOT_PERMITTED if problem.cause in Cause.FORBIDDEN else Kind.OTHER
+        yield warning("keys-unchecked", message, problem.node, kind=kind, **problem.remedy)
+
+
+# Max slots per pipeline when keys are counted.
+_BATCH_SLOTS = 1000
+
+
+async def keys_elsewhere_problems(
+    fleet: Asker, steps: Iterable[Step], nodes: Collection[str], unserved_keys: Mapping[str, int]
+) -> list[Problem]:
+    """Return a problem for each of `nodes` that has keys in a slot that another node would get.
+
+    This happens after DELSLOTS on a node with keys. Clients would no longer find those keys. `unserved_keys`
+    has each node's number of keys in slots that it does not own (`count_unserved_keys`). It is needed because
+    some servers hide those keys from COUNTKEYSINSLOT.
+    """
+    additions = [step for step in steps if isinstance(step, AddSlots)]
+
+    async def check_node(node: str) -> list[Problem]:
+        foreign_slots = [(slot, step.node) for step in additions if step.node != node for slot in step.slots]
+        for batch in node_keys.batches(foreign_slots, _BATCH_SLOTS):
+            replies = await fleet.ask(node, *node_keys.count_commands(slot for slot, _ in batch))
+            for (slot, new_owner), reply in zip(batch, replies, strict=True):
+                if isinstance(reply, Rejected):
+                    return [explain_reply(reply, node)]
+                if reply:
+                    keys = f"keys in slot {slot}, which is unassigned and would go to {new_owner}"
+                    remedy = "assign the slot to the node that has its keys"
+                    return [_elsewhere_refusal(node, new_owner, keys, "would no longer find them", remedy)]
+        if not (foreign_slots and unserved_keys.get(node)):
+            return []
+        new_owner = foreign_slots[0][1]
+        keys = f"{count_of(unserved_keys[node], 'key')} in slots that it does not own, and unassigned slots "
+        keys += f"would go to {new_owner}"
+        remedy = "find the keys' slots and preserve the keys"
+        return [_elsewhere_refusal(node, new_owner, keys, "might no longer find these keys", remedy)]
+
+    return [problem for problems in await asyncio.gather(*map(check_node, nodes)) for problem in problems]
+
+
+def _elsewhere_refusal(node: str, new_owner: str, keys: str, consequence: str, remedy: str) -> Problem:
+    hint = f"run '{REBALANCE}' with this topology to {remedy}"
+    message = f"{node} holds {keys}. Clients {consequence}."
+    return refusal("keys-elsewhere", message, node, new_owner, hint, commands=(REBALANCE,))

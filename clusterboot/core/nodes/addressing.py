@@ -1,0 +1,276 @@
+"""Finds the address at which other nodes reach a node, and detects addresses that cannot be right. Pure.
+
+A node's announced address soon replaces the address at which it was met (cluster_legacy.c,
+nodeUpdateAddressIfNeeded), so MEET cannot enforce a different address from the topology.
+
+MOVED and CLUSTER SLOTS direct clients to announced addresses, and replicas use them to find their primary.
+Nodes that announce the same address, or port 0, still see each other as long as their bus ports differ.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_ip_address, is_loopback_address
+from clusterboot.base.command_lines import call_line, config_set_lines
+from clusterboot.base.wording import inflect, join_few, join_words, with_verb
+from clusterboot.core.nodes.ports import bus_has_tls, peer_port
+from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
+from clusterboot.errors import Problem, refusal
+from clusterboot.topology import Announce, Node, Topology
+
+_CLIENT_IP, ANNOUNCE_HOSTNAME = "cluster-announce-client-ipv4", "cluster-announce-hostname"
+ENDPOINT_TYPE = "cluster-preferred-endpoint-type"
+_PERSIST_HINT = "and update the config files to match, then rerun the same command"
+PUBLISH_BUS_PORTS = "also publish the bus ports, each as client port + 10000"
+_ANNOUNCE_HINT = f"make each node announce its own address, {_PERSIST_HINT}"
+
+ANNOUNCE_IP = "cluster-announce-ip"
+ANNOUNCE_PORT, ANNOUNCE_BUS_PORT = "cluster-announce-port", "cluster-announce-bus-port"
+
+
+def meet_address(node: Node, view: View | None) -> tuple[str, int, int | None]:
+    """Return the host, port and bus port (None for the default) at which other nodes should meet `node`.
+
+    The topology's `announce` takes precedence, then the topology's other values, then what the node reports.
+
+    If clusterboot reaches a node at a loopback address, the address in the node's own CLUSTER NODES line is
+    used instead. But a loopback address in that line is ignored, because the line keeps the old address when
+    a node restarts at another loopback address.
+
+    If the node or the topology announces a hostname, the host is that name until `resolve_announced` has
+    resolved it.
+    """
+    host, port, bus_port = node.host, node.port, node.bus_port
+    if view is not None:
+        host = view.config.get(ANNOUNCE_IP) or view.ip
+        # If CONFIG is refused: a node that has an address before it knows any other node is announcing it.
+        announces = ANNOUNCE_IP not in view.config and len(view.peers) == 1
+        own_ip = "" if view.shows_client_address(view.ip) else view.me.ip
+        if own_ip and (announces or (is_loopback_address(host) and not is_loopback_address(own_ip))):
+            host = own_ip
+        port = view.me.port or port
+        bus_port = bus_port or view.me.bus_port
+    if node.announce is not None:
+        host = node.announce.host
+        port = node.announce.port or port
+        bus_port = node.announce.bus_port or bus_port
+    return host, port, bus_port if bus_port and bus_port != port + BUS_OFFSET else None
+
+
+def possible_addresses(node: Node, ip: str | None) -> tuple[tuple[str, int], ...]:
+    """Return the addresses at which others may list a node that does not answer; `ip` is its IP, if known."""
+    hosts = [(node.host, node.port), (ip or node.host, node.port)]
+    if node.announce is not None:
+        hosts.append((node.announce.host, node.announce.port or node.port))
+    return tuple(hosts)
+
+
+def address_contradictions(topology: Topology, views: Views) -> Iterator[Problem]:
+    """Yield a problem for every node whose announced address or bus port contradicts the topology."""
+    for node in topology.nodes:
+        view = views.get(node.name)
+        if view is not None and node.announce is not None:
+            yield from _announce_refusals(node, node.announce, view)
+        elif view is not None and node.bus_port and view.me.bus_port and node.bus_port != view.me.bus_port:
+            yield _bus_port_refusal(node, node.bus_port, view)
+
+
+def _announce_refusals(node: Node, announce: Announce, view: View) -> Iterator[Problem]:
+    bus_port = announce.bus_port or node.bus_port
+    expected = {ANNOUNCE_IP: announce.host, ANNOUNCE_PORT: announce.port, ANNOUNCE_BUS_PORT: bus_port}
+    announced = announced_values(view)
+    if announced[ANNOUNCE_IP] == "" and _may_be_equal(view.ip, announce.host):
+        del announced[ANNOUNCE_IP]  # other nodes use the source address of its packets
+    known = {key: value for key, value in announced.items() if value is not None and expected[key]}
+    wrong = {key: value for key, value in known.items() if not _may_be_equal(value, str(expected[key]))}
+    if wrong:
+        announces = ", ".join(f"{value or 'nothing'} as {setting}" for setting, value in wrong.items())
+        says = ", ".join(str(expected[setting]) for setting in wrong)
+        settings = {setting_name(setting, view): expected[setting] for setting in wrong}
+        yield refusal(
+            "announce-contradiction",
+            f"{node.name} announces {announces}, but the topology says {says}. The node's setting wins.",
+            node.name,
+            hint=f"make {node.name} announce the topology's address (also in its config file), or correct "
+            "'announce' in the topology",
+            commands=config_set_lines({node.name: settings}),
+        )
+
+
+def announced_values(view: View) -> dict[str, str | None]:
+    """Return what a node announces, by setting: "" for nothing, None if unknown.
+
+    The node's own CLUSTER NODES line shows the announced ports, or else the real ones. The IP address in that
+    line may have been learned from other nodes, so only CONFIG shows whether an address is announced.
+    """
+    values = {ANNOUNCE_IP: view.config.get(ANNOUNCE_IP)}
+    for setting, actual in ((ANNOUNCE_PORT, view.me.port), (ANNOUNCE_BUS_PORT, view.me.bus_port)):
+        announced = view.config.get(setting_name(setting, view), "0")
+        values[setting] = announced if announced != "0" else str(actual or "") or None
+    return values
+
+
+def setting_name(setting: str, view: View) -> str:
+    """Return the name of `setting` on a node: the TLS client port has a separate setting."""
+    tls_clients = view.config.get("tls-port", "0") != "0" and view.me.port == peer_port(view, tls=True)
+    tls = tls_clients or bus_has_tls(view)
+    return "cluster-announce-tls-port" if tls and setting == ANNOUNCE_PORT else setting
+
+
+def _may_be_equal(value: str, other: str) -> bool:
+    """Whether two values may be the same. A hostname may match any address, since the nodes resolve it."""
+    from ipaddress import ip_address
+
+    if value == other or not (value and other):
+        return value == other
+    if is_ip_address(value) != is_ip_address(other):
+        return True
+    return is_ip_address(value) and ip_address(value) == ip_address(other)
+
+
+def _bus_port_refusal(node: Node, wanted: int, view: View) -> Problem:
+    instead = f", or set cluster-port {wanted} in the config file, run 'SHUTDOWN SAVE' and restart the node"
+    # cluster-port was added in Redis 7.0; Valkey has always had it.
+    if view.kind == "redis" and 0 < view.version.major < 7:
+        default = node.port + BUS_OFFSET
+        instead = f". Before Redis 7.0, the bus port is always port + 10000, in this case {default}"
+    message = f"{node.name} uses bus port {view.me.bus_port}, but the topology says {wanted}."
+    hint = f"remove bus_port from the topology{instead}"
+    return refusal("bus-port-contradiction", message, node.name, hint=hint)
+
+
+class _Address(NamedTuple):
+    """An address at which a node is expected, and the setting that can make that address unique.
+
+    If the node announces no address, `hosts` has two candidates: the host that clusterboot reached, and the
+    host in the node's own line. Neither is enough alone. Behind NAT, nodes may share the first, and after a
+    change of address, the second is outdated.
+    """
+
+    setting: str
+    hosts: tuple[str, str]
+    port: int
+
+
+def unusable_announcements(topology: Topology, views: Views) -> Iterator[Problem]:
+    """Yield a problem for nodes that announce the same address, no port, or no hostname if one is needed."""
+    nodes = [node for node in topology.nodes if node.name in views]
+    yield from _shared_address_refusals(nodes, views)
+    if portless := [node for node in nodes if _lacks_port(views[node.name])]:
+        names = [node.name for node in portless]
+        yield refusal(
+            "announce-unusable",
+            f"{with_verb(names, 'announces')} port 0, which clients and other nodes cannot reach. "
+            f"{inflect('it has', names).capitalize()} only a TLS port, and before Redis 7.2 that port is "
+            "announced only with tls-cluster.",
+            names[0],
+            hint=_ANNOUNCE_HINT,
+            commands=config_set_lines({node.name: {ANNOUNCE_PORT: node.port} for node in portless}),
+        )
+    redirecting = [node.name for node in nodes if _prefers_hostnames(views[node.name])]
+    if redirecting and (nameless := [node.name for node in nodes if not views[node.name].me.hostname]):
+        yield refusal(
+            "announce-unusable",
+            f"{with_verb(redirecting, 'redirects')} clients to hostnames ({ENDPOINT_TYPE}), but "
+            f"{with_verb(nameless, 'has')} no hostname, so clients get a question mark instead.",
+            nameless[0],
+            hint=f"make {join_words(redirecting)} redirect clients to IP addresses, or set "
+            f"{ANNOUNCE_HOSTNAME} on {join_words(nameless)}, {_PERSIST_HINT}",
+            commands=(call_line(redirecting, f"CONFIG SET {ENDPOINT_TYPE} ip"),),
+        )
+
+
+def _public_addresses(node: Node, view: View) -> Iterator[_Address]:
+    announced = announced_values(view)
+    host = announced[ANNOUNCE_IP]
+    port, bus_port = to_int(announced[ANNOUNCE_PORT] or ""), to_int(announced[ANNOUNCE_BUS_PORT] or "")
+    if not host and node.announce is not None:
+        # Assume the topology's address. `address_contradictions` reports a node that does not announce it.
+        host, port = node.announce.host, node.announce.port or port
+        bus_port = node.announce.bus_port or bus_port
+    for_clients = view.shows_client_address(view.ip)
+    hosts = (host, host) if host else (view.ip, "" if for_clients else view.me.ip)
+    if port:
+        yield _Address(ANNOUNCE_PORT, hosts, port)
+    if bus_port:
+        yield _Address(ANNOUNCE_BUS_PORT, hosts, bus_port)
+    if for_clients:
+        yield _Address(_CLIENT_IP, (view.me.ip, view.me.ip), view.me.port)
+    if _prefers_hostnames(view) and view.me.hostname:
+        yield _Address(ANNOUNCE_HOSTNAME, (view.me.hostname, view.me.hostname), view.me.port)
+
+
+def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Problem]:
+    nodes_at: defaultdict[_Address, dict[str, Node]] = defaultdict(dict)
+    for node in nodes:
+        view = views[node.name]
+        for address in _public_addresses(node, view):
+            # A process or an ID that is listed twice is a separate problem.
+            nodes_at[address].setdefault(view.run_id or view.id, node)
+    shared = group_pairs(
+        (tuple(sharers.values()), address)
+        for address, sharers in nodes_at.items()
+        if len({views[node.name].id for node in sharers.values()}) > 1
+    )
+    for sharers, addresses in shared.items():
+        names, address = [node.name for node in sharers], addresses[0]
+        what = "bus address" if address.setting == ANNOUNCE_BUS_PORT else "address"
+        yield refusal(
+            "announce-unusable",
+            f"{join_few(names)} announce the same {what}, "
+            f"{Endpoint(address.hosts[0], address.port)}, but only one of them can be reached there.",
+            names[0],
+            names[1],
+            **_unique_address_remedy(sharers, [address.setting for address in addresses], views),
+        )
+
+
+def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views: Views) -> dict[str, Any]:
+    """Return the problem fields (hint, commands) that give each of `nodes` its own address."""
+    view = views[nodes[-1].name]
+    ips = {node.name: {ANNOUNCE_IP: views[node.name].ip} for node in nodes}
+    if settings[0] == ANNOUNCE_HOSTNAME:
+        hint = f"give each node its own {ANNOUNCE_HOSTNAME}, or redirect clients to IP addresses, "
+        hint += _PERSIST_HINT
+        return {"hint": hint, "commands": (call_line(ips, f"CONFIG SET {ENDPOINT_TYPE} ip"),)}
+    if settings[0] == _CLIENT_IP:
+        return {"hint": f"give each node its own {_CLIENT_IP} or its own client port, {_PERSIST_HINT}"}
+    if view.config.get(ANNOUNCE_IP) and len({views[name].ip for name in ips}) == len(nodes):
+        return {"hint": _ANNOUNCE_HINT, "commands": config_set_lines(ips)}
+    announced = {node.name: _corrected_ports(node, settings, views) for node in nodes}
+    if any(announced.values()):
+        return {"hint": _ANNOUNCE_HINT, "commands": config_set_lines(announced)}
+    if not is_loopback_address(view.ip):
+        # The nodes are reached through published ports, as with containers.
+        commands = config_set_lines({node.name: ips[node.name] | _topology_ports(node) for node in nodes})
+        return {"hint": _ANNOUNCE_HINT, "commands": commands, "server_steps": PUBLISH_BUS_PORTS}
+    hint = f"set {ANNOUNCE_IP} on each node to an address that other nodes and clients can reach (with "
+    hint += f"published ports, also set {ANNOUNCE_PORT} and {ANNOUNCE_BUS_PORT}), {_PERSIST_HINT}"
+    return {"hint": hint}
+
+
+def _corrected_ports(node: Node, settings: Sequence[str], views: Views) -> dict[str, int]:
+    """Return the correct values for the port `settings`, but only for those that the node has set."""
+    view = views[node.name]
+    ports = {setting_name(key, view): port for key, port in _topology_ports(node).items() if key in settings}
+    return {name: port for name, port in ports.items() if view.config.get(name, "0") != "0"}
+
+
+def _topology_ports(node: Node) -> dict[str, int]:
+    return {ANNOUNCE_PORT: node.port, ANNOUNCE_BUS_PORT: node.bus_port or node.port + BUS_OFFSET}
+
+
+def _prefers_hostnames(view: View) -> bool:
+    """Whether a node redirects clients to hostnames instead of IP addresses (since Redis 7.0)."""
+    return view.config.get(ENDPOINT_TYPE) == "hostname"
+
+
+def _lacks_port(view: View) -> bool:
+    """Whether a node announces port 0, as it does before Redis 7.2 with `port 0` and no TLS on the bus.
+
+    Its own line still shows 0 if tls-cluster is turned on later.
+    """
+    return not view.me.port and not bus_has_tls(view) and announced_values(view)[ANNOUNCE_PORT] is None

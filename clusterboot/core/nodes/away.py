@@ -1,0 +1,93 @@
+"""What the other nodes know about a node that does not answer. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.slots import Slots, union
+from clusterboot.core.nodes.borrowed import SYNC_DELAY
+from clusterboot.core.nodes.lost_primaries import is_lost_to_all
+from clusterboot.core.nodes.ports import may_dial
+from clusterboot.core.nodes.views import Peer, View, Views, to_int
+from clusterboot.errors import Problem, Remedy
+
+# Once its primary's sync delay has passed, a replica needs at most this many seconds to get its sync.
+_MAX_SYNC_SECONDS = 5
+
+
+class AwayNode(NamedTuple):
+    """A node that does not answer: the reason, its ID, and the other nodes' CLUSTER NODES lines about it."""
+
+    name: str
+    problem: Problem
+    id: str
+    lines: Collection[Peer]
+
+    @property
+    def down(self) -> bool:
+        """Whether nothing is listening at its address."""
+        return self.problem.cause in Cause.NOT_LISTENING
+
+    @property
+    def paused(self) -> bool:
+        """Whether its process exists but does not answer."""
+        return self.problem.cause is Cause.SILENT
+
+    @property
+    def standalone(self) -> bool:
+        """Whether it is a member that is running without cluster support."""
+        return self.problem.cause is Cause.CLUSTER_DISABLED and bool(self.lines)
+
+    @property
+    def maybe_stopped(self) -> bool:
+        """Whether it may be stopped, rather than just unreachable from this machine."""
+        unseen = bool(self.lines) and not any(line.healthy for line in self.lines)
+        return self.down or (self.problem.cause in Cause.MAYBE_DEAD and unseen)
+
+    def advised(self, remedy: Remedy) -> Problem:
+        """Return its problem with `remedy` as the advice."""
+        return self.problem.with_hint(**remedy).with_remarks(*self.problem.remarks)
+
+    def unserved_slots(self, views: Views) -> Slots:
+        """Return its slots that no other node has taken over."""
+        return union(line.slots for line in self.lines) - views.served_slots
+
+    def is_only_copy(self, views: Views) -> bool:
+        """Whether it is a primary without replicas, so that no node would sync from it."""
+        owns = bool(self.lines) and all(line.slots for line in self.lines)
+        rivals = any(line.slots & views.served_slots for line in self.lines)
+        return owns and not rivals and not any(line.primary_id == self.id for line in views.lines)
+
+    def was_replaced(self, views: Views) -> bool:
+        """Whether it was a primary whose slots now belong to other nodes."""
+        owns = any(line.is_replica or line.slots - views.served_slots for line in self.lines)
+        return is_lost_to_all(self.lines) and not owns and bool(views.served_slots)
+
+    def replicas_at_risk(self, views: Views) -> list[View]:
+        """Return the replicas with keys that would sync from any server started at this node's address."""
+        return [
+            view
+            for view in views.values()
+            if view.key_count and not view.in_sync
+            if view.me.primary_id == self.id or any(may_dial(view, line) for line in self.lines)
+        ]
+
+    def stranded_replicas(self, views: Views) -> list[str]:
+        """Return this node's replicas that have keys, but would get no slots if they were promoted.
+
+        They list no slots under this node. Such a replica is a former primary. It was cut off
+        from the cluster, and learned that this node had replaced it only after this node had died.
+        """
+        owns = self.unserved_slots(views) and is_lost_to_all(self.lines)
+        lines = ((view.name, view.line_for(self.id)) for view in self.replicas_at_risk(views))
+        return [name for name, line in lines if owns and line and not line.slots]
+
+    def is_outdated(self, views: Views) -> bool:
+        """Whether it is a replica that was in sync when it stopped, and its primary has kept running."""
+        primaries = {views.name_by_id.get(line.primary_id or "") for line in self.lines}
+        if len(primaries) != 1 or (name := primaries.pop()) is None or not views[name].me.slots:
+            return False
+        delay = to_int(views[name].config.get(SYNC_DELAY, ""))
+        return views[name].last_heard.get(self.id, 0) > delay + _MAX_SYNC_SECONDS

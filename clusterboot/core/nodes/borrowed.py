@@ -1,0 +1,395 @@
+"""Settings that a run temporarily changes ("borrows") on nodes, and how their originals are saved. Pure.
+
+A node's original values are packed into one number, the "mark", which is stored in the node's
+cluster-migration-barrier. So any later run, on any machine, can revert to them. A mark is very large,
+and its only effect as a barrier is to prevent replica migration.
+
+While a cluster forms, clusterboot speeds it up by lowering timers. This is called the "boost", and a node
+with low timers is "lowered". The speed of gossip depends on cluster-node-timeout. A first sync waits for the
+primary's repl-diskless-sync-delay. On Valkey 9 it also waits for the replica's once-a-second cron, unless the
+replica loads from the socket (repl-diskless-load). Elections are off while timeouts are low, because a node
+that stalls briefly would count as failed.
+
+In a live cluster, only a new primary has low timers, and only while it joins (`up/new_primaries`).
+But these settings may be pinned to another value for a while:
+    elections off    on a replica that moves to another shard, until its sync is done, because until then it
+                     has the old shard's data (cluster-replica-no-failover, since Redis 5.0)
+    stale reads off  on a replica that lacks its shard's data, until its sync is done, because it would tell
+                     READONLY clients that keys do not exist (replica-serve-stale-data)
+    no sync delay    on that replica's primary, but only if the delay is the server default
+    migration off    on a primary that loses its last slot, and on its replicas: otherwise each would start a
+                     full sync from the slot's new owner (cluster-allow-replica-migration, since Redis 6.2)
+    CPU statistics   on all primaries with slots, for a minute, to measure each slot's load
+                     (cluster-slot-stats-enabled, since Redis 8.2 and Valkey 8.0)
+    short job log    on the source of a large atomic move, because Valkey 9 scans its log of finished
+                     migration jobs for every key that it deletes (cluster-slot-migration-log-max-len)
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+
+from clusterboot.core.nodes.timeouts import TIMEOUT_SUFFIX, high_timeout
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.topology import Topology
+
+NODE_TIMEOUT = "cluster-node-timeout"
+SYNC_DELAY = "repl-diskless-sync-delay"
+DISKLESS_LOAD = "repl-diskless-load"
+NO_FAILOVER = "cluster-replica-no-failover"
+BARRIER = "cluster-migration-barrier"
+ALLOW_MIGRATION = "cluster-allow-replica-migration"
+SLOT_STATS = "cluster-slot-stats-enabled"
+JOB_LOG = "cluster-slot-migration-log-max-len"
+SERVE_STALE = "replica-serve-stale-data"
+
+_PINNED_ONLY = (SERVE_STALE, JOB_LOG, SLOT_STATS, ALLOW_MIGRATION)
+_PINS = {"elections": NO_FAILOVER, "migration": ALLOW_MIGRATION, "slot_stats": SLOT_STATS, "job_log": JOB_LOG}
+_PINS |= {"stale_reads": SERVE_STALE, "sync_delay": SYNC_DELAY}
+# Older servers accept only one setting per command. They get the settings in this order, and are reverted in
+# reverse. That way, whenever a node's timeout is low, its mark is set and its elections are off.
+SETTINGS = (BARRIER, *_PINNED_ONLY, NO_FAILOVER, SYNC_DELAY, DISKLESS_LOAD, NODE_TIMEOUT)
+
+# The server defaults, in the order in which a user should set them.
+DEFAULTS = {NODE_TIMEOUT: "15000", SYNC_DELAY: "5", DISKLESS_LOAD: "disabled", NO_FAILOVER: "no"}
+
+# A new primary serves clients 0.5 s after it learns another primary's slots, at the earliest. To reach that
+# minimum, a run waits REJOIN_SECONDS after the node has learned the slots, and then sets its
+# cluster-node-timeout to REJOIN_TIMEOUT_MS. The server checks its cluster state every 100 ms.
+REJOIN_TIMEOUT_MS, REJOIN_SECONDS = 400 + TIMEOUT_SUFFIX, 0.45
+
+Settings = Mapping[str, str]
+
+# The values that a run sets, in the order of `SETTINGS`. The remaining settings' values depend on the node.
+_BOOST_VALUES = {NO_FAILOVER: "yes", SYNC_DELAY: "0", DISKLESS_LOAD: "on-empty-db"}
+_RUN_VALUES = {SERVE_STALE: "no", JOB_LOG: "10", ALLOW_MIGRATION: "no", **_BOOST_VALUES}
+
+# Values of cluster-slot-stats-enabled without CPU statistics, and what CONFIG GET returns once those are
+# added. Memory statistics must be kept, because they cannot be turned on again without a restart.
+_WITH_CPU_STATS = {"no": "", "net": "cpu net", "mem": "cpu mem", "net mem": "yes"}
+
+# Each kind of mark has one field per setting, which lists every original value that the mark can store. None
+# means that the run did not change the setting. `_LOWERED_MARK` is for nodes with lowered timers, and
+# `_PINNED_MARK` is for live nodes.
+#
+# A mark is a mixed-radix number, added to the lowest mark of its kind. Each digit is the index of the
+# original value in its field, and the first field is the most significant. For example, a lowered node with
+# the server defaults has
+#     1_100_000_000 + (((15_000 * 32 + 5) * 8 + 1) * 2 + 1) * 2 + 1 = 1_115_360_167
+#
+# Earlier versions may have left marks on nodes, so a new setting needs a new kind of mark in its own range,
+# like `_JOB_LOG_MARK`. Marks stay below 2**31, the limit of cluster-migration-barrier.
+_Values = range | tuple[str | None, ...]
+_LOWERED_MARK: dict[str, _Values] = {
+    NODE_TIMEOUT: range(1_000_000),
+    SYNC_DELAY: range(32),
+    BARRIER: range(8),
+    DISKLESS_LOAD: (None, "disabled"),
+    NO_FAILOVER: (None, "no"),
+}
+_PINNED_MARK: dict[str, _Values] = {
+    SLOT_STATS: (None, *_WITH_CPU_STATS),
+    BARRIER: range(1_000_000),
+    ALLOW_MIGRATION: (None, "yes"),
+    NO_FAILOVER: (None, "no"),
+}
+_JOB_LOG_MARK: dict[str, _Values] = {JOB_LOG: ("1000",), **_PINNED_MARK}
+_SYNC_MARK = {SYNC_DELAY: (None, "5"), SERVE_STALE: (None, "yes"), JOB_LOG: (None, "1000"), **_PINNED_MARK}
+# The lowest mark of each kind is far above any barrier that has an effect. No range includes a number that
+# users choose to mean 'never', such as 99,999,999 or 1,000,000,000.
+_LOWERED_MARK_BASE = 1_100_000_000
+_MARK_KINDS = (
+    *((_LOWERED_MARK_BASE, _LOWERED_MARK), (60_000_000, _PINNED_MARK), (620_000_000, _JOB_LOG_MARK)),
+    (710_000_000, _SYNC_MARK),
+)
+
+
+def _position(value: str | None, values: _Values) -> int | None:
+    """Return the position of `value` among the `values` that a mark can store, or None if it is not one."""
+    if isinstance(values, range):
+        return to_int(value) if value and value.isdigit() and to_int(value) in values else None
+    return values.index(value) if value in values else None
+
+
+def encode_mark(original: Settings) -> str | None:
+    """Pack the `original` values into a mark; return None if a value is missing or does not fit."""
+    if NODE_TIMEOUT in original:
+        # The 0 is a placeholder: a run never changes a delay that the node does not report.
+        kind, original = 0, {SYNC_DELAY: "0", **original}
+    else:
+        kind = 3 if original.keys() & {SYNC_DELAY, SERVE_STALE} else 2 if JOB_LOG in original else 1
+    base, fields = _MARK_KINDS[kind]
+    packed = 0
+    for setting, values in fields.items():
+        position = _position(original.get(setting), values)
+        if position is None:
+            return None
+        packed = packed * len(values) + position
+    return str(base + packed)
+
+
+def _unpack(mark: str) -> dict[str, str]:
+    """Return the original values that are packed into `mark`; empty if it is not a mark."""
+    for base, fields in _MARK_KINDS:
+        original, rest = {}, to_int(mark) - base
+        for setting, values in reversed(fields.items()):
+            rest, position = divmod(rest, len(values))
+            if (value := values[position]) is not None:
+                original[setting] = str(value)
+        if rest == 0:  # otherwise the number is outside the range of this kind of mark
+            return original
+    return {}
+
+
+def oversized_setting(original: Settings) -> str | None:
+    """Return the setting whose value does not fit into the mark of a lowered node, or None."""
+    fields = ((setting, values) for setting, values in _LOWERED_MARK.items() if setting in original)
+    return next((setting for setting, values in fields if _position(original[setting], values) is None), None)
+
+
+def decode_mark(config: Settings) -> dict[str, str] | None:
+    """Return the original values stored in a node's mark, or None if nothing is lowered or pinned.
+
+    A user might have chosen a barrier that happens to look like a mark. So the mark counts only if at least
+    one other setting also has the value that a run sets.
+    """
+    original = _unpack(config.get(BARRIER, ""))
+    # A lowered node always has elections off, whether the run or the user turned them off. That setting
+    # therefore confirms the mark, even if the mark does not store its original value.
+    signs = {NODE_TIMEOUT, NO_FAILOVER} if NODE_TIMEOUT in original else original.keys() - {BARRIER}
+    return original if any(_is_borrowed(setting, config) for setting in signs) else None
+
+
+def is_boost_timeout(timeout: str) -> bool:
+    """Whether this timeout looks like one that a boost sets."""
+    return to_int(timeout) % 100 == TIMEOUT_SUFFIX
+
+
+def _is_borrowed(setting: str, config: Settings) -> bool:
+    """Whether a setting has the value that a run gives it."""
+    if setting == NODE_TIMEOUT:
+        return is_boost_timeout(config.get(NODE_TIMEOUT, ""))
+    return has_cpu_stats(config) if setting == SLOT_STATS else config.get(setting) == _RUN_VALUES[setting]
+
+
+def boost_settings(node_count: int) -> dict[str, str]:
+    """Return the settings to lower on `node_count` nodes, without the mark.
+
+    A node pings every other node once per half timeout, so a low timeout spreads role changes faster. But the
+    pings would overload a large cluster. It gets a high timeout instead (`timeouts`), which is lowered only
+    briefly to trigger a round of pings (`up/nudges`).
+    """
+    timeout = high_timeout(node_count) or (300 if node_count <= 16 else 900) + TIMEOUT_SUFFIX
+    return {**_BOOST_VALUES, NODE_TIMEOUT: str(timeout)}
+
+
+def handshake_seconds(node_timeout: float) -> float:
+    """Return the seconds after which a handshake has expired, given cluster-node-timeout in seconds.
+
+    Servers drop it after max(cluster-node-timeout, 1 s), checking every 100 ms (cluster_legacy.c,
+    clusterCron).
+    """
+    return max(node_timeout, 1.0) + 0.3
+
+
+def original_timers(view: View, config: Settings) -> dict[str, str]:
+    """Return a node's original values for the settings to lower, from its `config`.
+
+    On a node that is already lowered, these come from its mark. `cluster-replica-no-failover` and
+    `repl-diskless-load` are omitted if the user has changed them from the default. `repl-diskless-load` is
+    also omitted on Redis, because changing it helps only on Valkey.
+    """
+    marked = decode_mark(config) or {}
+    config = original_settings(config)
+    sets_load = view.kind == "valkey" or DISKLESS_LOAD in marked
+    switches = [NO_FAILOVER, DISKLESS_LOAD] if sets_load else [NO_FAILOVER]
+    switches = [setting for setting in switches if config.get(setting) in _LOWERED_MARK[setting]]
+    return {name: config[name] for name in (BARRIER, SYNC_DELAY, NODE_TIMEOUT, *switches) if name in config}
+
+
+def originals_to_pin(config: Settings, **wanted: bool) -> dict[str, str]:
+    """Return a node's original values for the barrier and the settings to override; empty if there are none.
+
+    `wanted` has the options of `Boost.borrow`. Settings that another run has overridden are included, so that
+    this run reverts them. Settings that the user has changed, or that the server does not have, are omitted.
+    """
+    reverted = original_settings(config)
+    pinned = decode_mark(config) or {}
+    kept = pinned.keys() - ({SYNC_DELAY} if NODE_TIMEOUT in pinned else set())  # a boost's delay is reverted
+    settings = [name for pin, name in _PINS.items() if name in reverted and (wanted.get(pin) or name in kept)]
+    original = {name: reverted[name] for name in settings if reverted[name] in _SYNC_MARK[name]}
+    return {**original, BARRIER: reverted[BARRIER]} if original and BARRIER in reverted else {}
+
+
+def lowered_values(original: Settings, timeout: float, high: int = 0) -> dict[str, str] | None:
+    """Return the settings that lower a node to `timeout` ms, or None if `original` does not fit into a mark.
+
+    The timeout is capped at the node's original value, or at `high` if that is higher.
+
+    The result includes settings that the node already has, because another run may be reverting them at the
+    same moment. That way, whenever the node's timeout is low, its mark is set and its elections are off.
+    """
+    mark = encode_mark(original)
+    if mark is None or NODE_TIMEOUT not in original:
+        return None
+    low = {setting: value for setting, value in _BOOST_VALUES.items() if setting in original}
+    return {BARRIER: mark, **low, NODE_TIMEOUT: str(min(timeout, max(to_int(original[NODE_TIMEOUT]), high)))}
+
+
+def has_cpu_stats(config: Settings) -> bool:
+    """Whether a node counts the CPU time of each slot."""
+    value = config.get(SLOT_STATS, "")
+    return value == "yes" or "cpu" in value.split()
+
+
+def with_cpu_stats(stats: str, cpu_value: str) -> str:
+    """Return the cluster-slot-stats-enabled value that adds CPU statistics to the current value, `stats`.
+
+    `cpu_value` is this server's value for CPU statistics alone.
+    """
+    return _WITH_CPU_STATS.get(stats) or cpu_value
+
+
+def pinned_values(original: Settings, config: Settings, cpu_value: str) -> dict[str, str] | None:
+    """Return the values that override the settings in `original`, or None if its barrier is too large.
+
+    `cpu_value` is the value that turns on CPU statistics on this server, "yes" or "cpu".
+
+    Timers that another run left lowered are reverted in the same step, because the new mark omits them.
+    """
+    mark = encode_mark(original)
+    if mark is None:
+        return None
+    stats = config.get(SLOT_STATS, "")
+    new_stats = stats if has_cpu_stats(config) else with_cpu_stats(stats, cpu_value)
+    pinned = {**_RUN_VALUES, SLOT_STATS: new_stats, BARRIER: mark}
+    values = {**values_to_revert(config), **{setting: pinned[setting] for setting in original}}
+    return {setting: values[setting] for setting in SETTINGS if setting in values}
+
+
+def pins_to_revert(config: Settings) -> dict[str, str]:
+    """Return the pinned settings to revert before a node is lowered, because its new mark omits them."""
+    return {setting: value for setting, value in values_to_revert(config).items() if setting in _PINNED_ONLY}
+
+
+def is_lowered_without_mark(config: Settings) -> bool:
+    """Whether a node is lowered but has no mark, which is how earlier versions left it."""
+    return all(_is_borrowed(setting, config) for setting in (NODE_TIMEOUT, NO_FAILOVER, SYNC_DELAY))
+
+
+def timeout_to_revert(config: Settings) -> dict[str, str]:
+    """Return the timeout to revert first, while elections stay off; empty if there is none."""
+    original, current = (decode_mark(config) or {}).get(NODE_TIMEOUT), config.get(NODE_TIMEOUT, "")
+    if original is None or not is_boost_timeout(current) or current == original:
+        return {}
+    # If elections are on, reverting only the timeout would make the mark invalid, so revert everything.
+    return {NODE_TIMEOUT: original} if config.get(NO_FAILOVER) == "yes" else values_to_revert(config)
+
+
+def values_to_revert(config: Settings) -> dict[str, str]:
+    """Return everything to set on a node to revert it to its original values, the mark last; may be empty.
+
+    A value that a user has changed in the meantime is kept. The timeout is included even if it has already
+    been reverted, because another run may be lowering it.
+    """
+    original = decode_mark(config) or {}
+    to_revert = {setting for setting in original if setting == BARRIER or _is_borrowed(setting, config)}
+    if NODE_TIMEOUT in original and config.get(NODE_TIMEOUT) == original[NODE_TIMEOUT]:
+        to_revert.add(NODE_TIMEOUT)
+    return {setting: original[setting] for setting in reversed(SETTINGS) if setting in to_revert}
+
+
+def original_settings(config: Settings) -> dict[str, str]:
+    """Return a node's settings as they are when no run has borrowed any."""
+    return {**config, **values_to_revert(config)}
+
+
+def mark_repair_values(original: Settings, config: Settings) -> dict[str, str]:
+    """Return the settings to apply if this run has changed a node, but the node's mark is no longer valid.
+
+    This happens when a user changes the barrier or another setting during the run. If elections, migration or
+    the timeout still have the run's values, the result is a new mark that stores the current barrier.
+    Otherwise the result has the original values of the settings that are still lowered.
+    """
+    if decode_mark(config) is not None:
+        return {}
+    borrowed = [setting for setting in original if setting != BARRIER and _is_borrowed(setting, config)]
+    to_revert = {setting: original[setting] for setting in borrowed if config[setting] != original[setting]}
+    if config.get(BARRIER) == encode_mark(original):
+        to_revert[BARRIER] = original[BARRIER]
+    to_store = original if NODE_TIMEOUT in original else to_revert
+    mark = encode_mark({**to_store, BARRIER: config.get(BARRIER, "")})
+    return {BARRIER: mark} if mark and to_revert.keys() - {BARRIER, SYNC_DELAY, DISKLESS_LOAD} else to_revert
+
+
+def no_boost_reason(topology: Topology, views: Views, *, wanted: bool, replicas: bool) -> str | None:
+    """Return why a boost is not allowed, or None if it is.
+
+    There is never a boost near live nodes: with low timers, a joining node can fail over a primary that is
+    merely slow. If the cluster will have replicas, elections must be turned off, which requires Redis 5.0.
+    """
+    if not wanted or not topology.boost:
+        return "turned off"
+    serving = [name for name, view in views.items() if view.state_ok or view.key_count]
+    if serving:
+        return f"{min(serving, key=lambda name: not views[name].me.slots)} is already live"
+    for name, view in views.items():
+        config = view.config
+        if NODE_TIMEOUT not in config or BARRIER not in config:
+            return f"{name} rejects CONFIG GET"
+        if replicas and NO_FAILOVER not in config:
+            return f"{name} cannot turn off elections ({NO_FAILOVER} requires Redis 5.0)"
+        if setting := oversized_setting(original_timers(view, config)):
+            return f"{name} has {setting} {config[setting]}, which is too high to save and restore"
+    return None
+
+
+def mark_from_record(view: View, record: Settings) -> dict[str, str] | None:
+    """Return what to set on a node that an earlier version of clusterboot left lowered, or None if unknown.
+
+    Earlier versions saved the original values in a `record`, together with the server's `run_id`. The result
+    is the equivalent mark, or the original values themselves if they do not fit into a mark.
+
+    Those versions reverted elections last, so a lowered node has them off. But a restart drops a run's
+    changes. If the server has restarted and elections are still off, that comes from its config file.
+    """
+    if BARRIER not in view.config:
+        return None
+    restarted = record.get("run_id", view.run_id) != view.run_id
+    if restarted and not is_boost_timeout(view.config.get(NODE_TIMEOUT, "")):
+        return {}
+    original = original_timers(view, {**view.config, **record, BARRIER: view.config[BARRIER]})
+    return mark_repair_values(original, view.config)
+
+
+def with_marks(views: Views, recorded: Mapping[str, Settings]) -> Views:
+    """Return a copy of `views`, adding the equivalent mark to each node that `recorded` lists as lowered."""
+    marked = {}
+    for name in recorded.keys() & views.keys():
+        change = mark_from_record(views[name], recorded[name]) or {}
+        if BARRIER in change:
+            marked[name] = replace(views[name], config={**views[name].config, **change})
+    return views.with_views(marked) if marked else views
+
+
+def is_pinned_until_synced(config: Settings) -> bool:
+    """Whether a run has turned off this node's elections or stale reads until it has its shard's data."""
+    original = decode_mark(config) or {}
+    return bool(original.keys() & {NO_FAILOVER, SERVE_STALE}) and NODE_TIMEOUT not in original
+
+
+def lowered_nodes(views: Views) -> list[str]:
+    """Return the nodes whose settings were lowered by an active or interrupted run."""
+    return [name for name, view in views.items() if decode_mark(view.config) is not None]
+
+
+def is_reverted(original: Settings, config: Settings) -> bool:
+    """Whether everything that this run borrowed from a node has been reverted."""
+    return decode_mark(config) is None and not mark_repair_values(original, config)
+
+
+def is_mark(barrier: str) -> bool:
+    """Whether this barrier is a value that a run sets."""
+    # A live node's mark always stores another setting besides the barrier.
+    return to_int(barrier) >= _LOWERED_MARK_BASE or len(_unpack(barrier)) > 1

@@ -1,0 +1,133 @@
+"""Decides when a node's files would bring back other data than it has in memory, and what fixes that. Pure.
+
+CLUSTER RESET and REPLICATE NO ONE empty a replica's memory and write nothing, so its AOF still has the former
+shard. So does dump.rdb, which a full sync leaves even on a node without save points.
+
+The fix is to write the memory to disk. FLUSHALL would do too, but it has to be sent together with the reset,
+and would delete a whole shard if the replica had just been promoted and refused the reset.
+
+A node that was empty already is mostly left alone, because its files may have the last copy of keys: after
+FLUSHALL, or if it ignored dump.rdb at its start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping
+from typing import NamedTuple
+
+from clusterboot.core.nodes.parsing import has_succeeded
+from clusterboot.core.nodes.ports import peer_port, redis_cli_line
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.errors import Kind, Problem, warning
+from clusterboot.topology import Tls
+
+SAVE, REWRITE_AOF = "SAVE", "BGREWRITEAOF"
+STOP_WRITES = "stop-writes-on-bgsave-error"
+
+
+class Persistence(NamedTuple):
+    """A node's current INFO fields, including commandstats, and its persistence settings (if readable)."""
+
+    view: View
+    info: Mapping[str, str]
+    config: Mapping[str, str]
+
+    @property
+    def has_aof(self) -> bool:
+        """Whether it loads an AOF at its next start, and ignores dump.rdb."""
+        return self.info.get("aof_enabled") == "1"
+
+    @property
+    def needs_bgsave(self) -> bool:
+        """Whether it keeps its keys in dump.rdb: it has save points, and no AOF."""
+        return self.info.get("aof_enabled") == "0" and bool(self.config.get("save"))
+
+    @property
+    def hides_persistence(self) -> bool:
+        """Whether it may keep its keys in dump.rdb, but does not allow the commands that would tell."""
+        known = "aof_enabled" in self.info and "save" in self.config
+        return not (known or self.has_aof or self.config.get("save") == "")
+
+    @property
+    def has_functions(self) -> bool:
+        """Whether it has function libraries in memory."""
+        return to_int(self.info.get("number_of_libraries", "")) > 0
+
+    def has_executed(self, *commands: str) -> bool:
+        """Whether any of these commands has succeeded since the node started. Probes do not count."""
+        return any(has_succeeded(self.info, command) for command in commands)
+
+    @property
+    def may_have_received_keys(self) -> bool:
+        """Whether it has been a move's target since it started. An atomic move's source looks the same."""
+        return self.has_executed("restore-asking", "cluster|syncslots")
+
+    @property
+    def may_have_sent_keys(self) -> bool:
+        """Whether it has given up keys since it started, in a move or a merge."""
+        return self.has_executed("migrate", "cluster|syncslots", "cluster|migrateslots", "del")
+
+    @property
+    def has_unsaved_writes(self) -> bool:
+        """Whether it has had writes since it last saved or loaded dump.rdb."""
+        return self.info.get("rdb_changes_since_last_save", "0") != "0"
+
+    @property
+    def was_flushed(self) -> bool:
+        """Whether an empty node may have been flushed since its last save, so that dump.rdb has the keys."""
+        return not self.has_aof and self.has_unsaved_writes and self.has_executed("flushall", "flushdb")
+
+    @property
+    def has_stale_rdb(self) -> bool:
+        """Whether an empty node would load keys or functions from dump.rdb that it has since given up."""
+        # Redis does not count the keys that it deletes after an atomic move as changes.
+        differs = self.has_unsaved_writes or self.has_functions or self.has_executed("cluster|syncslots")
+        return differs and not self.has_aof and not self.was_flushed
+
+    @property
+    def commands_after_reset(self) -> tuple[str, ...]:
+        """The commands that empty the files of a node once it has been reset."""
+        if self.view.key_count:
+            return (SAVE, REWRITE_AOF) if self.has_aof else (SAVE,)
+        return (SAVE,) if self.has_stale_rdb else ()
+
+    @property
+    def commands_after_earlier_reset(self) -> tuple[str, ...]:
+        """The same for a node that an earlier run has reset, so that it is unknown whether it had keys."""
+        # If it had keys, that run has at least tried SAVE. Otherwise its files may have the flushed keys.
+        if self.has_executed("flushall", "flushdb") and "cmdstat_save" not in self.info:
+            return self.commands_after_reset
+        return (REWRITE_AOF,) if self.has_aof else (SAVE,)
+
+
+def has_aof_move_bug(view: View) -> bool:
+    """Whether a node has an AOF, and a version that can write moved keys to it wrongly.
+
+    Before 7.0, Redis logs them with relative TTLs, which start again at every restart. Valkey 9 leaves the
+    keys of a running import out of a rewrite, unless the rewrite has the RDB preamble.
+    """
+    faulty = view.version.major < 7 if view.kind == "redis" else view.version.major >= 9
+    return faulty and view.info.get("aof_enabled") == "1"
+
+
+def outdated_disk_warning(disk: Persistence, reason: str, tls: Tls | None = None) -> Problem:
+    """Return the warning that a node's files are out of date, with a remedy that stays safe."""
+    view = disk.view
+    message = f"{view.name} would load outdated data at its next start, because {reason}."
+    problem = warning("disk-outdated", message, view.name, kind=Kind.KEYS_AT_RISK)
+    if not disk.has_aof and disk.config.get("save") == "":
+        step = f"before {view.name} restarts, delete its dump.rdb if it has one"
+        return problem.with_hint(server_steps=step)
+    return with_admin_commands(problem, "before it restarts", [disk], tls)
+
+
+def with_admin_commands(
+    problem: Problem, when: str, disks: Iterable[Persistence], tls: Tls | None
+) -> Problem:
+    """Return the problem with the lines by which an administrator writes these nodes' files."""
+    lines = []
+    for disk in disks:
+        client = redis_cli_line(disk.view.ip, peer_port(disk.view, tls=tls is not None), None, tls)
+        lines.append(f"{client} {REWRITE_AOF if disk.has_aof else 'BGSAVE'}")
+    hint = f"{when}, run this, with an administrator's login (--user NAME --askpass) if needed:"
+    return problem.with_hint(hint, commands=tuple(lines))

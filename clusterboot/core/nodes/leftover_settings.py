@@ -1,0 +1,93 @@
+"""Warnings about temporary settings (see `borrowed`) that another run or a user has left on nodes. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from clusterboot.base.command_lines import UP
+from clusterboot.base.wording import count_of, inflect, join_few, join_words, with_verb
+from clusterboot.core.nodes import borrowed
+from clusterboot.core.nodes.borrowed import BARRIER, DEFAULTS, NO_FAILOVER, NODE_TIMEOUT, decode_mark, is_mark
+from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.errors import Kind, Problem, warning
+
+
+def is_barred(view: View) -> bool:
+    """Return whether the user has barred a node from elections. Servers still allow a manual failover."""
+    setting = borrowed.original_settings(view.config).get(NO_FAILOVER)
+    # The flag in the node's own line (since Redis 5.0) covers users who are not allowed to run CONFIG.
+    return setting == "yes" if setting else "nofailover" in view.me.flags
+
+
+def barred_promotion_warning(name: str) -> Problem:
+    """Return the warning, without a hint, that a run promotes a barred replica for lack of another."""
+    message = f"{name} is promoted despite {NO_FAILOVER} yes, because no other replica is eligible."
+    return warning("barred-promoted", message, name)
+
+
+def describe_borrowed(original: borrowed.Settings) -> str:
+    """Return a phrase for the most important change that a run has made, given the `original` values."""
+    if NODE_TIMEOUT in original:
+        return "lowered settings, with elections off"
+    if borrowed.SERVE_STALE in original:
+        return f"{borrowed.SERVE_STALE} no{' and elections off' if NO_FAILOVER in original else ''}"
+    if borrowed.SYNC_DELAY in original:
+        return f"{borrowed.SYNC_DELAY} 0"
+    if original.keys() & {NO_FAILOVER, borrowed.ALLOW_MIGRATION}:
+        return "elections or replica migration turned off"
+    if borrowed.SLOT_STATS in original:
+        return "per-slot load statistics turned on"
+    return f"a lowered {borrowed.JOB_LOG}"
+
+
+def borrowed_setting_warnings(views: Views) -> Iterator[Problem]:
+    """Yield a warning if nodes have settings that another run lowered."""
+    marks = ((name, decode_mark(view.config)) for name, view in views.items())
+    changes = group_pairs((describe_borrowed(mark), name) for name, mark in marks if mark)
+    for change, names in changes.items():
+        yield warning(
+            "lowered-timers-found",
+            f"{count_of(len(names), 'node has', 'nodes have')} {change}, set by a run that is still active "
+            f"or was interrupted: {join_few(names)}.",
+            names[0],
+            hint=f"if no other run is active, '{UP}' restores the original values",
+            kind=Kind.SETTINGS_LOWERED,
+        )
+
+
+def unmarked_setting_warnings(views: Views) -> Iterator[Problem]:
+    """Yield warnings about nodes without a valid mark that have elections off, or a mark-like barrier."""
+    unmarked = {name: view for name, view in views.items() if decode_mark(view.config) is None}
+    if names := [name for name, view in unmarked.items() if borrowed.is_lowered_without_mark(view.config)]:
+        config = views[names[0]].config
+        defaults = (f"CONFIG SET {key} {value}" for key, value in DEFAULTS.items() if key in config)
+        yield warning(
+            "lowered-timers-found",
+            f"{with_verb(names, 'has')} {NODE_TIMEOUT} {config[NODE_TIMEOUT]} and elections off, left by an "
+            "interrupted run of an earlier version. This machine has no record of the original values.",
+            names[0],
+            hint=f"if no run is active, set your own values on {join_words(names)}. For the defaults, use: "
+            f"{', '.join(defaults)}",
+            kind=Kind.SETTINGS_LOWERED,
+        )
+        unmarked = {name: view for name, view in unmarked.items() if name not in names}
+    if names := [name for name, view in unmarked.items() if is_barred(view)]:
+        failure = "primary fails" if len(names) == 1 else "primaries fail"
+        yield warning(
+            "elections-off",
+            f"{with_verb(names, 'has')} {NO_FAILOVER} yes, so "
+            f"{inflect('it does not take over when its', names)} {failure}.",
+            names[0],
+            hint=f"if this is unintended, run CONFIG SET {NO_FAILOVER} no on {join_words(names)}, and make "
+            "the same change in the config file",
+        )
+    # Either a user reverted the other settings after an interrupted run, or this is the user's own value.
+    if names := [name for name, view in unmarked.items() if is_mark(view.config.get(BARRIER, ""))]:
+        yield warning(
+            "migration-off",
+            f"{with_verb(names, 'has')} {BARRIER} {views[names[0]].config[BARRIER]}, which prevents replica "
+            "migration. An interrupted run may have left this value.",
+            names[0],
+            hint=f"if this is unintended, run CONFIG SET {BARRIER} 1 (the server default) on "
+            f"{join_words(names)}",
+        )

@@ -1,0 +1,126 @@
+"""Finds lost primaries whose slots no other node serves, and the replicas that have their keys. Pure.
+
+To be elected, a replica needs the votes of a majority of the primaries with slots. It must also have heard
+from its own primary recently, and at least once since the replica started (cluster_legacy.c,
+clusterHandleSlaveFailover). If no replica is elected, the operator must decide whether the primary is dead,
+because clusterboot cannot tell a dead primary from a network partition.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator
+from typing import NamedTuple
+
+from clusterboot.base.slots import Slots, union
+from clusterboot.core.nodes.leftover_settings import is_barred
+from clusterboot.core.nodes.views import Peer, View, Views, to_int
+
+# The default of repl-ping-replica-period. Servers add it to the maximum data age that still lets a replica be
+# elected.
+_PING_SECONDS = 10
+# The flags for a node that others have lost contact with. Without a majority, 'fail?' never becomes 'fail'.
+LOST_FLAGS = frozenset({"fail", "fail?", "noaddr"})
+
+
+def is_lost_to_all(lines: Collection[Peer]) -> bool:
+    """Whether all of the `lines` about a node flag it as lost; False if there are no lines."""
+    return bool(lines) and all(line.flags & LOST_FLAGS for line in lines)
+
+
+class LostPrimary(NamedTuple):
+    """A primary that neither clusterboot nor any node can reach.
+
+    `line` is the most informative CLUSTER NODES line about it, and `slots` are its slots that no node serves.
+    `successor` is the view of the replica that should take over, or None if no surviving node has its keys.
+    """
+
+    line: Peer
+    slots: Slots
+    successor: View | None
+
+    @property
+    def id(self) -> str:
+        """Its node ID."""
+        return self.line.id
+
+
+def find_lost_primaries(views: Views) -> Iterator[LostPrimary]:
+    """Yield every primary that is gone but that other nodes still list as owning slots."""
+    for node_id, lines in views.outside_lines.items():
+        slots = union(line.slots for line in lines.values()) - views.served_slots
+        if slots and not any(line.healthy for line in lines.values()):
+            best = max(lines.values(), key=lambda line: (bool(line.ip), line.epoch))
+            yield LostPrimary(best, slots, successor_of(node_id, views))
+
+
+def successor_of(node_id: str, views: Views) -> View | None:
+    """Return the replica that has received the most data from a lost primary, or None.
+
+    Only replicas with keys in the primary's slots count. A replica that came back empty, or from another
+    shard, would overwrite the other replicas if it were promoted.
+
+    If no replica has such keys, an empty replica counts if it has received data from the primary since it
+    started. It does not count if it is now in sync with another server at the primary's address.
+
+    Offsets are comparable only under the same replication ID. So the candidates are the replicas that have
+    the same replication ID as the replica that heard from the primary last.
+    """
+    replicas = [view for view in views.values() if view.me.primary_id == node_id]
+    empty = [view for view in replicas if not (view.key_count or view.in_sync) and view.repl_offset]
+    candidates = [view for view in replicas if view.shard_keys] or empty
+    if not candidates:
+        return None
+    last = min(candidates, key=lambda view: (link_down_seconds(view) is None, link_down_seconds(view) or 0))
+    replid = last.info.get("master_replid")
+    comparable = (view for view in candidates if view.info.get("master_replid") == replid)
+    return max(comparable, key=lambda view: (view.repl_offset, view.shard_keys, not is_barred(view)))
+
+
+def link_down_seconds(view: View) -> int | None:
+    """Return the seconds since a replica last heard from its primary; None if it has not since it started."""
+    seconds = view.info.get("master_link_down_since_seconds", "0")
+    return None if seconds == "-1" else to_int(seconds)
+
+
+def members_unaware_of(replica: View, views: Views) -> list[View]:
+    """Return the members that know a replica's primary but not the replica, and so ignore it."""
+    members = (view for view in views.values() if view.line_for(replica.me.primary_id or ""))
+    return [view for view in members if replica.line_for(view.id) and not view.line_for(replica.id)]
+
+
+def is_electable(view: View, views: Views) -> bool:
+    """Return whether a replica can be elected once most primaries report its primary as failing."""
+    if view.config.get("cluster-replica-no-failover") == "yes" or members_unaware_of(view, views):
+        return False
+    factor = to_int(view.config.get("cluster-replica-validity-factor", "10"))
+    seconds = link_down_seconds(view)
+    # Servers subtract one timeout from the replica's data age, since detecting the failure takes that long.
+    max_data_age = (factor + 1) * view.node_timeout + _PING_SECONDS
+    return not factor or (seconds is not None and seconds <= max_data_age)
+
+
+def has_majority(views: Views, gone: int) -> bool:
+    """Return whether the primaries that serve slots are a majority; `gone` is the number of lost ones."""
+    return len(_voter_ids(views)) > gone
+
+
+def _voter_ids(views: Views) -> set[str]:
+    """Return the IDs of the primaries with slots that either answer or are seen by a member."""
+    lines = {peer.id for peer in views.lines if peer.slots and peer.healthy and not peer.is_replica}
+    return (lines - views.name_by_id.keys()) | {view.id for view in views.primaries if view.me.slots}
+
+
+def takeover_order(views: Views, dead: Collection[str]) -> Iterator[tuple[LostPrimary, bool]]:
+    """Yield the lost primaries in takeover order, each with whether its `successor` can be elected.
+
+    Only primaries with a successor and whose ID is in `dead` are included. An election needs a majority of
+    the primaries, so replicas take over without a vote until there is one. A primary comes first if another
+    server may be answering at its address, because its replicas would sync from that server.
+    """
+    lost = list(find_lost_primaries(views))
+    lost.sort(key=lambda gone: ("noaddr" not in gone.line.flags, gone.slots.ranges))
+    voters, missing = len(_voter_ids(views)), len(lost)
+    for primary in lost:
+        if primary.id in dead and primary.successor is not None:
+            yield primary, voters > missing
+            voters, missing = voters + 1, missing - 1

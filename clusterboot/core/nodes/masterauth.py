@@ -1,0 +1,101 @@
+"""Checks that replicas have their primary's password (masterauth), both now and after a failover. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from shlex import quote
+from typing import Any
+
+from clusterboot.base.command_lines import call_line
+from clusterboot.base.wording import inflect, join_few, with_verb
+from clusterboot.core.nodes.ports import password_in_shell
+from clusterboot.core.nodes.views import Views, group_pairs
+from clusterboot.errors import Kind, Problem, refusal, warning
+from clusterboot.topology import Auth, Node
+
+_Pairs = Mapping[str, str]  # by node name, the node that it syncs from, now or after a failover
+
+# Hints use this variable if the topology names no variable or file for the password. In that case the
+# password was typed, is in the topology itself, or belongs to another user. The name is not PASSWORD, because
+# the topology may use that for clusterboot's own login.
+_AUTH_VARIABLE = "MASTERAUTH"
+_FROM_VARIABLE = f'"${{{_AUTH_VARIABLE}:?set it to the password}}"'
+
+
+def primary_by_replica(views: Views) -> dict[str, str]:
+    """Return the name of each replica's primary, by replica name."""
+    primaries = {name: views.name_by_id.get(view.me.primary_id or "") for name, view in views.items()}
+    return {name: primary for name, primary in primaries.items() if primary is not None}
+
+
+def _lacks_auth(name: str, primary: str, views: Views) -> bool:
+    """Whether `primary` requires a password and the node `name`, which would replicate it, has none."""
+    return views[primary].config.get("requirepass") == "set" and views[name].config.get("masterauth") == ""
+
+
+def _partners(pairs: _Pairs, views: Views) -> dict[str, str]:
+    """Return, for each node, the node whose password it needs: its primary, a replica, or else itself."""
+    pairs = primary_by_replica(views) | {**pairs}
+    partners = {primary: name for name, primary in pairs.items()} | pairs
+    return {name: partners.get(name, name) for name in views}
+
+
+def _missing_auth_remedy(pairs: _Pairs, views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
+    # A primary without a password rejects a replica that sends one.
+    lacking = {name: peer for name, peer in _partners(pairs, views).items() if _lacks_auth(name, peer, views)}
+    users = filter(None, (view.config.get("masteruser") for view in views.values()))
+    return _login_remedy(lacking, views, nodes, next(users, None))
+
+
+def masterauth_remedy(views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
+    """Return the problem fields (hint, commands) that give all nodes their primary's password."""
+    return _login_remedy(_partners({}, views), views, nodes, None)
+
+
+def _login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: str | None) -> dict[str, Any]:
+    """Return problem fields that make nodes log in to their `partners` as `user` or the default user."""
+    auths = {node.name: node.auth for node in nodes if node.auth}
+    logins = {name: auths.get(partner, Auth()) for name, partner in partners.items()}
+    passwords = {name: _shell_password(auth, user or "default") for name, auth in logins.items()}
+    unnamed = {logins[name] for name, password in passwords.items() if password is None}
+    if len({auth.password for auth in unnamed}) > 1:  # one variable cannot hold several passwords
+        return {"hint": "set masterauth on each node to the password of the other nodes in its shard"}
+    whose = f" of the user {user or 'default'}" if user or any(auth.username for auth in unnamed) else ""
+    first = f"set the environment variable {_AUTH_VARIABLE} to the password{whose}, " if unnamed else ""
+    settings = [(f"masteruser {quote(user)}", name) for name in partners if user]
+    settings += [(f"masterauth {password or _FROM_VARIABLE}", name) for name, password in passwords.items()]
+    # If a node requires a password and answered without `auth` in the topology, the password was typed.
+    typed = any(name not in auths and views[name].config.get("requirepass") == "set" for name in partners)
+    which = "all" if len(partners) == len(views) else "these"
+    hint = f"{first}run this, and make the same change in the config files of {which} nodes:"
+    commands = tuple(
+        call_line(() if len(names) == len(views) else names, f"CONFIG SET {setting}", ask_pass=typed)
+        for setting, names in group_pairs(settings).items()
+    )
+    return {"hint": hint, "commands": commands}
+
+
+def _shell_password(auth: Auth, user: str) -> str | None:
+    """Return the shell expression for the password of `user`, if the topology says where it is."""
+    return password_in_shell(auth) if (auth.username or "default") == user else None
+
+
+def masterauth_refusals(primary_of: _Pairs, views: Views, nodes: Iterable[Node]) -> Iterator[Problem]:
+    """Yield a refusal for each current or planned replica that has no password for its primary."""
+    pairs = {name: primary for name, primary in primary_of.items() if _lacks_auth(name, primary, views)}
+    remedy = _missing_auth_remedy(primary_of, views, nodes) if pairs else {}
+    for name, primary in pairs.items():
+        message = f"{name} has no masterauth, but its primary requires a password."
+        yield refusal("masterauth-missing", message, name, primary, kind=Kind.CANNOT_SYNC, **remedy)
+
+
+def masterauth_warnings(primary_of: _Pairs, views: Views, nodes: Iterable[Node]) -> Iterator[Problem]:
+    """Yield a warning about primaries that could not replicate their replicas after a failover."""
+    pairs = {primary: name for name, primary in primary_of.items() if _lacks_auth(primary, name, views)}
+    if pairs:
+        primaries, replicas = list(pairs), list(pairs.values())
+        message = f"{with_verb(primaries, 'has')} no masterauth, so after a failover "
+        message += f"{inflect('it', primaries)} cannot replicate {join_few(replicas)}, "
+        message += f"which {inflect('requires', replicas)} a password."
+        remedy = _missing_auth_remedy(primary_of, views, nodes)
+        yield warning("primary-without-masterauth", message, primaries[0], replicas[0], **remedy)

@@ -1,0 +1,223 @@
+"""Parses node replies into the parts of a view. Pure.
+
+Replies are not trusted: unreadable text raises ValueError with a readable message, unknown fields are
+ignored, and no result grows faster than its input. A CLUSTER NODES line looks like this (cluster_legacy.c,
+representClusterNodeFlags and clusterGenNodeDescription; redis.io/commands/cluster-nodes):
+
+    id ip:port@bus[,hostname[,aux=value…]] flags primary|- ping pong epoch link slot… [slot->-id]
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping
+
+from clusterboot.base.slots import Slots, union
+from clusterboot.core.nodes.views import Peer, View, to_int
+
+_ID = re.compile(r"[0-9a-f]{40}", re.ASCII)
+_PING_PONG = re.compile(r"^(\w+) \S+ \S+ \S+ (\d{1,15}) (\d{1,15}) ", re.ASCII | re.MULTILINE)
+_MAX_LINES = 20_000
+# Milliseconds allowed for a pong: a node that is busy with a slow command answers late.
+_MAX_PONG_MS = 2000
+_MAX_CACHED_LINES = 100_000
+# The fields of INFO that clusterboot uses.
+_INFO_FIELDS = {
+    *("redis_version", "valkey_version", "run_id", "uptime_in_seconds", "tcp_port", "loading", "module"),
+    *("role", "master_host", "master_port", "master_link_status", "master_link_down_since_seconds"),
+    *("master_sync_in_progress", "master_sync_read_bytes", "min_slaves_good_slaves"),
+    *("master_replid", "master_replid2", "second_repl_offset", "slave_repl_offset"),
+    *("used_memory", "used_memory_dataset", "used_memory_startup", "evicted_keys"),
+    *("maxmemory", "maxmemory_policy", "errorstat_OOM", "lazyfree_pending_objects"),
+    *("mem_replication_backlog", "mem_aof_buffer", "mem_clients_normal", "mem_clients_slaves"),
+    *("mem_not_counted_for_evict", "mem_cluster_slot_export"),
+    *("rdb_last_bgsave_status", "aof_last_write_status", "aof_enabled", "aof_base_size"),
+    *("aof_current_size", "rdb_last_load_keys_loaded", "rdb_bgsave_in_progress", "aof_rewrite_in_progress"),
+    *("master_repl_offset", "connected_slaves", "server_time_usec", "instantaneous_ops_per_sec"),
+    *("rdb_changes_since_last_save", "rdb_last_save_time", "total_net_repl_input_bytes", "process_id"),
+    *("repl_backlog_active", "repl_backlog_size", "cluster_enabled", "number_of_libraries", "sync_full"),
+    *("expired_keys", "expired_subkeys", "expired_fields", "unexpected_error_replies"),
+    "current_save_keys_total",
+}
+
+# A cache of lines, keyed by all fields except the ping and pong times, which differ in every reply.
+LineCache = dict[tuple[str, ...], Peer]
+
+
+def parse_nodes(text: str, cache: LineCache | None = None) -> tuple[Peer, ...]:
+    """Return the lines of a CLUSTER NODES reply in the order given.
+
+    Every line is added to `cache`, so that equal lines share one `Peer`: the N² lines of an N-node mesh cost
+    about N objects. Raises ValueError with a readable message if a line cannot be parsed, if two lines have
+    the same ID, or if there is not exactly one line for the node itself.
+    """
+    cache = {} if cache is None else cache
+    if len(cache) > _MAX_CACHED_LINES:
+        # Limits memory use when lines change in every reply.
+        cache.clear()
+    peers: list[Peer] = []
+    for line in text.split("\n"):
+        fields = line.split(" ", 6)
+        key = (*fields[:4], *fields[6:])
+        peer = cache.get(key)
+        if peer is None:
+            if not line.strip():
+                continue
+            peer = cache[key] = _parse_peer(line.rstrip("\r").split(" "))
+        peers.append(peer)
+        if len(peers) > _MAX_LINES:
+            raise ValueError(f"CLUSTER NODES has more than {_MAX_LINES} lines")
+    if (myself := sum("myself" in peer.flags for peer in peers)) != 1:
+        raise ValueError(f"CLUSTER NODES has {myself} lines with the flag myself instead of one")
+    if len({peer.id for peer in peers}) != len(peers):
+        raise ValueError("CLUSTER NODES has two lines with the same node ID")
+    return tuple(peers)
+
+
+def with_unlinked(peers: tuple[Peer, ...], links: Iterable[object]) -> tuple[Peer, ...]:
+    """Return `peers`, flagged as disconnected if the CLUSTER LINKS reply has no established link to them."""
+    linked = {id_ for id_, established in link_states(links) if established}
+    return with_disconnected(peers, {peer.id for peer in peers} - linked)
+
+
+def link_states(links: Iterable[object]) -> Iterator[tuple[str, bool]]:
+    """Yield the peer ID of each of a node's links, and whether the link is established."""
+    for link in parse_links(links, "to"):
+        # A link that is still connecting is not waiting for any event.
+        yield link.get("node", ""), "r" in link.get("events", "")
+
+
+def parse_links(links: Iterable[object], direction: str) -> Iterator[dict[str, str]]:
+    """Yield the fields of each link "to" or "from" a peer in a node's CLUSTER LINKS reply."""
+    for link in links:
+        words = [str(word) for word in link] if isinstance(link, list) else []
+        fields = dict(zip(words[::2], words[1::2], strict=False))
+        if fields.get("direction") == direction:
+            yield fields
+
+
+def with_silent(peers: tuple[Peer, ...], reply: str, cluster: Mapping[str, str]) -> tuple[Peer, ...]:
+    """Return `peers`, flagged as disconnected if they do not answer. This is a guess, without CLUSTER LINKS.
+
+    `reply` is the CLUSTER NODES reply that `peers` came from, and `cluster` has the CLUSTER INFO fields. It
+    takes a few seconds to detect a node that was dialed but never answered.
+    """
+    isolated = cluster.get("cluster_stats_messages_received") == "0"
+    return with_disconnected(peers, {peer.id for peer in peers} if isolated else silent_ids(reply))
+
+
+def silent_ids(reply: str) -> set[str]:
+    """Return the IDs of the nodes whose pong is overdue by more than a slow command would explain.
+
+    `reply` is a reply to CLUSTER NODES.
+    """
+    overdue = _server_time(reply) - _MAX_PONG_MS
+    return {id_ for id_, sent, _ in _PING_PONG.findall(reply) if 0 < int(sent) < overdue}
+
+
+def recently_heard_ids(reply: str) -> set[str]:
+    """Return the IDs of the nodes that have just sent a pong, according to CLUSTER NODES."""
+    recently = _server_time(reply) - _MAX_PONG_MS
+    return {id_ for id_, _, pong in _PING_PONG.findall(reply) if int(pong) >= recently}
+
+
+def _server_time(reply: str) -> int:
+    """Approximate the server's clock, in milliseconds. This works because it pings some node every second."""
+    return max((int(time) for times in _PING_PONG.findall(reply) for time in times[1:]), default=0)
+
+
+def never_answered_ids(reply: str) -> set[str]:
+    """Return the IDs of the nodes that were pinged but have never sent a pong, according to CLUSTER NODES."""
+    return {id_ for id_, sent, pong in _PING_PONG.findall(reply) if int(sent) and not int(pong)}
+
+
+def last_pong_times(reply: str, view: View) -> dict[str, float]:
+    """Return when a node last heard from each peer that it has lost, in seconds after the node started.
+
+    `reply` is the node's CLUSTER NODES reply. A server initializes every last-pong time to its start time.
+    The result is up to a second too high, because the uptime is the difference of two whole seconds.
+    """
+    lost = {peer.id for peer in view.peers if not peer.healthy}
+    clock = to_int(view.info.get("server_time_usec", "")) / 10**6
+    if not (lost and clock):
+        return {}
+    answers = ((id_, int(pong) / 1000) for id_, _, pong in _PING_PONG.findall(reply) if id_ in lost)
+    return {id_: time - (int(clock) - view.uptime) for id_, time in answers}
+
+
+def with_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[Peer, ...]:
+    """Return `peers`, flagged as disconnected if their ID is in `lost`."""
+    return tuple(
+        peer._replace(connected=False) if peer.connected and peer.id in lost and not peer.myself else peer
+        for peer in peers
+    )
+
+
+def _parse_peer(fields: list[str]) -> Peer:
+    if len(fields) < 8:
+        raise ValueError(f"a line of CLUSTER NODES has {len(fields)} fields instead of 8")
+    node_id, addresses, flag_text, primary, _, _, epoch, link, *slot_fields = fields
+    if not _ID.fullmatch(node_id):
+        raise ValueError("a line of CLUSTER NODES does not start with a node ID")
+    addresses, _, more = addresses.partition(",")
+    address, _, bus = addresses.partition("@")
+    ip, _, port = address.rpartition(":")
+    flags = frozenset(flag_text.split(","))
+    return Peer(
+        id=node_id,
+        ip=ip.strip("[]"),
+        port=to_int(port),
+        bus_port=to_int(bus),
+        flags=flags,
+        primary_id=primary if _ID.fullmatch(primary) else None,
+        epoch=to_int(epoch),
+        connected=link == "connected" or "myself" in flags,
+        slots=union(Slots.parse(field) for field in slot_fields if not field.startswith("[")),
+        migrating=_open_slots(slot_fields, "->-"),
+        importing=_open_slots(slot_fields, "-<-"),
+        hostname=more.partition(",")[0],
+    )
+
+
+def _open_slots(fields: list[str], arrow: str) -> tuple[tuple[int, str], ...]:
+    """Return the slot and the other node's ID for every open slot, such as `[93->-ID]`."""
+    entries = (field.strip("[]").partition(arrow) for field in fields if field.startswith("["))
+    return tuple((to_int(slot), other) for slot, sign, other in entries if sign)
+
+
+def _lines(replies: Iterable[object]) -> list[str]:
+    return "\n".join(reply for reply in replies if isinstance(reply, str)).splitlines()
+
+
+def parse_fields(*replies: object) -> dict[str, str]:
+    """Return the `name:value` lines of INFO or CLUSTER INFO, skipping headings and malformed lines."""
+    lines = (line.partition(":") for line in _lines(replies))
+    return {name: value for name, colon, value in lines if colon}
+
+
+def has_succeeded(stats: Mapping[str, str], command: str) -> bool:
+    """Return whether the fields of INFO commandstats show a call of `command` that did not fail."""
+    line = stats.get(f"cmdstat_{command}", "")
+    counts = dict(pair.partition("=")[::2] for pair in line.split(","))
+    return to_int(counts.get("calls", "")) > to_int(counts.get("failed_calls", ""))
+
+
+def parse_client(line: str) -> dict[str, str]:
+    """Return the fields in a line of CLIENT LIST."""
+    return dict(field.partition("=")[::2] for field in line.split(" "))
+
+
+def parse_info(*replies: object) -> tuple[dict[str, str], dict[int, int]]:
+    """Return the fields of INFO that clusterboot uses, and the number of keys by database.
+
+    Key counts come from the keyspace section (`db0:keys=1,expires=0,…`), because DBSIZE counts only the
+    selected database. Those lines are also among the fields. `module` is the only field that INFO repeats,
+    once per module, so its value here contains all of those lines.
+    """
+    fields = parse_fields(*replies)
+    if "module" in fields:
+        fields["module"] = "\n".join(line for line in _lines(replies) if line.startswith("module:"))
+    names = (name for name in fields if name.startswith("db") and name[2:].isdigit())
+    databases = {name: fields[name] for name in names if fields[name].startswith("keys=")}
+    keys = {to_int(name[2:]): to_int(value[5:].partition(",")[0]) for name, value in databases.items()}
+    return {name: value for name, value in fields.items() if name in _INFO_FIELDS} | databases, keys

@@ -1,0 +1,115 @@
+"""Which port and address nodes use to reach each other, and which node a replica syncs from. Pure.
+
+A node may have separate ports for clients, for other nodes and for its replicas. That happens if clients use
+TLS and the nodes do not, and with cluster-announce-client-port.
+"""
+
+from __future__ import annotations
+
+from shlex import quote
+from typing import Literal
+
+from clusterboot.base.addresses import BUS_OFFSET
+from clusterboot.core.nodes.views import Peer, View, to_int
+from clusterboot.topology import Auth, Tls
+
+
+def peer_port(node: View, *, tls: bool) -> int:
+    """Return the port at which other nodes reach `node` with or without TLS.
+
+    If CONFIG is refused, the fallback is `me.port` from CLUSTER NODES. That is the port for clients such as
+    clusterboot: the TLS port if they use TLS, and cluster-announce-client-port on Valkey 9.1.
+    """
+    announced = node.config.get("cluster-announce-tls-port" if tls else "cluster-announce-port", "")
+    listening = node.config.get("tls-port", "") if tls else node.info.get("tcp_port", "")
+    return to_int(announced) or to_int(listening) or node.me.port
+
+
+def dialed_port(caller: View, node: View, link: Literal["cluster", "replication"]) -> int:
+    """Return the port at which `caller` reaches `node`, either for replication or for everything else.
+
+    The caller's tls-replication and tls-cluster decide this (getNodeDefaultReplicationPort and
+    getNodeDefaultClientPort in cluster_legacy.c). Before Redis 7.2, tls-cluster decides both.
+    """
+    if syncs_by_tls_cluster(caller):
+        link = "cluster"
+    return peer_port(node, tls=caller.config.get(f"tls-{link}") == "yes")
+
+
+def syncs_by_tls_cluster(node: View) -> bool:
+    """Whether tls-cluster, rather than tls-replication, decides which of its primary's ports a node dials."""
+    return node.kind == "redis" and node.version[:2] < (7, 2)
+
+
+def bus_has_tls(node: View) -> bool:
+    """Whether a node uses TLS on the cluster bus; False if CONFIG is refused."""
+    return node.config.get("tls-cluster") == "yes"
+
+
+def default_bus_port(node: View, *, tls: bool) -> int:
+    """Return the bus port that a node opens if it starts with or without tls-cluster; 0 if unknown."""
+    listening = to_int(node.config.get("tls-port", "") if tls else node.info.get("tcp_port", ""))
+    return listening and listening + BUS_OFFSET
+
+
+def redis_cli_line(host: str, port: int, auth: Auth | None, tls: Tls | None = None) -> str:
+    """Return the start of a redis-cli command line for a node outside the topology."""
+    client = f"redis-cli {cli_options({'-h': host, '-p': port}, tls)}"
+    if auth is None:
+        return client
+    password = password_in_shell(auth) or '"${PASSWORD:?set it to the password in the topology}"'
+    return f"REDISCLI_AUTH={password} {client}{f' --user {quote(auth.username)}' if auth.username else ''}"
+
+
+def cli_options(options: dict[str, object], tls: Tls | None) -> str:
+    """Return shell-quoted redis-cli options, including TLS. None omits an option; "" gives a bare flag."""
+    if tls is not None:
+        options |= {"--tls": "", "--cacert": tls.ca, "--cert": tls.cert, "--key": tls.key}
+        options |= {"--insecure": None if tls.verify else "", "--sni": tls.server_name}
+    given = {flag: value for flag, value in options.items() if value is not None}
+    return " ".join(flag if value == "" else f"{flag} {quote(str(value))}" for flag, value in given.items())
+
+
+def password_in_shell(auth: Auth) -> str | None:
+    """Return the shell expression that reads a password from its variable or file; None if it has neither."""
+    if auth.password_file:
+        return f'"$(cat {quote(str(auth.password_file))})"'
+    return f'"${{{auth.password_env}:?}}"' if auth.password_env else None
+
+
+def is_dialing(replica: View, node: View) -> bool:
+    """Whether a replica looks for its primary at the address of `node`, regardless of that node's ID."""
+    host, port = replica.sync_source
+    # The last two are fallbacks for when CONFIG is refused.
+    ports = dialed_port(replica, node, "replication"), node.me.port, to_int(node.info.get("tcp_port", ""))
+    return replica.me.is_replica and host in (node.ip, node.me.ip) and port in (0, *ports)
+
+
+def may_dial(replica: View, line: Peer) -> bool:
+    """Whether a replica may be looking for its primary at the address in `line`, where nothing answers now.
+
+    If clients use a different port than replicas, `line` shows the clients' port, so only hosts are compared.
+    """
+    host, port = replica.sync_source
+    listed = replica.me.port == dialed_port(replica, replica, "replication")
+    return host == line.ip and (port == line.port or not listed)
+
+
+def dials_old_address(replica: View, primary: View) -> bool:
+    """Whether a replica is still dialing an old address of `primary`, although it lists the new one.
+
+    If a Redis replica first learns the new address from a third node, it keeps dialing the old one until the
+    next CLUSTER REPLICATE. Valkey 8 has fixed this (valkey-io/valkey#965) and is skipped, because it may
+    list a client address, which would look like a mismatch.
+    """
+    host, port = replica.sync_source
+    if replica.kind == "valkey" and replica.version.major >= 8:
+        return False
+    if not host or replica.in_sync or replica.info.get("master_sync_in_progress") == "1":
+        return False
+    line = replica.line_for(primary.id)
+    if line is None or not line.healthy or replica.me.primary_id != primary.id:
+        return False
+    # A replica that uses TLS dials port 0 if it started before its primary had a tls-port.
+    portless = replica.info.get("master_port") == "0" and to_int(primary.config.get("tls-port", "")) > 0
+    return portless or line.ip != host or port not in (0, dialed_port(replica, primary, "replication"))

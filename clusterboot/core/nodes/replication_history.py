@@ -1,0 +1,108 @@
+"""Traces where a server's data came from, using its replication IDs, offsets and counters. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+
+from clusterboot.core.nodes.views import View, to_int
+
+AOF_PREAMBLE = "aof-use-rdb-preamble"
+# The field of CLUSTER INFO that counts the votes a node has received in elections.
+VOTES = "cluster_stats_messages_auth-ack_received"
+
+
+def has_replicated(view: View) -> bool:
+    """Whether a server may have received data from a primary since it started."""
+    return view.info.get("total_net_repl_input_bytes") != "0"
+
+
+def was_promoted(view: View) -> bool:
+    """Whether a primary was previously a replica.
+
+    A server that starts from an RDB file also has a second replication ID, but has received nothing. Redis
+    also counts the slots that it imports in a task as received. So after a task, the promotion must have left
+    a trace. `observe/survey` records "ran_slot_task" and "promoted_by_command".
+    """
+    second_id = to_int(view.info.get("second_repl_offset", "")) > 0
+    if view.info.get("role") != "master" or not second_id:
+        return False
+    if view.kind == "redis" and "ran_slot_task" in view.info:
+        return has_replicated(view) and (VOTES in view.cluster or "promoted_by_command" in view.info)
+    return has_replicated(view)
+
+
+def was_demoted(before: View, after: View) -> bool:
+    """Return whether a primary has been a replica in between. Each promotion sets master_replid2."""
+    previous_id = after.info.get("master_replid2", "")
+    is_new = previous_id.strip("0") != "" and previous_id != before.info.get("master_replid2")
+    return is_new and not before.me.is_replica
+
+
+def took_over(view: View) -> bool:
+    """Whether a primary got its slots in a failover, and has not restarted since.
+
+    `observe/survey` records "given_slots" if it has run DELSLOTS, as it must before it takes another node's
+    slots with ADDSLOTS. Such slots come without their keys.
+    """
+    return was_promoted(view) and "given_slots" not in view.info
+
+
+def has_exchanged_meet(view: View) -> bool:
+    """Whether a node has sent or received a MEET since it started."""
+    return any(f"cluster_stats_messages_meet_{way}" in view.cluster for way in ("sent", "received"))
+
+
+def started_without_aof(view: View) -> bool:
+    """Whether a member restarted with `appendonly yes` and found no AOF to load.
+
+    Since Redis 7.0, aof_base_size is 0 only for an AOF created at startup. A member that has neither sent nor
+    received a MEET must know its peers from nodes.conf, so it has restarted. That reasoning fails if the MEET
+    counters were reset, which `observe/survey` records as "stats_reset".
+
+    Without the RDB preamble, aof_base_size is also 0 for an AOF that was created or rewritten empty, however
+    much has been added since. Then only an empty AOF is suspect, and only on a node that has save points.
+    """
+    if view.info.get("aof_base_size") != "0" or view.version.major < 7 or "stats_reset" in view.info:
+        return False
+    if view.config.get(AOF_PREAMBLE) == "no":
+        written = view.info.get("aof_current_size") != "0" or has_replicated(view)
+        if written or not view.config.get("save"):
+            return False
+    return len(view.peers) > 1 and not has_exchanged_meet(view)
+
+
+def is_in_sync_with(replica: Mapping[str, str], primary: Mapping[str, str]) -> bool:
+    """Whether a replica follows this very primary, given both nodes' INFO replication fields.
+
+    A link that is up may lead to another shard. A restarted primary also has a new replication ID, even
+    before its replica notices the restart.
+    """
+    same_history = replica.get("master_replid") == primary.get("master_replid")
+    return same_history and replica.get("master_link_status") == "up"
+
+
+def shares_history(replica: View, primary: View) -> bool:
+    """Whether a replica's data matches that of `primary` up to some point in time."""
+    ids = (primary.info.get("master_replid"), primary.info.get("master_replid2"))
+    return replica.info.get("master_replid") in ids
+
+
+def bytes_ahead(replica: View, primary: View) -> float:
+    """Return how many replicated bytes a replica has that `primary` lacks; 0 or less if none.
+
+    Returns inf if this cannot be known because they share no history, for example after one has restarted.
+    """
+    info = primary.info
+    ends = {
+        info.get("master_replid2"): to_int(info.get("second_repl_offset", "")) - 1,
+        info.get("master_replid"): to_int(info.get("master_repl_offset", "")),
+    }
+    shared_offset = ends.get(replica.info.get("master_replid", ""), -inf)
+    return replica.repl_offset - shared_offset if replica.key_count else 0
+
+
+def bytes_ahead_of_replica(replica: View, other: View) -> float:
+    """Return how many replicated bytes `replica` has that the replica `other` lacks; inf if unknown."""
+    common = replica.info.get("master_replid") == other.info.get("master_replid")
+    return replica.repl_offset - other.repl_offset if common else inf

@@ -1,0 +1,58 @@
+"""Tells from INFO persistence how far a node has got with saving an RDB file or rewriting its AOF."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from clusterboot.core.nodes.memory import memory_and_limit
+from clusterboot.core.nodes.views import View, to_int
+
+# For each kind of child process, the field that shows whether it is running, and its age in seconds.
+_CHILD_PROCESS_FIELDS = {
+    "rdb_bgsave_in_progress": "rdb_current_bgsave_time_sec",
+    "aof_rewrite_in_progress": "aof_current_rewrite_time_sec",
+}
+# Even a slow disk saves this many bytes of a node's memory per second.
+_MIN_BYTES_PER_SECOND = 10_000_000
+
+
+def is_saving(persistence: Mapping[str, str]) -> bool:
+    """Return whether a node is saving or rewriting its AOF. A full sync has to wait for either."""
+    return any(persistence.get(running) == "1" for running in _CHILD_PROCESS_FIELDS)
+
+
+def is_writing_aof(persistence: Mapping[str, str]) -> bool:
+    """Return whether a node's AOF may be incomplete, because a rewrite is running or has yet to start.
+
+    INFO does not tell the rewrite after a full sync from later ones. But if that one fails, it is scheduled
+    again, whereas a later one that fails leaves a complete AOF (backgroundRewriteDoneHandler).
+    """
+    return "1" in map(persistence.get, ("aof_rewrite_in_progress", "aof_rewrite_scheduled"))
+
+
+def describe_save(name: str, persistence: Mapping[str, str]) -> str:
+    """Return what a run is waiting for while a node saves or rewrites its AOF, and how far that has got."""
+    if persistence.get("rdb_bgsave_in_progress") == "1":
+        goal, seconds = "saved its keys", persistence.get("rdb_current_bgsave_time_sec", "")
+    else:
+        goal, seconds = "written its AOF", persistence.get("aof_current_rewrite_time_sec", "")
+    done = to_int(persistence.get("current_save_keys_processed", ""))
+    total = to_int(persistence.get("current_save_keys_total", ""))
+    progress = f": {done:,} of {total:,} keys after {to_int(seconds)} s" if total else ""
+    return f"waiting until {name} has {goal}{progress}"
+
+
+def save_progress(node: View, persistence: Mapping[str, str]) -> list[int]:
+    """Return numbers that rise while a node's save or AOF rewrite is healthy, and stop if it is stuck.
+
+    Servers update the key count only every 1,024 keys (rdbSaveDb), so it stands still during big keys. Time
+    therefore counts too, but only for as long as a slow disk would need. Both limits come from the earlier
+    view `node`, because otherwise the periodic saves of a growing node would keep setting new records.
+    """
+    keys = min(to_int(persistence.get("current_save_keys_processed", "")), node.key_count)
+    max_seconds = (memory_and_limit(node)[0] or 0) // _MIN_BYTES_PER_SECOND
+    counters: list[int] = []
+    for running, age in _CHILD_PROCESS_FIELDS.items():
+        seconds = min(to_int(persistence.get(age, "")), max_seconds)
+        counters += (keys, seconds) if persistence.get(running) == "1" else (0, 0)
+    return counters

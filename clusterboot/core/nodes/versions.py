@@ -1,0 +1,280 @@
+"""Which Redis and Valkey versions can share a cluster, replicate each other and exchange slots. Pure.
+
+A full sync sends an RDB file, and MIGRATE sends each key in the same format. The format has a number
+(RDB_VERSION in rdb.h), and a server rejects formats newer than its own: "Can't handle RDB format version".
+After 11, Valkey and Redis diverge: Valkey rejects 12 to 79 as foreign, and writes 80 or higher since 9.0.
+
+Valkey 9.0 and Redis 8.4 move slots atomically. In such a move, Valkey sends keys as commands, while Redis
+sends most of them in the MIGRATE format.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import permutations
+from typing import Literal
+
+from clusterboot.base.command_lines import DOWN
+from clusterboot.base.wording import it_or_them, join_few, join_words, with_verb
+from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.errors import Kind, Lasting, Problem, not_ready, refusal, warning
+
+# The number of the format that a server writes; None if its version is unknown.
+RdbFormat = int | None
+# Each node's format, by name. Empty if all nodes have the same format.
+RdbFormats = Mapping[str, RdbFormat]
+MoveMethod = Literal["atomic", "copy"]
+
+# The first version that writes each format, newest first. Preview releases count as the next version: they
+# have an odd minor version, or 9 (7.0-rc1 calls itself 6.9.240).
+_REDIS_FORMATS = {(8, 11): 16, (8, 9): 15, (8, 7): 14, (8, 5): 13, (7, 3): 12, (7, 1): 11}
+_REDIS_FORMATS |= {(6, 9): 10, (4, 9): 9, (3, 9): 8, (3, 1): 7, (3, 0): 6}
+_VALKEY_FORMATS = {(10, 0): 82, (9, 2): 81, (9, 0): 80, (7, 2): 11}
+# Redis changes its format in nearly every version, so each later version counts as a newer format.
+_LAST_KNOWN_REDIS = (8, 12)
+# The last format that Redis and Valkey share, and the formats that only Valkey uses.
+COMMON_FORMAT, _VALKEY_ONLY = 11, range(80, 100)
+# From this version on, Valkey sends the common format to replicas that cannot read its own, as long as no
+# hash field has a TTL (replicaRdbVersion in replication.c).
+_FALLS_BACK_SINCE = (9, 1)
+# The first versions with atomic slot migration. Valkey refuses it if a module does not declare support.
+_ATOMIC_SINCE = {"valkey": (9, 0), "redis": (8, 4)}
+_ATOMIC_MOVE_FLAG = "handle-atomic-slot-migration"
+# The ranges of Redis versions that add extensions to every bus message, which servers before 7.0 then drop
+# (redis/redis#13465).
+_SENDS_EXTENSIONS = (((7, 2, 0), (7, 2, 6)), ((7, 4, 0), (7, 4, 1)))
+_READS_EXTENSIONS_SINCE = (7, 0)
+# Redis puts a cluster secret into its bus messages where Valkey expects the client address:
+# CLUSTERMSG_EXT_TYPE_INTERNALSECRET and CLUSTERMSG_EXT_TYPE_CLIENT_IPV4 are both 4.
+_SENDS_SECRET_SINCE, _READS_CLIENT_ADDRESS_SINCE = (7, 9), (8, 0)
+
+_Pair = tuple[str, str]
+
+_HINT_PLANNED = (
+    "make the older node the primary (role and replica_of in the topology), upgrade it, or put it in a "
+    "separate cluster"
+)
+_HINT_NOT_MET = "upgrade one of them, or put them in separate clusters"
+_HINT_MEMBERS = "remove the nodes of one version soon: list them under 'retire' and run 'up --rebalance'"
+_HINT_RUNNING = (
+    "upgrade {}, or add newer nodes and list the old ones under 'retire' ('up --rebalance'). If the "
+    f"nodes have no data yet, run '{DOWN} --reset --yes' and then "
+    "'up', which makes the older nodes the primaries"
+)
+
+
+def rdb_format_of(view: View) -> RdbFormat:
+    """Return the number of the RDB format that a server writes; None if its version is unknown."""
+    version = view.version[:2]
+    if view.kind == "redis" and version > _LAST_KNOWN_REDIS:
+        major, minor = version
+        return 100 * major + minor + minor % 2  # higher than any real Redis or Valkey format
+    formats = _VALKEY_FORMATS if view.kind == "valkey" else _REDIS_FORMATS
+    return next((number for since, number in formats.items() if version >= since), None)
+
+
+def rdb_readable(sent: RdbFormat, reader: RdbFormat) -> bool:
+    """Return whether a server whose own format is `reader` can read the format `sent`; True if unknown."""
+    if sent is None or reader is None:
+        return True
+    foreign = sent > COMMON_FORMAT and (sent in _VALKEY_ONLY) != (reader in _VALKEY_ONLY)
+    return sent <= reader and not foreign
+
+
+def readable_if_relaxed(sent: RdbFormat, reader: View) -> bool:
+    """Return whether `sent` is a format of Redis that `reader` accepts with 'rdb-version-check relaxed'."""
+    return sent not in _VALKEY_ONLY and rdb_format_of(reader) in _VALKEY_ONLY
+
+
+def server_title(view: View) -> str:
+    """Return a node's server name and version in the official spelling: "Valkey 9.1.2"."""
+    return _release(view).capitalize()
+
+
+def can_replicate(primary: View, replica: View) -> bool:
+    """Return whether the version of `replica` can replicate that of `primary`, whatever data it has."""
+    return rdb_readable(rdb_format_of(primary), rdb_format_of(replica))
+
+
+def can_replicate_for_now(primary: View, replica: View) -> bool:
+    """Return whether an incompatible replica can still replicate as long as no hash field has a TTL."""
+    falls_back = primary.kind == "valkey" and primary.version[:2] >= _FALLS_BACK_SINCE
+    return falls_back and (rdb_format_of(replica) or 0) >= COMMON_FORMAT
+
+
+def mixed_formats(views: Views) -> dict[str, RdbFormat]:
+    """Return each node's format, by name; empty if all are the same."""
+    formats = {name: rdb_format_of(view) for name, view in views.items()}
+    return formats if len(set(formats.values()) - {None}) > 1 else {}
+
+
+def bus_incompatibility(reader: View, sender: View) -> str:
+    """Return a verb phrase for how `reader` mishandles bus messages from `sender`, or "" if it does not."""
+    if sender.kind != "redis" or not reader.version.major:
+        return ""
+    if reader.kind == "redis":
+        extended = any(first <= sender.version <= last for first, last in _SENDS_EXTENSIONS)
+        return "drops" if extended and reader.version[:2] < _READS_EXTENSIONS_SINCE else ""
+    misled = sender.version[:2] >= _SENDS_SECRET_SINCE and reader.version[:2] >= _READS_CLIENT_ADDRESS_SINCE
+    return "redirects clients to wrong addresses because it misreads" if misled else ""
+
+
+def bus_version_problems(views: Views, *, members: bool = False) -> Iterator[Problem]:
+    """Yield a problem if two of the versions cannot share a cluster, whatever their roles.
+
+    Yields a refusal if two such nodes are about to meet. With `members`, yields a warning if they have met.
+    """
+    servers = {view.id: view for view in views.values()}  # a server may be listed twice
+    by_version = group_pairs((_release(view), view) for view in servers.values())
+    for (version, readers), (other, senders) in permutations(by_version.items(), 2):
+        fault = bus_incompatibility(readers[0], senders[0])
+        if not fault:
+            continue
+        for reader in readers:
+            known = {peer.id for peer in reader.peers}
+            if misread := [view for view in senders if (view.id in known) == members]:
+                sender = min(misread, key=lambda view: view.id).name
+                problem, hint = (warning, _HINT_MEMBERS) if members else (refusal, _HINT_NOT_MET)
+                reason = f"{version} {fault} bus messages from {other}"
+                message = f"{reader.name} and {sender} cannot be in the same cluster: {reason}."
+                yield problem("versions-cannot-meet", message, reader.name, sender, hint)
+                return
+
+
+def replica_version_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
+    """Yield the problems of replicas whose versions cannot read what their primaries will send.
+
+    A replica whose link to its primary is or was up keeps working; only a new full sync would fail.
+    """
+    planned: list[_Pair] = []
+    running: list[_Pair] = []
+    for name, primary in primary_of.items():
+        replica = views[name]
+        if can_replicate(views[primary], replica):
+            continue
+        if replica.me.primary_id != views[primary].id:
+            planned.append((name, primary))
+        elif not replica.in_sync and replica.info.get("master_link_down_since_seconds") == "-1":
+            running.append((name, primary))
+    for pairs, advice in ((planned, _HINT_PLANNED), (running, _HINT_RUNNING)):
+        for group in _group_by_versions(pairs, views):
+            name, primary = group[0]
+            what, details = f"{name} cannot replicate {primary}", ""
+            if len(group) > 1:
+                what = f"{len(group)} nodes cannot replicate their primaries"
+                pairings = [f"{replica} with primary {source}" for replica, source in group]
+                details = f" ({join_few(pairings)})"
+            message = f"{what}: {_incompatibility(views[primary], views[name])}{details}."
+            hint = advice.format(join_words([replica for replica, _ in group]))
+            yield refusal("versions-cannot-replicate", message, name, primary, hint, kind=Kind.CANNOT_SYNC)
+
+
+def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
+    """Yield warnings for shards in which only one of two nodes can replicate the other.
+
+    An older replica of a newer primary keeps working after a failover, until it needs a full sync.
+    """
+    newer: list[_Pair] = []
+    older: list[_Pair] = []
+    for name, source in primary_of.items():
+        replica, primary = views[name], views[source]
+        same_shard = (replica.me.primary_id or replica.id) == (primary.me.primary_id or primary.id)
+        if not can_replicate(primary, replica):
+            older += [(name, source)] if same_shard and replica.in_sync else []
+        elif not can_replicate(replica, primary):
+            newer.append((name, source))
+    for group in _group_by_versions(newer, views):
+        name, source = group[0]
+        sources = list(dict.fromkeys(source for _, source in group))
+        what = f"{join_few(sources)} cannot replicate {name if len(group) == 1 else 'the newer replicas'}"
+        message = f"after a failover {what}: {_incompatibility(views[name], views[source])}."
+        hint = "finish the upgrade soon: run CLUSTER FAILOVER on the newer node, then upgrade the older one"
+        yield warning("failover-not-followed", message, source, name, hint)
+    for group in _group_by_versions(older, views):
+        name, source = group[0]
+        names = [replica for replica, _ in group]
+        what = f"{with_verb(names, 'replicates')} {source if len(group) == 1 else 'their newer primaries'}"
+        message = f"{what} only until the next full sync: {_incompatibility(views[source], views[name])}."
+        hint = f"upgrade {join_words(names)} soon, or replace {it_or_them(names)} with newer nodes"
+        yield warning("failover-not-followed", message, name, source, hint)
+
+
+def version_problem(replica: View, primary: View | None) -> Problem | None:
+    """Return the problem of a replica whose version keeps it out of sync, or None."""
+    if primary is None or can_replicate(primary, replica):
+        return None
+    if can_replicate_for_now(primary, replica) and replica.info.get("master_sync_in_progress") == "1":
+        return None
+    name, peer, hint = replica.name, primary.name, _HINT_RUNNING.format(replica.name)
+    message = f"{name} is not in sync with {peer}: {_incompatibility(primary, replica)}."
+    return not_ready("versions-cannot-replicate", message, name, peer, hint, lasting=Lasting.UNTIL_FIXED)
+
+
+def missing_modules(view: View | None, others: Iterable[View]) -> str:
+    """Return a phrase such as "module ft" for the modules that a node is missing, or "" if there are none.
+
+    A module is missing if one of the `others` has it, and the node lacks it or has an older version. If
+    `view` is None, all modules count as missing. A server exits when it loads data for a module that it
+    lacks, or data that its module cannot read (rdbLoadObject).
+    """
+    own = view.modules if view else {}
+    lacks = {
+        f"{name} version {version}" if name in own else name
+        for other in others
+        for name, version in other.modules.items()
+        if own.get(name, -1) < version
+    }
+    return f"module{'s' if len(lacks) > 1 else ''} {join_words(sorted(lacks))}" if lacks else ""
+
+
+def non_atomic_reason(source: View, target: View, members: Iterable[View] = ()) -> str:
+    """Return why slots must be copied from `source` to `target`, or "" if they can move atomically.
+
+    Redis replicas must also understand atomic moves, so all `members` need to support them.
+    """
+    if source.kind != target.kind:
+        return "atomic moves do not work between Redis and Valkey"
+    for view in (source, target, *(members if source.kind == "redis" else ())):
+        if view.version[:2] < _ATOMIC_SINCE[view.kind]:
+            if view not in (source, target):
+                return f"{view.name} runs {_release(view)}, and atomic moves need Redis 8.4 on all members"
+            return f"{_release(view) if view.version.major else view.name} cannot move slots atomically"
+        modules = view.info.get("module", "").splitlines()
+        if view.kind == "valkey" and not all(_ATOMIC_MOVE_FLAG in module for module in modules):
+            return f"a module on {view.name} does not support atomic moves"
+    return ""
+
+
+def move_version_refusal(source: View, target: View, method: MoveMethod) -> Problem | None:
+    """Return why slots cannot move from `source` to `target`; None if they can or a version is unknown."""
+    by_commands = method == "atomic" and source.kind == "valkey"
+    if by_commands or rdb_readable(rdb_format_of(source), rdb_format_of(target)):
+        return None
+    message = f"slots cannot move from {source.name} to {target.name}: {_format_mismatch(source, target)}."
+    hint = f"upgrade {target.name} first, or leave the slots on {source.name}"
+    return refusal("versions-cannot-move", message, source.name, target.name, hint)
+
+
+def _group_by_versions(pairs: Sequence[_Pair], views: Views) -> Iterable[list[_Pair]]:
+    """Return the `pairs` of nodes, grouped by their two versions."""
+    return group_pairs(((_release(views[a]), _release(views[b])), (a, b)) for a, b in pairs).values()
+
+
+def _incompatibility(sender: View, reader: View) -> str:
+    if can_replicate_for_now(sender, reader):
+        until = "as long as no hash field has a TTL"
+        return f"{_release(reader)} can read data from {_release(sender)} only {until}"
+    return _format_mismatch(sender, reader)
+
+
+def _format_mismatch(sender: View, reader: View) -> str:
+    return f"{_release(reader)} cannot read the data format of {_release(sender)}"
+
+
+def _release(view: View) -> str:
+    return f"{view.kind} {view.version}"
+
+
+def needs_unprotected_bus(view: View) -> bool:
+    """Return whether this version requires BUS_PROTECTED_MODE to be "no" when the bus does not use TLS."""
+    return view.kind == "redis" and view.version[:2] >= (8, 12)

@@ -1,0 +1,133 @@
+"""Replicas that are waiting for a full sync, which will replace their data with another server's. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from math import inf
+
+from clusterboot.core.nodes import replication_history as history
+from clusterboot.core.nodes.borrowed import SERVE_STALE, SYNC_DELAY
+from clusterboot.core.nodes.lost_primaries import link_down_seconds
+from clusterboot.core.nodes.ports import is_dialing
+from clusterboot.core.nodes.replication_history import bytes_ahead
+from clusterboot.core.nodes.views import View, Views, to_int
+
+DISKLESS_SYNC = "repl-diskless-sync"
+SYNC_MAX_REPLICAS = f"{DISKLESS_SYNC}-max-replicas"
+# A sync delay longer than this many seconds counts as a deliberate hold.
+HOLD_MIN_SECONDS = 600
+
+
+def has_hold_delay(view: View) -> bool:
+    """Whether a node has the long sync delay of a hold, even if another setting makes it ineffective."""
+    return to_int(view.config.get(SYNC_DELAY, "")) > HOLD_MIN_SECONDS
+
+
+def has_syncs_on_hold(view: View) -> bool:
+    """Whether a node's full syncs are effectively on hold."""
+    unlimited = view.config.get(SYNC_MAX_REPLICAS, "0") == "0"
+    return has_hold_delay(view) and view.config.get(DISKLESS_SYNC) == "yes" and unlimited
+
+
+def rejects_reads(view: View) -> bool:
+    """Whether a node is known to answer MASTERDOWN to everything that reads its keys or functions."""
+    return view.me.is_replica and not view.in_sync and view.config.get(SERVE_STALE) == "no"
+
+
+def waiting_replicas(views: Views) -> Mapping[str, list[View]]:
+    """Return the replicas that are out of sync, keyed by the name of the server that they will sync from.
+
+    Replicas connect to an address, so that server's ID may differ from their primary's.
+    """
+    waiting: dict[str, list[View]] = {}
+    for view in views.values():
+        if view.me.is_replica and not view.in_sync:
+            dialed = (name for name, other in views.items() if is_dialing(view, other))
+            if source := views.name_by_id.get(view.me.primary_id or "") or next(dialed, None):
+                waiting.setdefault(source, []).append(view)
+    return waiting
+
+
+def kept_running(primary: View, replica: View) -> bool:
+    """Return whether a primary has kept its data since its replica lost contact with it."""
+    link_down = link_down_seconds(replica)
+    if link_down is None:  # the replica has restarted, so its replication ID may be new
+        return primary.uptime > replica.uptime + 1
+    return history.shares_history(replica, primary) and primary.uptime > link_down + 1
+
+
+def is_superseded(replica: View, primary: View) -> bool:
+    """Whether a node has restarted as the replica of a primary that took over while it was running.
+
+    Keys that only the replica has were deleted since, or were never replicated. Dropping them is part of
+    every failover. The exception is a restarted primary that kept serving until the operator put full syncs
+    on hold and promoted its replica: the hold protects the writes that it took.
+    """
+    # The uptimes are whole seconds, and a rolling restart can do both nodes within one.
+    restarted_later = link_down_seconds(replica) is None and primary.uptime >= replica.uptime - 1
+    follows = replica.me.primary_id == primary.id and not (replica.shard_keys or replica.reassigned_keys)
+    elected = history.VOTES in primary.cluster
+    by_operator = "told_to_fail_over" in primary.info or not elected
+    protected = has_hold_delay(primary) and by_operator and replica.info.get("sync_full") != "0"
+    return follows and restarted_later and history.took_over(primary) and not protected
+
+
+def is_unchanged_since_load(view: View) -> bool:
+    """Whether a server has had no writes since it loaded its RDB file.
+
+    A save resets the server's count of writes, so this is False once it has saved.
+    """
+    started = to_int(view.info.get("server_time_usec", "")) // 10**6 - view.uptime
+    unsaved = to_int(view.info.get("rdb_last_save_time", "")) <= started + 2
+    return unsaved and view.info.get("rdb_changes_since_last_save") == "0" and not history.was_promoted(view)
+
+
+def is_contained_in(replica: View, source: View) -> bool:
+    """Whether the replication IDs and offsets prove that `source` has all of a replica's writes.
+
+    A primary that restarted from an RDB file keeps that file's replication ID as its second ID.
+    """
+    own, other = (to_int(view.info.get("second_repl_offset", "")) for view in (replica, source))
+    same_origin = replica.info.get("master_replid2") == source.info.get("master_replid2")
+    older_file = same_origin and 0 < own <= other and not history.has_replicated(replica)
+    return bytes_ahead(replica, source) <= 0 or (older_file and is_unchanged_since_load(replica))
+
+
+def may_be_newer(replica: View, source: View) -> bool:
+    """Whether a replica may have writes that its source lacks, so that their keys have to be compared.
+
+    Unless full syncs are on hold, two cases are routine: the source restarted from an AOF, or only the
+    replica restarted. In those cases, the key count in `shard_keys` is enough to detect a loss.
+    """
+    if is_contained_in(replica, source) or is_superseded(replica, source):
+        return False
+    if has_hold_delay(source) or replica.shard_keys or replica.reassigned_keys:
+        return True
+    restarted = source.info.get("aof_enabled") == "0" and not kept_running(source, replica)
+    return restarted or (bytes_ahead(replica, source) < inf and replica.uptime < 2 * replica.node_timeout)
+
+
+def is_newer_than(replica: View, primary: View) -> bool:
+    """Whether a replica is newer than its primary, which has had no writes since it loaded its RDB file."""
+    ahead, link_down = bytes_ahead(replica, primary), link_down_seconds(replica)
+    # Without a common history, the replica is newer if it stayed connected until the primary stopped.
+    connected = ahead == inf and link_down is not None and link_down >= primary.uptime - 1
+    is_newer = 0 < ahead < inf or (connected and primary.info.get("aof_enabled") == "0")
+    return is_newer and is_unchanged_since_load(primary)
+
+
+def is_sync_lossless(replica: View, source: View) -> bool:
+    """Whether a comparison has shown that a full sync undoes none of a replica's writes.
+
+    If the replica is known to be newer, keys that only `source` has are deletions that the sync would undo.
+    """
+    difference = replica.difference
+    if difference is None or not difference.harmless:
+        return False
+    return not (difference.source_only and is_newer_than(replica, source))
+
+
+def newest_replica(replicas: list[View]) -> View:
+    """Return the replica that most likely has every other replica's writes; only a comparison proves it."""
+    common_history = len({replica.info.get("master_replid") for replica in replicas}) == 1
+    return max(replicas, key=lambda view: (view.repl_offset if common_history else 0, view.key_count))

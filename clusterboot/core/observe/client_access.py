@@ -1,0 +1,100 @@
+"""Finds out whether clients can connect: the addresses that nodes give them, and the nodes' certificates."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from itertools import compress, starmap
+
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.x509 import Certificate
+from clusterboot.core.application import addresses
+from clusterboot.core.application.certificates import client_expiry_warnings, expiry_warnings
+from clusterboot.core.nodes.views import Views, to_int
+from clusterboot.core.observe.look import look_at
+from clusterboot.errors import Problem, warning
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import CLUSTER_INFO, Asker, as_text, ask_all
+from clusterboot.wire.resolve import probe_port
+from clusterboot.wire.tls import certificates_in_file, read_certificate, unverified_context
+
+# Long enough for TCP to resend a lost SYN once.
+_PROBE_SECONDS = 1.5
+# The probes must fit into the open files that `wire/open_files` reserves.
+_MAX_PROBES = 64
+Chains = Mapping[str, Sequence[Certificate]]
+
+
+async def access_warnings(fleet: Asker, topology: Topology, views: Views, until: float) -> list[Problem]:
+    """Return the warnings about addresses and certificates, by `until` (loop time). Never raises."""
+    tls = topology.tls
+    try:
+        async with asyncio.timeout_at(until):
+            chains = await (_session_chains(fleet, views) if tls else _tls_port_chains(views))
+            warnings = await _address_warnings(fleet, topology, views, chains)
+    except TimeoutError:
+        return [warning("not-compared", "could not check addresses and certificates within the timeout.")]
+    if tls and tls.cert:
+        warnings += client_expiry_warnings(str(tls.cert), certificates_in_file(tls.cert), time.time())
+    return [*warnings, *expiry_warnings(chains, time.time())]
+
+
+async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chains: Chains) -> list[Problem]:
+    redirects = addresses.find_redirects(topology, views)
+    if any(redirect.is_suspect for redirect in redirects):
+        # The views may be from a moment when new nodes did not know their own address yet.
+        redirects = addresses.find_redirects(topology, (await look_at(fleet, views)).views)
+    warnings: list[Problem] = []
+    if tls := topology.tls:
+        checks_names = tls.verify and not tls.server_name
+        verified = {name: chain[0] for name, chain in chains.items() if chain and checks_names}
+        warnings += addresses.tls_address_warnings(redirects, verified)
+        redirects = [redirect for redirect in redirects if not redirect.is_plaintext]
+    reachable = await _reachable([*addresses.addresses_to_probe(redirects)])
+    reached = {redirect.node.name: redirect.reached for redirect in redirects if redirect.is_suspect}
+    replies, _ = await ask_all(reached, lambda name: fleet.ask(name, ("CLIENT", "INFO")))
+    direct = {name for name, [client] in replies.items() if f" laddr={reached[name]} " in as_text(client)}
+    return [*addresses.address_warnings(redirects, reachable, direct), *warnings]
+
+
+async def _reachable(endpoints: Sequence[Endpoint]) -> set[Endpoint]:
+    """Return the endpoints that accept a connection. They come from nodes, so nothing is sent to them."""
+    gate = asyncio.Semaphore(_MAX_PROBES)
+
+    async def is_open(host: str, port: int) -> bool:
+        async with gate:
+            return port < 2**16 and await probe_port(host, port, _PROBE_SECONDS) == "open"
+
+    return {*compress(endpoints, await asyncio.gather(*starmap(is_open, endpoints)))}
+
+
+async def _session_chains(fleet: Asker, views: Views) -> Chains:
+    """Return the certificates of clusterboot's own connections, which costs no further handshake."""
+    chains = {name: fleet.certificates(name) for name in views}
+    if not any(expiry_warnings(chains, time.time())):
+        return chains
+    # A connection keeps its certificate when the node loads a new one, and --watch keeps its connections.
+    with fleet.separate_connections() as fresh:
+        answered, _ = await ask_all(views, lambda name: fresh.ask(name, CLUSTER_INFO))
+        return chains | {name: fresh.certificates(name) for name in answered}
+
+
+async def _tls_port_chains(views: Views) -> Chains:
+    """Return the certificates of nodes that use TLS with other clients or each other, but not with us."""
+    ports = {name: to_int(view.config.get("tls-port", "")) for name, view in views.items()}
+    names = [name for name, port in ports.items() if 0 < port < 2**16]
+    if not names:
+        return {}
+    chains, context, gate = {}, unverified_context(), asyncio.Semaphore(_MAX_PROBES)
+
+    async def read(name: str) -> None:
+        async with gate:
+            if certificate := await read_certificate(context, views[name].ip, ports[name]):
+                chains[name] = [certificate]
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout(_PROBE_SECONDS):
+            await asyncio.gather(*map(read, names))
+    return {name: chains[name] for name in names if name in chains}

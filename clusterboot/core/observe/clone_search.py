@@ -1,0 +1,224 @@
+"""Finds clones: servers outside the cluster that have the same ID as one of its nodes. Changes nothing.
+
+The search asks a few nodes, the observers, at which address they list each ID. In a healthy cluster, it asks
+only once. If a link to a node is new, or a node is listed at an unexpected address, it polls for up to a
+second. A restart or a MEET causes the same symptoms as a clone, but they clear within that second.
+If a node still keeps reconnecting after that, the search continues until it finds the clone's address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Iterable
+from contextlib import suppress
+
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.causes import Cause
+from clusterboot.core.nodes.clones import (
+    has_overflowed_links,
+    listed_addresses,
+    same_id_refusal,
+    stable_link_ids,
+)
+from clusterboot.core.nodes.parsing import parse_fields, parse_links, parse_nodes
+from clusterboot.core.nodes.views import Peer, View, Views
+from clusterboot.core.observe.look import look_at
+from clusterboot.errors import NodeFailed, Problem
+from clusterboot.topology import Node, Topology
+from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, Asker, as_text, now, poll_while
+from clusterboot.wire.replies import Command, as_list
+
+# How many observers to query, and how many if a node has an unexpected address or keeps reconnecting.
+# Two are not enough: if both have clones, each observer may stay connected to just one of the two servers
+# that have the other's ID. Only a third observer then reveals the clones.
+_OBSERVERS, _MORE_OBSERVERS = 3, 8
+_LINK_QUERIES: tuple[Command, ...] = (CLUSTER_LINKS, ("INFO", "server"))
+_SEARCH_SECONDS, _LONG_SEARCH_SECONDS = 1.0, 10.0
+# A node that restarts connects once. One that has a clone connects ten times a second.
+_MAX_CONNECTIONS = 3
+# Seconds between looks. A node and its clone each connect to their peers every 100 ms. If one always connects
+# right after the other, one address is listed for only a few ms. Polling more slowly, or in step with those
+# connections, might never show that address.
+_POLL_SECONDS = 0.007
+# Max addresses to query. After a restart of the whole cluster, every node may have an old address.
+_MAX_ADDRESSES = 32
+# Causes that prove that no cluster node answers at an address.
+_NO_NODE_CAUSES = Cause.NOT_LISTENING | Cause.CLUSTER_DISABLED | Cause.NOT_REDIS
+
+
+async def find_clones(fleet: Asker, topology: Topology, views: Views) -> tuple[Problem, ...]:
+    """Return a problem for each node in `views` whose ID is also used by a server outside the cluster.
+
+    A server at a second address is a clone if it answers with the node's ID but a different run_id. If that
+    server is silent, it counts as a clone if the cluster keeps switching between the two addresses.
+    Takes up to a second if there is any doubt, and longer only if a node keeps reconnecting.
+    """
+    listed = (node.name for node in topology.nodes if node.name in views)
+    members = Views({name: views[name] for name in listed if len(views[name].peers) > 1})
+    if not members:
+        return ()
+    search = _Search(fleet, topology, members)
+    try:
+        await poll_while(search.suspects_clones, _SEARCH_SECONDS, _POLL_SECONDS)
+        await poll_while(search.suspects_hidden_clones, _LONG_SEARCH_SECONDS, _POLL_SECONDS)
+        return await search.problems()
+    finally:
+        search.stop()
+
+
+class _Search:
+    """Collects the addresses that a few nodes list for each ID, and the servers that answer at them."""
+
+    def __init__(self, fleet: Asker, topology: Topology, views: Views) -> None:
+        self._fleet = fleet
+        self._views = views
+        self._by_id = {view.id: view for view in views.values()}
+        nodes = {node.name: node for node in topology.nodes}
+        self._tls = topology.tls
+        self._logins = {name: node.auth for name, node in nodes.items()}
+        self._addresses = {view.id: {*listed_addresses(nodes[name], view)} for name, view in views.items()}
+        # The cluster node at each queried address, or None if there is none.
+        self._view_at: dict[Endpoint, View | None] = {
+            Endpoint(view.ip, nodes[name].port): view for name, view in views.items()
+        }
+        self._queries: dict[Endpoint, asyncio.Task[None]] = {}
+        # The sequence of addresses that each observer has listed for each ID.
+        self._history: defaultdict[tuple[str, str], list[Endpoint]] = defaultdict(list)
+        # When each observer has accepted connections from each ID.
+        self._connections: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
+        unexpected = {id(peer) for peer in views.lines if self._has_other_address(peer)}
+        witnesses = [name for name in views if unexpected and unexpected & {*map(id, views[name].peers)}]
+        observers = [*dict.fromkeys((*witnesses, *views))]
+        self._observers = observers[: _MORE_OBSERVERS if unexpected else _OBSERVERS]
+        # These are recent enough for the first look.
+        self._first_lines = {name: views[name].peers for name in self._observers}
+
+    def _has_other_address(self, line: Peer) -> bool:
+        """Whether a CLUSTER NODES line lists a node at an address that is not known to be the node's own."""
+        return line.id in self._addresses and bool(line.ip) and _address(line) not in self._addresses[line.id]
+
+    def _record_addresses(self, observer: str, lines: Iterable[Peer]) -> None:
+        for line in lines:
+            listed = self._history[observer, line.id]
+            if line.id in self._addresses and line.ip and not line.myself and listed[-1:] != [_address(line)]:
+                listed.append(_address(line))
+
+    async def suspects_clones(self) -> bool:
+        """Look once more; return whether any node may still have a clone."""
+        return any(await asyncio.gather(*map(self._poll_observer, self._observers)))
+
+    async def suspects_hidden_clones(self) -> bool:
+        """Return whether a node keeps reconnecting for no known reason; if so, ask more observers.
+
+        While a node and its clone connect at the same instant, only the second one's address is ever listed.
+        Their timers drift apart within seconds.
+        """
+        explained = {id_ for id_, addresses in self._silent_clones().items() if addresses}
+        explained |= self._answering_clones().keys()
+        explained |= {id_ for id_, view in self._by_id.items() if has_overflowed_links(view)}
+        # The reason may be at either end of the link.
+        pairs = (pair for pair, times in self._connections.items() if len(times) > _MAX_CONNECTIONS)
+        if all(explained & {self._views[observer].id, id_} for observer, id_ in pairs):
+            return False
+        self._observers = [*dict.fromkeys((*self._observers, *self._views))][:_MORE_OBSERVERS]
+        return await self.suspects_clones()
+
+    async def _poll_observer(self, observer: str) -> bool:
+        lines = self._first_lines.pop(observer, ())
+        listing = () if lines else (CLUSTER_NODES,)
+        try:
+            links, info, *nodes = await self._fleet.ask(observer, *_LINK_QUERIES, *listing)
+            lines = lines or parse_nodes(as_text(*nodes))
+        except (NodeFailed, ValueError):
+            return False
+        self._record_addresses(observer, lines)
+        for link in parse_links(as_list(links), "from"):
+            if link.get("node") in self._by_id:
+                self._connections[observer, link["node"]].add(link.get("create-time", ""))
+        linked = stable_link_ids(links, parse_fields(info)) if isinstance(links, list) else None
+        suspects = [line.id for line in lines if self._suggests_clone(observer, line, linked)]
+        for id_ in suspects:
+            for at in self._history[observer, id_]:
+                self._start_query(at)
+        return bool(suspects)
+
+    def _suggests_clone(self, observer: str, line: Peer, linked: frozenset[str] | None) -> bool:
+        """Whether a CLUSTER NODES line suggests that a node has a clone.
+
+        `linked` has the IDs of the nodes to which the observer has a stable link, or is None if unknown.
+        """
+        listed = self._history.get((observer, line.id))
+        if not listed:
+            return False
+        unexpected = any(not self._is_ruled_out(at, line.id) for at in {*listed} - self._addresses[line.id])
+        if linked is None:
+            return unexpected
+        if line.id not in linked:
+            return not self._is_ruled_out(listed[-1], line.id)
+        # If the node has no link back to the observer, the observer may be linked to its clone.
+        link_back = self._by_id[line.id].line_for(self._views[observer].id)
+        is_linked_back = link_back and link_back.healthy and not self._has_other_address(link_back)
+        return unexpected and not is_linked_back
+
+    def _is_ruled_out(self, at: Endpoint, id_: str) -> bool:
+        """Whether the address is known to have no cluster node, or a node with a different ID."""
+        view = self._view_at.get(at)
+        return at in self._view_at and (view is None or view.id != id_)
+
+    def _start_query(self, at: Endpoint) -> None:
+        if at not in self._view_at and at not in self._queries and len(self._queries) < _MAX_ADDRESSES:
+            self._queries[at] = asyncio.ensure_future(self._query(at))
+
+    async def _query(self, at: Endpoint) -> None:
+        node = Node(str(at), *at)
+        with suppress(NodeFailed):  # too few open files
+            self._fleet.add(node)
+            look = await look_at(self._fleet, [node.name])
+            view = look.views.get(node.name)
+            if view is not None or look.away[node.name].cause in _NO_NODE_CAUSES:
+                self._view_at[at] = view
+            if view and view.run_id and view.run_id in {member.run_id for member in self._views.values()}:
+                self._addresses.setdefault(view.id, set()).add(at)
+
+    def _answering_clones(self) -> defaultdict[str, dict[Endpoint, View]]:
+        """Return the other servers that answer with a node's ID, by that ID and their address."""
+        clones: defaultdict[str, dict[Endpoint, View]] = defaultdict(dict)
+        run_ids = {view.run_id for view in self._views.values()} | {""}
+        for at, view in self._view_at.items():
+            if view is not None and view.id in self._by_id and view.run_id not in run_ids:
+                run_ids.add(view.run_id)
+                clones[view.id][at] = view
+        return clones
+
+    def _silent_clones(self) -> defaultdict[str, set[Endpoint]]:
+        """Return the addresses that an ID keeps switching to, but where no cluster node has answered."""
+        silent: defaultdict[str, set[Endpoint]] = defaultdict(set)
+        for (_, id_), listed in self._history.items():
+            # A node that has merely moved is never listed at its former address again.
+            if len(listed) > 2:
+                silent[id_] |= {at for at in {*listed} - self._addresses[id_] if not self._view_at.get(at)}
+        return silent
+
+    async def problems(self) -> tuple[Problem, ...]:
+        """Return a problem for each node with a clone."""
+        clones, silent = self._answering_clones(), self._silent_clones()
+        names = [self._by_id[id_].name for id_ in self._by_id if clones[id_] or silent[id_]]
+        # A node may have restarted in the meantime, and answer at both addresses.
+        current = (await look_at(self._fleet, names, until=now() + _SEARCH_SECONDS)).views
+        problems = []
+        for view in current.values():
+            confirmed = {at: clone for at, clone in clones[view.id].items() if clone.run_id != view.run_id}
+            if confirmed or silent[view.id]:
+                auth = self._logins[view.name]
+                problems.append(same_id_refusal(view, confirmed, silent[view.id], auth, self._tls))
+        return tuple(problems)
+
+    def stop(self) -> None:
+        """Cancel the queries that are still pending."""
+        for task in self._queries.values():
+            task.cancel()
+
+
+def _address(line: Peer) -> Endpoint:
+    return Endpoint(line.ip, line.port)

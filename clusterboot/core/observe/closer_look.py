@@ -1,0 +1,106 @@
+"""Examines a cluster for the first time, with follow-up queries where a single look is inconclusive."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Mapping
+
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.keys.key_copies import home_shards, nodes_losing_keys
+from clusterboot.core.nodes.borrowed import Settings, with_marks
+from clusterboot.core.nodes.views import Peer, Views
+from clusterboot.core.observe.clone_search import find_clones
+from clusterboot.core.observe.look import look_at
+from clusterboot.core.observe.survey import SMALL_CLUSTER
+from clusterboot.core.safety import rescue
+from clusterboot.core.safety.held_syncs import unheld_nodes
+from clusterboot.errors import NodeFailed, Problem
+from clusterboot.topology import Node, Topology
+from clusterboot.wire.ask import Asker
+
+# Seconds before rechecking something that may look like a problem only for a moment.
+RECHECK_SECONDS = 0.5
+
+
+async def find_urgent_problems(
+    fleet: Asker,
+    topology: Topology,
+    views: Views,
+    ids: Mapping[str, str],
+    away: Mapping[str, Problem],
+    *,
+    until: float,
+) -> tuple[Problem, ...]:
+    """Return the problems that outrank all others, because keys may be lost within seconds.
+
+    `ids` maps the names of the nodes that are `away` to their IDs.
+    """
+    merged = await _check_cluster_merge(fleet, topology, views, ids, until=until)
+    return merged or rescue.urgent_problems(views, ids, away)
+
+
+async def examine_closely(
+    fleet: Asker,
+    topology: Topology,
+    views: Views,
+    find_goal: Callable[..., Goal],
+    recorded: Mapping[str, Settings],
+    *,
+    until: float,
+) -> Goal:
+    """Return the goal from a first look, including any `clones`. Looks again if a refusal is in doubt.
+
+    `find_goal` is `examine` with the arguments for this cluster already filled in. `recorded` has the
+    original settings of the nodes that an earlier version of clusterboot left lowered.
+    """
+    goal = find_goal(views)
+    if clones := await find_clones(fleet, topology, views):
+        return goal._replace(clones=clones)
+    if goal.unconfirmed:
+        await asyncio.sleep(RECHECK_SECONDS)
+        again = await look_at(fleet, views, until=until)
+        # A refusal stands unless the second look disproves it.
+        views = views if again.away else with_marks(again.views, recorded)
+        return find_goal(views, seen_before=goal.unconfirmed)
+    return goal
+
+
+async def _check_cluster_merge(
+    fleet: Asker, topology: Topology, views: Views, away: Mapping[str, str], *, until: float
+) -> tuple[Problem, ...]:
+    """Return a problem if members that are not in the topology belong, or may belong, to another cluster."""
+    auth, unlisted, silent, asked = topology.nodes[0].auth, Views(), dict[str, Problem](), set[str]()
+    sync_sources = {view.me.primary_id for view in views.values() if view.key_count and not view.in_sync}
+
+    def is_unrelated(line: Peer) -> bool:
+        """Whether an unlisted node neither replicates one of our nodes nor is about to sync to one."""
+        return line.id not in sync_sources and line.primary_id not in views.name_by_id
+
+    while len(asked) < SMALL_CLUSTER:  # unlisted nodes may know more unlisted nodes
+        outside = views.with_views(unlisted).outside_lines
+        lines = [line for about in outside.values() for line in about.values()]
+        others = {line.address: line for line in lines if line.healthy and line.address not in asked}
+        if not others:
+            break
+        ranked = sorted(others.values(), key=is_unrelated)
+        others = {line.address: line for line in ranked[: SMALL_CLUSTER - len(asked)]}
+        asked |= others.keys()
+        for name, peer in others.items():
+            fleet.add(Node(name, peer.ip, peer.port, auth=auth))
+        look = await look_at(fleet, others, until=until)
+        unlisted = unlisted.with_views(look.views)
+        silent |= {others[name].id: problem for name, problem in look.away.items()}
+    try:
+        at_risk = await nodes_losing_keys(fleet, views, unlisted)
+        old_primaries = (
+            await home_shards(fleet, unlisted) if at_risk and not unheld_nodes(unlisted.values()) else {}
+        )
+        merged = rescue.merged_cluster_problems(
+            views, unlisted, at_risk, away=away, auth=auth, tls=topology.tls, old_primaries=old_primaries
+        )
+        if problems := tuple(merged):
+            return problems
+        unchecked = [problem for id_, problem in silent.items() if id_ in sync_sources]
+    except NodeFailed as error:
+        unchecked = [*error.problems]
+    return tuple(map(rescue.merge_unchecked_problem, unchecked[:1]))

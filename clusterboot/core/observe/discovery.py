@@ -1,0 +1,80 @@
+"""Discovers all members of a running cluster, starting from one node. Changes nothing."""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterable, Sequence
+
+from clusterboot.base.addresses import Endpoint, is_loopback_address
+from clusterboot.base.command_lines import UP
+from clusterboot.core.goal.describe import Answers
+from clusterboot.core.nodes.views import Peer, View
+from clusterboot.core.observe.look import look_at
+from clusterboot.errors import NodeFailed, Problem
+from clusterboot.topology import Node
+from clusterboot.wire.ask import Asker, now
+
+
+async def discover(seed: Node, fleet: Asker, seconds: float, *, wait: float = 0.0) -> Answers:
+    """Return the members of `seed`'s cluster that answer in time. `seconds` is the time limit in seconds.
+
+    Waits up to `wait` seconds for `seed` to become usable, and raises NodeFailed if it does not. `fleet` must
+    already contain `seed`.
+    """
+    until = now() + seconds
+    first = (await look_at(fleet, [seed.name], until=until, wait=wait)).all_views[seed.name]
+    if len(first.peers) == 1 and not first.me.slots:
+        message = f"{seed.name} is not part of a cluster: it knows no other nodes and has no slots."
+        hint = f"to form one, write a topology file with 'clusterboot init {seed.address}', then run '{UP}'"
+        raise NodeFailed.of("no-cluster", message, node=seed.name, hint=hint)
+    answers, _ = await reach_members(fleet, seed.host, [first], until=until)
+    # The seed may be reachable only at the address that was given.
+    return {first.id: (Endpoint(seed.host, seed.port), first), **answers}
+
+
+async def reach_members(
+    fleet: Asker, host: str, views: Sequence[View], skipped: Container[str] = (), until: float | None = None
+) -> tuple[Answers, dict[str, Problem]]:
+    """Query the members that `views` list, except those whose IDs are in `skipped`.
+
+    Returns the members that answer and, by ID, why the rest do not. `host` is where the first view's node was
+    reached. Each member is tried at the address that its peers list, then at its hostname. If the first node
+    is behind NAT or has the same IP address as the member, `host` is tried last, with the member's port.
+    It is tried first for a loopback address, which means that node's machine rather than this one.
+
+    No other hosts are tried, because that could leak the password. Only the node ID proves that a server is
+    the right one, and a server has already received the password by the time it reports its ID.
+    """
+    first = views[0]
+    answers: dict[str, tuple[Endpoint, View]] = {}
+    problems: dict[str, Problem] = {}
+    asked: set[Endpoint] = set()
+    behind_nat = first.me.ip not in ("", first.ip)
+    while True:
+        members = _known_members([*views, *(view for _, view in answers.values())])
+        addresses: dict[str, Endpoint] = {}
+        for id_, peer in members.items():
+            shared_host = host if behind_nat or peer.ip == first.ip else ""
+            on_first_host = is_loopback_address(peer.ip) and not is_loopback_address(first.ip)
+            hosts = (host if on_first_host else "", peer.ip, peer.hostname, shared_host)
+            candidates = (Endpoint(name, peer.port) for name in hosts if name)
+            untried = [address for address in candidates if address not in asked]
+            if peer.port and untried and id_ not in answers and id_ not in skipped:
+                addresses[id_] = untried[0]
+        if not addresses:
+            return answers, {id_: problem for id_, problem in problems.items() if id_ not in answers}
+        asked.update(addresses.values())
+        named = {str(address): address for address in addresses.values()}
+        for name, address in named.items():
+            fleet.add(Node(name, *address))
+        look = await look_at(fleet, named, until=until)
+        for name, view in look.views.items():
+            if view.id in members and view.id not in skipped:
+                answers.setdefault(view.id, (named[name], view))
+        away = {id_: look.away[str(at)] for id_, at in addresses.items() if str(at) in look.away}
+        problems = away | problems
+
+
+def _known_members(views: Iterable[View]) -> dict[str, Peer]:
+    """Return a CLUSTER NODES line for each member, by ID, preferring lines that have an address."""
+    lines = [peer for view in views for peer in view.peers if not peer.handshake]
+    return {peer.id: peer for peer in sorted(lines, key=lambda peer: bool(peer.ip))}

@@ -1,0 +1,339 @@
+"""Extra queries that find out why a cluster is not Ready, usually within a second.
+
+- CLUSTER LINKS shows whether a node ever connected to a bus port. A TCP probe shows whether the port accepts
+  connections from this machine. tls-cluster shows whether a node's bus uses TLS.
+- A primary's errorstats and commandstats show whether it rejects replicas. INFO replication shows what the
+  replicas are waiting for.
+- A primary's stats and client-output-buffer-limit show whether syncs keep restarting, and whether that limit
+  is the cause.
+- The nodes' certificates show whether other nodes can accept them (`tls_evidence`).
+- commandstats shows whether a node has run CLUSTER FORGET or CLUSTER MEET.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from types import MappingProxyType
+from typing import TypeVar
+
+from clusterboot.base.addresses import Endpoint, is_ip_address
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import UP
+from clusterboot.core.diagnosis.bus import BusView, Evidence, Handshakes
+from clusterboot.core.diagnosis.bus_tls import possible_bus_addresses
+from clusterboot.core.diagnosis.diagnose import diagnose
+from clusterboot.core.diagnosis.failed_syncs import extra_syncs, failed_syncs_problem
+from clusterboot.core.diagnosis.reasons import Findings
+from clusterboot.core.diagnosis.replica_buffer import LIMIT_SETTING, BufferStats, has_overflowed
+from clusterboot.core.diagnosis.replicas import sync_state, with_sync_crash_advice
+from clusterboot.core.diagnosis.wrong_address import real_bus_addresses
+from clusterboot.core.nodes.parsing import link_states, parse_fields, parse_nodes, with_silent, with_unlinked
+from clusterboot.core.nodes.views import Views, handshake_addresses, to_int
+from clusterboot.core.observe.tls_evidence import add_certificates
+from clusterboot.errors import NodeFailed, Problem
+from clusterboot.topology import Topology
+from clusterboot.wire import ask, replies
+from clusterboot.wire.ask import Asker, as_text, now, poll_while
+from clusterboot.wire.replies import Rejected, explain_reply, parse_config
+from clusterboot.wire.resolve import probe_port
+
+T = TypeVar("T")
+
+INVESTIGATION_SECONDS = 1.0
+# Max ports to probe and nodes to query. A sample is enough, because a network outage has a single cause.
+MAX_SAMPLE = 32
+# Max nodes to check for whether they still answer.
+_MAX_AWAY_CHECKS = 500
+# A link is established within two ticks of the server's 100 ms cron, and a handshake within three.
+_LINK_SECONDS = 0.15
+# The INFO sections that count full syncs, rejected commands and errors since the server started.
+_COUNTER_QUERIES = (("INFO", "stats"), ask.COMMAND_STATS, ("INFO", "errorstats"))
+# Extra seconds after a run's deadline to find out which nodes do not answer.
+AWAY_CHECK_SECONDS = 0.5
+# A replica tries to reach its primary once a second (replicationCron), or less often on a busy host.
+_RETRY_SECONDS = 1.3
+# Extra seconds allowed for checking a primary that rejects replicas.
+_REPLICA_SECONDS = 0.5
+# A replica that leaves a query unanswered for this long counts as frozen.
+_FROZEN_SECONDS = 0.3
+# To catch a peer being dropped, read each node's peer list _PEER_LIST_READS times. Between reads, wait
+# _PAUSE_FRACTION of the time limit. A forgotten node appears and disappears about once a second.
+_PEER_LIST_READS, _PAUSE_FRACTION = 4, 0.29
+
+
+async def find_reasons(
+    fleet: Asker,
+    topology: Topology,
+    findings: Findings,
+    met: Iterable[tuple[str, str]] = (),
+    handshakes: Handshakes = MappingProxyType({}),
+    *,
+    seconds: float = INVESTIGATION_SECONDS,
+    in_run: bool = False,
+    first_syncs: Mapping[str, int] = MappingProxyType({}),
+) -> tuple[Problem, ...]:
+    """Return every reason why the cluster is not Ready, causes first.
+
+    Takes at most `seconds`, plus up to half a second each for replicas and for certificates. `met` has the
+    pairs whose MEET was accepted in this run, and `handshakes` the handshakes that the run has seen. `in_run`
+    means that the caller is `up`, whose last look may be stale; `first_syncs` has each node's sync_full from
+    its first look. Changes nothing and never raises.
+    """
+    end = now() + seconds
+    # `status` advises running `up` next, because nodes that have lost each other need a MEET to reconnect.
+    evidence = Evidence(first_syncs={**first_syncs}) if in_run else Evidence(rerun=f"then run '{UP}'")
+    if in_run:
+        views = findings.views
+        silent = await find_away(fleet, findings.usable_views, seconds / 2)
+        causes = (*(with_sync_crash_advice(problem, views) for problem in silent), *findings.causes)
+        checks = (_explain_silence(fleet, problem, views, evidence, seconds / 4) for problem in causes)
+        findings = findings._replace(causes=tuple(await asyncio.gather(*checks)))
+    answering = findings.usable_views
+    bus = BusView(topology, answering, met)
+    unsynced = [name for name, _ in findings.unsynced_replicas()]
+    nodes = findings.verdict.nodes.items()
+    lacking = {name for name, health in nodes if health.unseen or health.stale or health.handshakes}
+    # Check the healthy nodes too, but last, because servers tell each other which nodes were forgotten.
+    suspects = sorted(answering, key=lambda name: name not in lacking) if lacking & answering.keys() else []
+    investigation = _Investigation(fleet, bus, evidence, max(0.1, end - now()))
+    for name, view in answering.items():
+        evidence.handshakes[name] = {*handshakes.get(name, ()), *handshake_addresses(view.peers)}
+    limit = investigation.seconds + (_REPLICA_SECONDS if unsynced else 0.0)
+    failing = [name for pair in (*bus.gaps, *findings.unsynced_replicas()) for name in pair if name]
+    # The other nodes probably have the same kind of certificate, and the hint should cover them too.
+    sample = _sample(name for name in (*failing, *bus.names) if name in answering and name in bus.nodes)
+    # This comes first, because a node may count these connections as rejected, like those of a replica.
+    await add_certificates(fleet, bus, sample if failing else (), topology.tls, evidence)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(limit):
+            await asyncio.gather(*investigation.queries(unsynced, suspects))
+    return diagnose(bus, findings, evidence)
+
+
+async def _explain_silence(
+    fleet: Asker, problem: Problem, views: Views, evidence: Evidence, seconds: float
+) -> Problem:
+    """Return `problem`, unless it is about a replica that is silent because its syncs keep failing."""
+    view = views.get(problem.node or "")
+    primary = views.name_by_id.get(view.me.primary_id or "") if view else None
+    if problem.cause is Cause.SILENT and view and primary and not view.in_sync:
+        with suppress(NodeFailed, TimeoutError):
+            stats = await asyncio.wait_for(replica_buffer(fleet, primary), seconds)
+            extra = extra_syncs(stats, views, evidence.first_syncs.get(primary))
+            if extra > 0 and not stats.may_overflow:
+                return failed_syncs_problem(view.name, primary, evidence.rerun, lasts=extra > 1)
+    return problem
+
+
+async def find_away(fleet: Asker, names: Iterable[str], seconds: float = AWAY_CHECK_SECONDS) -> list[Problem]:
+    """Check the first 500 nodes; return a problem for each that no longer answers or is loading data."""
+
+    async def check(name: str) -> Problem | None:
+        try:
+            async with asyncio.timeout(seconds):
+                info, state = await fleet.ask(name, ask.INFO_PERSISTENCE, ask.CLUSTER_INFO)
+        except NodeFailed as error:
+            return error.problems[0]
+        except TimeoutError:
+            return replies.went_silent_problem(name)
+        if parse_fields(info).get("loading") == "1":
+            return replies.loading_problem(name)
+        return explain_reply(state, name) if isinstance(state, Rejected) else None
+
+    answers = await asyncio.gather(*map(check, [*names][:_MAX_AWAY_CHECKS]))
+    return [problem for problem in answers if problem is not None]
+
+
+async def replica_buffer(fleet: Asker, primary: str) -> BufferStats:
+    """Return the current state of a primary's output buffers for replicas. Raises NodeFailed."""
+    limit, *stats = await fleet.ask(
+        primary, ("CONFIG", "GET", LIMIT_SETTING), ("INFO", "stats"), ask.COMMAND_STATS
+    )
+    return BufferStats.parse(primary, parse_fields(*stats), parse_config(limit).get(LIMIT_SETTING, ""))
+
+
+class _Investigation:
+    """Collects `evidence` about the missing links (gaps) in `bus`, replicas, and forgotten nodes."""
+
+    def __init__(self, fleet: Asker, bus: BusView, evidence: Evidence, seconds: float) -> None:
+        self._fleet = fleet
+        self._bus = bus
+        self._views = bus.views
+        self._names = bus.views.name_by_id
+        self.seconds = seconds
+        self.evidence = evidence
+
+    def queries(self, unsynced: Iterable[str], suspects: Sequence[str]) -> Iterator[Awaitable[None]]:
+        """Yield the queries, to be run concurrently. None of them raises NodeFailed."""
+        gaps = tuple(self._bus.gaps.values())
+        endpoints = [gap.address for gap in gaps]
+        endpoints += [self._bus.bus_endpoint(peer) for _, peer in self._bus.one_sided_pairs()]
+        endpoints += [*real_bus_addresses(self._bus), *possible_bus_addresses(self._bus)]
+        yield from map(self._probe, _sample(end for end in endpoints if is_ip_address(end.host)))
+        yield from map(self._wait_for_links, _sample(name for gap in gaps for name in (gap.node, gap.peer)))
+        replicas = _sample(name for name in unsynced if name in self._views)
+        primaries = [self._names.get(self._views[name].me.primary_id or "") for name in replicas]
+        yield from map(self._watch_replica, replicas, primaries)
+        yield from map(self._watch_primary, filter(None, _sample(primaries)))
+        yield self._find_forgotten(suspects[:MAX_SAMPLE])
+
+    async def _probe(self, endpoint: Endpoint) -> None:
+        self.evidence.ports[endpoint] = await probe_port(*endpoint, self.seconds * 0.8)
+
+    async def _wait_for_links(self, name: str) -> None:
+        """Poll a node until its missing links are up or clearly stay down; they may still be connecting."""
+        gaps = [gap for gap in self._bus.gaps.values() if gap.node == name]
+
+        async def lacks_links() -> bool:
+            await self._read_links(name)
+            # A port that refuses or ignores our connection is not about to answer other nodes either.
+            left = [gap for gap in gaps if self.evidence.ports.get(gap.address, "open") == "open"]
+            return any((gap.node, gap.peer) not in self.evidence.healed for gap in left)
+
+        await poll_while(lacks_links, self.seconds * 0.8, _LINK_SECONDS)
+
+    async def _read_links(self, name: str) -> None:
+        with suppress(NodeFailed, ValueError):
+            queries = ask.CLUSTER_INFO, ask.CLUSTER_NODES, ask.CLUSTER_LINKS, ("CONFIG", "GET", "tls-cluster")
+            info, nodes, links, tls = await self._fleet.ask(name, *queries)
+            # A server built without TLS has no such setting and replies with an empty list.
+            if isinstance(tls, list):
+                self.evidence.tls[name] = len(tls) == 2 and tls[1] == "yes"
+            lines = parse_nodes(as_text(nodes))
+            self.evidence.handshakes[name] |= handshake_addresses(lines)
+            if isinstance(links, list):
+                lines = with_unlinked(lines, links)
+            elif self._views[name].just_restarted:
+                lines = with_silent(lines, as_text(nodes), parse_fields(info))
+            linked = {line.id for line in lines if line.healthy} & self._names.keys()
+            self.evidence.healed.update((name, self._names[id_]) for id_ in linked)
+            if not isinstance(links, list):
+                return
+            others = [line for line in lines if not line.myself]
+            endpoints = {line.id: self._bus.dialed_address(name, line) for line in others}
+            established = dict.fromkeys(endpoints.values(), False)
+            established |= {endpoints[id_]: is_up for id_, is_up in link_states(links) if id_ in endpoints}
+            self.evidence.links[name] = established
+
+    async def _watch_replica(self, name: str, primary: str | None) -> None:
+        """Poll a replica and its primary until a sync is running or queued, in case one is imminent."""
+        replication = self.evidence.replication
+
+        async def is_idle() -> bool:
+            queries = ("CONFIG", "GET", "masteruser"), ask.INFO_REPLICATION, ("INFO", "debug")
+            asked_at = now()
+            try:
+                user, *info = await self._fleet.ask(name, *queries)
+            except asyncio.CancelledError:  # the investigation is over
+                if now() - asked_at > _FROZEN_SECONDS:
+                    self.evidence.frozen.add(name)
+                raise
+            replication[name] = parse_fields(*info)
+            if isinstance(user, list) and len(user) == 2:
+                self.evidence.masteruser[name] = str(user[1])
+            if primary is not None:
+                replication[primary] = parse_fields(*await self._fleet.ask(primary, ask.INFO_REPLICATION))
+            syncing = replication[name].get("master_sync_in_progress") == "1"
+            queued = sync_state(self._views[name], replication.get(primary or "", {}), self._views)
+            return not (syncing or queued or replication[name].get("master_link_status") == "up")
+
+        with suppress(NodeFailed):
+            await poll_while(is_idle, _RETRY_SECONDS, _LINK_SECONDS)
+
+    async def _watch_primary(self, name: str) -> None:
+        """Watch a primary to see which requests from replicas it rejects and how many syncs start."""
+        with suppress(NodeFailed):
+            until = now() + _RETRY_SECONDS
+            queries = ("CONFIG", "GET", "repl-diskless-sync-delay"), ask.INFO_PERSISTENCE, *_COUNTER_QUERIES
+            delay, saves, *counters = await self._fleet.ask(name, *queries)
+            persistence = parse_fields(saves)
+            if persistence.get("rdb_last_bgsave_status") == "err":
+                self.evidence.failed_saves[name] = persistence.get("rdb_bgsave_in_progress") == "1"
+            if isinstance(delay, list) and len(delay) == 2:
+                self.evidence.sync_delay[name] = to_int(str(delay[1]))
+            before = parse_fields(*counters)
+            await self._watch_syncs(name, until)
+            later = parse_fields(*await self._fleet.ask(name, *_COUNTER_QUERIES))
+            # The cause of earlier rejections may have been fixed, so wait for a new one.
+            counts = _rejected_commands, _rejected_connections
+            while now() < until and any(0 != count(before) == count(later) for count in counts):
+                await asyncio.sleep(0.1)
+                later = parse_fields(*await self._fleet.ask(name, *_COUNTER_QUERIES))
+            if _rejected_connections(later) > _rejected_connections(before):
+                self.evidence.rejecting.add(name)
+            if _rejected_commands(later) > _rejected_commands(before):
+                # If clusterboot may not run CONFIG, ignore NOPERM, because our own attempts raise that count.
+                kinds = ("WRONGPASS", *(["NOPERM"] if isinstance(delay, list) else []), "NOAUTH")
+                errors = {kind: f"errorstat_{kind}" for kind in kinds}
+                grown = (kind for kind, error in errors.items() if before.get(error) != later.get(error))
+                self.evidence.denied[name] = next(grown, "")
+
+    async def _watch_syncs(self, name: str, end: float) -> None:
+        """Count the syncs that start on a primary.
+
+        If a replica's output buffer has ever overflowed, keep watching until `end` for another overflow.
+        """
+        first, pause = await replica_buffer(self._fleet, name), self.seconds * 0.7
+        while True:
+            await asyncio.sleep(pause)
+            last, pause = await replica_buffer(self._fleet, name), 0.1
+            self.evidence.buffers[name] = first, last
+            self.evidence.syncs[name] = last.syncs - first.syncs
+            # A replica's next attempt shows whether it gets as far as asking for a sync.
+            suspect = last.disconnections or last.attempts == first.attempts > 1
+            if not suspect or has_overflowed(first, last) or now() >= end:
+                return
+
+    async def _find_forgotten(self, names: Sequence[str]) -> None:
+        """Find the nodes that have run CLUSTER FORGET and, if there are any, the peers being dropped."""
+        await asyncio.gather(*map(self._read_command_stats, names))
+        if not self.evidence.ran_forget:
+            return
+        listed = {name: {peer.id for peer in self._views[name].peers} for name in names}
+        for _ in range(_PEER_LIST_READS):
+            await asyncio.gather(*(self._record_dropped(name, listed[name]) for name in names))
+            await asyncio.sleep(self.seconds * _PAUSE_FRACTION)
+
+    async def _read_command_stats(self, name: str) -> None:
+        view = self._views[name]
+        # Redis 6.2 has no statistics for subcommands. But it sends a MEET message only after CLUSTER MEET, so
+        # that message's counter shows whether the command was run.
+        if view.version.major == 6 and "cluster_stats_messages_meet_sent" in view.cluster:
+            self.evidence.ran_meet.add(name)
+        with suppress(NodeFailed):
+            (stats,) = await self._fleet.ask(name, ask.COMMAND_STATS)
+            for command, nodes in (("forget", self.evidence.ran_forget), ("meet", self.evidence.ran_meet)):
+                fields = parse_fields(stats).get(f"cmdstat_cluster|{command}", "")
+                counts = dict(field.split("=", 1) for field in fields.split(",") if "=" in field)
+                if to_int(counts.get("calls", "")) > to_int(counts.get("failed_calls", "")):
+                    nodes.add(name)
+
+    async def _record_dropped(self, name: str, listed: set[str]) -> None:
+        """Record the peers that a node has dropped since the last look, and update `listed`."""
+        with suppress(NodeFailed, ValueError):
+            (nodes,) = await self._fleet.ask(name, ask.CLUSTER_NODES)
+            current = {line.id for line in parse_nodes(as_text(nodes))}
+            dropped = (listed - current) & self._names.keys()
+            self.evidence.dropped.update((name, self._names[gone]) for gone in dropped)
+            listed.clear()
+            listed.update(current)
+
+
+def _sample(values: Iterable[T]) -> list[T]:
+    return list(dict.fromkeys(values))[:MAX_SAMPLE]
+
+
+def _rejected_connections(counters: Mapping[str, str]) -> int:
+    """Return how many connections a primary has rejected because of maxclients or protected-mode."""
+    return to_int(counters.get("rejected_connections", ""))
+
+
+def _rejected_commands(counters: Mapping[str, str]) -> int:
+    """Return how many commands from replicas a primary has rejected.
+
+    Error counts alone are misleading: every replica sends PING before it logs in, which counts as NOAUTH.
+    """
+    calls = (counters.get(f"cmdstat_{command}", "") for command in ("replconf", "psync"))
+    return sum(to_int(line.partition("rejected_calls=")[2].partition(",")[0]) for line in calls)

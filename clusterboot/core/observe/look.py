@@ -1,0 +1,228 @@
+"""Polls the nodes, and waits for those that are not usable yet.
+
+All polling goes through `look_at`, except while a cluster is forming (see `watch`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from math import inf
+from typing import NamedTuple
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.wording import duration, join_few
+from clusterboot.core.keys.key_copies import with_copy_of, with_shard_keys
+from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.core.observe.silent_peers import disconnect_silent_peers
+from clusterboot.core.observe.survey import SMALL_CLUSTER, survey
+from clusterboot.core.safety import rescue
+from clusterboot.errors import Lasting, NodeFailed, Problem
+from clusterboot.events import Note, Reporter
+from clusterboot.wire.ask import CLUSTER_NODES, FIRST_QUERIES, Asker, ask_all, now
+from clusterboot.wire.replies import Rejected, permission_problem, slow_reply_problem
+
+# Max CLUSTER NODES replies in flight. This limits memory use: a reply of 1,000 lines is 110 kB.
+MAX_FULL_REPLIES = 32
+_MAX_FIRST_REPLIES = 512
+
+# The progress text for each cause in Cause.MAY_CLEAR.
+_WAIT_REASONS = {
+    Cause.UNRESOLVED: "hostname does not resolve",
+    Cause.NOT_LISTENING: "connection refused",
+    Cause.TIMED_OUT: "no answer",
+    Cause.NO_ROUTE: "unreachable",
+    Cause.SILENT: "no answer",
+    Cause.HUNG_UP: "connection closed",  # a proxy with no server behind it
+    Cause.NO_TLS: "no TLS handshake",  # may be temporary, because a suspended process looks the same
+    Cause.TOO_MANY_CLIENTS: "too many clients",
+    Cause.BUSY: "running a script",
+    Cause.LOADING: "loading data",
+}
+# Min seconds before a node is retried, and max retries per second across all nodes.
+_MIN_RETRY_SECONDS, _MAX_ASKS_PER_SECOND = 0.25, 100
+# Min seconds between progress updates.
+_PROGRESS_SECONDS = 1.0
+# The fraction of the time limit that is reserved for the last look, and its maximum in seconds.
+_LAST_LOOK_FRACTION, _MAX_LOOK_SECONDS = 0.2, 5.0
+
+
+class Look(NamedTuple):
+    """One poll of all nodes: a view for each node that answered, and a problem for each that did not.
+
+    `seconds` is how long each node took to send all its replies, including the time to connect.
+    """
+
+    views: Views
+    away: Mapping[str, Problem]
+    seconds: Mapping[str, float] = {}
+
+    @property
+    def all_views(self) -> Views:
+        """The views. Raises NodeFailed, with a problem per node, if any node is away."""
+        if self.away:
+            raise NodeFailed(*self.away.values())
+        return self.views
+
+
+def end_of_waiting(wait: float, until: float) -> float:
+    """Return when to stop waiting: after `wait` seconds, or sooner to fit in a look before `until`."""
+    start = now()
+    return min(start + wait, until - min(_LAST_LOOK_FRACTION * (until - start), _MAX_LOOK_SECONDS))
+
+
+async def look_at(
+    fleet: Asker,
+    names: Iterable[str],
+    *,
+    until: float | None = None,
+    wait: float = 0.0,
+    report: Reporter = lambda event: None,
+    while_waiting: Callable[[Views], Awaitable[None]] | None = None,
+) -> Look:
+    """Poll all nodes concurrently. With `wait`, first wait up to that many seconds for all to be usable.
+
+    A node is `away` if it fails, is loading its data, or has not sent all replies by `until` (loop time).
+
+    During the wait, only the nodes that are away are retried. Each is retried independently, so that a slow
+    node does not delay the rest. The wait ends shortly before `until`, or immediately if a problem is not
+    temporary or keys are being lost.
+
+    `while_waiting` is a callback for work to do during the wait. It receives the views of the nodes that
+    answer, and is called again whenever more nodes answer.
+    """
+    names, start = tuple(names), now()
+    end = end_of_waiting(wait, inf if until is None else until)
+    away: dict[str, Problem] = {}
+    while True:
+        # Poll the nodes that answered earlier as well, because the wait may have lasted minutes.
+        look = await _look_once(fleet, [name for name in names if name not in away], until)
+        away |= look.away
+        if while_waiting and away and _all_temporary(away):
+            await while_waiting(look.views)
+        if not away or not _all_temporary(away) or now() >= end:
+            break
+        if any(problem.lasting is Lasting.RISKS_KEYS for problem in rescue.urgent_problems(look.views, {})):
+            break
+        away = await _wait_for_any(fleet, away, report, end)
+    if wait and now() >= end:
+        waited = f"clusterboot waited {duration(now() - start)} for it"
+        away |= {name: why.with_remarks(waited) for name, why in away.items() if why.cause in Cause.MAY_CLEAR}
+    order = [name for name in names if name in away]
+    if wait:
+        order.sort(key=lambda name: away[name].cause in Cause.MAY_CLEAR)  # persistent problems come first
+    return look._replace(away={name: away[name] for name in order})
+
+
+async def _wait_for_any(
+    fleet: Asker, away: Mapping[str, Problem], report: Reporter, end: float
+) -> dict[str, Problem]:
+    """Wait until another node is usable, a node has a persistent problem, or `end` is reached.
+
+    Returns the problems of the nodes that are still away.
+    """
+    missing = dict(away)
+    pause = max(_MIN_RETRY_SECONDS, len(missing) / _MAX_ASKS_PER_SECOND)
+
+    async def retry_node(name: str) -> None:
+        while name in missing:
+            await asyncio.sleep(pause)
+            problems = (await look_at(fleet, [name])).away
+            if not problems:
+                del missing[name]
+            missing.update(problems)
+            if not _all_temporary(problems):
+                raise NodeFailed(*problems.values())
+
+    try:
+        async with asyncio.timeout_at(end), asyncio.TaskGroup() as group:
+            retries = [group.create_task(retry_node(name)) for name in away]
+            while len(missing) == len(away):
+                report(waiting_note(missing))
+                await asyncio.wait(retries, timeout=_PROGRESS_SECONDS)
+            for task in retries:
+                task.cancel()
+    except* (NodeFailed, TimeoutError):
+        pass  # `missing` has the problem
+    return missing
+
+
+def _all_temporary(away: Mapping[str, Problem]) -> bool:
+    return all(problem.cause in Cause.MAY_CLEAR for problem in away.values())
+
+
+def waiting_note(away: Mapping[str, Problem]) -> Note:
+    """Return the progress note, such as "waiting for a and b: connection refused; c: loading data"."""
+    by_reason = group_pairs((_WAIT_REASONS[problem.cause], name) for name, problem in away.items())
+    groups = (f"{join_few(names)}: {reason}" for reason, names in by_reason.items())
+    return Note("waiting for " + "; ".join(groups))
+
+
+async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) -> Look:
+    first_gate = asyncio.Semaphore(_MAX_FIRST_REPLIES)
+    full_gate = asyncio.Semaphore(MAX_FULL_REPLIES)
+    start, seconds = now(), {}
+
+    async def view(name: str) -> View:
+        try:
+            async with asyncio.timeout_at(until), first_gate:
+                surveyed = await survey(fleet, name, full_gate)
+            seconds[name] = now() - start
+            return surveyed
+        except TimeoutError as timed_out:
+            raise NodeFailed(slow_reply_problem(name)) from timed_out
+        except NodeFailed as error:
+            if error.problems[0].cause is not Cause.NO_PERMISSION:
+                raise
+            # Report every permission that a look needs, not just the first missing one.
+            replies = await fleet.ask(name, *FIRST_QUERIES, CLUSTER_NODES)
+            denied = [reply for reply in replies if isinstance(reply, Rejected) and reply.denied]
+            raise NodeFailed(permission_problem(name, denied) if denied else error.problems[0]) from error
+
+    look = await look_with(names, view)
+    views = await _with_default_users(fleet, look.views, until)
+    silent = sum(problem.cause is Cause.SILENT for problem in look.away.values())
+    if silent and len(views) <= SMALL_CLUSTER:
+        views = await disconnect_silent_peers(fleet, views, silent, inf if until is None else until)
+    if any(view.key_count for view in views.values()):
+        views = await with_copy_of(fleet, await with_shard_keys(fleet, views))
+    return look._replace(views=views, seconds=seconds)
+
+
+async def _with_default_users(fleet: Asker, views: Views, until: float | None) -> Views:
+    """Return the views with `requirepass` corrected to show whether the default user needs a password.
+
+    ACL SETUSER may have changed the default user, and `requirepass` does not reflect that. The ACLs are read
+    only if some node seems to require a password while some node has no masterauth.
+    """
+    settings = [(view.config.get("masterauth"), view.config.get("requirepass")) for view in views.values()]
+    if not (any(auth == "" for auth, _ in settings) and any("set" in passwords for passwords in settings)):
+        return views
+    corrected = dict(views)
+
+    async def ask(name: str, view: View) -> None:
+        with suppress(NodeFailed):
+            (user,) = await fleet.ask(name, ("ACL", "GETUSER", "default"))
+            flags = user[1] if isinstance(user, list) and user[:1] == ["flags"] else None
+            if isinstance(flags, list):
+                password = "" if "on" in flags and "nopass" in flags else "set"
+                corrected[name] = replace(view, config={**view.config, "requirepass": password})
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(until):
+            await asyncio.gather(*(ask(name, view) for name, view in views.items() if view.config))
+    return Views(corrected)
+
+
+async def look_with(names: Iterable[str], ask: Callable[[str], Awaitable[View]]) -> Look:
+    """Call `ask` for all nodes concurrently; return the views, and the problems of the nodes that failed."""
+    views, away = await ask_all(names, ask)
+    return Look(Views(views), away)
+
+
+def restarted_since(before: Views, after: Views) -> Views:
+    """Return the views in `after` of the nodes that have restarted since `before`."""
+    restarted = {name for name, view in before.items() if name in after and after[name].run_id != view.run_id}
+    return after.only(restarted)

@@ -1,0 +1,54 @@
+"""Finds a cluster's members: the nodes in its topology, plus retiring nodes."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import NamedTuple
+
+from clusterboot.core.nodes.leftover_settings import is_barred
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.observe.look import look_at
+from clusterboot.core.safety.leaving import Leaving, find_leaving, retiring_nodes
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker
+
+
+class Members(NamedTuple):
+    """A cluster's nodes. `listed` has those in the topology file; `topology` adds the retiring members.
+
+    Retiring members take part until they are removed. `away` has the `retire` entries that do not answer.
+    """
+
+    listed: Topology
+    topology: Topology
+    leaving: Leaving = Leaving()
+    away: frozenset[str] = frozenset()
+
+
+async def find_members(
+    fleet: Asker,
+    topology: Topology,
+    views: Views,
+    *,
+    away: Collection[str] = (),
+    gone: Collection[str] = (),
+    until: float | None = None,
+) -> tuple[Members, Views]:
+    """Query the nodes listed under `retire`; return the members, and `views` with the retiring members added.
+
+    `views` has the nodes listed under `nodes`. The `retire` entries in `away` are known not to answer, and
+    are skipped. `gone` has the IDs of nodes that the user declared permanently lost. Changes nothing and
+    never raises.
+    """
+    topology = topology._replace(barred=frozenset(name for name, view in views.items() if is_barred(view)))
+    if not topology.retire:
+        return Members(topology, topology), views
+    nodes = [node for node in retiring_nodes(topology, views) if node.name not in away]
+    for node in nodes:
+        fleet.add(node)
+    look = await look_at(fleet, [node.name for node in nodes], until=until)
+    addresses = {node.name: fleet.ip(node.name) for node in nodes if node.name in look.away}
+    leaving = find_leaving(topology, views, look.views, addresses, look.away, gone)
+    extended = leaving.extend(topology)
+    members = Members(topology, extended, leaving, frozenset((*away, *look.away)))
+    return members, views.with_views(look.views.only(extended.leaving))

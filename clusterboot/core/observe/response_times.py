@@ -1,0 +1,98 @@
+"""Measures the nodes' response times for `status`. `diagnosis/slow_nodes` evaluates them."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from clusterboot.core.diagnosis.slow_nodes import MIN_LATE_SECONDS, Timing, nodes_to_resample
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.core.observe.look import Look
+from clusterboot.core.observe.survey import SMALL_CLUSTER
+from clusterboot.errors import NodeFailed
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import CLUSTER_INFO, Asker, now
+from clusterboot.wire.replies import Command, Reply, as_list
+
+_SAMPLE_COMMAND = CLUSTER_INFO  # PING would need another ACL rule
+_SLOW_LOG: Command = ("SLOWLOG", "GET", "5")
+# Max seconds to wait for one node's first sample before starting on the next node. If all nodes were sampled
+# together, each measurement would include the time that clusterboot spends on the other replies.
+_STAGGER_SECONDS = 0.001
+# A node that seems slow is sampled every _POLL_SECONDS. It is no longer a suspect after _SUSPECT_SECONDS
+# without a late reply.
+_POLL_SECONDS, _SUSPECT_SECONDS = 0.02, 1.5
+# While waiting for a reply, clusterboot checks at this interval (seconds) that it has not stalled itself.
+_TICK_SECONDS = 0.002
+# Min seconds for measuring, even if a silent node has used up the time limit.
+_MIN_SECONDS = 0.3
+# Seconds for which a slow command counts as recent. Slow log timestamps are whole seconds.
+_RECENT_SECONDS = 3
+
+
+async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float) -> dict[str, Timing]:
+    """Return the timing of each node in `look` that still answers by `until` (loop time)."""
+    zones = {node.name: node.zone for node in topology.nodes if node.name in look.views}
+    # In a large cluster, ignore how long the look took, because it mostly waited in clusterboot's own queue.
+    look_seconds = look.seconds if len(zones) <= SMALL_CLUSTER else {}
+    timings: dict[str, Timing] = {}
+
+    async def first_sample(name: str) -> None:
+        with suppress(NodeFailed):
+            # This also reconnects if necessary, so that the sample does not include the time to connect.
+            log, waited = await _time_command(fleet, name, _SLOW_LOG)
+            _, seconds = await _time_command(fleet, name, _SAMPLE_COMMAND)
+            slow_command = _has_slow_command(log, look.views[name])
+            waited += look_seconds.get(name, 0.0)
+            timings[name] = Timing((seconds,), waited, slow_command, zones[name])
+
+    async def more_samples(name: str, limit: float) -> None:
+        last_late = now()
+        with suppress(NodeFailed):
+            while now() - last_late < _SUSPECT_SECONDS and not timings[name].is_often_late(limit):
+                await asyncio.sleep(_POLL_SECONDS)
+                _, seconds = await _time_command(fleet, name, _SAMPLE_COMMAND)
+                timings[name] = timings[name]._replace(replies=(*timings[name].replies, seconds))
+                last_late = now() if seconds >= limit else last_late
+
+    with suppress(TimeoutError):
+        async with asyncio.timeout_at(max(until, now() + _MIN_SECONDS)):
+            async with asyncio.TaskGroup() as group:
+                for name in zones:
+                    await asyncio.wait([group.create_task(first_sample(name))], timeout=_STAGGER_SECONDS)
+            limits = nodes_to_resample(timings)
+            await asyncio.gather(*(more_samples(name, limit) for name, limit in limits.items()))
+    return {name: timings[name] for name in zones if name in timings}
+
+
+async def _time_command(fleet: Asker, name: str, command: Command) -> tuple[Reply, float]:
+    """Return a reply and the seconds it took, excluding any time in which clusterboot itself was stalled.
+
+    On a busy machine, such stalls would make the node look slow.
+    """
+    stalled = 0.0
+    timer: asyncio.TimerHandle
+
+    def tick() -> None:
+        nonlocal stalled, timer
+        stalled += max(0.0, now() - timer.when() - _TICK_SECONDS)
+        timer = loop.call_later(_TICK_SECONDS, tick)
+
+    loop, start = asyncio.get_running_loop(), now()
+    timer = loop.call_later(_TICK_SECONDS, tick)
+    try:
+        [reply] = await fleet.ask(name, command)
+    finally:
+        timer.cancel()
+    return reply, min(now(), timer.when() + _TICK_SECONDS) - start - stalled
+
+
+def _has_slow_command(log: Reply, view: View) -> bool:
+    """Return whether a command has just blocked a node; False if the user may not read its slow log."""
+    clock = to_int(view.info.get("server_time_usec", "")) // 10**6
+    for entry in as_list(log) if clock else ():
+        match entry:
+            case [_, int(logged), int(microseconds), *_]:
+                if logged >= clock - _RECENT_SECONDS and microseconds >= MIN_LATE_SECONDS * 10**6:
+                    return True
+    return False

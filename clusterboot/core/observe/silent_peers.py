@@ -1,0 +1,54 @@
+"""Finds out whether nodes that do not answer clusterboot also leave their peers' pings unanswered."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from dataclasses import replace
+
+from clusterboot.core.nodes import parsing
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.errors import NodeFailed
+from clusterboot.wire.ask import CLUSTER_NODES, Asker, as_text, now, poll_while
+
+# Max seconds for one reply, and the pause between two polls.
+_POLL_SECONDS = 0.3
+# Each node pings one random peer a second, so a node that has just paused may not owe a pong yet. With the
+# default timeouts, it is certain to owe one this many seconds after clusterboot has given up on it.
+_MAX_WAIT_SECONDS = 6.0
+
+
+async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until: float) -> Views:
+    """Return the views with the links to paused nodes marked as disconnected.
+
+    The peers keep listing such a link as connected for up to cluster-node-timeout. `silent` is the number of
+    nodes that did not answer clusterboot. This polls until each has either sent a pong or owes one.
+    """
+    if now() + _POLL_SECONDS >= until:
+        return views
+    lost: set[str] = set()
+    replies = dict.fromkeys(views, "")
+    undecided = {line.id for lines in views.outside_lines.values() for line in lines.values() if line.healthy}
+    linked = frozenset(undecided)
+
+    async def ask(name: str) -> None:
+        with suppress(NodeFailed, TimeoutError):
+            async with asyncio.timeout(_POLL_SECONDS):
+                replies[name] = as_text((await fleet.ask(name, CLUSTER_NODES))[0])
+
+    async def is_undecided() -> bool:
+        nonlocal lost, undecided
+        await asyncio.gather(*map(ask, views))
+        lost = set().union(*map(parsing.silent_ids, replies.values())) - views.name_by_id.keys()
+        undecided -= lost.union(*map(parsing.recently_heard_ids, replies.values()))
+        return bool(undecided) and len(lost & linked) < silent
+
+    def updated(view: View) -> View:
+        view = replace(view, peers=parsing.with_disconnected(view.peers, lost))
+        last_pongs = parsing.last_pong_times(replies[view.name], view)
+        return replace(view, last_heard={**last_pongs, **view.last_heard})
+
+    # Leave half of the remaining time for the caller's other queries.
+    seconds = min(_MAX_WAIT_SECONDS, (until - now()) / 2 - 2 * _POLL_SECONDS)
+    await poll_while(is_undecided, seconds, _POLL_SECONDS)
+    return Views({name: updated(view) for name, view in views.items()})

@@ -1,0 +1,36 @@
+"""Examines a standalone server: what it needs to become a cluster node, and what would change."""
+
+from __future__ import annotations
+
+from clusterboot.base.addresses import BUS_PROTECTED_MODE
+from clusterboot.core.goal.standalone import Standalone, command_calls, conversion_report
+from clusterboot.core.results import StandaloneResult
+from clusterboot.core.safety.fence import FENCE_SETTING
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker, as_text, ask_or_raise
+from clusterboot.wire.replies import as_list, parse_config
+
+_SENTINEL_CHANNEL = "__sentinel__:hello"  # where Sentinels announce the servers that they monitor
+# Read one by one, because only Redis 7.0 and later accept several settings in one command.
+_SETTINGS = ("save", "appendonly", "databases", BUS_PROTECTED_MODE, "tls-cluster", FENCE_SETTING)
+
+
+async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pass: bool) -> StandaloneResult:
+    """Return the report (`standalone.conversion_report`) for the only node in `topology`. Changes nothing.
+
+    Omits anything that the user may not read. Raises NodeFailed if the server rejects INFO or is silent.
+    """
+    name = topology.nodes[0].name
+    [info] = await ask_or_raise(fleet, name, ("INFO", "everything"))
+    used_commands = command_calls(as_text(info))
+    commands, functions, subscribers, *config = await fleet.ask(
+        name,
+        ("COMMAND", "INFO", *(command for command in used_commands if "|" not in command)),
+        ("FUNCTION", "LIST"),
+        ("PUBSUB", "NUMSUB", _SENTINEL_CHANNEL),
+        *(("CONFIG", "GET", setting) for setting in _SETTINGS),
+    )
+    libraries = len(as_list(functions))
+    sentinels = sum(count for count in as_list(subscribers)[1:] if isinstance(count, int))
+    server = Standalone(as_text(info), as_list(commands), parse_config(*config), libraries, sentinels)
+    return conversion_report(topology, server, login=login, ask_pass=ask_pass)

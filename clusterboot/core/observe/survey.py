@@ -1,0 +1,205 @@
+"""Queries one node and turns its replies into a view."""
+
+from __future__ import annotations
+
+import re
+from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
+
+from clusterboot.base.addresses import BUS_PROTECTED_MODE, Endpoint
+from clusterboot.base.causes import Cause
+from clusterboot.base.wording import count_of, join_words
+from clusterboot.core.nodes import parsing
+from clusterboot.core.nodes.borrowed import SETTINGS
+from clusterboot.core.nodes.replication_history import AOF_PREAMBLE, started_without_aof, was_promoted
+from clusterboot.core.nodes.versions import needs_unprotected_bus
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.core.safety.fence import fenced_problem, is_fenced
+from clusterboot.core.safety.preflight import describe_databases
+from clusterboot.errors import NodeFailed, Problem, node_problem, raise_problems
+from clusterboot.wire import ask, replies
+from clusterboot.wire.ask import Asker, as_text
+from clusterboot.wire.replies import ENABLE_CLUSTER, Command, Rejected, Reply, explain_reply, parse_config
+
+# Max nodes in a cluster that counts as small. Reading 64 CLUSTER NODES replies of 64 lines takes less than
+# one tick of the servers' 100 ms cron, and the screen can show every link as it is established.
+SMALL_CLUSTER = 64
+# Each pattern costs one CONFIG GET per node and look, because only Redis 7.0 and later accept several.
+# The second matches repl-diskless-* and replica-serve-stale-data.
+# The last matches tls-port, tls-cluster and tls-replication; tls-* would also return key file passwords.
+_CONFIG_PATTERNS = ("cluster-*", "repl*-d[ia][st]*", "master*", "requirepass", "tls-[cpr][leo][upr]*")
+# The settings to keep from the replies: those that rules read, and those that a run changes temporarily.
+_KEPT_SETTINGS = {
+    *SETTINGS,
+    *(f"cluster-announce-{what}" for what in ("ip", "port", "bus-port", "tls-port")),
+    *("cluster-announce-client-ipv4", "cluster-announce-client-ipv6", "cluster-manual-failover-timeout"),
+    *("cluster-announce-client-port", "cluster-announce-client-tls-port"),
+    *("tls-port", "tls-cluster", "tls-replication"),
+    *("cluster-port", "cluster-preferred-endpoint-type", "cluster-databases"),
+    *("masteruser", "cluster-replica-validity-factor", "min-replicas-to-write"),
+    *("repl-diskless-sync", "repl-diskless-sync-max-replicas"),
+}
+# For these settings, a view keeps only whether they are set, never the value.
+_SECRETS = ("masterauth", "requirepass")
+_SURVEY = (ask.CLUSTER_NODES, *(("CONFIG", "GET", pattern) for pattern in _CONFIG_PATTERNS))
+# Facts for `View.info`, and the commands that prove them. CONFIG RESETSTAT is itself counted after the reset.
+_HISTORY_COMMANDS = {
+    "stats_reset": "config|resetstat",
+    "given_slots": "cluster|delslots",
+    "told_to_fail_over": "cluster|failover",
+    "ran_slot_task": "cluster|syncslots",
+}
+_PROMOTING_COMMANDS = ("cluster|failover", "cluster|reset")
+_MIN_REPLICAS: Command = ("CONFIG", "GET", "min-replicas-to-write")
+
+
+async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[object]) -> View:
+    """Query everything that a node's view needs. Raises NodeFailed if the node fails or is loading its data.
+
+    `gate` limits how many long replies are in flight.
+    """
+    info_reply, cluster = await fleet.ask(name, *ask.FIRST_QUERIES)
+    if isinstance(cluster, Rejected):
+        raise_problems([sentinel_problem(name, info_reply)])
+        raise NodeFailed(await _cluster_info_problem(fleet, name, info_reply, cluster))
+    if isinstance(info_reply, Rejected):
+        info, keys = _info_from_role(name, info_reply, *await fleet.ask(name, ask.ROLE, ask.DBSIZE))
+    else:
+        info, keys = parsing.parse_info(info_reply)
+    if info.get("loading") == "1":
+        raise NodeFailed(replies.loading_problem(name))
+    view = View(name, fleet.ip(name), (), info, databases=keys)
+    # Check whether the node rejects writes, but only if INFO leaves that in doubt.
+    min_replicas = [_MIN_REPLICAS] if "min_slaves_good_slaves" in info else []
+    ping = [ask.PING] if view.cannot_save else []
+    async with gate:
+        nodes, *more = await fleet.ask(name, *_SURVEY, *min_replicas, *ping)
+    view = replace(view, config=_kept_config(more), misconf=misconf_reply(more[-1]) if ping else "")
+    view = await with_verified_links(fleet, with_peers(fleet, view, cluster, nodes), nodes)
+    misses_primary = view.me.slots and any(peer.flags >= {"master", "fail"} for peer in view.peers)
+    if started_without_aof(view) or was_promoted(view) or misses_primary:
+        view = await _with_history(fleet, view)
+    last_heard = parsing.last_pong_times(as_text(nodes), view)
+    return replace(view, last_heard=last_heard) if last_heard else view
+
+
+async def _with_history(fleet: Asker, view: View) -> View:
+    """Return the view with the facts that `started_without_aof`, `was_promoted` and `took_over` need."""
+    reads = [("CONFIG", "GET", setting) for setting in (AOF_PREAMBLE, "save") if started_without_aof(view)]
+    stats, *config = await fleet.ask(view.name, ask.COMMAND_STATS, *reads)
+    facts = {fact: "1" for fact, command in _HISTORY_COMMANDS.items() if command in as_text(stats)}
+    if any(parsing.has_succeeded(parsing.parse_fields(stats), command) for command in _PROMOTING_COMMANDS):
+        facts["promoted_by_command"] = "1"
+    return replace(view, info={**view.info, **facts}, config={**view.config, **parse_config(*config)})
+
+
+def sentinel_problem(name: str, info: Reply) -> Problem | None:
+    """Return a problem if `info`, a reply to INFO, comes from a Sentinel."""
+    if "sentinel" not in map(parsing.parse_fields(info).get, ("redis_mode", "server_mode")):
+        return None
+    monitored = re.findall(
+        r"(?m)^master\d+:name=(\S+),status=\w+,address=([^,\s]+):(\d{1,5}),", as_text(info)
+    )
+    primaries = [f"{Endpoint(host, int(port))} ({service})" for service, host, port in monitored]
+    hint = (
+        f"use {'one of its primaries' if primaries[1:] else 'its primary'} instead: {join_words(primaries)}"
+    )
+    hint = hint if primaries else "use the address of a server with the keys; this Sentinel monitors none"
+    return node_problem("is-sentinel", f"{name} is a Sentinel, which has no keys.", name, hint=hint)
+
+
+async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: Rejected) -> Problem:
+    """Return why a node rejects CLUSTER INFO. For a standalone server with keys, explain how to keep them."""
+    problem = explain_reply(refused, name)
+    fields, databases = parsing.parse_info(info)
+    if problem.cause is not Cause.CLUSTER_DISABLED:
+        return problem
+    view, message = View(name, "", (), fields), problem.message
+    if view.hides_info:
+        return problem.as_server_step()
+    if "min_slaves_good_slaves" in fields:  # the restart that the usual hint advises would lift a fence
+        view = replace(view, config=parse_config(*await fleet.ask(name, _MIN_REPLICAS)))
+        if is_fenced(view):
+            return fenced_problem([name])._replace(exit=problem.exit)
+    settings, first = ["'cluster-enabled yes'"], ""
+    if needs_unprotected_bus(view):
+        settings.append(f"'{BUS_PROTECTED_MODE} no'")
+    others = {number: keys for number, keys in sorted(databases.items()) if number}
+    if databases:
+        outside = f", {sum(others.values())} of them outside database 0" if others else ""
+        message += f" It has {count_of(sum(databases.values()), 'key')}{outside}."
+    # A node with such keys starts only if it supports several databases, which Valkey 9 introduced.
+    if others and view.kind == "valkey" and view.version.major >= 9:
+        # Clients may select any of the server's current databases, even one that is empty right now.
+        config = parse_config(*await fleet.ask(name, ("CONFIG", "GET", "databases")))
+        settings.append(f"'cluster-databases {max(to_int(config.get('databases', '')), max(others) + 1)}'")
+    elif others:
+        first = f"move the keys in {describe_databases([*others])} to database 0 "
+        first += f"('SELECT {min(others)}', 'MOVE key 0'), or delete them. Then "
+    step = first + ENABLE_CLUSTER.format(join_words(settings))
+    return problem._replace(message=message).with_hint(server_steps=step)
+
+
+def _info_from_role(
+    name: str, refused: Rejected, role: Reply, keys: Reply
+) -> tuple[dict[str, str], dict[int, int]]:
+    """Return the main INFO fields and key count from ROLE and DBSIZE. Raises NodeFailed if those fail too."""
+    if isinstance(keys, Rejected) and keys.startswith(("LOADING", "MASTERDOWN")):
+        raise NodeFailed(explain_reply(keys, name))
+    if isinstance(role, Rejected) or isinstance(keys, Rejected):
+        raise NodeFailed(explain_reply(refused, name))
+    return role_fields(role), {0: keys} if isinstance(keys, int) else {}
+
+
+def role_fields(reply: Reply) -> dict[str, str]:
+    """Convert a ROLE reply to the equivalent INFO replication fields."""
+    fields = replies.as_strings(reply)
+    if fields[:1] != ["slave"] or len(fields) < 4:
+        return {"role": "".join(fields[:1])}
+    state = fields[3]
+    return {
+        "role": "slave",
+        "master_host": fields[1],
+        "master_link_status": "up" if state == "connected" else "down",
+        "master_sync_in_progress": "1" if state == "sync" else "0",
+    }
+
+
+def misconf_reply(reply: Reply) -> str:
+    """Return the reply to PING if it shows that the node rejects writes (MISCONF) or forbids PING."""
+    if isinstance(reply, Rejected) and (reply.startswith("MISCONF") or reply.denied_or_unknown):
+        return reply
+    return ""
+
+
+def _kept_config(answers: list[Reply]) -> dict[str, str]:
+    """Return the settings that a view keeps; empty if CONFIG is renamed or forbidden."""
+    values = parse_config(*answers)
+    config = {setting: value for setting, value in values.items() if setting in _KEPT_SETTINGS}
+    return config | {setting: "set" if values[setting] else "" for setting in _SECRETS if setting in values}
+
+
+def with_peers(fleet: Asker, view: View, cluster: Reply, nodes: Reply) -> View:
+    """Return the view updated from CLUSTER INFO and CLUSTER NODES. Raises NodeFailed for invalid replies."""
+    replies.raise_errors(view.name, cluster, nodes)
+    try:
+        peers = parsing.parse_nodes(as_text(nodes), fleet.peer_cache)
+    except ValueError as error:
+        message = f"{view.name} sent a reply that is not valid for a Redis or Valkey node: {error}."
+        hint = "check that the address points to the node itself, not to a proxy"
+        raise NodeFailed.of("odd-reply", message, node=view.name, hint=hint) from error
+    if view.config.get("tls-cluster") == "yes":
+        # With TLS 1.3, a link is listed as connected until the peer has rejected this node's certificate.
+        peers = parsing.with_disconnected(peers, parsing.never_answered_ids(as_text(nodes)))
+    return replace(view, peers=peers, cluster=parsing.parse_fields(cluster))
+
+
+async def with_verified_links(fleet: Asker, view: View, nodes: Reply) -> View:
+    """Return the view without the links that a restarted node wrongly lists as connected."""
+    if not view.just_restarted:
+        return view
+    # Skip CLUSTER LINKS in a large cluster, where its replies would cost more than all the others together.
+    links = (await fleet.ask(view.name, ask.CLUSTER_LINKS))[0] if len(view.peers) <= SMALL_CLUSTER else None
+    if isinstance(links, list):
+        return replace(view, peers=parsing.with_unlinked(view.peers, links))
+    return replace(view, peers=parsing.with_silent(view.peers, as_text(nodes), view.cluster))

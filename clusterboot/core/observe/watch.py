@@ -1,0 +1,173 @@
+"""Polls a cluster repeatedly while it forms.
+
+A node is complete once its view matches the plan and it is otherwise Ready. Checking that requires reading
+the node in full, which includes CLUSTER NODES. In a small cluster, every look reads all nodes in full.
+
+In a large cluster, that is too expensive. CLUSTER INFO shows which nodes may be complete, and only a growing
+sample of nodes is read in full. One final full read of all nodes confirms the result.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from dataclasses import replace
+from statistics import median
+
+from clusterboot.core.diagnosis.verdict import Judge
+from clusterboot.core.nodes.parsing import parse_fields, parse_info
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.observe import survey
+from clusterboot.core.observe.look import MAX_FULL_REPLIES, Look, look_with
+from clusterboot.errors import Problem
+from clusterboot.wire import ask
+from clusterboot.wire.ask import Asker, now
+from clusterboot.wire.replies import Command, Reply, raise_errors
+
+# In a large cluster, each round reads about _LINES_PER_ROUND lines of CLUSTER NODES in total, but always at
+# least _MIN_SAMPLE nodes.
+_LINES_PER_ROUND, _MIN_SAMPLE = 2_500, 4
+# A longer gap (in seconds) between two looks means that a node has just come back or this machine was paused.
+LONG_PAUSE_SECONDS = 5.0
+
+
+class Watch:
+    """Polls a cluster repeatedly while it forms.
+
+    `views` has the latest view of every node, and `away` the nodes that did not answer last time. `verdict`
+    comes from the last look, and `started_at` is when that look started (loop time). Only CLUSTER INFO,
+    CLUSTER NODES and INFO replication are reread; other fields keep their values from the first look.
+    `answer_seconds` is the median response time in the last look, and `timeout` is how long a node may take.
+    """
+
+    def __init__(self, fleet: Asker, views: Views, judge: Judge) -> None:
+        """Start with the views from `look_at`; `judge` decides which nodes are complete."""
+        self._fleet = fleet
+        self._judge = judge
+        self.views = views
+        self.away: Mapping[str, Problem] = {}
+        self.verdict = judge.verdict(views)
+        self.started_at = now()
+        self.answer_seconds = 0.0
+        self._answered_at: dict[str, float] = {}  # when each node first answered in the last look
+        self.timeout = ask.ANSWER_SECONDS
+        self.is_small = len(views) <= survey.SMALL_CLUSTER
+        self._restarted = {name for name, view in views.items() if view.just_restarted}
+        self._complete: set[str] = set()
+        self._rounds = 0
+        self._last_read_round = dict.fromkeys(views, 0)
+        self._sample_size = self._min_size = max(_MIN_SAMPLE, _LINES_PER_ROUND // max(1, len(views)))
+
+    @property
+    def known_total(self) -> int:
+        """The number of known nodes, summed over all nodes."""
+        return sum(view.known_nodes for view in self.views.values())
+
+    def sample_at_least(self, count: int) -> None:
+        """In a large cluster, read at least `count` nodes in full in every round."""
+        self._sample_size = self._min_size = max(count, self._min_size)
+
+    async def look(self, *, may_be_ready: bool) -> None:
+        """Poll all nodes once, in no more detail than necessary.
+
+        A large cluster can be judged Ready only if `may_be_ready` is true. In that case, all nodes are read
+        in full as soon as all of them may be complete.
+        """
+        self.started_at = now()
+        self._answered_at.clear()
+        look = await (self._read_in_full(self.views) if self.is_small else self._read_sample())
+        answered_at = median(self._answered_at.get(name, now()) for name in self.views)
+        self.answer_seconds = answered_at - self.started_at
+        reads_all = may_be_ready and not self.is_small and self._all_may_be_complete
+        if reads_all:
+            look = await self._read_in_full(self.views)
+        verdict = self._judge.verdict(self.views, look.away)
+        # A sampled look mixes views from different moments, so it cannot prove that the cluster is Ready.
+        self.verdict = verdict if self.is_small or reads_all else verdict._replace(ready=False)
+        self.away = look.away
+
+    async def _read_sample(self) -> Look:
+        look = await look_with(self.views, self._read_summary)
+        self.views = self.views.with_views(look.views)
+        if sample := self._next_sample(look.views):
+            read = await self._read_in_full(sample)
+            # While any node in the sample is incomplete, there is no need to read more.
+            self._sample_size = self._sample_size * 4 if self._complete.issuperset(sample) else self._min_size
+            look = Look(look.views.with_views(read.views), {**look.away, **read.away})
+        return look
+
+    def _next_sample(self, views: Mapping[str, View]) -> list[str]:
+        """Return the incomplete nodes to read next.
+
+        Half are the nodes that have gone unread the longest. The other half are the most recently read nodes
+        that may be complete by now.
+        """
+        incomplete = (name for name in views if name not in self._complete)
+        names = sorted(incomplete, key=self._last_read_round.__getitem__)
+        if len(names) <= self._sample_size:
+            return names
+        half = self._sample_size // 2
+        return names[:half] + [name for name in names[half:] if self._may_be_complete(views[name])][-half:]
+
+    def _may_be_complete(self, view: View) -> bool:
+        return view.known_nodes >= len(self._judge.ids) and (view.state_ok or self._judge.mesh_only)
+
+    def reset_completed(self) -> None:
+        """Forget which nodes were complete, because roles have just changed."""
+        self._complete.clear()
+        self._sample_size = self._min_size
+
+    @property
+    def _all_may_be_complete(self) -> bool:
+        """Whether reading all nodes might show that all of them are complete.
+
+        This is the case if every node was complete when it was last read. It is also the case if the last
+        sample was complete and the next one covers all remaining nodes, all of which may be complete.
+        """
+        others = self.views.keys() - self._complete
+        if self._min_size < self._sample_size >= len(others):
+            return all(self._may_be_complete(self.views[name]) for name in others)
+        return not others
+
+    async def _read_summary(self, name: str) -> View:
+        view = self.views[name]
+        more = () if view.in_sync and not view.me.is_replica else (_replication_query(view),)
+        cluster, *repl_info = await self._fleet.ask(name, ask.CLUSTER_INFO, *more, timeout=self.timeout)
+        self._answered_at[name] = now()
+        raise_errors(name, cluster)
+        view = replace(view, cluster=parse_fields(cluster))
+        return _with_replication(view, *repl_info) if repl_info else view
+
+    async def _read_in_full(self, names: Iterable[str]) -> Look:
+        gate = asyncio.Semaphore(MAX_FULL_REPLIES)
+
+        async def read(name: str) -> View:
+            view = self.views[name]
+            async with gate:
+                pings = (ask.PING,) if view.misconf else ()
+                queries = ask.CLUSTER_INFO, ask.CLUSTER_NODES, _replication_query(view), *pings
+                cluster, nodes, link, *ping = await self._fleet.ask(name, *queries, timeout=self.timeout)
+                self._answered_at.setdefault(name, now())
+                view = _with_replication(survey.with_peers(self._fleet, view, cluster, nodes), link)
+                view = replace(view, misconf=survey.misconf_reply(ping[0])) if ping else view
+                if name in self._restarted:
+                    view = await survey.with_verified_links(self._fleet, view, nodes)
+                return view
+
+        self._rounds += 1
+        look = await look_with(names, read)
+        self.views = self.views.with_views(look.views)
+        self._last_read_round |= dict.fromkeys(look.views, self._rounds)
+        self._complete -= look.views.keys()
+        self._complete |= {name for name, view in look.views.items() if self._judge.health(view).ready}
+        return look
+
+
+def _replication_query(view: View) -> Command:
+    return ask.ROLE if view.hides_info else ask.INFO_REPLICATION
+
+
+def _with_replication(view: View, reply: Reply) -> View:
+    """Return the view updated from a reply to INFO replication or ROLE. An error reply changes nothing."""
+    fields = survey.role_fields(reply) if isinstance(reply, list) else parse_info(reply)[0]
+    return replace(view, info={**view.info, **fields})

@@ -1,0 +1,284 @@
+"""Chooses slots to move so that each primary gets its share of keys, memory or load. Pure.
+
+A slot cannot be split, and a single slot may hold more than a whole share. A primary's excess moves in runs
+of adjacent slots. This keeps the number of slot ranges low, because clients have to read every range. If that
+does not balance the primaries, the big slots are placed first, and other slots move to make room for them. No
+slot moves twice.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import accumulate
+from typing import NamedTuple
+
+from clusterboot.base.slots import SLOT_COUNT, Slots
+from clusterboot.core.nodes.views import View, group_pairs
+from clusterboot.core.plan.shares import amounts_to_move, sort_pairs
+from clusterboot.core.plan.steps import Failover, MoveSlots, Step
+from clusterboot.errors import Problem, refusal
+from clusterboot.topology.model import Balance
+
+# How far a primary may deviate from its share before any slots move, in percent. Measurements vary by a
+# percent or two, and load measurements by more.
+_TRIGGER_PERCENT: Mapping[str, int] = {"keys": 10, "memory": 10, "load": 20}
+# Once slots move, the aim is to bring every primary within this many percent of its share.
+_AIM_PERCENT = 5
+# Every slot counts for a little, even if it is empty. Over all slots, this adds this fraction to the total.
+_BASE_FRACTION = 0.01
+# The minimum size at which a slot is reported as too big. Any primary has room for a smaller slot.
+_MIN_OVERSIZED: Mapping[str, int] = {"keys": 1000, "memory": 1_000_000, "load": 0}
+# A primary's excess load is split into about this many runs of slots. Runs with little data move first.
+_RUNS_PER_SOURCE = 16
+# A further round may improve the result if slots are as big as shares, or if a primary is retiring.
+_MAX_ROUNDS = 5
+
+# How much each remaining primary should hold, relative to the other primaries.
+_Weights = Mapping[str, float]
+
+
+class SlotUsage(NamedTuple):
+    """The keys, estimated bytes and µs of CPU time of each nonempty slot. `by` is the measure to balance."""
+
+    by: Balance
+    keys: Mapping[int, int]
+    memory: Mapping[int, int] = {}
+    load: Mapping[int, int] = {}
+
+    @property
+    def sizes(self) -> Mapping[int, int]:
+        """The measure being balanced, by slot."""
+        return self.memory if self.by == "memory" else self.load if self.by == "load" else self.keys
+
+    def total(self, slots: Iterable[int]) -> int:
+        """Return the total of the balanced measure in `slots`."""
+        return sum(self.sizes.get(slot, 0) for slot in slots)
+
+
+class BalanceTotals(NamedTuple):
+    """How much of the measure `by` each primary holds before and after the moves, by node name."""
+
+    by: Balance
+    before: Mapping[str, int]
+    after: Mapping[str, int]
+
+
+def balance_totals(owned: Mapping[str, Slots], steps: Iterable[Step], contents: SlotUsage) -> BalanceTotals:
+    """Return the totals before and after `steps`. A replica that takes over inherits its primary's total."""
+    before = {name: contents.total(slots) for name, slots in owned.items()}
+    after = Counter(before)
+    for step in steps:
+        if isinstance(step, Failover):
+            after[step.node] = after.pop(step.peer, 0)
+        elif isinstance(step, MoveSlots):
+            size = contents.total(step.slots)
+            after.update({step.peer: size, step.node: -size})
+    return BalanceTotals(contents.by, before, after)
+
+
+def moves_by_contents(
+    owned: Mapping[str, Slots], weights: _Weights, contents: SlotUsage
+) -> tuple[MoveSlots, ...]:
+    """Return the moves that bring each primary as close to its share as whole slots allow.
+
+    `owned` holds every primary's slots, including primaries that are retiring or empty. `weights` holds the
+    shares of the primaries that remain.
+    """
+    owner_of = {slot: name for name, slots in owned.items() for slot in slots}
+    before = [owner_of.get(slot, "") for slot in range(SLOT_COUNT)]
+    owners, tolerance = before, _TRIGGER_PERCENT[contents.by] / 100
+    for _ in range(_MAX_ROUNDS):
+        best = _Round(owners, [*owned], weights, contents, big_first=False)
+        if best.max_fill > 1 + tolerance:
+            big_first = _Round(owners, [*owned], weights, contents, big_first=True)
+            # Placing big slots first moves more data, so it has to be clearly better.
+            if big_first.max_fill + tolerance < best.max_fill:
+                best = big_first
+        if best.owners == owners:
+            break
+        owners = best.owners
+    moved = (((before[slot], name), slot) for slot, name in enumerate(owners) if name != before[slot])
+    steps = group_pairs(moved)
+    return tuple(MoveSlots(*pair, Slots.from_numbers(steps[pair])) for pair in sort_pairs(steps, owned))
+
+
+def stats_on_value(view: View) -> str:
+    """Return the `cluster-slot-stats-enabled` value that makes a server track load, or "" if it cannot."""
+    if view.kind == "valkey":
+        return "yes" if view.version >= (8, 0) else ""
+    return "cpu" if view.version >= (8, 6) else "yes" if view.version >= (8, 2) else ""
+
+
+def no_stats_refusal(view: View) -> Problem:
+    """Return the refusal to balance by load when a node does not track it."""
+    needed = "at least Redis 8.2 or Valkey 8.0"
+    if stats_on_value(view):
+        needed = "permission to run CLUSTER SLOT-STATS and CONFIG SET cluster-slot-stats-enabled"
+    message = f"{view.name} does not track load per slot, which requires {needed}."
+    hint = "set 'balance: memory' in the topology file, which works on all servers"
+    return refusal("load-not-counted", message, view.name, hint=hint)
+
+
+def oversized_slots(weights: Iterable[float], contents: SlotUsage) -> list[int]:
+    """Return the slots that are too big for any primary's share, even with the tolerance. Biggest first."""
+    sizes, shares = contents.sizes, [*weights]
+    limit = (1 + _AIM_PERCENT / 100) * sum(sizes.values()) * max(shares) / sum(shares)
+    limit = max(limit, _MIN_OVERSIZED[contents.by])
+    return sorted((slot for slot, size in sizes.items() if size > limit), key=sizes.__getitem__, reverse=True)
+
+
+class _Round:
+    """One round of balancing, in which each primary either gives or receives slots.
+
+    `owners` has each slot's resulting owner. `max_fill` is the fullest primary's total divided by its share.
+    """
+
+    def __init__(
+        self, owners: list[str], names: list[str], weights: _Weights, contents: SlotUsage, *, big_first: bool
+    ) -> None:
+        self._weights = weights
+        sizes, total = contents.sizes, sum(contents.sizes.values())
+        # Empty slots are also distributed, because clients may fill them later.
+        self._sizes = [sizes.get(slot, 0) + total * _BASE_FRACTION / SLOT_COUNT for slot in range(SLOT_COUNT)]
+        self._unit_share = sum(self._sizes) / sum(weights.values())  # for a weight of 1
+        self._data_sizes = contents.memory if contents.by == "load" else contents.sizes
+        self._runs = _RUNS_PER_SOURCE if contents.by == "load" else 1
+        self.owners = [*owners]
+        if big_first:
+            self._place_big_slots()
+        self._totals = self._current_totals(names)
+        self._goals = self._goal_totals()
+        # Retiring primaries must end up with no slots, and every other primary with some.
+        forced = {*self.owners} != weights.keys()
+        if forced or any(self._percent_off(name) > _TRIGGER_PERCENT[contents.by] for name in names):
+            unchanged, imbalance = [*self.owners], self._imbalance()
+            self._slack = min(self._goals[name] for name in weights) * _AIM_PERCENT / 400
+            self._balance()
+            if not forced and imbalance - self._imbalance() < 4 * self._slack:
+                self.owners = unchanged  # the gain is within the measurement noise
+        totals = self._current_totals(names)
+        self.max_fill = max(totals[name] / weight for name, weight in weights.items()) / self._unit_share
+
+    def _current_totals(self, names: Iterable[str]) -> dict[str, float]:
+        totals = dict.fromkeys(names, 0.0)
+        for name, size in zip(self.owners, self._sizes, strict=True):
+            totals[name] += size
+        return totals
+
+    def _goal_totals(self) -> dict[str, float]:
+        """Return the total that each primary should end up with.
+
+        A primary that owns a slot bigger than any share keeps only that slot, and is added to `_dedicated`.
+        The other primaries share the rest.
+        """
+        self._dedicated: set[str] = set()
+        sharing, total = dict(self._weights), sum(self._sizes)
+        goals = dict.fromkeys(self._totals, 0.0)
+        for size, name in sorted(zip(self._sizes, self.owners, strict=True), reverse=True):
+            if len(sharing) == 1 or size <= total * max(sharing.values()) / sum(sharing.values()):
+                break
+            if name in sharing:
+                goals[name] = size
+                self._dedicated.add(name)
+                total -= size
+                del sharing[name]
+        weight_sum = sum(sharing.values())
+        return goals | {name: total * weight / weight_sum for name, weight in sharing.items()}
+
+    def _percent_off(self, name: str) -> float:
+        """Return how far a primary is from its share, in percent."""
+        low, high = sorted((self._totals[name], self._goals[name]))
+        return 100 * (high / low - 1) if low else 100 * bool(high)
+
+    def _imbalance(self) -> float:
+        return sum(abs(self._totals[name] - goal) for name, goal in self._goals.items())
+
+    def _place_big_slots(self) -> None:
+        """Assign the big slots, biggest first. A slot is big if it exceeds the smallest share's tolerance."""
+        weights, headroom = self._weights, 1 + _AIM_PERCENT / 100
+        min_size = self._unit_share * min(weights.values()) * _AIM_PERCENT / 100
+        placed = dict.fromkeys(weights, 0.0)
+        for size, slot in sorted(zip(self._sizes, range(SLOT_COUNT), strict=True), reverse=True):
+            if size < min_size:
+                break
+            name = self.owners[slot]
+            if name not in weights or placed[name] + size > self._unit_share * weights[name] * headroom:
+                name = self._emptiest(placed, size)
+            placed[name] += size
+            self.owners[slot] = name
+
+    def _emptiest(self, totals: Mapping[str, float], size: float) -> str:
+        return min(self._weights, key=lambda name: (totals[name] + size) / self._weights[name])
+
+    def _balance(self) -> None:
+        tolerance = {name: goal * _AIM_PERCENT / 100 for name, goal in self._goals.items()}
+        tolerance |= dict.fromkeys(self._dedicated, 0)
+        to_send, to_receive = amounts_to_move(self._totals, self._goals, tolerance)
+        for name in sorted(to_send, key=to_send.__getitem__, reverse=True):
+            remaining = self._move_off(name, to_send[name], to_receive)
+            if name not in self._weights:
+                self._drain(remaining)
+
+    def _move(self, slots: Iterable[int], target: str) -> None:
+        for slot in slots:
+            self._totals[self.owners[slot]] -= self._sizes[slot]
+            self._totals[target] += self._sizes[slot]
+            self.owners[slot] = target
+
+    def _move_off(self, source: str, amount: float, to_receive: dict[str, float]) -> list[int]:
+        """Move `amount` off a primary, as far as its slots fit elsewhere. Return the slots that it keeps."""
+        remaining = [slot for slot, name in enumerate(self.owners) if name == source]
+        final_total, run_size = self._totals[source] - amount, amount / self._runs
+        negligible = 0 if source in self._dedicated else self._slack
+        while to_receive:
+            # Empty primaries come first, because the slots that fit anywhere may run out.
+            target = max(to_receive, key=lambda name: (not self._totals[name], to_receive[name]))
+            room = min(self._totals[source] - final_total, to_receive[target])
+            if room <= negligible:
+                break
+            tolerance = min(self._slack, room / 4)
+            run = self._best_run(remaining, min(run_size, room) - tolerance, room + tolerance, target)
+            if not run:
+                break
+            self._move(run, target)
+            to_receive[target] -= sum(self._sizes[slot] for slot in run)
+            remaining = [slot for slot in remaining if self.owners[slot] == source]
+        return remaining
+
+    def _best_run(self, remaining: Sequence[int], least: float, most: float, target: str) -> Sequence[int]:
+        """Return a run of adjacent slots from `remaining` whose total is between `least` and `most`.
+
+        Prefer the run with the least data for its size, then the run that creates the fewest new ranges. If
+        no run qualifies, return the biggest run below `most`.
+        """
+        sums = [0.0, *accumulate(self._sizes[slot] for slot in remaining)]
+        data = [0, *accumulate(self._data_sizes.get(slot, 0) for slot in remaining)]
+        best: tuple[float, ...] | None = None
+        best_slots, end = slice(0), 0
+        for start in range(len(remaining)):
+            while end < len(remaining) and sums[end] - sums[start] < least:
+                end += 1
+            last = end if sums[end] - sums[start] <= most else end - 1
+            if last <= start:
+                continue
+            size = sums[last] - sums[start]
+            cost = (0, (data[last] - data[start]) / size) if size >= least else (1, -size)
+            if best is not None and cost > best[:2]:
+                continue
+            rank = (*cost, self._ranges_added(remaining[start], remaining[last - 1], target))
+            if best is None or rank < best:
+                best, best_slots = rank, slice(start, last)
+        return remaining[best_slots]
+
+    def _ranges_added(self, low: int, high: int, target: str) -> int:
+        neighbors = [self.owners[slot] for slot in (low - 1, high + 1) if 0 <= slot < SLOT_COUNT]
+        return neighbors.count(self.owners[low]) - neighbors.count(target)
+
+    def _drain(self, remaining: Iterable[int]) -> None:
+        """Move a retiring primary's last slots. Small slots go to the owner of the preceding slot."""
+        for slot in remaining:
+            size, target = self._sizes[slot], self.owners[slot - 1]
+            if target not in self._weights or size > self._slack:
+                target = self._emptiest(self._totals, size)
+            self._move([slot], target)

@@ -1,0 +1,46 @@
+"""Finds the nodes that must have their keys on disk before steps give up another copy. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.plan.steps import Detach, Failover, Replicate, Reset, Step
+
+
+def keepers(steps: Sequence[Step], views: Views) -> set[str]:
+    """Return the nodes whose files count once `steps` are done, in place of those that count now."""
+    successors = {step.node for step in steps if isinstance(step, Failover)}
+    if not any(view.key_count for view in views.values()):
+        return successors
+    emptied = {step.node for step in steps if _empties_node(step, views)}
+    others = {name for node in emptied for name in _nodes_with_same_keys(views[node], views)}
+    return successors | (others - emptied)
+
+
+def serving_nodes(views: Views) -> set[str]:
+    """Return the primaries that own slots, and their replicas."""
+    return {name for name, view in views.items() if views.primary_of(view).me.slots}
+
+
+def _empties_node(step: Step, views: Views) -> bool:
+    """Return whether a step empties its node's files, or replaces them with another shard's."""
+    if isinstance(step, Replicate):
+        return views[step.node].me.primary_id != views[step.primary].id
+    return isinstance(step, Detach | Reset) and step.node in views
+
+
+def _nodes_with_same_keys(view: View, views: Views) -> set[str]:
+    primary = views.primary_of(view)
+    if primary.me.slots:
+        return views.shard_of(primary)
+    # A killed run may have moved its keys, and no node records where they went.
+    return serving_nodes(views) if _may_have_had_keys(primary) else set()
+
+
+def _may_have_had_keys(view: View) -> bool:
+    """Return whether a node is a primary without slots that has owned some, or whose keys were merged."""
+    if view.me.is_replica or len(view.peers) == 1:
+        return False
+    has_changed = to_int(view.info.get("rdb_changes_since_last_save", "")) > 0
+    return view.me.epoch > 0 or has_changed

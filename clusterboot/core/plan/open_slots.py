@@ -1,0 +1,393 @@
+"""Decides how to finish open slots, which a killed run or redis-cli left in the middle of a move. Pure.
+
+A primary's own line in CLUSTER NODES shows the state of each open slot: MIGRATING on the source and IMPORTING
+on the target. Redis loses this state when the source or target fails over. So decisions depend on which
+primary owns the slot, and which other primary has keys in it. Clients can reach the keys on the owner and on
+the target that the owner redirects them to. Keys on any other primary are called leftovers.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+from typing import Any, NamedTuple
+
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.slots import NO_SLOTS, Slots, union
+from clusterboot.base.wording import inflect, it_or_them, join_words
+from clusterboot.core.nodes.disputes import find_disputes
+from clusterboot.core.nodes.replication_history import was_promoted
+from clusterboot.core.nodes.versions import move_version_refusal
+from clusterboot.core.nodes.views import Item, Views
+from clusterboot.core.plan.steps import AddSlots, MoveSlots
+from clusterboot.errors import Problem, join_steps, refusal
+
+
+def _unowned_refusal(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> Problem:
+    """Refuse slots that have no owner, because their keys may be on the unreachable nodes in `others`.
+
+    If those nodes have lost their data, the advice is to assign the slots to `owner`.
+    """
+    return refusal(
+        "open-slot-unclear",
+        f"{_slots_are(slots)} open from an unfinished move, and no node serves {it_or_them(slots)}. "
+        f"{join_words(others)} may have the keys but {inflect('does', others)} not answer.",
+        owner,
+        others[0],
+        "rerun the same command",
+        server_steps=join_steps(
+            f"if {join_words(others)} still {inflect('has its', others)} data, list {it_or_them(others)} "
+            f"under 'nodes', run '{STATUS}' to see how to start {it_or_them(others)} safely, and stop here",
+            f"run 'CLUSTER BUMPEPOCH' on {owner}",
+            f"run 'CLUSTER SETSLOT n NODE {owner_id}' on {owner} for each of these slots",
+        ),
+    )
+
+
+def _unclear_keys_refusal(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> Problem:
+    """Refuse slots in which `others` also have keys, when it is unclear whose keys are the valid ones."""
+    slot = slots.ranges[0][0]
+    return refusal(
+        "open-slot-unclear",
+        f"{_slots_are(slots)} open from an unfinished move off {owner}. It is unclear which keys are valid, "
+        f"because {join_words(others)} also {inflect('holds', others)} some.",
+        owner,
+        others[0],
+        "rerun the same command",
+        server_steps=join_steps(
+            f"run 'CLUSTER SETSLOT {slot} STABLE' on {owner}",
+            f"connect to {join_words(others)} with redis-cli and run "
+            f"'CLUSTER SETSLOT {slot} IMPORTING {owner_id}'",
+            f"in the same session, list the keys with 'CLUSTER GETKEYSINSLOT {slot} 1000'",
+            f"in the same session, run 'MIGRATE HOST PORT KEY 0 5000' for each key, with the host and port "
+            f"of {owner}",
+            f"if the reply is BUSYKEY, {owner} also has the key. In the same session, note the value if you "
+            "may need it, then delete the key. Run 'ASKING' before both 'GET' and 'DEL'",
+        ),
+    )
+
+
+def _lost_target_refusal(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> Problem:
+    """Refuse slots whose target, `others[0]`, has received keys and is no longer a member."""
+    return refusal(
+        "open-slot-lost",
+        f"{_slots_are(slots)} open from an unfinished move from {owner} to node {others[0]}, which is gone. "
+        "Any keys that were already moved exist only on that node.",
+        owner,
+        others[0],
+        "rerun the same command",
+        server_steps=join_steps(
+            "start that node again with its data",
+            f"only if its data is lost, run 'CLUSTER SETSLOT n STABLE' on {owner} for each of these slots. "
+            "This gives up the moved keys",
+        ),
+    )
+
+
+def _slots_are(slots: Slots) -> str:
+    return f"{slots.phrase.capitalize()} {inflect('is', slots)}"
+
+
+KeyCounts = Mapping[str, Mapping[int, int]]
+"""Key counts by node and slot, for nonempty slots only."""
+
+
+class SetOwner(NamedTuple):
+    """Tell `node` that `owner_id` owns `slots`, because `node` lists another owner or is still MIGRATING."""
+
+    node: str
+    owner_id: str
+    slots: Slots
+
+
+class SetStable(NamedTuple):
+    """Close `slots` on `node`, because either no keys or all keys have moved."""
+
+    node: str
+    slots: Slots
+
+
+class Leftover(NamedTuple):
+    """Keys in `slots` on `node` that clients cannot reach. The valid keys are on `valid_on`, owner first."""
+
+    node: str
+    valid_on: tuple[str, ...]
+    slots: Slots
+
+
+class Settlement(NamedTuple):
+    """The steps that finish all open slots, in field order. If there are `problems`, nothing may be changed.
+
+    `add_slots` assigns unowned slots to the node that has their keys. `moves` sends a slot's remaining keys
+    to the target that already has some of them.
+    """
+
+    add_slots: tuple[AddSlots, ...] = ()
+    set_owners: tuple[SetOwner, ...] = ()
+    leftovers: tuple[Leftover, ...] = ()
+    set_stable: tuple[SetStable, ...] = ()
+    moves: tuple[MoveSlots, ...] = ()
+    problems: tuple[Problem, ...] = ()
+
+
+def open_slots(views: Views) -> Slots:
+    """Return the slots that are open on any primary."""
+    return union(view.me.open_slots for view in views.primaries)
+
+
+def stale_open_slots(views: Views) -> dict[str, Slots]:
+    """Return, by replica name, the slots that are open on a replica but not on its primary.
+
+    Valkey 8 replicates SETSLOT, so replicas have their primary's open slots. A replica that was unreachable
+    when the move finished keeps them, as does a primary that comes back as a replica. No sync closes them.
+    """
+    primaries = {view.id: view for view in views.primaries}
+    return {
+        view.name: stale
+        for view in views.values()
+        if view.me.has_open_slots and view.in_sync and view.me.primary_id in primaries
+        if (stale := view.me.open_slots - primaries[view.me.primary_id].me.open_slots)
+    }
+
+
+def confirmed_stale_slots(before: Views, after: Views) -> dict[str, Slots]:
+    """Return the `stale_open_slots` of both looks. During a move, the open slots change between looks."""
+    later = stale_open_slots(after)
+    earlier = stale_open_slots(before).items()
+    return {name: shared for name, slots in earlier if (shared := slots & later.get(name, NO_SLOTS))}
+
+
+def half_moved_slots(views: Views) -> Slots:
+    """Return the open slots of primaries and replicas, which `plan_settlement` closes."""
+    return union((open_slots(views), *stale_open_slots(views).values()))
+
+
+def disputed_slots(views: Views) -> Slots:
+    """Return the slots for which some primary lists an owner other than the primary that serves them."""
+    owned = _slots_by_owner(views)
+    # Equal lines share one object, so N² lines take only about N comparisons.
+    lines = {id(peer): peer for view in views.primaries for peer in view.peers if not peer.is_replica}
+    return union(
+        (peer.slots - owned.get(peer.id, NO_SLOTS)) | (owned.get(peer.id, NO_SLOTS) - peer.slots)
+        for peer in lines.values()
+    )
+
+
+def slotless_nodes_with_keys(views: Views) -> tuple[str, ...]:
+    """Return the primaries that have keys but no slots. Clients cannot reach those keys."""
+    return tuple(view.name for view in views.primaries if view.key_count and not view.me.slots)
+
+
+def lone_nodes_with_keys(views: Views) -> frozenset[str]:
+    """Return the nodes that know no other node, and have keys but no slots."""
+    return frozenset(name for name in slotless_nodes_with_keys(views) if len(views[name].peers) == 1)
+
+
+def needs_settling(views: Views) -> bool:
+    """Return whether `plan_settlement` has anything to do."""
+    checks = slotless_nodes_with_keys, half_moved_slots, disputed_slots, find_disputes
+    return any(check(views) for check in checks)
+
+
+def move_state(views: Views) -> tuple[object, ...]:
+    """Return all state that changes while slots move, for comparing two looks."""
+    opened = ((view.name, view.me.migrating, view.me.importing) for view in views.primaries)
+    return *opened, *sorted((owner, str(slots)) for owner, slots in _slots_by_owner(views).items())
+
+
+def was_slot_opened(before: Views, after: Views) -> bool:
+    """Whether a slot was opened between two looks.
+
+    A slot that was closed does not count, because a node may have just learned of an earlier move. Neither
+    does a slot whose source or target has changed, since Valkey 8 updates those after a failover
+    (clusterUpdateSlotsConfigWith).
+    """
+
+    def open_ends(views: Views) -> Iterator[tuple[str, int, str]]:
+        for view in views.primaries:
+            yield from ((view.name, slot, "migrating") for slot, _ in view.me.migrating)
+            yield from ((view.name, slot, "importing") for slot, _ in view.me.importing)
+
+    return bool({*open_ends(after)} - {*open_ends(before)})
+
+
+def plan_settlement(views: Views, keys: KeyCounts, merged: Container[str] = ()) -> Settlement:
+    """Return the steps for open and disputed slots and for leftover keys. `keys` covers all primaries.
+
+    `merged` names the nodes whose keys came from their own disks, so their open slots do not show a move.
+    """
+    return _Planner(views, keys, merged).settlement()
+
+
+def _slots_by_owner(views: Views) -> dict[str, Slots]:
+    """Return each primary's slots by node ID. If two primaries claim a slot, the higher epoch wins."""
+    taken = Slots()
+    owned: dict[str, Slots] = {}
+    for view in sorted(views.primaries, key=lambda view: -view.me.epoch):
+        owned[view.id] = view.me.slots - taken
+        taken |= view.me.slots
+    return owned
+
+
+class _Planner:
+    """Decides slot by slot, and collects the slots that belong to each step and problem."""
+
+    def __init__(self, views: Views, keys: KeyCounts, merged: Container[str]) -> None:
+        self._views, self._keys, self._merged = views, keys, merged
+        self._names = views.name_by_id
+        owned = _slots_by_owner(views)
+        self._owners = {slot: self._names[node_id] for node_id, slots in owned.items() for slot in slots}
+        self._unlisted = [peer for peer in views.lines if peer.id not in self._names and peer.slots]
+        # Both map a node and a slot to the ID of the node at the other end of the move.
+        self._migrating = {view.name: dict(view.me.migrating) for view in views.primaries}
+        self._importing = {view.name: dict(view.me.importing) for view in views.primaries}
+        # Maps each decision to its slots. A key is a step class or problem function, followed by all of its
+        # arguments except for the slots.
+        self._decisions: defaultdict[tuple[Any, ...], list[int]] = defaultdict(list)
+
+    def settlement(self) -> Settlement:
+        """Decide on every slot that is open or disputed, or that has keys on a node other than its owner."""
+        views, opened = self._views, open_slots(self._views)
+        with_keys = ((name, slot) for name, counts in self._keys.items() for slot in counts)
+        elsewhere = Slots.from_numbers(slot for name, slot in with_keys if self._owners.get(slot) != name)
+        undecided = opened | disputed_slots(views) | elsewhere
+        for name, stale in stale_open_slots(views).items():
+            if to_close := stale - undecided:
+                # A primary accepts STABLE even if the slot is closed, and propagates it to its replicas.
+                self._decisions[SetStable, self._names[views[name].me.primary_id or ""]] += to_close
+        for slot in undecided:
+            self._plan_slot(slot, is_open=slot in opened)
+        steps = [make(*names, Slots.from_numbers(slots)) for (make, *names), slots in self._decisions.items()]
+
+        def only(kind: type[Item]) -> tuple[Item, ...]:
+            return tuple(step for step in steps if isinstance(step, kind))
+
+        moves = only(MoveSlots)
+        refused = (move_version_refusal(views[move.node], views[move.peer], "copy") for move in moves)
+        problems = (*filter(None, refused), *only(Problem))
+        return Settlement(only(AddSlots), only(SetOwner), only(Leftover), only(SetStable), moves, problems)
+
+    def _plan_slot(self, slot: int, *, is_open: bool) -> None:
+        owner = self._owners.get(slot)
+        if owner is None:
+            # The owner lost the slot through DELSLOTS, or through a SETSLOT NODE that the target never got.
+            owner = self._new_owner(slot)
+            if away := self._absent_ids(slot):
+                if is_open:
+                    self._refuse(_unowned_refusal, slot, owner, away)
+                return
+            self._decisions[AddSlots, owner].append(slot)
+        self._announce_owner(slot, owner)
+        if is_open:
+            self._plan_open_slot(slot, owner)
+            return
+        # Skip any node that still claims the slot, because it deletes its keys when it learns of the owner.
+        others = self._others_with_keys(slot, owner)
+        with_keys = [name for name in others if not self._lists_owner(name, slot, name)]
+        promoted = [name for name in with_keys if was_promoted(self._views[name])]
+        if promoted and was_promoted(self._views[owner]):
+            # The source and target of a move may both have failed over and lost its state, so finish it.
+            self._decisions[MoveSlots, owner, promoted[0]].append(slot)
+            with_keys.remove(promoted[0])
+        self._add_leftovers(slot, (owner,), with_keys)
+
+    def _plan_open_slot(self, slot: int, owner: str) -> None:
+        """Decide on an open slot. Its keys go to the one other primary that already has some of them."""
+        with_keys = self._others_with_keys(slot, owner)
+        importers = [name for name, slots in self._importing.items() if slot in slots and name != owner]
+        target_id = self._migrating[owner].get(slot)
+        named_target = self._shard_primary(target_id) if target_id else None
+        # If the MIGRATING target is no longer known, assume that a node with keys is its promoted replica.
+        lost_id = None if named_target else target_id
+        # Ignore an IMPORTING state that does not name the owner. It remains from an interrupted deletion of
+        # leftovers (`moves.half_moved_slots`), not from a move.
+        receivers = [name for name in importers if target_id or self._source_of(name, slot) in (None, owner)]
+        receivers = [name for name in receivers if name not in self._merged]
+        targets = [name for name in with_keys if lost_id or name == named_target or name in receivers]
+        if named_target in targets:
+            targets = [named_target]  # clients are redirected there for keys that the owner does not have
+        claiming = [name for name in with_keys if self._lists_owner(name, slot, name)]
+        if claiming or len(targets) > 1:
+            self._refuse(_unclear_keys_refusal, slot, owner, claiming or targets)
+            return
+        self._add_leftovers(slot, (owner, *targets), [name for name in with_keys if name not in targets])
+        target = targets[0] if targets else None
+        if lost_id and target is None:
+            self._refuse(_lost_target_refusal, slot, owner, [lost_id])
+            return
+        if target is None and named_target in importers:
+            # No key has moved yet, but both ends are open, so a move was intended. Finish it if possible.
+            possible = not move_version_refusal(self._views[owner], self._views[named_target], "copy")
+            target = named_target if possible else None
+        for name in importers:
+            if name != target:
+                self._decisions[SetStable, name].append(slot)
+        if slot in self._importing[owner] or (target_id and target is None):
+            self._decisions[SetStable, owner].append(slot)
+        if target is not None:
+            self._decisions[MoveSlots, owner, target].append(slot)
+
+    def _source_of(self, importer: str, slot: int) -> str | None:
+        """Return the source that a node imports a slot from, or None if it is not currently a primary."""
+        name = self._names.get(self._importing[importer][slot])
+        return None if name is None or self._views[name].me.is_replica else name
+
+    def _absent_ids(self, slot: int) -> tuple[str, ...]:
+        """Return the IDs of nodes without a view that may have keys in a slot that no other node serves.
+
+        Such a node is either listed as the slot's owner or named as the source or target of its move.
+        """
+        owners = [peer.id for peer in self._unlisted if slot in peer.slots]
+        ends = (slots.get(slot) for slots in chain(self._migrating.values(), self._importing.values()))
+        return tuple(dict.fromkeys(end for end in (*owners, *ends) if end and end not in self._names))
+
+    def _new_owner(self, slot: int) -> str:
+        """Return the node that should get an unowned slot.
+
+        If the source has keys in the slot, it gets the slot and the move continues. Otherwise the node with
+        the most keys gets it or, if no node has any, the node that is importing it.
+        """
+        sources = {name for name, slots in self._migrating.items() if slot in slots}
+        importers = [name for name, slots in self._importing.items() if slot in slots]
+        sources |= {self._source_of(name, slot) or "" for name in importers}
+
+        def rank(name: str) -> tuple[bool, int, bool]:
+            keys = self._keys.get(name, {}).get(slot, 0)
+            return keys > 0 and name in sources, keys, slot in self._importing[name]
+
+        return max(self._importing, key=rank)
+
+    def _others_with_keys(self, slot: int, owner: str) -> list[str]:
+        return [name for name in self._importing if name != owner and self._keys.get(name, {}).get(slot)]
+
+    def _add_leftovers(self, slot: int, valid_on: tuple[str, ...], with_keys: Iterable[str]) -> None:
+        for name in with_keys:
+            self._decisions[Leftover, name, valid_on].append(slot)
+
+    def _refuse(self, problem: Callable[..., Problem], slot: int, owner: str, others: Iterable[str]) -> None:
+        self._decisions[problem, owner, tuple(others), self._views[owner].id].append(slot)
+
+    def _announce_owner(self, slot: int, owner: str) -> None:
+        """Announce a slot's owner to nodes that list a different owner or have a stale MIGRATING state.
+
+        A node that has not met the owner yet would reject the command. It learns the owner when they meet.
+        """
+        node_id = self._views[owner].id
+        for name in self._importing:
+            stale = slot in self._migrating[name] or not self._lists_owner(name, slot, owner)
+            if name != owner and stale and self._views[name].line_for(node_id):
+                self._decisions[SetOwner, name, node_id].append(slot)
+
+    def _shard_primary(self, node_id: str) -> str | None:
+        """Return the node's name if it is a primary, its primary's name if it is a replica, or None."""
+        name = self._names.get(node_id)
+        if name is None:
+            return None
+        me = self._views[name].me
+        return self._names.get(me.primary_id or "") if me.is_replica else name
+
+    def _lists_owner(self, name: str, slot: int, owner: str) -> bool:
+        """Return whether node `name` lists `owner` as the slot's owner."""
+        line = self._views[name].line_for(self._views[owner].id)
+        return line is not None and slot in line.slots

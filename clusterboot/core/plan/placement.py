@@ -1,0 +1,297 @@
+"""Chooses primaries, replicas and slots. The same topology always yields the same placement. Pure.
+
+A node that already has a place (its role, primary and slots) keeps it.
+
+Primaries are spread across zones, then across hosts. Replicas are distributed evenly, each in a different
+zone from its primary or, failing that, on a different host. Slots assigned in the topology go to their nodes,
+and served slots stay where they are. Primaries without slots share the rest by weight. With mixed versions,
+no replica runs an older version than its primary, if that can be avoided.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from clusterboot.base.command_lines import REBALANCE
+from clusterboot.base.slots import NO_SLOTS, Slots, allot_slots, split_by_weight, union
+from clusterboot.base.wording import count_of, join_few, join_words
+from clusterboot.core.nodes.versions import RdbFormats, rdb_readable
+from clusterboot.core.plan import spread
+from clusterboot.core.plan.shared_domains import shared_domain_warnings
+from clusterboot.errors import Kind, Problem, warning
+from clusterboot.topology import Node, Role, Topology
+
+# With mixed versions, how many candidate sets of primaries are compared. Each set costs a full placement.
+_MAX_CHOICES = 3
+
+
+class Place(NamedTuple):
+    """A node's place: its role, its primary's name if it is a replica, and the slots that it owns."""
+
+    role: Role
+    primary: str | None = None
+    slots: Slots = NO_SLOTS
+
+
+Places = Mapping[str, Place]
+"""Each node's place (its role, primary and slots), by node name."""
+
+
+class Placement(NamedTuple):
+    """A place for every node, by name in topology order, and any warnings about the placement."""
+
+    places: Mapping[str, Place]
+    warnings: tuple[Problem, ...] = ()
+
+    @property
+    def primary_of(self) -> dict[str, str]:
+        """The primary of each replica."""
+        return {name: place.primary for name, place in self.places.items() if place.primary is not None}
+
+    @property
+    def slots(self) -> Slots:
+        """All slots that the placement assigns."""
+        return union(place.slots for place in self.places.values())
+
+
+def place_nodes(
+    topology: Topology,
+    current: Places | None = None,
+    formats: RdbFormats | None = None,
+    elsewhere: Slots = NO_SLOTS,
+) -> Placement:
+    """Return the placement for a valid topology, keeping the `current` places.
+
+    `formats` determines which node can replicate which (`versions.mixed_formats`). Without it, any node can.
+    The slots in `elsewhere` are served by other nodes, and are not assigned.
+    """
+    current, formats = current or {}, formats or {}
+    if topology.slots == "none":
+        # A mesh only: no slots, no replicas and no warnings.
+        return Placement({node.name: current.get(node.name, Place("primary")) for node in topology.nodes})
+    fresh = fresh_primaries(topology, formats)
+    primaries = _live_primaries(topology, current, fresh, formats) if current else fresh
+    slots = _assign_slots(topology, primaries, current, fresh, elsewhere)
+    preferred = _assign_replicas(topology, fresh, {}, {}, formats)
+    primary_of = _assign_replicas(topology, primaries, current, preferred, formats) if current else preferred
+    places = {
+        node.name: Place("primary", None, slots.get(node.name, NO_SLOTS))
+        if node.name in primaries
+        else Place("replica", primary_of[node.name])
+        for node in topology.nodes
+    }
+    return placement_of(topology, places, formats)
+
+
+def placement_of(topology: Topology, places: Places, formats: RdbFormats) -> Placement:
+    """Return `places` together with the warnings about them."""
+    slots = {name: place.slots for name, place in places.items()}
+    return Placement(places, tuple(_warnings(topology, slots, Placement(places).primary_of, formats)))
+
+
+def primary_count(topology: Topology) -> int:
+    """Return how many primaries the topology asks for, including those with `slots: none`.
+
+    This is `primaries` if it is set, the number of declared primaries if every node has a role, and otherwise
+    `nodes // (1 + replicas)`. A node that is declared as a replica never counts.
+    """
+    nodes = topology.nodes
+    limit = sum(declared_role(node) != "replica" for node in nodes)
+    if topology.primaries is not None:
+        return min(topology.primaries + sum(node.slots == NO_SLOTS for node in nodes), limit)
+    return limit if all(map(declared_role, nodes)) else min(len(nodes) // (1 + topology.replicas), limit)
+
+
+def declared_role(node: Node) -> Role | None:
+    """Return the role that the topology gives a node, either explicitly or via `replica_of` or `slots`."""
+    if node.replica_of is not None:
+        return "replica"
+    return "primary" if node.role is None and node.slots is not None else node.role
+
+
+def declared_primaries(topology: Topology) -> set[str]:
+    """Return the nodes that the topology declares as primaries, via `role`, `slots` or a `replica_of`."""
+    declared = {node.name for node in topology.nodes if declared_role(node) == "primary"}
+    return declared | {node.replica_of for node in topology.nodes if node.replica_of}
+
+
+def fresh_primaries(topology: Topology, formats: RdbFormats) -> set[str]:
+    """Return the primaries for fresh nodes: the declared ones, then more spread across zones and hosts."""
+    declared = declared_primaries(topology)
+    undeclared = [node for node in topology.nodes if not (declared_role(node) or node.name in declared)]
+    taken = [node for node in topology.nodes if node.name in declared]
+    missing = max(0, primary_count(topology) - len(declared))
+    options = [declared | set(option) for option in _primary_choices(undeclared, taken, missing, formats)]
+    fitting = [option for option in options if _can_replicate(topology, option, {}, formats)][:_MAX_CHOICES]
+    if len(fitting) < 2:
+        return (fitting or options)[0]
+    nodes = {node.name: node for node in topology.nodes}
+
+    def total_closeness(option: set[str]) -> int:
+        primary_of = _assign_replicas(topology, option, {}, {}, formats)
+        return sum(spread.closeness(nodes[primary], nodes[name]) for name, primary in primary_of.items())
+
+    return min(fitting, key=total_closeness)
+
+
+def _live_primaries(topology: Topology, current: Places, fresh: set[str], formats: RdbFormats) -> set[str]:
+    """Return the primaries when some nodes already have a place.
+
+    `fresh` holds the primaries that would be chosen if all nodes were fresh. They are preferred.
+    """
+    chosen = {name for name, place in current.items() if place.role == "primary"}
+    replicated = {node.replica_of for node in topology.nodes if node.replica_of}
+    declared = {n.name for n in topology.nodes if n.name in replicated or declared_role(n) is not None}
+    replaced = {node.replica_of for node in topology.nodes if node.name in chosen}
+    # The primaries chosen for fresh nodes come first, so that an interrupted run continues as planned. A node
+    # whose replica has taken over comes last, so that the failover is not undone if the node returns empty.
+    candidates = sorted(
+        (node for node in topology.nodes if node.name in replicated or declared_role(node) != "replica"),
+        key=lambda node: (node.name in replaced, node.name not in declared, node.name not in fresh),
+    )
+    free = [node for node in candidates if node.name not in current]
+    first = free[: max(0, primary_count(topology) - len(chosen))]
+    options = [chosen | {node.name for node in first}]
+    if formats:
+        fixed = chosen | {node.name for node in first if node.name in declared}
+        taken = [node for node in topology.nodes if node.name in fixed]
+        undeclared = [node for node in free if node.name not in declared]
+        missing = len(chosen) + len(first) - len(fixed)
+        options += [fixed | set(option) for option in _primary_choices(undeclared, taken, missing, formats)]
+    fitting = (option for option in options if _can_replicate(topology, option, current, formats))
+    return next(fitting, options[0])
+
+
+def _primary_choices(
+    candidates: Sequence[Node], taken: Sequence[Node], count: int, formats: RdbFormats
+) -> Iterator[list[str]]:
+    """Yield choices of `count` primaries: first by zone and host alone, then preferring older versions."""
+    yield [node.name for node in spread.pick_evenly(candidates, taken, count)]
+    names = [node.name for node in candidates]
+    for share in spread.quotas_by_format(map(formats.get, names), count) if formats else ():
+        picked: list[Node] = []
+        for version, quota in share.items():
+            same_format = [node for node in candidates if formats.get(node.name) == version]
+            picked += spread.pick_evenly(same_format, [*taken, *picked], quota)
+        yield [node.name for node in picked]
+
+
+def _can_replicate(topology: Topology, primaries: set[str], current: Places, formats: RdbFormats) -> bool:
+    """Whether every replica that still needs a primary can get one with a compatible version."""
+    if not formats:
+        return True
+    given = _fixed_primary_of(topology, primaries, current)
+    free = [node.name for node in topology.nodes if node.name not in primaries and node.name not in given]
+    counts = Counter(given.values())
+    existing = {name: counts[name] for name in primaries}
+    return spread.VersionFit(
+        formats, existing, free, spread.fill_level(existing.values(), len(free))[0]
+    ).possible
+
+
+def _current_primary_of(topology: Topology, primaries: set[str], current: Places) -> dict[str, str]:
+    """Return the current primary of each existing replica, and of each former primary after a failover."""
+    replicates = {name: place.primary or name for name, place in current.items() if place.role == "replica"}
+    for node in topology.nodes:
+        # If a primary came back empty, the node that took over from it is now its primary.
+        if node.replica_of is not None and node.name in primaries and node.replica_of not in primaries:
+            replicates.setdefault(node.replica_of, node.name)
+    return replicates
+
+
+def _assign_slots(
+    topology: Topology, primaries: set[str], current: Places, planned: set[str], elsewhere: Slots
+) -> dict[str, Slots]:
+    """Return every primary's slots: those that it already owns, plus its share of the unassigned slots.
+
+    `planned` holds the primaries that would be chosen for fresh nodes. If one of them is not in `primaries`,
+    another primary gets its share.
+    """
+    replicates = _current_primary_of(topology, primaries, current)
+    served = {name: place.slots for name, place in current.items() if place.slots}
+    unserved = union((*served.values(), elsewhere)).complement()
+    nodes = [node for node in topology.nodes if node.name in planned]
+    fresh = allot_slots({node.name: node.weight if node.slots is None else node.slots for node in nodes})
+    unassigned = NO_SLOTS
+    for name, whole in fresh.items():
+        primary, share = replicates.get(name, name), whole & unserved
+        # A node that took over inherits the share, unless it has a share of its own.
+        if primary in primaries and (primary == name or primary not in fresh):
+            served[primary] = served.get(primary, NO_SLOTS) | share
+        else:
+            unassigned |= share
+    if unassigned:
+        # Other nodes became primaries in place of the planned ones, and get their shares.
+        names = [node.name for node in topology.nodes if node.name in primaries]
+        substitutes = [name for name in names if not served.get(name)] or names
+        for name, share in zip(substitutes, split_by_weight(unassigned, [1] * len(substitutes)), strict=True):
+            served[name] = served.get(name, NO_SLOTS) | share
+    return served
+
+
+def _fixed_primary_of(topology: Topology, primaries: set[str], current: Places) -> dict[str, str]:
+    """Return the primary of each replica that already exists or whose primary the topology names."""
+    replicates = _current_primary_of(topology, primaries, current)
+    replicas = [node for node in topology.nodes if node.name not in primaries]
+    primary_of = {node.name: replicates[node.name] for node in replicas if node.name in replicates}
+    for node in replicas:
+        primary = replicates.get(node.replica_of or "", node.replica_of)
+        if node.name not in primary_of and primary in primaries:
+            primary_of[node.name] = primary
+    return primary_of
+
+
+def _assign_replicas(
+    topology: Topology, primaries: set[str], current: Places, fresh: Mapping[str, str], formats: RdbFormats
+) -> dict[str, str]:
+    """Return every replica's primary.
+
+    `fresh` maps each replica to the primary that it would get if all nodes were fresh. That choice is kept
+    where it still fits.
+    """
+    nodes = {node.name: node for node in topology.nodes}
+    replicates = _current_primary_of(topology, primaries, current)
+    primary_of = _fixed_primary_of(topology, primaries, current)
+    free = [node for node in topology.nodes if node.name not in primaries and node.name not in primary_of]
+    preferred: dict[str, str] = {}
+    for name, planned in fresh.items():
+        primary = replicates.get(planned, planned)
+        if spread.closeness(nodes[primary], nodes[name]) <= spread.closeness(nodes[planned], nodes[name]):
+            preferred[name] = primary
+    chosen = [node for node in topology.nodes if node.name in primaries]
+    return primary_of | spread.assign_replicas(free, chosen, Counter(primary_of.values()), preferred, formats)
+
+
+def few_primaries_warnings(count: int) -> Iterator[Problem]:
+    """Yield a warning if `count` primaries are too few for an automatic failover."""
+    if count < 3:
+        few = count_of(count, "primary", "primaries")
+        message = f"with only {few}, there is no majority to approve a failover when one fails."
+        hint = "use at least three primaries if the cluster must survive the loss of one"
+        yield warning("few-primaries", message, hint=hint, kind=Kind.FEW_PRIMARIES)
+
+
+def _warnings(
+    topology: Topology, slots: Mapping[str, Slots], primary_of: Mapping[str, str], formats: RdbFormats
+) -> Iterator[Problem]:
+    """Yield warnings about a valid but weak placement. `slots` is by primary, `primary_of` by replica."""
+    nodes = {node.name: node for node in topology.nodes}
+    primaries = [name for name in nodes if name not in primary_of]
+    yield from few_primaries_warnings(len(primaries))
+    if slotless := [name for name in primaries if not slots.get(name) and nodes[name].slots is None]:
+        senders = {formats.get(name) for name in primaries if slots.get(name)}
+        old = [
+            name for name in slotless if not all(rdb_readable(sent, formats.get(name)) for sent in senders)
+        ]
+        upgrade = f"upgrade {join_words(old)}, which cannot read the other nodes' data; then " if old else ""
+        yield warning(
+            "primary-without-slots",
+            f"{join_few(slotless)} {'is a primary' if len(slotless) == 1 else 'are primaries'} "
+            "without slots. Plain 'up' never moves slots, and a very small weight rounds down to none.",
+            slotless[0],
+            hint=f"{upgrade}run '{REBALANCE}' to move slots there",
+            kind=Kind.NO_SLOTS,
+        )
+    yield from shared_domain_warnings(topology, primary_of, formats).values()

@@ -1,0 +1,76 @@
+"""Warns about replicas in their primary's zone or on its host, and says how to separate them. Pure."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+
+from clusterboot.base.addresses import is_loopback
+from clusterboot.base.command_lines import REBALANCE
+from clusterboot.base.wording import count_of, inflect, join_few, join_words
+from clusterboot.core.nodes.versions import RdbFormats
+from clusterboot.core.plan.spread import improved_pairs
+from clusterboot.errors import Problem, warning
+from clusterboot.topology import Node, Topology
+
+
+def shared_domain_warnings(
+    topology: Topology, primary_of: Mapping[str, str], formats: RdbFormats
+) -> dict[str, Problem]:
+    """Return the warnings by domain, "zone" or "host". The hints apply to both fresh and live nodes."""
+    warnings = {}
+    for domain, code in (("zone", "replica-same-zone"), ("host", "replica-same-host")):
+        if replicas := _replicas_sharing(domain, topology, primary_of):
+            pairs = [f"{name} with {primary_of[name]}" for name in replicas]
+            share = count_of(len(pairs), "replica shares", "replicas share")
+            message = f"{share} a {domain} with {inflect('its', pairs)} primary: {join_few(pairs)}."
+            hint = _unpin_hint(domain, topology, primary_of, formats) or _replace_hint(domain, replicas)
+            warnings[domain] = warning(code, f"{message} They can fail together.", hint=hint)
+    return warnings
+
+
+def rebalance_hint(
+    domain: str, topology: Topology, before: Mapping[str, str], after: Mapping[str, str]
+) -> str:
+    """Return the hint to rebalance, or "" if that does not help. Both maps have each replica's primary."""
+    left = _replicas_sharing(domain, topology, after)
+    if len(left) >= len(_replicas_sharing(domain, topology, before)):
+        return ""
+    return f"run '{REBALANCE}' to separate {'some of them' if left else 'them'}"
+
+
+def _shared_domain(replica: Node, primary: Node) -> str | None:
+    if replica.zone is not None and replica.zone == primary.zone:
+        return "zone"
+    return "host" if replica.host == primary.host and not is_loopback(replica.host) else None
+
+
+def _replicas_sharing(domain: str, topology: Topology, primary_of: Mapping[str, str]) -> list[str]:
+    pairs = _pairs(topology, primary_of)
+    return [replica.name for replica, primary in pairs if _shared_domain(replica, primary) == domain]
+
+
+def _pairs(topology: Topology, primary_of: Mapping[str, str]) -> list[tuple[Node, Node]]:
+    nodes = {node.name: node for node in topology.nodes}
+    return [(node, nodes[primary_of[name]]) for name, node in nodes.items() if primary_of.get(name) in nodes]
+
+
+def _unpin_hint(domain: str, topology: Topology, primary_of: Mapping[str, str], formats: RdbFormats) -> str:
+    """Return the edit that frees the replicas if only `replica_of` keeps them in place, otherwise ""."""
+    pairs = _pairs(topology, primary_of)
+    pinned = [replica.name for replica, _ in pairs if replica.replica_of]
+    primaries = [node for node in topology.nodes if node.name not in primary_of]
+    best = improved_pairs(pairs, primaries, Counter(), formats) if pinned else primary_of
+    moved = [name for name in pinned if best[name] != primary_of[name]]
+    if not moved or _replicas_sharing(domain, topology, best):
+        return ""
+    return f"replace 'replica_of' with 'role: replica' for {join_words(moved)}, then run '{REBALANCE}'"
+
+
+def _replace_hint(domain: str, replicas: list[str]) -> str:
+    new = "this replica with a node" if len(replicas) == 1 else "these replicas with nodes"
+    old = "the old node" if len(replicas) == 1 else "the old nodes"
+    return (
+        f"replace {new} {'in' if domain == 'zone' else 'on'} another {domain}. If the cluster is already "
+        f"formed, list {old} under 'retire' and run '{REBALANCE}'"
+    )

@@ -1,0 +1,233 @@
+"""Computes the fewest moves that make the slot distribution match the topology. Pure.
+
+A primary should own either exactly the slots that the topology assigns to it, or a share of the remaining
+slots according to its weight. A retiring primary should own none. A primary within 2% of its share is left
+alone, unless other primaries cannot reach their shares without it.
+
+The shares fix how many slots move. The slots and their targets are chosen to leave few ranges and to involve
+few pairs of primaries, so that undoing a resize also restores the earlier ranges.
+
+Slots move only from primaries above their share to those below it. After an interrupted run, a new plan
+therefore moves only the rest, although it may choose other slots or targets.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Mapping
+from itertools import groupby
+from typing import NamedTuple, TypeVar
+
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, Slots, allot_slots, union
+from clusterboot.core.nodes.views import group_pairs
+from clusterboot.core.plan.steps import MoveSlots
+from clusterboot.topology import Node
+
+TOLERANCE_PERCENT = 2
+"""How far a primary's slot count may deviate from its share, in percent."""
+
+# Rounding the shares leaves remainders of up to this many slots, which are not worth a range or a move.
+_MAX_REMAINDER = 4
+
+SlotsOrWeights = Mapping[str, Slots | float]
+"""For each remaining primary, by name in topology order: either its exact slots or its weight."""
+
+
+def slots_or_weights(primaries: Iterable[Node]) -> dict[str, Slots | float]:
+    """Return the slots or the weight that the topology assigns to each of `primaries`."""
+    return {node.name: node.weight if node.slots is None else node.slots for node in primaries}
+
+
+def slot_shares(wanted: SlotsOrWeights) -> dict[str, int]:
+    """Return how many slots each primary should own, in the order of `wanted`.
+
+    Slots that the topology does not assign explicitly are distributed by weight, as on fresh nodes. Raises
+    ValueError if there are such slots and no primary has a weight.
+    """
+    slots = allot_slots(wanted)
+    if unassigned := union(slots.values()).complement():
+        raise ValueError(f"no primary can be given {len(unassigned)} of the slots")
+    return {name: len(slots[name]) for name in wanted}
+
+
+def plan_moves(
+    owned: Mapping[str, Slots], wanted: SlotsOrWeights, tolerance: int = TOLERANCE_PERCENT
+) -> tuple[MoveSlots, ...]:
+    """Return the moves that produce the wanted distribution, with at most one step per pair of primaries.
+
+    `owned` holds every primary's slots in topology order, including primaries that are retiring or empty. The
+    steps follow that order, by source and then by target. `tolerance` is in percent. Unless it is 0, a
+    primary may always be off by one slot, because rounding causes that much even on fresh nodes.
+
+    Raises ValueError if a slot does not have exactly one owner, if a primary in `wanted` is missing from
+    `owned`, or if `slot_shares` raises it.
+    """
+    if union(owned.values()) != ALL_SLOTS or sum(map(len, owned.values())) != SLOT_COUNT:
+        raise ValueError("every slot must have one owner")
+    if unknown := wanted.keys() - owned.keys():
+        raise ValueError(f"the slots of {sorted(unknown)} are unknown")
+    # Explicitly assigned slots go to their primary. All other slots are pooled and distributed by weight.
+    fixed = {name: want for name, want in wanted.items() if isinstance(want, Slots)}
+    explicit = union(fixed.values())
+    steps: dict[tuple[str, str], Slots] = {}
+    pool: dict[str, Slots] = {}
+    for name, slots in owned.items():
+        pool[name] = slots - explicit
+        if misplaced := (slots & explicit) - fixed.get(name, NO_SLOTS):
+            steps |= {(name, owner): part for owner, want in fixed.items() if (part := misplaced & want)}
+    goal = dict.fromkeys(owned, 0) | slot_shares(wanted) | dict.fromkeys(fixed, 0)
+    slack = {name: max(1, share * tolerance // 100) if tolerance else 0 for name, share in goal.items()}
+    to_send, to_receive = amounts_to_move({name: len(slots) for name, slots in pool.items()}, goal, slack)
+    offered = {source: _slots_to_give(pool[source], count) for source, count in to_send.items()}
+    for pair, slots in _match(pool, offered, to_receive, goal, slack).items() if offered else ():
+        steps[pair] = steps.get(pair, NO_SLOTS) | slots
+    return tuple(MoveSlots(*pair, steps[pair]) for pair in sort_pairs(steps, owned))
+
+
+def _slots_to_give(slots: Slots, count: int) -> Slots:
+    """Return `count` of a source's slots: its shortest ranges, and then the upper end of the next one."""
+    given: list[tuple[int, int]] = []
+    ranges = sorted(slots.ranges, key=lambda ends: (ends[1] - ends[0], -ends[0]))
+    for low, high in ranges:
+        size = high - low + 1
+        leaves_remainder = 0 < size - count <= _MAX_REMAINDER
+        if count and (not leaves_remainder or (low, high) == ranges[-1]):
+            given.append((max(low, high - count + 1), high))
+            count -= min(count, size)
+    return Slots.of(given)
+
+
+def _match(
+    owned: Mapping[str, Slots],
+    offered: Mapping[str, Slots],
+    to_receive: Mapping[str, int],
+    goal: Mapping[str, int],
+    slack: Mapping[str, int],
+) -> dict[tuple[str, str], Slots]:
+    """Return the `offered` slots by source and target, from the tidier of two drafts."""
+    in_order, by_neighbors = drafts = [_Draft(owned, to_receive) for _ in range(2)]
+    in_order.give_in_order(offered.values())
+    given = by_neighbors.give_to_neighbors(union(offered.values()))
+    by_neighbors.give_in_order(slots - given for slots in offered.values())
+    for draft in drafts:
+        draft.absorb_remainders(goal, slack)
+    return min(drafts, key=lambda draft: draft.range_count() + len(draft.moves())).moves()
+
+
+class _Piece(NamedTuple):
+    """A range of slots that moves from one source to one target."""
+
+    low: int
+    high: int
+    source: str
+    target: str
+
+
+class _Draft:
+    """One way to distribute the slots that move."""
+
+    def __init__(self, owned: Mapping[str, Slots], to_receive: Mapping[str, int]) -> None:
+        # Each slot's owner before and after the moves. The extra entry is the neighbor of slots 0 and 16383.
+        self._before = [""] * (SLOT_COUNT + 1)
+        for name, slots in owned.items():
+            for low, high in slots.ranges:
+                self._before[low : high + 1] = [name] * (high - low + 1)
+        self._after = self._before.copy()
+        self._room = Counter(to_receive)
+
+    def _give(self, low: int, high: int, target: str) -> None:
+        self._after[low : high + 1] = [target] * (high - low + 1)
+        self._room[target] -= high - low + 1
+
+    def give_to_neighbors(self, offered: Slots) -> Slots:
+        """Extend the targets' ranges into the `offered` slots next to them, and return the slots given."""
+        rest = []
+        for low, high in offered.ranges:
+            below, above = self._before[low - 1], self._before[high + 1]
+            first = min(low + self._room[below], high + 1)
+            self._give(low, first - 1, below)
+            last = max(high - self._room[above], first - 1)
+            self._give(last + 1, high, above)
+            if first <= last:
+                rest.append((first, last))
+        return offered - Slots.of(rest)
+
+    def give_in_order(self, offered: Iterable[Slots]) -> None:
+        """Fill one target after another, starting with each source's highest slots, which also move first."""
+        targets = [name for name in reversed(self._room) if self._room[name]]
+        for slots in offered:
+            rest = slots
+            while rest:
+                rest, given = rest.take(len(rest) - self._room[targets[-1]])
+                for low, high in given.ranges:
+                    self._give(low, high, targets[-1])
+                if not self._room[targets[-1]]:
+                    targets.pop()
+
+    def absorb_remainders(self, goal: Mapping[str, int], slack: Mapping[str, int]) -> None:
+        """Keep each tiny piece together with the slots next to it, if both primaries stay close to `goal`."""
+        planned = Counter(self._after)
+        counts = planned.copy()
+
+        def allows(name: str, change: int) -> bool:
+            count = counts[name] + change
+            close = abs(count - goal[name]) <= slack[name] and abs(count - planned[name]) <= _MAX_REMAINDER
+            return close and count > 0 and goal[name] > 0
+
+        for low, high, source, target in self._pieces():
+            size = high - low + 1
+            neighbors = [self._after[slot] for slot in (low - 1, high + 1) if self._before[slot] == source]
+            takers = [name for name in neighbors if allows(name, size)]
+            if takers and target not in neighbors and allows(target, -size):
+                taker = min(takers, key=lambda name: counts[name] - goal[name])
+                self._give(low, high, taker)
+                counts.update({taker: size, target: -size})
+
+    def _pieces(self) -> list[_Piece]:
+        pieces, low = [], 0
+        for source, owned in groupby(self._before):
+            for target, slots in groupby(self._after[low : low + len([*owned])]):
+                size = len([*slots])
+                if source != target:
+                    pieces.append(_Piece(low, low + size - 1, source, target))
+                low += size
+        return pieces
+
+    def moves(self) -> dict[tuple[str, str], Slots]:
+        """Return the slots that move, by source and target."""
+        ranges = group_pairs(((source, target), (low, high)) for low, high, source, target in self._pieces())
+        return {pair: Slots.of(ends) for pair, ends in ranges.items()}
+
+    def range_count(self) -> int:
+        """Return how many ranges the primaries have after the moves."""
+        return sum(bool(name) for name, _ in groupby(self._after))
+
+
+def sort_pairs(pairs: Iterable[tuple[str, str]], owned: Iterable[str]) -> list[tuple[str, str]]:
+    """Sort (source, target) pairs into the order in which `owned` lists the nodes."""
+    rank = {name: index for index, name in enumerate(owned)}
+    return sorted(pairs, key=lambda pair: (rank[pair[0]], rank[pair[1]]))
+
+
+Amount = TypeVar("Amount", int, float)
+
+
+def amounts_to_move(
+    owned: Mapping[str, Amount], goal: Mapping[str, Amount], slack: Mapping[str, float]
+) -> tuple[dict[str, Amount], dict[str, Amount]]:
+    """Return how much each source gives and each target takes, in the order of `owned`. The totals are equal.
+
+    `slack` is each primary's tolerance. A primary outside its tolerance is brought exactly to its goal. The
+    other primaries make up the difference, starting with those furthest from their goals, and never
+    overshoot. Retiring primaries end up with nothing, and empty primaries always receive something.
+    """
+    deficit = {name: goal[name] - amount for name, amount in owned.items()}
+    flexible = [name for name in owned if owned[name] and goal[name] and abs(deficit[name]) <= slack[name]]
+    changes = {**deficit, **dict.fromkeys(flexible, 0)}
+    missing = sum(changes.values())  # positive: more sources are needed; negative: more targets
+    for name in sorted(flexible, key=lambda name: -abs(deficit[name])):  # stable
+        if deficit[name] * missing < 0:
+            changes[name] = max(deficit[name], -missing) if missing > 0 else min(deficit[name], -missing)
+            missing += changes[name]
+    to_send = {name: -amount for name, amount in changes.items() if amount < 0}
+    return to_send, {name: amount for name, amount in changes.items() if amount > 0}

@@ -1,0 +1,300 @@
+"""Spreads primaries and replicas across zones, then across hosts. Pure.
+
+Ties go to the node that comes first in the topology. With mixed versions, a replica is assigned only to a
+primary that it can replicate, as long as an even spread allows that. A node's "format" is the version of the
+data format that it writes (`nodes/versions`). The lower their `closeness`, the more distant two nodes are.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from heapq import heapify, heappop, heappush
+from itertools import combinations
+
+from clusterboot.core.nodes.versions import RdbFormat, RdbFormats, rdb_readable
+from clusterboot.core.nodes.views import group_pairs
+from clusterboot.topology import Node
+
+# A replica and its primary. None in place of the replica is a vacancy: the primary has room for one more.
+_Pair = tuple[Node | None, Node]
+
+
+def pick_evenly(candidates: Sequence[Node], taken: Iterable[Node], count: int) -> list[Node]:
+    """Pick `count` candidates, each from the zone, and then the host, that has the fewest picks so far."""
+    taken = list(taken)
+    order = {node.name: index for index, node in enumerate(candidates)}
+
+    def interleave(nodes: Sequence[Node], domain: Callable[[Node], object]) -> list[Node]:
+        """Sort `nodes` by how many nodes from the same zone or host precede them, then by topology order."""
+        before = Counter(domain(node) for node in taken)
+        rank: dict[str, tuple[int, int]] = {}
+        for node in nodes:
+            rank[node.name] = before[domain(node)], order[node.name]
+            before[domain(node)] += 1
+        return sorted(nodes, key=lambda node: rank[node.name])
+
+    by_host = interleave(candidates, lambda node: (node.zone, node.host))
+    return interleave(by_host, lambda node: node.zone)[:count]
+
+
+def closeness(primary: Node, replica: Node | None) -> int:
+    """Return how close a replica is to its primary: 2 for the same zone, plus 1 for the same host."""
+    if replica is None:
+        return 0
+    same_zone = primary.zone is not None and primary.zone == replica.zone
+    return 2 * same_zone + (primary.host == replica.host)
+
+
+def fill_level(counts: Iterable[int], more: int) -> tuple[int, int]:
+    """Distribute `more` items over `counts`, always adding to the lowest count.
+
+    Returns the height that the low counts reach, and how many of them end up one higher. Counts above that
+    height do not change. There must be at least one count.
+    """
+    heights = sorted(counts)
+    total = more + sum(heights)
+    while total // len(heights) < heights[-1]:
+        total -= heights.pop()  # the other counts will not reach this one
+    return divmod(total, len(heights))
+
+
+def assign_replicas(
+    replicas: Sequence[Node],
+    primaries: Sequence[Node],
+    existing: Mapping[str, int],
+    preferred: Mapping[str, str],
+    formats: RdbFormats | None = None,
+) -> dict[str, str]:
+    """Assign a primary to every replica, aiming first for even counts and then for the greatest distance.
+
+    The replicas are dealt out like cards, and then swapped in pairs. The result is optimal on fresh nodes,
+    and nearly optimal with existing replicas (tests/core/plan/test_placement.py tries all combinations).
+
+    `existing` counts each primary's replicas, which are the only thing that can make the result uneven.
+    `preferred` maps replicas to the primaries that they should get if the counts stay just as even. `formats`
+    is given for mixed versions, and is ignored if some replica would be left without a compatible primary.
+    """
+    if not replicas:
+        return {}
+    count = Counter({node.name: existing.get(node.name, 0) for node in primaries})
+    height, extra = fill_level(count.values(), len(replicas))
+    fit = VersionFit(formats or {}, count, [node.name for node in replicas], height)
+    if not fit.possible:
+        fit = VersionFit({}, count, [], height)
+    kept: dict[str, str] = {}
+    for node in replicas:
+        primary = preferred.get(node.name, "")
+        has_room = primary in count and count[primary] < height + bool(extra)
+        if has_room and fit.try_assign(primary, node.name, count[primary]):
+            extra -= count[primary] == height
+            count[primary] += 1
+            kept[node.name] = primary
+    pairs = _assign_round_robin([node for node in replicas if node.name not in kept], primaries, count, fit)
+    return kept | _swap_for_distance(pairs, primaries, count, fit)
+
+
+def improved_pairs(
+    pairs: Sequence[tuple[Node, Node]], primaries: Sequence[Node], fixed: Counter[str], formats: RdbFormats
+) -> dict[str, str]:
+    """Return the best primary for each replica in `pairs`, balancing counts first and distance second.
+
+    Replicas stay where they are unless a move helps. `fixed` counts each primary's other replicas.
+    """
+    count = Counter({node.name: fixed.get(node.name, 0) for node in primaries})
+    count.update(primary.name for _, primary in pairs)
+    fit = VersionFit(formats, count, [], 0)
+    improved = _even_out(pairs, primaries, count, fit)
+    # Try swaps first among the replicas that must move anyway. Otherwise, if a run is interrupted, the next
+    # plan could undo its changes.
+    before = {replica.name: primary.name for replica, primary in pairs}
+    improved.sort(key=lambda pair: pair[0] is not None and before[pair[0].name] == pair[1].name)
+    return _swap_for_distance(improved, primaries, count, fit)
+
+
+def _even_out(
+    pairs: Iterable[_Pair], primaries: Sequence[Node], count: Counter[str], fit: VersionFit
+) -> list[_Pair]:
+    """Move replicas from the fullest primaries to those with at least two replicas fewer. Updates `count`."""
+    improved = [*pairs]
+    while improved:
+        fullest = max(count[primary.name] for _, primary in improved)
+        options = [
+            (count[node.name], closeness(node, replica), index, node)
+            for index, (replica, primary) in enumerate(improved)
+            if count[primary.name] == fullest
+            for node in primaries
+            if count[node.name] + 2 <= fullest and _fits(fit, node, replica)
+        ]
+        if not options:
+            break
+        *_, index, primary = min(options, key=lambda option: option[:3])
+        replica, former = improved[index]
+        count[former.name] -= 1
+        count[primary.name] += 1
+        improved[index] = replica, primary
+    return improved
+
+
+def _assign_round_robin(
+    replicas: Sequence[Node], primaries: Sequence[Node], count: Counter[str], fit: VersionFit
+) -> list[_Pair]:
+    """Deal out `replicas`. In each turn, the primary with the fewest gets the replica furthest from it."""
+    keyed = (((node.zone, node.host, fit.formats.get(node.name)), node) for node in replicas[::-1])
+    domains = list(group_pairs(keyed).values())
+    order = {node.name: index for index, node in enumerate(replicas)}
+    queue = [(count[node.name], index) for index, node in enumerate(primaries)]
+    heapify(queue)
+    pairs: list[_Pair] = []
+    while domains:
+        existing, index = heappop(queue)
+        primary = primaries[index]
+        # A domain is a zone, host and format. Among equally distant domains, take from the one with the most
+        # replicas left, so that the last primaries still have a choice.
+        domains.sort(key=lambda nodes: (closeness(primary, nodes[-1]), -len(nodes), order[nodes[-1].name]))
+        for nodes in domains:
+            if fit.try_assign(primary.name, nodes[-1].name, existing):
+                heappush(queue, (existing + 1, index))
+                count[primary.name] += 1
+                pairs.append((nodes.pop(), primary))
+                break
+        domains = [nodes for nodes in domains if nodes]
+        # If no replica fit, this primary gets no more turns. Giving it one would leave another replica
+        # without a compatible primary.
+    return pairs
+
+
+def _swap_for_distance(
+    pairs: list[_Pair], primaries: Sequence[Node], count: Counter[str], fit: VersionFit
+) -> dict[str, str]:
+    """Return each replica's primary, after swapping pairs of replicas wherever that increases the distance.
+
+    Only a primary's extra replica can be swapped with a vacancy, so that the counts stay even.
+    """
+    height = min(count.values(), default=0)
+    # A primary without an extra replica has a vacancy to swap with.
+    pairs += [(None, node) for node in primaries if count[node.name] == height]
+    better = len({(node.zone, node.host) for pair in pairs for node in pair if node is not None}) > 1
+    while better:
+        better = False
+        for left, (replica, primary) in enumerate(pairs):
+            current = closeness(primary, replica)
+            if not current:
+                continue
+            for right, (other, its_primary) in enumerate(pairs):
+                swapped = closeness(primary, other) + closeness(its_primary, replica)
+                if current + closeness(its_primary, other) <= swapped:
+                    continue
+                if not (_fits(fit, primary, other) and _fits(fit, its_primary, replica)):
+                    continue
+                if other is None:
+                    if count[primary.name] != height + 1 or count[its_primary.name] != height:
+                        continue
+                    count[primary.name] -= 1
+                    count[its_primary.name] += 1
+                pairs[left], pairs[right] = (other, primary), (replica, its_primary)
+                better = True
+                break
+    return {replica.name: primary.name for replica, primary in pairs if replica is not None}
+
+
+def _fits(fit: VersionFit, primary: Node, replica: Node | None) -> bool:
+    return replica is None or fit.can_replicate(primary.name, replica.name)
+
+
+class VersionFit:
+    """Tracks whether the remaining replicas can be dealt out evenly to primaries that they can replicate.
+
+    `counts` has each primary's number of replicas. Every primary gets `height` replicas, and some one more
+    (see `fill_level`). A primary with more keeps them. Without `formats`, any node can replicate any other.
+    """
+
+    def __init__(self, formats: RdbFormats, counts: dict[str, int], replicas: list[str], height: int) -> None:
+        self.formats = formats
+        self._height = height
+        self._unassigned = Counter(formats.get(name) for name in replicas)
+        # For each primary format: how many replicas those primaries must get, and how many they can accept.
+        self._need: Counter[RdbFormat] = Counter()
+        self._room: Counter[RdbFormat] = Counter()
+        for name, count in counts.items():
+            self._need[formats.get(name)] += max(0, height - count)
+            self._room[formats.get(name)] += max(0, height + 1 - count)
+
+    @property
+    def possible(self) -> bool:
+        """Whether an assignment exists (Hall's marriage theorem, checked for replicas and for primaries)."""
+        return not self.formats or (
+            _has_enough_matches(self._unassigned, self._room, lambda reader, sent: rdb_readable(sent, reader))
+            and _has_enough_matches(self._need, self._unassigned, rdb_readable)
+        )
+
+    def can_replicate(self, primary: str, replica: str) -> bool:
+        """Return whether `replica` can replicate `primary`."""
+        return not self.formats or rdb_readable(self.formats.get(primary), self.formats.get(replica))
+
+    def try_assign(self, primary: str, replica: str, existing: int) -> bool:
+        """Assign `replica` to `primary`, which has `existing` replicas, if the rest can still be placed."""
+        if not self.formats:
+            return True
+        if existing > self._height or not self.can_replicate(primary, replica):
+            return False
+        self._adjust(primary, replica, existing, -1)
+        if self.possible:
+            return True
+        self._adjust(primary, replica, existing, 1)
+        return False
+
+    def _adjust(self, primary: str, replica: str, existing: int, delta: int) -> None:
+        sent = self.formats.get(primary)
+        self._unassigned[self.formats.get(replica)] += delta
+        self._room[sent] += delta
+        if existing < self._height:
+            self._need[sent] += delta
+
+
+def _has_enough_matches(
+    wanted: Counter[RdbFormat], offered: Counter[RdbFormat], fits: Callable[[RdbFormat, RdbFormat], bool]
+) -> bool:
+    """Whether each subset of the `wanted` formats has enough compatible matches in `offered`.
+
+    Checking every subset is cheap, because a cluster has only a few formats.
+    """
+    used = [version for version, count in wanted.items() if count]
+    return all(
+        sum(wanted[version] for version in subset)
+        <= sum(count for other, count in offered.items() if any(fits(version, other) for version in subset))
+        for size in range(1, len(used) + 1)
+        for subset in combinations(used, size)
+    )
+
+
+def quotas_by_format(candidates: Iterable[RdbFormat], count: int) -> Iterator[dict[RdbFormat, int]]:
+    """Yield how many primaries of each format to try when choosing `count` primaries from `candidates`.
+
+    Nodes with the oldest formats become primaries first. This loses nothing, because a replica that is older
+    than its primary could simply swap roles with it. Alternatives are yielded only for formats that cannot
+    read each other, and for unknown formats.
+    """
+    available = Counter(candidates)
+    known = sorted(version for version in available if version is not None)
+    ranked = [version for version in known if all(rdb_readable(*sorted((version, other))) for other in known)]
+    unranked = [version for version in known if version not in ranked]
+    for unknown in range(min(available[None], count) + 1):
+        left = count - unknown
+        base: dict[RdbFormat, int] = {None: unknown}
+        for version in ranked:
+            base[version] = min(available[version], left)
+            left -= base[version]
+        for split in _splits(left, [available[version] for version in unranked]):
+            yield base | dict(zip(unranked, split, strict=True))
+
+
+def _splits(count: int, limits: Sequence[int]) -> Iterator[tuple[int, ...]]:
+    """Yield every way to write `count` as a sum whose terms do not exceed `limits`."""
+    if not limits:
+        if not count:
+            yield ()
+        return
+    for first in range(max(0, count - sum(limits[1:])), min(count, limits[0]) + 1):
+        for rest in _splits(count - first, limits[1:]):
+            yield (first, *rest)

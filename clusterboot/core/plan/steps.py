@@ -1,0 +1,335 @@
+"""Defines the steps, and plans the missing ones as an immutable tuple. Pure.
+
+An interrupted run is resumed by planning again (tests/core/plan/test_steps.py tries an interruption after
+every step). Joining N groups of nodes takes N − 1 MEETs, because gossip spreads membership within a group and
+the receiver of a MEET accepts its sender.
+
+`control/act` has the command for each kind of step except MoveSlots, which needs many commands.
+`render/words` has the display names. Type checks or a test fail if a kind is missing from either.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import pairwise
+from typing import Literal, NamedTuple
+
+from clusterboot.base.slots import NO_SLOTS, Slots
+from clusterboot.core.nodes.addressing import meet_address
+from clusterboot.core.nodes.ports import dials_old_address
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.plan.placement import Placement
+from clusterboot.topology import Topology
+
+
+class SetEpoch(NamedTuple):
+    """Set the config epoch of `node`, so that primaries do not have to resolve equal epochs later."""
+
+    node: str
+    epoch: int
+    kind: str = "epoch"
+
+
+class AddSlots(NamedTuple):
+    """Assign the unassigned `slots` to `node`."""
+
+    node: str
+    slots: Slots
+    kind: str = "slots"
+
+
+class DropSlots(NamedTuple):
+    """Remove `slots` from `node`, a node that no other node knows. `peer` keeps its copy of their keys."""
+
+    node: str
+    peer: str
+    slots: Slots
+    kind: str = "slots-drop"
+
+
+class Meet(NamedTuple):
+    """Make `node` meet `peer` at `host`:`port`. `bus_port` is None for the default, port + 10000.
+
+    `host` is numeric if the plan was made from views. Otherwise it is the host given in the topology.
+    """
+
+    node: str
+    peer: str
+    host: str
+    port: int
+    bus_port: int | None = None
+    kind: str = "meet"
+
+
+class Replicate(NamedTuple):
+    """Make `node` replicate `primary` (a node name)."""
+
+    node: str
+    primary: str
+    kind: str = "replicate"
+
+
+class Failover(NamedTuple):
+    """Promote `node`, a replica that is in sync, in place of its primary `peer`."""
+
+    node: str
+    peer: str
+    kind: str = "failover"
+
+
+class Detach(NamedTuple):
+    """Turn `node`, a replica in sync with `peer`, into an empty primary by running `CLUSTER <by>`."""
+
+    node: str
+    peer: str
+    by: Literal["REPLICATE NO ONE", "RESET SOFT", "RESET HARD"]
+    kind: str = "detach"
+
+    @property
+    def stays_member(self) -> bool:
+        """Whether the node keeps its links. If not, it has to rejoin the cluster."""
+        return self.by == "REPLICATE NO ONE"
+
+    @property
+    def changes_id(self) -> bool:
+        """Whether the node gets a new ID, in which case all members have to forget the old one."""
+        return self.by == "RESET HARD"
+
+
+def detach_step(replica: str, primary: str, views: Views) -> Detach:
+    """Return the step that turns a replica into an empty primary, using the least disruptive command.
+
+    Since Redis 7.2, nodes have shard IDs, and RESET SOFT keeps the former primary's shard ID. CLUSTER SHARDS
+    would then list one shard with two primaries, and show the slots of only one of them. So those versions
+    need RESET HARD.
+    """
+    if views[replica].kind == "valkey" and views[replica].version >= (9, 1):
+        return Detach(replica, primary, "REPLICATE NO ONE")
+    without_shard_ids = all((1,) < view.version < (7, 2) for view in views.values())
+    return Detach(replica, primary, "RESET SOFT" if without_shard_ids else "RESET HARD")
+
+
+class BumpEpoch(NamedTuple):
+    """Give `node` the highest config epoch, so that all nodes accept it as the owner of `slots`."""
+
+    node: str
+    slots: Slots
+    kind: str = "epoch-bump"
+
+
+class TakeOver(NamedTuple):
+    """Promote the replica `node` in place of the lost primary `peer` (its name or, failing that, address).
+
+    If `votes` is set, the other primaries elect the replica. Otherwise they do not form a majority, and it
+    promotes itself. `keys` counts the replica's keys in the slots of `peer`. `silence` is the number of
+    seconds since it last heard from `peer`, or None if it has not heard from `peer` since it started.
+    """
+
+    node: str
+    peer: str
+    votes: bool
+    keys: int
+    silence: int | None
+    kind: str = "take-over"
+
+
+class MoveSlots(NamedTuple):
+    """Move `slots` and their keys from their owner `node` to the primary `peer`."""
+
+    node: str
+    peer: str
+    slots: Slots
+    kind: str = "slots-move"
+
+
+class Forget(NamedTuple):
+    """Make `node` forget the member with the ID `id`. `peer` is that member's name or, failing that, ID."""
+
+    node: str
+    peer: str
+    id: str
+    kind: str = "forget"
+
+
+class Reset(NamedTuple):
+    """Reset `node` after all members have forgotten it. `id` is the ID that it had as a member."""
+
+    node: str
+    id: str
+    kind: str = "reset"
+
+
+_SlotStep = SetEpoch | BumpEpoch | AddSlots | DropSlots
+CommandStep = _SlotStep | Meet | Replicate | Failover | Detach | TakeOver | Forget | Reset
+"""A step that consists of a single command."""
+
+Step = CommandStep | MoveSlots
+
+
+def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]:
+    """Return the groups of nodes that know each other. Groups and their members follow the order of `views`.
+
+    Two nodes are in the same group only if each lists the other's ID, because packets from unknown nodes are
+    ignored (cluster_legacy.c, clusterProcessPacket). Handshakes have random IDs, so they never count. With
+    `connected`, a link in at least one direction is also required, because nodes that all restarted at new
+    addresses need a MEET.
+    """
+    bit = {view.id: 1 << index for index, view in enumerate(views.values())}
+    listed, linked = [], []
+    for view in views.values():
+        mask = broken = 0
+        for peer in view.peers:
+            mask |= bit.get(peer.id, 0)
+            if not peer.connected:
+                broken |= bit.get(peer.id, 0)
+        listed.append(mask)
+        linked.append(mask & ~broken)
+    names = list(views)
+    return [list(names_in(mask, names)) for mask in mutual_groups(listed, linked if connected else listed)]
+
+
+def mutual_groups(listed: Sequence[int], linked: Sequence[int]) -> list[int]:
+    """Return the groups of nodes that list each other, as bit masks ordered by their lowest member.
+
+    `listed[i]` is the mask of the nodes that node i lists, and `linked[i]` of those that it has a link to.
+    Two nodes belong together if each lists the other and at least one of them has a link to the other.
+    """
+    unseen = (1 << len(listed)) - 1
+    groups: list[int] = []
+    while unseen:
+        members, frontier = 0, unseen & -unseen
+        while frontier:
+            bit = frontier & -frontier
+            index = bit.bit_length() - 1
+            members |= bit
+            unseen &= ~bit
+            frontier &= ~bit
+            for peer in _bit_indexes(listed[index] & unseen & ~frontier):
+                peer_bit = 1 << peer
+                if listed[peer] & bit and (linked[index] & peer_bit or linked[peer] & bit):
+                    frontier |= peer_bit
+        groups.append(members)
+    return groups
+
+
+def names_in(mask: int, names: Sequence[str]) -> Iterator[str]:
+    """Return the names of the nodes whose bits are in `mask`."""
+    return (names[index] for index in _bit_indexes(mask))
+
+
+def _bit_indexes(mask: int) -> Iterator[int]:
+    while mask:
+        yield (mask & -mask).bit_length() - 1
+        mask &= mask - 1  # clear the lowest set bit
+
+
+class Plan(NamedTuple):
+    """The missing steps in the order in which they are sent, and the number of separate groups."""
+
+    steps: tuple[Step, ...]
+    groups: int
+
+    @property
+    def meets(self) -> tuple[Meet, ...]:
+        """The MEETs among the steps."""
+        return tuple(step for step in self.steps if isinstance(step, Meet))
+
+
+def plan_steps(topology: Topology, target: Placement, views: Views | None = None) -> Plan:
+    """Return the steps that lead from `views` to `target`. Without views, return the steps for fresh nodes.
+
+    `views` must include every node in the topology. The order is epochs, slots, MEET, REPLICATE. A REPLICATE
+    is planned whether or not its node knows the primary yet.
+    """
+    groups = [[node.name] for node in topology.nodes] if views is None else connected_groups(views)
+    meets = _meet_steps(topology, groups, views)
+    if topology.slots == "none":
+        return Plan(meets, len(groups))
+    slots = [
+        AddSlots(name, missing)
+        for name, place in target.places.items()
+        # A replica that should become a primary gets its slots through a failover.
+        if not (views and views[name].me.is_replica)
+        and (missing := place.slots - (views[name].me.slots if views else NO_SLOTS))
+    ]
+    replicates = [
+        Replicate(name, primary)
+        for name, primary in target.primary_of.items()
+        if views is None
+        # Skip a replica that has the same primary as its planned primary. That shared primary is lost, and
+        # its replicas switch on their own once the planned primary takes over.
+        or (views[name].me.primary_id or name) not in (views[primary].id, views[primary].me.primary_id)
+        or dials_old_address(views[name], views[primary])
+    ]
+    return Plan((*_epoch_steps(target, views), *slots, *meets, *replicates), len(groups))
+
+
+def _meet_steps(topology: Topology, groups: Sequence[Sequence[str]], views: Views | None) -> tuple[Meet, ...]:
+    if len(groups) < 2:
+        return ()
+    nodes = {node.name: node for node in topology.nodes}
+
+    def meet(name: str, peer: str) -> Meet:
+        return Meet(name, peer, *meet_address(nodes[peer], views[peer] if views else None))
+
+    if topology.strategy == "chain":
+        # Each group's last node meets the next group's first node, in topology order.
+        return tuple(meet(left[-1], right[0]) for left, right in pairwise(groups))
+    preferred = topology.hub or topology.nodes[0].name
+    largest = max(groups, key=lambda members: (len(members), preferred in members))
+    hub = preferred if preferred in largest else largest[0]
+    return tuple(meet(hub, members[0]) for members in groups if hub not in members)
+
+
+def _epoch_steps(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
+    """Return a distinct epoch for each node of a cluster with slots, with replicas below all primaries.
+
+    Replicas need distinct epochs too. Every node is a primary until its REPLICATE, and when two primaries
+    have equal epochs, one of them jumps past all other nodes. If that node then becomes a replica, Valkey 8.1
+    and later ignore its messages while its primary's epoch is lower than its own former epoch. Some nodes
+    then list it as a primary forever (measured in one of six runs with 150 nodes).
+
+    SET-CONFIG-EPOCH works only on a node that has epoch 0 and knows no other node. A node without slots that
+    joins a live cluster keeps epoch 0, because it must never outrank the existing nodes.
+    """
+    views = views or Views()
+    serving = any(view.state_ok and view.me.slots for view in views.values())
+    used = {view.me.epoch for view in views.values()}
+    chosen = _outranking_epochs(views)
+    epoch = 0
+    for name, place in sorted(target.places.items(), key=lambda item: item[1].role == "primary"):
+        if not place.slots and (place.role == "primary" or serving):
+            continue
+        epoch += 1
+        view = views.get(name)
+        if view is not None and (view.me.epoch or len(view.peers) > 1 or view.me.slots):
+            continue
+        while epoch in used:
+            epoch += 1
+        chosen[name] = epoch
+    return (SetEpoch(name, chosen[name]) for name in target.places if name in chosen)
+
+
+def _outranking_epochs(views: Views) -> dict[str, int]:
+    """Return epochs above all existing ones for nodes that have keys, know no peers and have no epoch yet.
+
+    Other nodes may still list a different owner for such a node's slots, for example a lost node. If that
+    owner had the higher epoch, the node would lose its slots and keys when it joined.
+    """
+    owners = [name for name, view in views.items() if view.me.slots]
+    alone = [
+        name for name in owners if len(owners) > 1 and views[name].key_count and len(views[name].peers) == 1
+    ]
+    highest = max(peer.epoch for peer in views.lines) if alone else 0
+    return {name: highest + offset for offset, name in enumerate(alone, 1) if not views[name].me.epoch}
+
+
+class Restart(NamedTuple):
+    """Restart `node`, a replica or a primary without slots.
+
+    If `emptied` is set, the node is a primary whose slots must first be moved away.
+    """
+
+    node: str
+    emptied: bool = False
+    kind: str = "restart"

@@ -1,0 +1,190 @@
+"""`down --reset`: resets running nodes so that they have no peers and no slots.
+
+RESET HARD gives each node a new ID. With SOFT, peers that still know the old ID would undo the reset. The
+result is checked once all pending handshakes have expired.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
+
+from clusterboot.base.command_lines import REBALANCE
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.wording import count_of, duration, join_words
+from clusterboot.core.control.boost import Boost, Helper
+from clusterboot.core.control.grace import revert_on_failure
+from clusterboot.core.control.lock import find_other_run
+from clusterboot.core.control.write_disks import FLUSH_FUNCTIONS, persist, read_persistence
+from clusterboot.core.nodes.borrowed import handshake_seconds
+from clusterboot.core.nodes.data_files import SAVE, Persistence, outdated_disk_warning
+from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.core.observe.clone_search import find_clones
+from clusterboot.core.observe.investigate import AWAY_CHECK_SECONDS, find_away
+from clusterboot.core.observe.look import look_at
+from clusterboot.core.plan.steps import connected_groups
+from clusterboot.core.safety import preflight
+from clusterboot.errors import Exit, Kind, NodeFailed, OutOfTime, Problem, not_ready, raise_problems
+from clusterboot.events import Phase, Reporter, Warnings
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker
+from clusterboot.wire.permissions import missing_permissions
+from clusterboot.wire.replies import Command, Rejected, explain_reply
+
+# Max seconds per node. FLUSHALL is slow with many keys.
+_RESET_SECONDS = 30.0
+_RETIRE_HINT = (
+    "to remove some members and keep the cluster, list them under 'retire' and the rest under 'nodes', "
+    f"then run '{REBALANCE}'; to reset the whole cluster, list all members under 'nodes'"
+)
+
+
+async def reset(
+    topology: Topology,
+    fleet: Asker,
+    report: Reporter,
+    helper: Helper | None,
+    *,
+    flush: bool,
+    timeout: float,
+    confirmed: bool = True,
+) -> int:
+    """Reset every node and return how many keys they had. If `confirmed` is false, only check and count.
+
+    Raises NodeFailed if a node is away. Raises Refused if a node has a peer that is not in the topology, or
+    if a node has keys and `flush` is false. In these cases nothing is changed. Raises OutOfTime after
+    `timeout` seconds.
+    """
+    names = topology.names
+    boost = Boost(fleet, names, helper)
+    deadline, warnings = Deadline(timeout), Warnings(report)
+
+    async def explain_error(error: BaseException) -> BaseException:
+        if not isinstance(error, TimeoutError):
+            return error
+        message = f"not all nodes were reset (no peers, no slots) within {duration(timeout)}."
+        timed_out = not_ready("out-of-time", message, hint="rerun the same command")
+        return OutOfTime(timed_out, *await find_away(fleet, names))
+
+    try:
+        async with revert_on_failure(boost, explain_error), deadline.enforced():
+            report(Phase("look", count_of(len(names), "node")))
+            with deadline.extended(2 * AWAY_CHECK_SECONDS):  # time to name the nodes that did not answer
+                look = await look_at(fleet, names, until=deadline.end + AWAY_CHECK_SECONDS)
+                other_run = await find_other_run(fleet, look.views)
+            if other_run is None:  # if another run is active, it is still using the lowered settings
+                boost.adopt_lowered(look.views)
+            views = look.all_views
+            await _check_reset(topology, fleet, views, other_run, flush=flush)
+            if not confirmed:
+                return _count_keys(views)
+            report(Phase("down", count_of(len(names), "node")))
+            disks = await asyncio.gather(*(read_persistence(fleet, view) for view in views.values() if flush))
+            flushes = {disk.view.name: _flush_commands(disk) for disk in disks}
+            await _reset_until_fresh(fleet, views, boost, flushes)
+            warnings.add(chain(*await asyncio.gather(*(_ensure_flushed(fleet, disk) for disk in disks))))
+            if boost.must_revert:
+                await boost.revert()
+    finally:
+        warnings.add(boost.warnings)
+    return _count_keys(views)
+
+
+def _count_keys(views: Views) -> int:
+    """Count each shard's keys once, on its fullest node, because a primary may have restarted empty."""
+    shards = group_pairs((view.me.primary_id or view.id, view.key_count) for view in views.values())
+    return sum(map(max, shards.values()))
+
+
+async def _check_reset(
+    topology: Topology, fleet: Asker, views: Views, other_run: Problem | None, *, flush: bool
+) -> None:
+    """Raise all problems that block a reset; `other_run` is the refusal for another active run, if any."""
+    refusals = preflight.node_refusals(topology, views)
+    problems = [
+        problem.with_hint(_RETIRE_HINT) for problem in refusals if problem.kind is Kind.UNLISTED_MEMBER
+    ]
+    problems += [other_run] if other_run else []
+    # A clone would keep the data that clients wrote to it, and keep looking for its former peers.
+    problems += await find_clones(fleet, topology, views)
+    if not flush:
+        # Suggest resetting the empty nodes only if there is no other problem. For example, nodes with peers
+        # outside the topology may be part of a live cluster.
+        groups = [] if problems else connected_groups(views, connected=False)
+        empty = [
+            name for names in groups if not any(views[node].key_count for node in names) for name in names
+        ]
+        problems += [
+            _has_keys_refusal(name, view.key_count, empty) for name, view in views.items() if view.key_count
+        ]
+    if not problems:
+        commands = [(name, command) for name, view in views.items() for command in _reset_commands(view)]
+        commands += [(name, ("FLUSHALL",)) for name, view in views.items() if view.key_count]
+        problems = await missing_permissions(fleet, commands)
+    raise_problems(problems)
+
+
+def _has_keys_refusal(node: str, keys: int, empty: Sequence[str]) -> Problem:
+    hint = "if you still need these keys, do not reset the nodes. A reset needs --flush, which deletes "
+    hint += "the keys permanently"
+    if empty:
+        hint += f". To reset only the other nodes, run CLUSTER RESET HARD on {join_words(empty)}"
+    return Problem("has-keys", f"{node} holds {count_of(keys, 'key')}.", node, hint=hint, exit=Exit.REFUSED)
+
+
+async def _reset_until_fresh(
+    fleet: Asker, views: Views, boost: Boost, flushes: Mapping[str, Sequence[Command]]
+) -> None:
+    """Keep resetting nodes until none has peers or slots. The caller sets the time limit."""
+    await _send_resets(fleet, views.values(), flushes)
+    # The nodes no longer own slots, so short timers are safe. Handshakes then expire in one second.
+    wait = handshake_seconds(await boost.lower(views, linking=False))
+    while True:
+        await asyncio.sleep(wait)
+        look = await look_at(fleet, views)
+        not_fresh = [view for view in look.views.values() if len(view.peers) > 1 or view.me.slots]
+        if not not_fresh and not look.away:
+            return
+        await _send_resets(fleet, not_fresh, flushes)
+
+
+async def _send_resets(fleet: Asker, views: Iterable[View], flushes: Mapping[str, Sequence[Command]]) -> None:
+    """Reset the nodes concurrently. After trying all of them, raises NodeFailed with any failures.
+
+    Each node's `flushes` follow its reset in the same packet. The user may not be allowed to run them.
+    """
+
+    async def reset_node(view: View) -> list[Problem]:
+        commands, flush = _reset_commands(view), flushes.get(view.name, ())
+        try:
+            replies = await fleet.ask(view.name, *commands, *flush, timeout=_RESET_SECONDS)
+        except NodeFailed as error:
+            return list(error.problems)
+        refused = [reply for reply in replies[: len(commands)] if isinstance(reply, Rejected)]
+        return [explain_reply(reply, view.name) for reply in refused]
+
+    if problems := [*chain(*await asyncio.gather(*map(reset_node, views)))]:
+        raise NodeFailed(*problems)
+
+
+def _flush_commands(disk: Persistence) -> list[Command]:
+    """Return the commands that delete a node's functions and empty its files, which a reset does not."""
+    if disk.view.key_count:
+        return [FLUSH_FUNCTIONS, ("FLUSHALL",), (SAVE,)]
+    return [FLUSH_FUNCTIONS, *((command,) for command in disk.commands_after_reset)]
+
+
+async def _ensure_flushed(fleet: Asker, disk: Persistence) -> Iterable[Problem]:
+    """Make sure that a node will start empty, or else return a warning. `disk` is from before the reset."""
+    if not disk.view.key_count and disk.was_flushed:
+        reason = "it was empty already, so its dump.rdb was kept as a possible last copy"
+        return [outdated_disk_warning(disk, reason, fleet.tls)]
+    # With save points, FLUSHALL saves.
+    saved = disk.has_aof or (disk.view.key_count and disk.config.get("save"))
+    return await persist(fleet, disk, () if saved else disk.commands_after_reset)
+
+
+def _reset_commands(view: View) -> list[Command]:
+    reset: Command = ("CLUSTER", "RESET", "HARD")
+    return [("FLUSHALL",), reset] if view.key_count and not view.me.is_replica else [reset]

@@ -1,0 +1,341 @@
+"""The results that commands return; `data/results` has those of the commands that copy keys. Pure.
+
+Results are frozen data, and only `clusterboot.render` turns them into text or JSON. Other subpackages are
+imported only for type checking, so that commands that do not contact a cluster start quickly.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from typing import TYPE_CHECKING, Literal, NamedTuple
+
+from clusterboot.base.slots import Slots
+from clusterboot.errors import Exit, Kind, Problem
+
+if TYPE_CHECKING:
+    from clusterboot.core.diagnosis.verdict import Verdict
+    from clusterboot.core.plan.contents import BalanceTotals
+    from clusterboot.core.plan.placement import Placement, Places
+    from clusterboot.core.plan.steps import Failover, MoveSlots, Plan, Restart, Step
+    from clusterboot.events import StepDone
+    from clusterboot.topology import Role, Topology
+
+
+class NodeRow(NamedTuple):
+    """One node as shown in results. `id`, `version` and `state` are None if the node was not queried.
+
+    `ip` is the numeric address that answered, after resolving any hostname. `keys` counts all databases.
+    `memory` is the number of bytes that count toward `maxmemory`. `keys`, `memory` and `maxmemory` are None
+    if INFO does not report them, and `maxmemory` is also None if there is no limit.
+
+    `state` is "ok", "fail", or "away" if the node did not answer. `unseen` names the nodes that this node
+    does not see, and `unseen_by` the nodes that do not see it. Only `status` fills in `ops_per_second` and
+    `response_seconds`, the response time in seconds.
+    """
+
+    name: str
+    address: str
+    id: str | None
+    role: Role | None
+    primary: str | None
+    slots: Slots
+    version: str | None = None
+    state: str | None = None
+    unseen: tuple[str, ...] = ()
+    unseen_by: tuple[str, ...] = ()
+    ip: str | None = None
+    keys: int | None = None
+    memory: int | None = None
+    maxmemory: int | None = None
+    ops_per_second: int | None = None
+    response_seconds: float | None = None
+
+
+class BoostReport(NamedTuple):
+    """Which settings a run lowered temporarily to save time (the "boost"), and whether all were reverted.
+
+    `settings` maps setting names to their lowered values. `nodes` counts the nodes that accepted those
+    values. `restored` counts the nodes that were confirmed to have their original values again. `reason` says
+    why there was no boost, or why a node was not reverted.
+    """
+
+    used: bool
+    settings: Mapping[str, str]
+    nodes: int = 0
+    restored: int = 0
+    reason: str | None = None
+
+
+class MoveReport(NamedTuple):
+    """How many slots and keys a run moved, and how many seconds that took."""
+
+    slots: int = 0
+    keys: int = 0
+    seconds: float = 0.0
+
+
+class PlannedMove(NamedTuple):
+    """A planned move of slots, with the key count for each non-empty slot on the source, and the method.
+
+    `why_copied` says why the slots cannot move atomically, and is empty if they can. `size` is the slots'
+    approximate size in bytes, if it was measured. For `key_bytes`, see `CopyPace`.
+    """
+
+    step: MoveSlots
+    keys_by_slot: Mapping[int, int]
+    method: Literal["atomic", "copy"]
+    why_copied: str = ""
+    size: int | None = None
+    key_bytes: Mapping[int, float] = {}
+
+    @property
+    def keys(self) -> int:
+        """How many keys move."""
+        return sum(self.keys_by_slot.get(slot, 0) for slot in self.step.slots)
+
+
+class Forecast(NamedTuple):
+    """The members of a cluster `before` and `after` a run. The members in `down` have failed.
+
+    `steps` are those that change the roles and slots of members. Without `slots_known`, the slots in `after`
+    are only an estimate. `more_steps` means that the run's first plan does not lead all the way to `after`.
+    A run stops after its takeovers if there are `unlisted` members, which the topology omits.
+    """
+
+    before: Places
+    after: Places
+    down: frozenset[str] = frozenset()
+    steps: tuple[Step, ...] = ()
+    slots_known: bool = True
+    more_steps: bool = False
+    unlisted: tuple[str, ...] = ()
+
+    @property
+    def changes_roles(self) -> bool:
+        """Whether any node joins, leaves, or gets another role or primary."""
+        before, after = self.before, self.after
+        return before.keys() != after.keys() or any(
+            before[name].primary != after[name].primary for name in after
+        )
+
+
+class StopReport(NamedTuple):
+    """The servers of retired nodes: those that the stop command has `stopped`, and those still `running`.
+
+    `due` has the command line for each server that the command has yet to stop.
+    """
+
+    stopped: tuple[str, ...] = ()
+    running: tuple[str, ...] = ()
+    due: Mapping[str, str] = {}
+
+
+class UpResult(NamedTuple):
+    """What `up` did, and the state of the cluster.
+
+    `plan` is what was missing at the start, `steps` is what was done, and `started` counts the local servers
+    that were started. `moved` and `retired` (node names) are the work of `--rebalance`. For a dry run,
+    `planned_moves` is what would move, and `open_slots` counts the open slots that would be finished first.
+    `balanced` is set if the slots' contents were measured, and `repaired` if the run finished open slots or
+    reverted settings. A dry run has a `forecast`, or, for a mesh, the number of nodes already `joined`.
+    `given_up` repeats the `warnings` about redundancy that the run gives up.
+    """
+
+    topology: Topology
+    target: Placement
+    plan: Plan
+    verdict: Verdict
+    nodes: tuple[NodeRow, ...]
+    steps: tuple[StepDone, ...] = ()
+    boost: BoostReport | None = None
+    seconds: float = 0.0
+    dry_run: bool = False
+    mesh_only: bool = False
+    warnings: tuple[Problem, ...] = ()
+    started: int = 0
+    moved: MoveReport = MoveReport()
+    retired: tuple[str, ...] = ()
+    planned_moves: tuple[PlannedMove, ...] = ()
+    open_slots: int = 0
+    balanced: BalanceTotals | None = None
+    repaired: bool = False
+    forecast: Forecast | None = None
+    joined: int | None = None
+    given_up: tuple[Problem, ...] = ()
+    stops: StopReport = StopReport()
+
+    @property
+    def changed(self) -> bool:
+        """Whether anything was changed, or in a dry run would be."""
+        done = self.steps or self.started or self.moved.slots or self.retired or self.repaired
+        done = done or self.stops.stopped
+        return self.had_work if self.dry_run else bool(done or (self.boost and self.boost.used))
+
+    @property
+    def had_work(self) -> bool:
+        """Whether there was anything to do at the start, including settings that another run left lowered.
+
+        This is also true if a dry run cannot tell whether slots would move, because their load is unknown.
+        """
+        warned = any(warning.kind in (Kind.SETTINGS_LOWERED, Kind.LOAD_UNKNOWN) for warning in self.warnings)
+        return bool(self.plan.steps or self.planned_moves or self.open_slots or self.stops.due or warned)
+
+    @property
+    def ready(self) -> bool:
+        """Whether the cluster is Ready. A full mesh alone is not, even if that was the goal."""
+        return self.verdict.ready and not (self.mesh_only or self.topology.slots == "none")
+
+
+class StatusResult(NamedTuple):
+    """The verdict on a cluster's current state. Its reasons also name nodes that could not be assessed."""
+
+    topology: Topology
+    verdict: Verdict
+    nodes: tuple[NodeRow, ...]
+    warnings: tuple[Problem, ...] = ()
+
+    @property
+    def ready(self) -> bool:
+        """Whether the cluster is Ready. A full mesh alone is not, even if that was the goal."""
+        return self.verdict.ready and self.topology.slots != "none"
+
+    @property
+    def exit(self) -> Exit:
+        """The exit status: 0 when Ready, 5 if a node is unusable, otherwise 4."""
+        if self.verdict.ready:
+            return Exit.DONE
+        away = any(reason.exit is Exit.NODE for reason in self.verdict.reasons)
+        return Exit.NODE if away else Exit.NOT_READY
+
+
+class StandaloneResult(NamedTuple):
+    """A report on a server that is not a cluster node.
+
+    The hint of the first of the `reasons` lists the steps to convert the server, one per line. The other
+    reasons say why it would not start as a cluster node. `warnings` say what will stop working in a cluster.
+    """
+
+    topology: Topology
+    nodes: tuple[NodeRow]
+    reasons: tuple[Problem, ...]
+    warnings: tuple[Problem, ...] = ()
+
+
+class ValidateResult(NamedTuple):
+    """A valid topology file, and the placement that it produces on fresh nodes."""
+
+    topology: Topology
+    placement: Placement
+    plan: Plan
+    warnings: tuple[Problem, ...]
+
+
+class InitResult(NamedTuple):
+    """A new topology. `text` was written to `file` (None means stdout); the user runs `next_command`."""
+
+    file: str | None
+    text: str
+    topology: Topology
+    placement: Placement
+    next_command: str
+    warnings: tuple[Problem, ...] = ()
+
+
+class RollResult(NamedTuple):
+    """What `roll` did (or would do, with `dry_run`), and the state of the nodes afterward.
+
+    `left` lists the skipped nodes. They already had the new version, had started after --since, or were not
+    selected with --node. `changes` pairs a node with each user or setting that its restart changed.
+    """
+
+    topology: Topology
+    steps: tuple[Restart | Failover, ...]
+    left: tuple[str, ...]
+    nodes: tuple[NodeRow, ...]
+    seconds: float = 0.0
+    dry_run: bool = False
+    warnings: tuple[Problem, ...] = ()
+    changes: tuple[tuple[str, str], ...] = ()
+
+
+class Answer(NamedTuple):
+    """A reply that all of `nodes` gave: text, a number, None, or a list of these."""
+
+    nodes: tuple[str, ...]
+    reply: object
+
+
+class CallResult(NamedTuple):
+    """The distinct replies to a command, and the errors of the nodes that gave none.
+
+    `changed` is true if the command may have changed a node.
+    """
+
+    answers: tuple[Answer, ...]
+    errors: tuple[Problem, ...] = ()
+    changed: bool = False
+
+
+class DownResult(NamedTuple):
+    """What `down` did, by node name.
+
+    `stopped` lists the spawned servers that it stopped, and `gone` those that had already exited. `reset`
+    lists the live nodes that are fresh again, and `left` the nodes that it did not touch.
+    `kept` is true if the spawned servers' keys stay on disk.
+    """
+
+    stopped: tuple[str, ...] = ()
+    gone: tuple[str, ...] = ()
+    reset: tuple[str, ...] = ()
+    left: tuple[str, ...] = ()
+    kept: bool = False
+
+
+class FaultResult(NamedTuple):
+    """A fault that was applied. `node` and `address` belong to the node that it was about, if there is one.
+
+    That is the given node, or the key's primary afterward, or the target of a half move.
+    """
+
+    verb: str
+    node: str | None
+    address: str | None
+    changed: bool
+    seconds: float
+    warnings: tuple[Problem, ...] = ()
+
+
+class ServerRow(NamedTuple):
+    """One spawned server, and the path of its `log`."""
+
+    address: str
+    pid: int | None
+    running: bool
+    log: str | None = None
+
+
+class ClusterRow(NamedTuple):
+    """One spawned cluster: its name, topology file and servers. `kept` means that its keys are on disk.
+
+    `logs` is a shell pattern that matches the logs of all its servers.
+    """
+
+    name: str
+    file: str | None
+    version: str | None
+    servers: tuple[ServerRow, ...]
+    kept: bool = False
+    logs: str = ""
+
+
+class LsResult(NamedTuple):
+    """The spawned clusters."""
+
+    clusters: tuple[ClusterRow, ...]
+    warnings: tuple[Problem, ...] = ()
+
+
+SaveValue = Callable[[Mapping[str, object]], str]
+"""Writes a value to a file and returns the path. Raises ClusterbootError on failure."""
+RecordAddedKeys = Callable[[str, Sequence[Mapping[str, object]]], str | None]
+"""Appends keys to the list for a node's ID, and returns its path if it exists. Raises like `SaveValue`."""

@@ -1,0 +1,255 @@
+"""Advice on bringing back nodes that do not answer, without losing a key. Pure.
+
+There is no way to tell whether a stopped server's disk has older or newer data than the running nodes. So the
+advice starts a server only while all full syncs are on hold (see `held_syncs`). The exceptions are in
+`ordinary_outages`, such as a replica whose primary has kept running, or a former primary after an ordinary
+failover (`nodes/failovers`).
+
+After any other failover, the former primary starts last, and only once its data directory has been copied.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS, STATUS
+from clusterboot.base.wording import count_of, duration, inflect, join_words
+from clusterboot.core.nodes.away import AwayNode
+from clusterboot.core.nodes.failovers import last_copy_reason
+from clusterboot.core.nodes.lost_primaries import (
+    LostPrimary,
+    find_lost_primaries,
+    has_majority,
+    is_electable,
+    is_lost_to_all,
+    link_down_seconds,
+)
+from clusterboot.core.nodes.versions import missing_modules
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.safety import held_syncs
+from clusterboot.core.safety.ordinary_outages import (
+    new_server_remedy,
+    ordinary_remedies,
+    resume_step,
+    retire_remedy,
+)
+from clusterboot.errors import Problem, Remedy, Urgency, join_steps
+
+# After a downgrade, Valkey's log also suggests --fix for the newer version's AOF. That would truncate it.
+READ_LOG_STEP = (
+    "if a server exits right after it starts, check its log. The server may have been downgraded, or may "
+    "lack a module. For a 'corrupted cluster config file', delete nodes.conf and nothing else. Never repair "
+    "the AOF after a downgrade. For any other damaged AOF, copy the data directory, then run redis-check-aof "
+    "or valkey-check-aof with --fix on the .aof file named in the log. Once the cause is fixed, start the "
+    "server again with its data and the same options"
+)
+STOP_IF_RUNNING_STEP = f"if any of these servers is now running, stop here and {RERUN_STATUS}"
+HOLD_BEFORE_START_HINT = (
+    "do not start any server yet, because a server with older data would overwrite newer keys. "
+    "First, put all full syncs on hold"
+)
+
+
+def with_start_advice(
+    away: Mapping[str, Problem], ids: Mapping[str, str], views: Views, *, has_retire: bool = False
+) -> dict[str, Problem]:
+    """Return the problems in `away`. Servers that may be stopped come first, with advice on starting them.
+
+    `has_retire` means that the topology already lists members under `retire`.
+    """
+    nodes = [AwayNode(name, away[name], ids[name], views.lines_about(ids[name]).values()) for name in away]
+    stopped = [node for node in nodes if node.maybe_stopped or node.standalone]
+    if not stopped:
+        return dict(away)
+    if not any(line.slots for line in views.lines) and not any(view.key_count for view in views.values()):
+        down = [node for node in stopped if node.down]
+        start = new_server_remedy(down)
+        return {**away, **{node.name: node.advised(start) for node in down}}
+    ordinary = ordinary_remedies(nodes, views, has_retire=has_retire)
+    remedies = ordinary or _recovery_remedies(stopped, views, has_retire=has_retire)
+    by_name = {node.name: node for node in stopped}
+    problems = {name: _with_remedy(by_name[name], remedy, views) for name, remedy in remedies.items()}
+    if ordinary:  # the advice releases any hold
+        problems = {name: old._replace(hides=old.hides | {"copies-held"}) for name, old in problems.items()}
+    return problems | {name: problem for name, problem in away.items() if name not in problems}
+
+
+def _recovery_remedies(stopped: Sequence[AwayNode], views: Views, *, has_retire: bool) -> dict[str, Remedy]:
+    """Return the remedy for each node, beginning with the nodes that must come back first."""
+    former = [node for node in stopped if node.was_replaced(views) and not node.standalone]
+    copy_reason = last_copy_reason([node.id for node in former], views) if former else None
+    first = [node for node in stopped if node not in former] or former
+    first = [node for node in first if node.standalone] or first
+    next_remedy = _next_remedy(first, stopped, views)
+    remedy = next_remedy or _former_primary_remedy(first, copy_reason, views, has_retire=has_retire)
+    remedies = {node.name: remedy for node in first}
+    for node in (node for node in stopped if node not in first):
+        copy = f"{_copy_disk_step([node], copy_reason)}. Then " if copy_reason and node in former else ""
+        remedies[node.name] = {"hint": f"{copy}leave it alone for now, and follow the steps above first"}
+    return remedies
+
+
+def with_status_first_hint(problem: Problem, views: Views, *, writes_keys: bool = False) -> Problem:
+    """Return the problem of a member that stopped during a run, without the usual advice to start it.
+
+    `views` were taken before the member stopped, so only a new look can show how to start it safely.
+    `writes_keys` means that the run writes keys, so replicas that were empty in `views` may have some by now.
+    """
+    stopped = problem.cause in Cause.NOT_LISTENING | Cause.HUNG_UP and problem.node in views
+    advised = problem.server_steps or problem.urgency is Urgency.SERVER_STEP
+    replicated = any(view.me.is_replica and (view.key_count or writes_keys) for view in views.values())
+    if not (stopped and replicated) or advised:
+        return problem
+    hint = "do not start it yet: if its data is older, it would overwrite newer keys. For the next step, run:"
+    return problem.with_hint(hint, commands=(STATUS,))
+
+
+def _with_remedy(node: AwayNode, remedy: Remedy, views: Views) -> Problem:
+    problem = node.advised(remedy)
+    if consequence := _consequence(node, views):
+        problem = problem._replace(message=f"{problem.message.removesuffix('.')}{consequence}.")
+    if not node.lines:  # an unlisted member may be this node, at another address
+        problem = problem._replace(hides=problem.hides | {"stranger"})
+    return problem._replace(urgency=Urgency.SERVER_STEP)
+
+
+def _consequence(node: AwayNode, views: Views) -> str:
+    """Return the end of the message about a lost primary, which says where its keys are."""
+    primary = next((primary for primary in find_lost_primaries(views) if primary.id == node.id), None)
+    if primary is None or not node.maybe_stopped:
+        return ""
+    if replica := _likely_successor(primary, views):
+        return f". Its replica {replica.name} has {count_of(replica.key_count, 'key')}"
+    if node.replicas_at_risk(views):
+        return ""
+    if node.is_only_copy(views):
+        return f", and it has no replica to serve its slots {primary.slots.summary}"
+    others = "surviving" if node.down else "reachable"
+    return f", and no {others} node has the keys in its slots {primary.slots.summary}"
+
+
+def _likely_successor(primary: LostPrimary, views: Views) -> View | None:
+    """Return the replica with a lost primary's keys or, if none has received a write, any connected one."""
+    empty = (view for view in views.values() if view.me.primary_id == primary.id and not view.key_count)
+    replica = primary.successor or next((view for view in empty if link_down_seconds(view) is not None), None)
+    # A replica that has just come from another shard has none of this shard's data.
+    other_shards = {view.info.get("master_replid") for view in views.primaries} - {None}
+    return None if replica is None or replica.info.get("master_replid") in other_shards else replica
+
+
+def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: Views) -> Remedy | None:
+    """Return what to do about `nodes`, which must come back before the rest of the `stopped` nodes.
+
+    Returns None for former primaries that need nothing else done first.
+    """
+    if all(node.is_outdated(views) and node.maybe_stopped for node in stopped):
+        return _start_remedy(nodes, views, held=False)
+    former = all(node.was_replaced(views) and not node.standalone for node in nodes)
+    if wait := _await_failover_remedy(nodes, views):
+        return wait
+    unheld = held_syncs.unheld_nodes(views.values())
+    if unheld and not (former and all(node.down for node in nodes)):
+        return held_syncs.hold_remedy(unheld, HOLD_BEFORE_START_HINT)
+    if stranded := [name for node in nodes for name in node.stranded_replicas(views)]:
+        return held_syncs.detach_remedy(stranded, views)
+    if nodes[0].standalone:
+        names = [node.name for node in nodes]
+        enable = f"set 'cluster-enabled yes' in the config file of {join_words(names)}"
+        stop = held_syncs.save_and_stop_step(names, views.values())
+        start = held_syncs.start_held_step(names, views.values())
+        return {"server_steps": join_steps(enable, stop, start, READ_LOG_STEP), "hint": RERUN_STATUS}
+    return None if former else _start_remedy(nodes, views)
+
+
+def _await_failover_remedy(nodes: Sequence[AwayNode], views: Views) -> Remedy | None:
+    """Return advice to wait if replicas are about to be elected, or None.
+
+    Their data is newer than the RDB file that their primary would load if it were started.
+    """
+    lost = [primary for primary in find_lost_primaries(views) if primary.id in {node.id for node in nodes}]
+    likely = [(primary, view) for primary in lost if (view := _likely_successor(primary, views))]
+    successors = [view for _, view in likely if is_electable(view, views)]
+    if not lost or len(successors) < len(lost) or not has_majority(views, len(lost)):
+        return None
+    seconds = 2 * successors[0].node_timeout + 2
+    # Once a primary is flagged, `rescue` reports on the election, unless the shard has never had a write.
+    if all(
+        is_lost_to_all(views.outside_lines[primary.id].values())
+        and (primary.successor or (link_down_seconds(view) or 0) > seconds)
+        for primary, view in likely
+    ):
+        return None
+    names = join_words([view.name for view in successors])
+    wait = f"up to {duration(seconds)} for {names} to take over, then {RERUN_STATUS}"
+    if all(node.paused for node in nodes):
+        return {"server_steps": resume_step([node.name for node in nodes]), "hint": f"wait {wait}"}
+    return {"hint": f"do not start any server yet. Wait {wait}"}
+
+
+def _steps_if_running(nodes: Sequence[AwayNode], views: Views) -> str:
+    """Return the steps for servers that may still be running, but are stuck or unreachable."""
+    paused = [node.name for node in nodes if node.paused]
+    kill = f"only if the process stays stuck, kill {join_words(paused)} with 'kill -9'"
+    network = held_syncs.repair_network_steps([node.name for node in nodes if not node.down], views)
+    stuck = (resume_step(paused), f"{kill}. Data not yet on disk is lost") if paused else ()
+    return join_steps(*stuck, network)
+
+
+def _start_remedy(nodes: Sequence[AwayNode], views: Views, *, held: bool = True) -> Remedy:
+    """Return the steps to start members with their nodes.conf, or to replace members whose data is lost."""
+    names = [node.name for node in nodes]
+    start = f"start {join_words(names)} with {inflect('its', names)} data"
+    modules = missing_modules(None, views.values())
+    uncertain = held and not all(view.config for view in views.values())
+    backup = "back up the data directories first, because some nodes reject CONFIG and cannot hold full syncs"
+    # An empty server must not replace a node whose replicas have keys, because they would sync from it.
+    replaceable = [node.name for node in nodes if not node.replicas_at_risk(views)]
+    empty = f"only if {' or '.join(replaceable)} has lost its data, start an empty server in its place"
+    server_steps = join_steps(
+        _steps_if_running(nodes, views),
+        backup if uncertain else "",
+        f"load the {modules} on {join_words(names)}, as on the other nodes (loadmodule)" if modules else "",
+        held_syncs.start_held_step(names, views.values()) if held else start,
+        READ_LOG_STEP,
+        f"{empty}{', with the same options' if held else ''}" if replaceable else "",
+    )
+    gone = f". If the machine of {' or '.join(replaceable)} is gone, first move it from 'nodes' to 'retire'"
+    return {"server_steps": server_steps, "hint": f"{RERUN_STATUS}{gone if replaceable else ''}"}
+
+
+def _copy_disk_step(nodes: Sequence[AwayNode], reason: str | None) -> str:
+    """Return the step that saves the disks of former primaries before anything can overwrite them."""
+    copy = f"copy the data directory of {join_words([node.name for node in nodes])} to a safe place"
+    return f"{copy}. It may have the last copy of its keys, because {reason}" if reason else copy
+
+
+def _former_primary_remedy(
+    nodes: Sequence[AwayNode], copy_reason: str | None, views: Views, *, has_retire: bool
+) -> Remedy:
+    """Return the steps for former primaries whose keys may be needed; `copy_reason` is the reason, if known.
+
+    Only the operator can tell whether keys are missing. If so, the servers start as new nodes, because with
+    nodes.conf they would delete their keys as soon as they learn of the slots' new owners.
+    """
+    names = [node.name for node in nodes]
+    if replicas := [*dict.fromkeys(view.name for node in nodes for view in node.replicas_at_risk(views))]:
+        if any(not line.flags & {"fail"} for node in nodes for line in node.lines):
+            hint = f"leave it stopped while a replica still connects to its address, and {RERUN_STATUS}"
+            return {"hint": hint}
+        return held_syncs.detach_remedy(replicas, views)
+    start = f"start {join_words(names)} with {inflect('its', names)} data"
+    server_steps = join_steps(
+        _copy_disk_step(nodes, copy_reason),
+        _steps_if_running(nodes, views),
+        f"if the cluster lacks no keys, {start}, and stop here. A former primary becomes a replica",
+        f"{held_syncs.delete_nodes_conf_step(names)}, so that {inflect('its', names)} keys are merged. "
+        f"{held_syncs.OLD_KEYS_CAUTION}",
+        start,
+        READ_LOG_STEP,
+        f"only if {' or '.join(names)} has lost its data, start an empty server in its place. If the machine "
+        "is gone, list another one under 'nodes' instead",
+    )
+    command = STATUS if held_syncs.release_lines(views) else REBALANCE  # `up` would wait for a held sync
+    retire = retire_remedy([node.id for node in nodes], append=has_retire, command=command)
+    return {**retire, "server_steps": server_steps}

@@ -1,0 +1,32 @@
+"""The fence with which `migrate` makes its source refuse writes. Pure.
+
+It is an impossible min-replicas-to-write. That stops scripts and open transactions too, works in and outside
+a cluster, and holds the original value, so any machine can lift it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from clusterboot.base.wording import with_verb
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.errors import Kind, Problem, refusal
+
+FENCE_SETTING = "min-replicas-to-write"
+# This is added to the original value.
+FENCE = 1_000_000
+
+
+def is_fenced(view: View) -> bool:
+    """Return whether a node has the fence."""
+    return to_int(view.config.get(FENCE_SETTING, "")) >= FENCE
+
+
+def fenced_problem(names: Sequence[str], undo: str = "clusterboot migrate TOPOLOGY --undo") -> Problem:
+    """Return the problem for fenced nodes. `undo` is the command line that lifts the fence."""
+    message = f"{with_verb(names, 'refuses')} writes, because 'migrate' has fenced this source."
+    hint = "if the clients have switched, stop the source. Otherwise, the target may be incomplete, so lift "
+    hint += "the fence; writes to the target are not copied back:"
+    # This is a decision, so the line is not offered to scripts as a command.
+    problem = refusal("source-fenced", message, names[0], hint=hint, extra_lines=(undo,), kind=Kind.FENCED)
+    return problem._replace(hides=problem.hides | {problem.code})  # `status` also finds it as a reason

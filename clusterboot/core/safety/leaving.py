@@ -1,0 +1,319 @@
+"""Retiring members: which nodes the entries under `retire` refer to, and what state they are in. Pure.
+
+An entry is an address or an ID. Its member may be live, dead, or forgotten by some or all members (after an
+interrupted run). It may also have left already, which is fine: a topology may keep old entries.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import DOWN, REBALANCE
+from clusterboot.base.slots import union
+from clusterboot.base.wording import inflect, with_verb
+from clusterboot.core.nodes.addressing import possible_addresses
+from clusterboot.core.nodes.lost_primaries import LOST_FLAGS, is_lost_to_all, successor_of
+from clusterboot.core.nodes.replication_history import was_promoted
+from clusterboot.core.nodes.versions import can_replicate
+from clusterboot.core.nodes.views import Peer, View, Views, to_int
+from clusterboot.core.safety.rescue import give_up_keys_remedy
+from clusterboot.core.safety.unlisted_nodes import FROM_BACKUP_STEP, nodes_from_backups
+from clusterboot.errors import Exit, Kind, Lasting, Problem, Remedy, refusal, warning
+from clusterboot.topology import Node, RetireEntry, Topology
+
+
+class Leaver(NamedTuple):
+    """A retiring member: its `name` for messages, its `id`, and its `node` if it can be queried.
+
+    `alive` means that it is still a full member, and takes part in the cluster until it is drained. If it is
+    not alive, the other nodes only have to forget it, and it is reset if it answers.
+    """
+
+    name: str
+    id: str
+    node: Node | None
+    alive: bool
+    replica: bool = False
+
+
+class Leaving(NamedTuple):
+    """All retiring members, plus warnings about entries that match no node.
+
+    `refusals` block every run. The problems in `removal_refusals` block only runs that remove members.
+
+    Two fields name entries with a server that is not a member. Those in `empty` are as a reset leaves them,
+    with a new ID. Those in `occupied` may be other servers.
+    """
+
+    leavers: tuple[Leaver, ...] = ()
+    refusals: tuple[Problem, ...] = ()
+    removal_refusals: tuple[Problem, ...] = ()
+    warnings: tuple[Problem, ...] = ()
+    empty: tuple[str, ...] = ()
+    occupied: tuple[str, ...] = ()
+
+    def extend(self, topology: Topology) -> Topology:
+        """Return `topology` plus the retiring members that take part until they are drained."""
+        alive = [leaver.node for leaver in self.leavers if leaver.alive and leaver.node is not None]
+        return topology._replace(
+            nodes=(*topology.nodes, *alive),
+            leaving=frozenset(node.name for node in alive),
+            gone=frozenset(leaver.id for leaver in self.leavers if not leaver.alive),
+        )
+
+    def pending_warnings(self) -> Iterator[Problem]:
+        """Yield a warning if any retiring member has not been removed yet."""
+        if names := [leaver.name for leaver in self.leavers]:
+            verb = inflect("has", names)
+            message = f"{with_verb(names, 'is')} listed under 'retire' but {verb} not left the cluster yet."
+            hint = f"run '{REBALANCE}' to drain, forget and reset the nodes under 'retire'"
+            yield warning("retire-pending", message, names[0], hint=hint, kind=Kind.NEEDS_REBALANCE)
+
+
+def find_leaving(
+    topology: Topology,
+    views: Views,
+    retiring: Views,
+    addresses: Mapping[str, str],
+    away: Mapping[str, Problem] | None = None,
+    gone: Collection[str] = (),
+) -> Leaving:
+    """Return the members that the entries under `retire` refer to.
+
+    `views` has the views of the nodes under `nodes`. `retiring` has the views of the `retire` entries that
+    answered, by entry name. For the entries that did not answer, `addresses` has the numeric address if it is
+    known, and `away` has the reason. `gone` has the IDs that the operator has declared permanently lost.
+    """
+    away = away or {}
+    members = _member_views(views, retiring)
+    leavers: list[Leaver] = []
+    refusals: list[Problem] = []
+    maybe_alive: list[Problem] = []
+    warnings: list[Problem] = []
+    answering = views.with_views(retiring)
+    backed_up = nodes_from_backups(answering)
+    for entry in topology.retire:
+        view = retiring.get(entry.name)
+        own = view if view is not None and entry.id in (None, view.id) else None
+        if name := views.name_by_id.get(own.id if own else entry.id or ""):
+            refusals.append(_both_lists_refusal(entry, name))
+            continue
+        if own and (leaver := _leaver_from_view(entry, own, members)):
+            leavers.append(leaver)
+            continue
+        if own and own.me.slots:
+            warnings.append(_other_cluster_warning(entry, views))
+        # The member itself did not answer. If a server did answer at its address, it may be a replacement.
+        by_id = _lines_by_id(entry, members, addresses.get(entry.name) if view is None else view.ip)
+        failure = away.get(entry.name)
+        if not by_id and failure is not None and _may_be_mistyped(failure, members):
+            warnings.append(_unknown_entry_warning(entry))
+        for node_id, lines in by_id.items():
+            name_taken = any(leaver.name == entry.name for leaver in leavers)
+            leavers.append(Leaver(node_id if name_taken else entry.name, node_id, None, alive=False))
+            maybe_alive += _maybe_alive_refusals(entry, node_id, lines, failure, given_up=node_id in gone)
+            if node_id not in backed_up:
+                refusals += _lost_slots_refusals(entry.name, node_id, lines, answering)
+    flagged = tuple(_flag_orphans(leavers, views, retiring))
+    known = {leaver.name for leaver in leavers if leaver.node}
+    others = [name for name in retiring if name not in known]
+    empty = tuple(name for name in others if _was_reset(retiring[name], views))
+    others += [name for name, problem in away.items() if problem.cause not in Cause.UNREACHABLE]
+    occupied = tuple(name for name in others if name not in empty)
+    return Leaving(flagged, tuple(refusals), tuple(maybe_alive), tuple(warnings), empty, occupied)
+
+
+def _was_reset(view: View, staying: Views) -> bool:
+    """Whether a server is empty and alone, but has had peers since it started, unlike a replacement."""
+    had_peers = to_int(view.cluster.get("cluster_stats_messages_pong_received", "")) > 0
+    return had_peers and Views({view.name: view}).fresh and view.id not in staying.name_by_id
+
+
+def addressed_entries(topology: Topology) -> list[Node]:
+    """Return a node for every `retire` entry that has an address."""
+    return [entry.node._replace(name=entry.name) for entry in topology.retire if entry.node]
+
+
+def shared_command_refusals(
+    argv: Callable[[Node], Sequence[str]], retiring: Iterable[Node], staying: Sequence[Node]
+) -> Iterator[Problem]:
+    """Refuse a stop command that is the same for a retiring node and for one that stays."""
+    names = {tuple(argv(node)): node.name for node in reversed(staying)}
+    for node in retiring:
+        if other := names.get(tuple(argv(node))):
+            message = f"the stop command for {node.name} would also stop {other}, which stays in the cluster."
+            hint = "identify the server in the command with {name}, or with both {host} and {port}"
+            yield refusal("usage", message, node.name, other, hint, exit=Exit.USAGE)
+            return
+
+
+def _member_views(views: Views, retiring: Views) -> Views:
+    """Return the views whose CLUSTER NODES lines determine who is a member.
+
+    Usually these are the nodes under `nodes`. But if none of them knows a node that owns slots, the whole
+    current cluster is retiring, and the new nodes have not met it yet. The retiring nodes' views count then.
+    """
+    serving = {name for name, view in retiring.items() if any(peer.slots for peer in view.peers)}
+    joined = any(peer.slots for peer in views.lines)
+    return retiring.only(serving) if serving and not joined else views
+
+
+def _flag_orphans(leavers: Sequence[Leaver], views: Views, retiring: Views) -> Iterator[Leaver]:
+    """Yield the leavers, with `alive` turned off for replicas that can never get in sync.
+
+    There are two cases. The replica's primary may have left already, because a run was killed halfway or
+    because members that had forgotten both nodes heard of the replica again. Or a failover gave the replica a
+    primary with a newer version, whose full sync it cannot read.
+    """
+    primaries = {view.id: view for view in views.values()}
+    primaries |= {leaver.id: retiring[leaver.name] for leaver in leavers if leaver.alive}
+    for leaver in leavers:
+        alive = leaver.alive
+        if alive and leaver.replica:
+            view = retiring[leaver.name]
+            primary = primaries.get(view.me.primary_id or "")
+            alive = primary is not None and (view.in_sync or can_replicate(primary, view))
+        yield leaver._replace(alive=alive)
+
+
+def retiring_nodes(topology: Topology, views: Views) -> Iterator[Node]:
+    """Yield a node for every `retire` entry that can be queried.
+
+    An entry that is only an ID is queried at the address that members list for that ID.
+    """
+    for entry in topology.retire:
+        if entry.node is not None:
+            yield entry.node._replace(name=entry.name)
+        elif (addressed := _address_line(entry, views)) is not None:
+            auth = topology.nodes[0].auth if topology.nodes else None
+            yield Node(entry.name, addressed.ip, addressed.port, auth=auth)
+
+
+def _address_line(entry: RetireEntry, views: Views) -> Peer | None:
+    """Return a line with the address of an ID-only entry, or None if no member is connected to it."""
+    lines = list(views.lines_about(entry.id).values()) if entry.id else []
+    addressed = next((line for line in lines if line.ip and line.port), None)
+    return addressed if any(line.connected for line in lines) else None
+
+
+def _leaver_from_view(entry: RetireEntry, view: View, views: Views) -> Leaver | None:
+    lines = views.lines_about(view.id)
+    if not lines and not any(peer.id in views.name_by_id for peer in view.peers):
+        return None
+    members = [name for name, member in views.items() if len(member.peers) > 1]
+    served = view.me.slots or any(line.slots for line in lines.values())
+    # A node that owns slots has their keys, so it stays a member until drained, even if others forgot it.
+    # A node without slots that some members forgot only has to be forgotten everywhere, and reset.
+    alive = bool(served) or (bool(lines) and all(name in lines for name in members))
+    listed = _address_line(entry, views)
+    port = listed.port if listed else view.me.port
+    node = entry.node._replace(name=entry.name) if entry.node else Node(entry.name, view.ip, port)
+    return Leaver(entry.name, view.id, node, alive, view.me.is_replica)
+
+
+def _lines_by_id(entry: RetireEntry, views: Views, ip: str | None) -> dict[str, dict[str, Peer]]:
+    """Return the members' lines that match an entry's ID or address, keyed by node ID, then by member."""
+    if entry.id is not None:
+        lines = views.lines_about(entry.id)
+        return {entry.id: lines} if lines else {}
+    endpoints = possible_addresses(entry.node, ip) if entry.node is not None else ()
+    at_address = {
+        node_id: {name: line for name, line in lines.items() if (line.ip, line.port) in endpoints}
+        for node_id, lines in views.outside_lines.items()
+    }
+    return {node_id: lines for node_id, lines in at_address.items() if lines}
+
+
+def _both_lists_refusal(entry: RetireEntry, name: str) -> Problem:
+    message = f"{entry.name} under 'retire' is the same node as {name} under 'nodes'."
+    hint = "remove it from one of the two lists"
+    return refusal("retire-listed", message, name, hint=hint, exit=Exit.USAGE)
+
+
+def _may_be_mistyped(failure: Problem, members: Views) -> bool:
+    """Whether a silent entry needs a warning. A stopped server does not, if all members are accounted for."""
+    stopped = failure.cause is Cause.NOT_LISTENING and not members.outside_lines
+    return failure.cause in Cause.MAYBE_DEAD and not stopped
+
+
+def _unknown_entry_warning(entry: RetireEntry) -> Problem:
+    message = (
+        f"{entry.name} under 'retire' does not answer, and no node knows it. Either it has already left, or "
+        "its address is wrong."
+    )
+    return warning("retire-unknown", message, entry.name, hint="delete the entry, or correct its address")
+
+
+def _other_cluster_warning(entry: RetireEntry, views: Views) -> Problem:
+    """Warn about an entry that owns slots in another cluster; the nodes in `views` may form a second one."""
+    move = (
+        f". To move its data here instead, run '{DOWN} --reset --yes' to free these "
+        f"nodes while they are empty, then '{REBALANCE}'"
+    )
+    message = f"{entry.name} under 'retire' owns slots in a different cluster, so its data is not moved."
+    hint = f"delete the entry{'' if any(view.key_count for view in views.values()) else move}"
+    return warning("retire-unknown", message, entry.name, hint=hint)
+
+
+def _maybe_alive_refusals(
+    entry: RetireEntry, node_id: str, lines: Mapping[str, Peer], failure: Problem | None, *, given_up: bool
+) -> Iterator[Problem]:
+    """Refuse to retire a member that does not answer, as long as other nodes have not flagged it as lost.
+
+    `failure` is the reason why it does not answer. `given_up` means that the operator has declared it lost.
+    That is enough, because a sole surviving primary never flags other nodes as failed.
+    """
+    unaware = [name for name, line in lines.items() if not line.flags & LOST_FLAGS]
+    if unaware and failure is not None and failure.cause not in Cause.MAYBE_DEAD:
+        yield failure
+    elif unaware and not given_up:
+        message = (
+            f"{entry.name} is listed under 'retire' and does not answer, but {with_verb(unaware, 'does')} "
+            f"not report it as failing. It may still be running (ID {node_id})."
+        )
+        hint = "rerun the same command once cluster-node-timeout has passed"
+        step = f"make sure that {entry.name} is stopped, or that clusterboot can reach it"
+        yield refusal("retire-not-answering", message, unaware[0], entry.name, hint, server_steps=step)
+
+
+def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views: Views) -> Iterator[Problem]:
+    """Refuse to forget a lost node that still owns slots; `views` covers every node that answers."""
+    # A node that is importing a slot still lists the source as the owner, even after a replica takes over.
+    slots = union(line.slots for line in lines.values()) - views.served_slots
+    if not slots or not is_lost_to_all(lines.values()):
+        return
+    with_keys = [view for view in views.values() if view.key_count]
+    # A member started from a backup shows the slots of its keys as importing (verifyClusterConfigWithData).
+    importers = (view.name for view in with_keys if node_id in dict(view.me.importing).values())
+    promoted = next((view.name for view in with_keys if was_promoted(view)), None)
+    # If the node still has a replica, the remedy gives the slots to that replica, even without the keys.
+    empty = next((view.name for view in views.values() if view.me.primary_id == node_id), None)
+    steps = f"if you can start {name} with its data, list it under 'nodes' instead, and stop here"
+    if replica := successor_of(node_id, views):
+        keys_note = f"Its replica {replica.name} has their keys and will take over automatically"
+        remedy: Remedy = {"hint": "rerun the same command in 30 seconds"}
+    elif importer := next(importers, None):
+        keys_note = f"{importer} has keys in these slots, but maybe not all of them"
+        hint = f"assign these slots to {importer}, giving up any keys that it lacks:"
+        if empty:
+            hint = f"assign these slots to the replica {empty}, giving up any keys that {importer} lacks:"
+        remedy = give_up_keys_remedy(node_id, views, hint)
+    elif promoted and not empty:
+        # If a SETSLOT NODE that gave the lost node these slots reached only their previous owner, its replica
+        # never learned of them.
+        keys_note = f"The former replica {promoted} may have their keys"
+        hint = "assign the slots to the node that has their keys, giving up any that it lacks:"
+        remedy = give_up_keys_remedy(node_id, views, hint)
+    else:
+        keys_note = (
+            f"Its replica {empty} lacks their keys" if promoted else "No surviving node has their keys"
+        )
+        remedy = give_up_keys_remedy(node_id, views)
+        steps += f"\n{FROM_BACKUP_STEP}"
+    member = name if name == node_id else f"{name} (ID {node_id})"
+    message = f"{member} is gone but still owns slots {slots.summary}. {keys_note}."
+    remedy["server_steps"] = None if replica else steps
+    lasting = Lasting.TRANSIENT if replica else Lasting.UNTIL_FIXED
+    yield refusal("slots-lost", message, next(iter(lines)), name, lasting=lasting, **remedy)

@@ -1,0 +1,225 @@
+"""Advice for replicas that would lose keys in a full sync: hold the sync, then promote them or merge. Pure.
+
+A replica is promoted only if no other node in its shard has writes that it lacks. Clients may still write to
+the old primary until the promotion. So the replica's own full syncs are put on hold as well, which keeps
+those writes on the old primary until the next look finds them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+from math import inf
+from typing import NamedTuple
+
+from clusterboot.base.command_lines import RERUN_STATUS, STATUS, TAKEOVER, call_line, config_set_lines
+from clusterboot.base.wording import count_of, duration, inflect, it_or_them, join_few, join_words, with_verb
+from clusterboot.core.nodes.borrowed import BARRIER, SERVE_STALE, SYNC_DELAY, values_to_revert
+from clusterboot.core.nodes.lost_primaries import link_down_seconds, successor_of
+from clusterboot.core.nodes.replication_history import bytes_ahead, was_promoted
+from clusterboot.core.nodes.views import KeyDifference, View, Views, to_int
+from clusterboot.core.nodes.waiting_replicas import (
+    DISKLESS_SYNC,
+    has_syncs_on_hold,
+    is_contained_in,
+    is_newer_than,
+    is_sync_lossless,
+    is_unchanged_since_load,
+    kept_running,
+    newest_replica,
+    rejects_reads,
+    waiting_replicas,
+)
+from clusterboot.core.safety import held_syncs
+from clusterboot.errors import Lasting, Problem, Remedy, Urgency, refusal
+
+urgent_problem = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, hides=frozenset())
+# With these problems, keys are lost if the operator just waits.
+key_loss_problem = partial(urgent_problem, lasting=Lasting.RISKS_KEYS)
+
+
+class _Shard(NamedTuple):
+    """A shard whose replicas `at_risk` would lose keys by syncing from the server `source`."""
+
+    source: View
+    members: list[View]
+    at_risk: list[View]
+
+    @property
+    def best(self) -> View:
+        """The replica that most likely has the newest data."""
+        return newest_replica(self.at_risk)
+
+    @property
+    def promotable(self) -> bool:
+        """Whether the best replica has every write that any other node in the shard has."""
+        source, best = self.source, self.best
+        if best.me.primary_id != source.id:
+            return True  # the server at that address is not a member; its keys are merged when it joins
+        if not all(view.difference is None or view.difference.covered_by_newest for view in self.at_risk):
+            return False
+        difference = best.difference or KeyDifference()
+        superset = difference.complete and not (difference.changed or difference.source_only)
+        return not source.key_count or superset or is_newer_than(best, source)
+
+    @property
+    def source_is_ahead(self) -> bool:
+        """Whether the source had all of the best replica's writes, and has taken more since."""
+        return kept_running(self.source, self.best) and bytes_ahead(self.best, self.source) < 0
+
+    @property
+    def may_undo_deletions(self) -> bool:
+        """Whether the source may lack the best replica's keys because clients have deleted them."""
+        started_empty = is_unchanged_since_load(self.source) and not self.source.key_count
+        return not (started_empty or is_newer_than(self.best, self.source))
+
+
+def newer_replica_problems(views: Views) -> Iterator[Problem]:
+    """Yield the problems of replicas that would lose keys in their next full sync, most urgent first."""
+    shards = []
+    for name, waiting in waiting_replicas(views).items():
+        if at_risk := [replica for replica in waiting if _is_at_risk(replica, views[name])]:
+            replicas = [view for view in views.values() if view.me.primary_id == views[name].id]
+            members = {view.name: view for view in (views[name], *waiting, *replicas)}
+            shards.append(_Shard(views[name], [*members.values()], at_risk))
+    emptied = [shard for shard in shards if not shard.source.key_count and shard.promotable]
+    unheld = [shard for shard in shards if held_syncs.unheld_nodes(shard.members)]
+    if any(shard not in emptied for shard in unheld):
+        # One command covers all shards, because the syncs start within seconds.
+        hold = held_syncs.hold_remedy(_unheld_members(unheld), "put full syncs on hold immediately")
+        yield _newer_data_problem(unheld, hold)
+    elif emptied:
+        yield _emptied_problem(emptied, views)
+    elif promotable := [shard for shard in shards if shard.promotable]:
+        yield _newer_data_problem(promotable, _promote_best_remedy(promotable))
+    elif unread := [view for shard in shards for view in shard.at_risk if rejects_reads(view)]:
+        yield _newer_data_problem(shards, _allow_reads_remedy(unread))
+    elif unfinished := [shard for shard in shards if all(map(_comparison_timed_out, shard.at_risk))]:
+        hint, longer = "allow more time to compare all keys:", f"{STATUS} --timeout 3000"
+        yield _newer_data_problem(unfinished, {"hint": hint, "commands": (longer,)})
+    elif names := [replica.name for shard in shards for replica in shard.at_risk]:
+        yield _newer_data_problem(shards, held_syncs.detach_remedy(names, views))
+
+
+def _allow_reads_remedy(replicas: Sequence[View]) -> Remedy:
+    def settings(view: View) -> dict[str, str]:
+        # A mark that stores nothing else goes too, because no run would recognize it any more.
+        originals = values_to_revert(view.config)
+        return originals if originals.keys() == {SERVE_STALE, BARRIER} else {SERVE_STALE: "yes"}
+
+    hint = "allow stale reads, which clients also get, so that the keys can be compared. If you had turned "
+    hint += f"them off, do that again after the recovery. Run this, then {RERUN_STATUS}:"
+    return {"hint": hint, "commands": config_set_lines({view.name: settings(view) for view in replicas})}
+
+
+def _is_at_risk(replica: View, source: View) -> bool:
+    difference = replica.difference
+    # If the source has all of the replica's writes, the replica's extra keys have been deleted since.
+    if is_sync_lossless(replica, source) or (source.key_count and is_contained_in(replica, source)):
+        return False
+    down = difference.cluster_down if difference else not (source.state_ok and replica.state_ok)
+    if down and source.key_count and has_syncs_on_hold(source) and replica.me.primary_id == source.id:
+        # Values cannot be read until the cluster is back up, and the hold leaves time for `up` to do that.
+        return difference is not None and is_newer_than(replica, source)
+    if difference is None or not source.key_count:
+        return bool(replica.shard_keys or replica.reassigned_keys)
+    has_aof = source.info.get("aof_enabled") == "1"
+    if difference.cluster_down and replica.me.primary_id != source.id and has_aof:
+        return bool(replica.shard_keys or replica.reassigned_keys)
+    return True
+
+
+def _comparison_timed_out(replica: View) -> bool:
+    """Whether a replica's key comparison ran out of time without finding anything that a sync would lose."""
+    difference = replica.difference
+    return difference is not None and not (difference.missing or difference.changed or difference.error)
+
+
+def _unheld_members(shards: Sequence[_Shard]) -> list[View]:
+    return held_syncs.unheld_nodes(view for shard in shards for view in shard.members)
+
+
+def promote_remedy(names: Sequence[str], unheld: list[View], advice: str, *, older: bool = False) -> Remedy:
+    """Return advice to promote the replicas `names`; the hint starts with the text `advice`.
+
+    The commands first put the full syncs of the nodes in `unheld` on hold. `older` means that a replica may
+    have keys that clients have deleted.
+    """
+    commands = (*held_syncs.hold_lines(unheld), *(call_line([name], TAKEOVER) for name in names))
+    risk = f" {held_syncs.OLD_KEYS_CAUTION}." if older else ""
+    hint = f"{advice}{held_syncs.old_settings_note(unheld)}.{risk} Run this, then {RERUN_STATUS}:"
+    return {"hint": hint, "commands": commands}
+
+
+def _promote_best_remedy(shards: Sequence[_Shard]) -> Remedy:
+    names, older = [shard.best.name for shard in shards], any(shard.may_undo_deletions for shard in shards)
+    reason = f"no other node has a {'key or value' if older else 'write'} that {inflect('it lacks', names)}"
+    if any(link_down_seconds(shard.best) is None for shard in shards):
+        reason += " (you may have to merge keys later, because restarted servers lose their shared history)"
+    return promote_remedy(names, [], f"promote {join_words(names)}, because {reason}", older=older)
+
+
+def _sync_time_phrase(source: View) -> str:
+    """Return a phrase for when a server will start a full sync. Only diskless syncs have a delay."""
+    if has_syncs_on_hold(source):
+        return "once the hold is released"
+    delay = to_int(source.config.get(SYNC_DELAY, ""))
+    return f"within {duration(delay)}" if source.config.get(DISKLESS_SYNC) == "yes" else "now"
+
+
+def _emptied_problem(shards: Sequence[_Shard], views: Views) -> Problem:
+    """Return the problem of primaries that have no keys left, or of empty servers at a primary's address."""
+    best = [shard.best for shard in shards]
+    successors = [
+        view if view.difference else successor_of(view.me.primary_id or "", views) or view for view in best
+    ]
+    emptied, replicas = [shard.source.name for shard in shards], [successor.name for successor in successors]
+    keys = count_of(sum(successor.shard_keys or successor.reassigned_keys for successor in successors), "key")
+    unheld = _unheld_members(shards)
+    advice = f"{'put full syncs on hold and ' if unheld else ''}promote {join_words(replicas)} immediately"
+    verb = "taken over" if all(was_promoted(shard.source) for shard in shards) else "started"
+    event = f"has {verb} without its data"
+    if all(shard.source_is_ahead for shard in shards):  # by FLUSHALL, for example, which may be intended
+        event, advice = "has been emptied", f"only to undo that, {advice}"
+    when = _sync_time_phrase(shards[0].source)
+    message = (
+        f"{with_verb(emptied, event)}. {join_few(replicas)}, which still "
+        f"{inflect('has', replicas)} {keys}, will sync from {it_or_them(emptied)} {when}."
+    )
+    remedy = promote_remedy(replicas, unheld, advice, older=any(shard.may_undo_deletions for shard in shards))
+    return key_loss_problem("primary-emptied", message, emptied[0], replicas[0], **remedy)
+
+
+def _newer_data_problem(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
+    """Return the problem of replicas that have data that their sync sources lack.
+
+    One cause is `redis-cli --cluster fix --cluster-fix-with-unreachable-masters`, which reassigns slots
+    without their keys (`keys-given-away`).
+    """
+    replicas = [replica for shard in shards for replica in shard.at_risk]
+    facts = [_describe_difference(replica, shard.source) for shard in shards for replica in shard.at_risk]
+    source = shards[0].source
+    given_away = replicas[0].reassigned_keys and bytes_ahead(replicas[0], source) == inf
+    more = count_of(len(facts) - 3, "more replica")
+    message = f"{'; '.join(facts[:3])}{f'; and {more}' if facts[3:] else ''}"
+    whose = "the replica's" if len(replicas) == 1 else "the replicas'"
+    message += f". A full sync will overwrite {whose} data {_sync_time_phrase(source)}."
+    if given_away:
+        return key_loss_problem("keys-given-away", message, replicas[0].name, source.name, **remedy)
+    return key_loss_problem("replica-newer", message, replicas[0].name, source.name, **remedy)
+
+
+def _describe_difference(replica: View, source: View) -> str:
+    difference = replica.difference or KeyDifference()
+    estimate = 0 if difference.complete else replica.shard_keys + replica.reassigned_keys
+    missing = max(difference.missing, estimate)
+    facts = [f"{count_of(missing, 'key')} that {source.name} lacks"] if missing else []
+    if difference.changed:
+        facts.append(f"different values from {source.name} for {count_of(difference.changed, 'key')}")
+    if difference.harmless:
+        facts.append(f"deleted {count_of(difference.source_only, 'key')} that {source.name} still has")
+    if facts:
+        return f"{replica.name} has {' and '.join(facts)}"
+    compared = count_of(difference.compared, "key")
+    reason = difference.error.removesuffix(".") or f"only {compared} compared in time"
+    return f"{replica.name} may have newer data than {source.name} ({reason})"

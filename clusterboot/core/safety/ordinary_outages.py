@@ -1,0 +1,173 @@
+"""Short advice for nodes that do not answer, when the other nodes show no sign of a disaster. Pure.
+
+The advice begins with the likely remedy. `explain` has the steps for rare cases that the nodes cannot show.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS, UP
+from clusterboot.base.slots import ALL_SLOTS, union
+from clusterboot.base.wording import inflect, it_or_them, join_few, join_words
+from clusterboot.core.nodes.away import AwayNode
+from clusterboot.core.nodes.failovers import last_copy_reason
+from clusterboot.core.nodes.versions import missing_modules
+from clusterboot.core.nodes.views import Views, group_pairs
+from clusterboot.core.safety import held_syncs
+from clusterboot.errors import Kind, Remedy, join_steps
+
+_Rule = Callable[[Sequence[AwayNode], Views], Remedy]
+
+
+def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bool) -> dict[str, Remedy]:
+    """Return the remedy for each of the `nodes` that may be stopped, or none if keys could be in danger."""
+    stopped = [node for node in nodes if node.maybe_stopped or node.standalone]
+    former = [node.id for node in stopped if node.was_replaced(views)]
+    held = held_syncs.release_lines(views)
+    # A hold shows that a recovery is under way. Only an ordinary failover proves that it is over.
+    recovering = held and (not former or len(stopped) < len(nodes) or any(held_syncs.reasons_to_hold(views)))
+    if recovering or (former and last_copy_reason(former, views)):
+        return {}
+    rejoin = partial(_rejoin, has_retire=has_retire)
+    # A running member without a view is not a sign of a typo if the topology may account for it.
+    add = partial(_start_or_fix_address, may_be_typo=not (has_retire or any(node.lines for node in nodes)))
+
+    def rule_for(node: AwayNode) -> _Rule | None:
+        in_shard = node.id in former or (node.lines and all(line.primary_id in former for line in node.lines))
+        if node.standalone or node.replicas_at_risk(views):
+            return None
+        if node.lines and all(line.healthy for line in node.lines) and not held:
+            return _check_access
+        if in_shard or node.is_outdated(views):
+            return _resume if node.paused and not held else rejoin
+        if held:
+            return None
+        if not node.lines:
+            return add if _is_intact(views) else None
+        return (_resume if node.paused else _start_only_copy) if node.is_only_copy(views) else None
+
+    groups = group_pairs((rule_for(node), node) for node in stopped)
+    if None in groups:
+        return {}
+    # Replacing a node needs all the others, so `rejoin` comes last.
+    rules: Sequence[_Rule] = (_start_only_copy, _resume, _check_access, add, rejoin)
+    remedies = {rule: rule(groups[rule], views) for rule in rules if rule in groups}
+    return {node.name: remedy for rule, remedy in remedies.items() for node in groups[rule]}
+
+
+def retire_remedy(members: Sequence[str], *, append: bool = False, command: str = REBALANCE) -> Remedy:
+    """Return the remedy that removes `members` from the cluster, which ends with `command`.
+
+    `append` means that the topology already has a `retire` list, so a second one would be an error.
+    """
+    entries = '", "'.join(members)
+    line = f"""add '"{entries}"' to 'retire' in""" if append else f"""add 'retire: ["{entries}"]' to"""
+    hint = f"{line} the topology, then run '{command}'"
+    return {"hint": hint, "retire": tuple(members), "commands": (command,)}
+
+
+def resume_step(names: Sequence[str]) -> str:
+    """Return the step for servers that accept connections but do not answer."""
+    subject = inflect("it is", names)
+    return f"resume {join_words(names)} if {subject} paused, or wait if {subject} busy, and stop here"
+
+
+def _names(nodes: Sequence[AwayNode]) -> list[str]:
+    return [node.name for node in nodes]
+
+
+def _is_intact(views: Views) -> bool:
+    """Whether running nodes own all slots, and no replica with keys is looking for its primary."""
+    owned = union(line.slots for line in views.lines if line.healthy)
+    return owned == ALL_SLOTS and all(view.in_sync or not view.key_count for view in views.values())
+
+
+def new_server_remedy(nodes: Sequence[AwayNode]) -> Remedy:
+    """Return the advice for servers that no node knows of.
+
+    They are probably new. But a stopped replica with the last copy of a shard looks the same, and would sync
+    from an empty node.
+    """
+    servers = (
+        f"{nodes[0].name}, or fix its address" if len(nodes) == 1 else "the servers, or fix their addresses"
+    )
+    step = f"start {servers} in the topology. {_old_data_caution(nodes)}"
+    if all(node.problem.kind is Kind.SPAWNABLE for node in nodes):
+        step += f". For new, empty test servers, run '{UP} --spawn'"
+    else:
+        step += f". If {inflect('it is', nodes)} running, check the 'bind' setting"
+    return {"server_steps": step}
+
+
+def _start_or_fix_address(nodes: Sequence[AwayNode], views: Views, *, may_be_typo: bool) -> Remedy:
+    """Return the advice for addresses at which a working cluster has no member."""
+    outside = (lines.values() for lines in views.outside_lines.values())
+    running = {line.address for lines in outside if all(line.healthy for line in lines) for line in lines}
+    if not may_be_typo or len(running) != len(nodes):
+        return new_server_remedy(nodes)
+    return {
+        "server_steps": f"fix the address of {join_words(_names(nodes))} in the topology: the other nodes "
+        f"know {join_few(sorted(running))} instead. Otherwise, start {it_or_them(nodes)}. "
+        f"{_old_data_caution(nodes)}"
+    }
+
+
+def _old_data_caution(nodes: Sequence[AwayNode]) -> str:
+    explain = "clusterboot explain connection-refused"
+    return f"If {inflect('it', nodes)} ever held cluster data, read '{explain}' first"
+
+
+def _check_access(nodes: Sequence[AwayNode], views: Views) -> Remedy:
+    """Return the advice for members that refuse only clusterboot's connections."""
+    return {
+        "hint": f"check 'bind', the firewall and any published port of {join_words(_names(nodes))}, because "
+        f"the other nodes still reach {it_or_them(nodes)}. Then {RERUN_STATUS}"
+    }
+
+
+def _resume(nodes: Sequence[AwayNode], views: Views) -> Remedy:
+    kill = f"only if the process stays stuck, kill {join_words(_names(nodes))} with 'kill -9'"
+    loss = ". Data not yet on disk is lost" if any(node.unserved_slots(views) for node in nodes) else ""
+    return {"server_steps": join_steps(resume_step(_names(nodes)), kill + loss), "hint": RERUN_STATUS}
+
+
+def _start_step(nodes: Sequence[AwayNode], views: Views) -> str:
+    modules = missing_modules(None, views.values())
+    start = f"start {join_words(_names(nodes))} with {inflect('its', nodes)} data"
+    start += f" and the {modules} (loadmodule)" if modules else ""
+    network = "" if all(node.down for node in nodes) else f", or repair the network to {it_or_them(nodes)}"
+    return f"{start}{network}, and stop here"
+
+
+def _start_only_copy(nodes: Sequence[AwayNode], views: Views) -> Remedy:
+    start = f"{_start_step(nodes, views)}. Without an AOF, unsaved writes are lost"
+    empty = f"only if {' or '.join(_names(nodes))} has lost its data, start an empty server in its place"
+    steps = join_steps(f"{start}, and deleted keys may come back", empty)
+    gone = (
+        "" if all(node.down for node in nodes) else ". List a lost machine under 'retire' instead of 'nodes'"
+    )
+    return {"server_steps": steps, "hint": RERUN_STATUS + gone}
+
+
+def _rejoin(nodes: Sequence[AwayNode], views: Views, *, has_retire: bool) -> Remedy:
+    """Return the advice for nodes whose data is outdated: start them or, if they are gone, replace them."""
+    former = [node.name for node in nodes if node.was_replaced(views)]
+    paused = [node.name for node in nodes if node.paused]
+    release = "".join(f"\n  {line}" for line in held_syncs.release_lines(views))
+    start = _start_step(nodes, views)
+    if former:
+        whose = inflect("its", nodes) if len(former) == len(nodes) else f"{join_words(former)}'s"
+        start += f": {'it becomes a replica' if len(nodes) == 1 else 'they become replicas'}. "
+        start += f"Copy {whose} data directory first if the last unreplicated writes matter"
+    server_steps = join_steps(
+        # With the hold, the next look would compare the keys, and take the deleted ones for lost writes.
+        release and f"release the hold on full syncs, which is no longer needed:{release}",
+        resume_step(paused) if paused else "",
+        start,
+    )
+    remedy = retire_remedy([node.id for node in nodes], append=has_retire)
+    empty = "an empty server" if len(nodes) == 1 else "empty servers"
+    hint = f"if {inflect('it is', nodes)} gone, list {empty} under 'nodes' instead, {remedy['hint']}"
+    return {**remedy, "server_steps": server_steps, "hint": hint}

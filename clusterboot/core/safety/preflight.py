@@ -1,0 +1,355 @@
+"""Checks that run before the first change and find everything that forbids changing these nodes. Pure.
+
+All checks run, so that the user sees every problem in one go. None can be overridden. If a node knows an ID
+that is not in the topology, the run is refused, because MEET would spread that ID to the other nodes. Advice
+for members that do not answer is in `absent_nodes`.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+
+from clusterboot.base.addresses import BUS_OFFSET, is_loopback_address
+from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS
+from clusterboot.base.slots import Slots
+from clusterboot.base.wording import join_few, join_words, with_verb
+from clusterboot.core.nodes import addressing
+from clusterboot.core.nodes.masterauth import masterauth_refusals, masterauth_warnings
+from clusterboot.core.nodes.versions import bus_version_problems, replica_version_refusals
+from clusterboot.core.nodes.views import Peer, View, Views, group_pairs, to_int
+from clusterboot.core.plan.steps import Meet
+from clusterboot.core.safety.held_syncs import OLD_KEYS_CAUTION, hold_warnings
+from clusterboot.core.safety.unlisted_nodes import UnknownId, start_empty_hint, unlisted_refusals
+from clusterboot.errors import Exit, Kind, Problem, Urgency, refusal, warning
+from clusterboot.topology import Node, Topology
+
+
+def node_refusals(topology: Topology, views: Views, away: Iterable[str] = ()) -> tuple[Problem, ...]:
+    """Return every problem with the nodes themselves; `away` has the IDs of nodes that did not answer."""
+    return (
+        *_duplicate_servers(views),
+        *_duplicate_ids(views),
+        *(unlisted_refusals(views, away, has_retire=bool(topology.retire)) if views.outside_lines else ()),
+        *_unsupported_bus_ports(topology, views),
+        *(bus_version_problems(views) if views.mixed_versions else ()),
+        *addressing.address_contradictions(topology, views),
+        *addressing.unusable_announcements(topology, views),
+    )
+
+
+def _database_counts(views: Views) -> dict[str, int]:
+    """Return how many databases each node has; only Valkey 9 and later may have more than one."""
+    databases = {name: to_int(view.config.get("cluster-databases", "")) for name, view in views.items()}
+    return {name: count for name, count in databases.items() if count}
+
+
+def databases_needed(views: Iterable[View]) -> int:
+    """Return the `cluster-databases` value that hints recommend: the largest among these nodes.
+
+    A lower value could require another restart, because clients may write to a database that is still empty.
+    For a node that rejects CONFIG, the highest database that has keys determines the value.
+    """
+    counts = (
+        max(to_int(view.config.get("cluster-databases", "")), view.highest_database + 1) for view in views
+    )
+    return max(counts, default=1)
+
+
+def missing_databases(sources: Iterable[View], target: View) -> list[int]:
+    """Return the databases in which `sources` have keys and that `target` lacks, given that it lacks one."""
+    used = sorted({number for view in sources for number, keys in view.databases.items() if keys})
+    count = to_int(target.config.get("cluster-databases", "1"))
+    # If CONFIG is refused, only the highest database is certain to be missing.
+    return [number for number in used if target.config and number >= count] or used[-1:]
+
+
+def describe_databases(numbers: Sequence[int]) -> str:
+    """Return "database 2" or "databases 2 and 5"."""
+    return f"{'database' if len(numbers) == 1 else 'databases'} {join_words([*map(str, numbers)])}"
+
+
+def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
+    """Refuse replicas that lack a database in which other nodes have keys.
+
+    Such a replica writes those keys over keys of the same name in another database, and still reports its
+    link as up. `primary_of` has the current and planned replicas. If a planned replica lacks the database,
+    all primaries without slots that lack it are named too, because they may receive such keys later.
+    """
+    last, owner = max(((view.highest_database, name) for name, view in views.items()), default=(0, ""))
+    lacking = [name for name, databases in _database_counts(views).items() if databases <= last]
+    replicas = [name for name in lacking if views[name].me.is_replica]
+    slotless = [name for name in lacking if not (views[name].me.is_replica or views[name].me.slots)]
+    if not any(name in primary_of for name in slotless):
+        slotless = []
+    spare = [name for name in replicas if _primary_has_its_keys(views[name], views)]
+    setting = f"set 'cluster-databases {databases_needed(views.values())}' in the config file"
+    emptying = "run 'SHUTDOWN SAVE', move dump.rdb and appendonlydir to another directory"
+    keeping = (
+        "change nothing yet: the data may be the last copy, because the primary does not answer or has fewer "
+        f"keys. Recover the primary first, then {RERUN_STATUS}"
+    )
+    for group, step in (
+        (slotless, f"{setting}, and start the server again"),
+        (spare, f"{setting}, {emptying}, and start the server again"),
+        ([name for name in replicas if name not in spare], keeping),
+    ):
+        missing = ((tuple(missing_databases(views.values(), views[name])), name) for name in group)
+        for numbers, names in group_pairs(missing).items():
+            message = (
+                f"{with_verb(names, 'lacks')} {describe_databases(numbers)}, in which the cluster has keys. "
+                "A replica mixes such keys into another database."
+            )
+            steps = f"on {join_words(names)}, {step}"
+            yield refusal("too-few-databases", message, names[0], owner, server_steps=steps)
+
+
+def _primary_has_its_keys(replica: View, views: Views) -> bool:
+    """Whether a replica can start over empty, because it has no keys or can get them from its primary."""
+    primary = next((view for view in views.primaries if view.id == replica.me.primary_id), None)
+    if primary is None or not primary.key_count:
+        return not replica.key_count
+    return replica.in_sync or primary.key_count >= replica.key_count
+
+
+def node_warnings(
+    views: Views, primary_of: Mapping[str, str], nodes: Iterable[Node] = ()
+) -> Iterator[Problem]:
+    """Yield the warnings about nodes; none of them forbids a change.
+
+    `primary_of` maps each current or planned replica to its primary. `nodes` tell hints where to find the
+    passwords.
+    """
+    yield from masterauth_warnings(primary_of, views, nodes) if _has_requirepass(views) else ()
+    yield from () if views.fresh else hold_warnings(views)
+    yield from _mixed_major_versions(views)
+    yield from bus_version_problems(views, members=True) if views.mixed_versions else ()
+    yield from _info_refused(views)
+    yield from _modules_differ(views)
+    yield from _databases_differ(views)
+    yield from _keys_unchecked(views)
+    yield from _failed_saves(views)
+    yield from _open_slot_warnings(views)
+
+
+def _mixed_major_versions(views: Views) -> Iterator[Problem]:
+    majors = {(view.kind, view.version.major): name for name, view in views.items() if view.version.major}
+    if len(majors) > 1:
+        versions = ", ".join(f"{kind} {major} on {name}" for (kind, major), name in sorted(majors.items()))
+        hint = "finish the upgrade soon: a replica must not run an older version than its primary"
+        yield warning("mixed-versions", f"the nodes run different major versions: {versions}.", hint=hint)
+
+
+def _info_refused(views: Views) -> Iterator[Problem]:
+    if names := [name for name, view in views.items() if view.hides_info]:
+        message = (
+            f"{with_verb(names, 'rejects')} INFO, so clusterboot cannot check the version, memory or keys "
+            "outside database 0, or tell a server that is listed twice from a copied nodes.conf."
+        )
+        yield warning("info-refused", message, names[0], hint="if possible, allow the user to run INFO")
+
+
+def _modules_differ(views: Views) -> Iterator[Problem]:
+    modules_of = {name: view.modules for name, view in views.items() if not view.hides_info}
+    for module in sorted(set().union(*modules_of.values())):
+        versions = {name: modules[module] for name, modules in modules_of.items() if module in modules}
+        newest = max(versions.values())
+        if older := [name for name, version in versions.items() if version < newest]:
+            message = (
+                f"{with_verb(older, 'has')} an older version of the module {module} than other nodes. A "
+                "replica exits when it receives data that its module cannot read."
+            )
+            upgrade = "finish upgrading the module soon, replicas first"
+            yield warning("modules-differ", message, older[0], server_steps=upgrade)
+        if without := [name for name in modules_of if name not in versions]:
+            message = (
+                f"{with_verb(without, 'lacks')} the module {module}, which other nodes have. Without it, a "
+                "node cannot accept the module's keys, and a replica exits when it receives them."
+            )
+            load = "load the module on all nodes (loadmodule in their config files), and restart them"
+            yield warning("modules-differ", message, without[0], server_steps=load)
+
+
+def _databases_differ(views: Views) -> Iterator[Problem]:
+    databases = _database_counts(views)
+    highest = max(databases.values(), default=0)
+    if names := [name for name, count in databases.items() if count < highest]:
+        message = (
+            f"{with_verb(names, 'has')} fewer databases than other nodes. Once clients use the extra "
+            "databases, a replica without them mixes up keys."
+        )
+        hint = f"set 'cluster-databases {highest}' in every node's config file"
+        yield warning("databases-differ", message, names[0], hint=hint)
+
+
+def _keys_unchecked(views: Views) -> Iterator[Problem]:
+    if names := [name for name, view in views.items() if view.compare_error]:
+        message = (
+            f"{join_few(names)} may have keys that the primary lacks, which a full sync would delete: "
+            f"{views[names[0]].compare_error}"
+        )
+        hint = "allow clusterboot's user to run CLUSTER COUNTKEYSINSLOT and CLUSTER GETKEYSINSLOT"
+        yield warning("keys-unchecked", message, names[0], hint=hint)
+
+
+def _failed_saves(views: Views) -> Iterator[Problem]:
+    # A node that also rejects writes makes the cluster not Ready, so `diagnosis.reasons` reports it instead.
+    if names := [name for name, view in views.items() if view.cannot_save and view.writable]:
+        message = (
+            f"the last save failed on {join_few(names)} (INFO persistence), so the newest data may exist "
+            "only in memory."
+        )
+        hint = "check the server log; the usual cause is a full disk or missing permissions"
+        yield warning("not-saved", message, names[0], hint=hint)
+
+
+def _open_slot_warnings(views: Views) -> Iterator[Problem]:
+    # Valkey replicas also list their primary's open slots.
+    if names := [view.name for view in views.primaries if view.me.has_open_slots]:
+        message = (
+            f"{with_verb(names, 'has')} slots in migrating or importing state: "
+            f"{join_few(_describe_open_slots(views))}. A move is in progress or was interrupted."
+        )
+        hint = f"run '{REBALANCE}' to finish the move; if slots are still moving, wait instead"
+        if not any(view.me.migrating for view in views.primaries):
+            # A node that starts with keys of other nodes' slots shows them as importing, before Redis 8.4.
+            hint += f". {OLD_KEYS_CAUTION} if a node has restarted from an older file"
+        yield warning("slots-open", message, names[0], hint=hint, kind=Kind.NEEDS_REBALANCE)
+
+
+def _describe_open_slots(views: Views) -> list[str]:
+    """Return the open slots as "slots 12-14 from a to b", based on the state of both source and target."""
+    moves: dict[str, set[int]] = defaultdict(set)
+    for view in views.primaries:
+        for slot, other in view.me.migrating:
+            moves[f"from {view.name} to {views.name_by_id.get(other, other)}"].add(slot)
+        for slot, other in view.me.importing:
+            moves[f"from {views.name_by_id.get(other, other)} to {view.name}"].add(slot)
+    return [f"{Slots.from_numbers(slots).phrase} {move}" for move, slots in moves.items()]
+
+
+def stale_slot_warnings(stale: Mapping[str, Slots]) -> Iterator[Problem]:
+    """Warn about replicas that list open slots that their primaries do not (`stale_open_slots`)."""
+    if stale:
+        details = join_few([f"{slots.phrase} on {name}" for name, slots in stale.items()])
+        message = (
+            f"replicas still list slots as open, although their primaries do not: {details}. If such a "
+            "replica takes over, it can redirect clients to the wrong node."
+        )
+        hint = f"run '{REBALANCE}' to clear this state"
+        yield warning("slots-open", message, next(iter(stale)), hint=hint, kind=Kind.NEEDS_REBALANCE)
+
+
+# A node that is listed twice also makes the cluster look not Ready. Only the cause is reported.
+_clone_refusal = partial(refusal, urgency=Urgency.CLONE, hides=frozenset({Exit.NOT_READY}))
+
+
+def _duplicate_servers(views: Views) -> Iterator[Problem]:
+    """Refuse one process listed at two addresses; a server gets a new random run_id at every start."""
+    for run_id, names in group_pairs((view.run_id, name) for name, view in views.items()).items():
+        if run_id and len(names) > 1:
+            message = f"{join_few(names)} are the same server: one process answers at all of these addresses."
+            hint = "list each server only once; if there is a load balancer, use the servers' own addresses"
+            yield _clone_refusal("same-server", message, names[0], names[1], hint)
+
+
+def _duplicate_ids(views: Views) -> Iterator[Problem]:
+    for node_id, names in group_pairs((view.id, name) for name, view in views.items()).items():
+        # Keep one name per process, if its run_id is known: `same-server` covers a process listed twice.
+        processes = list({views[name].run_id or name: name for name in reversed(names)}.values())[::-1]
+        if len(processes) > 1:
+            # The original is the server that has been running longer, or has more keys. The address that
+            # other nodes list proves nothing, because they use the latest address that they saw for an ID.
+            original = max(processes, key=lambda name: (views[name].uptime, views[name].key_count))
+            copies = [name for name in processes if name != original]
+            has_keys = any(views[name].key_count for name in copies)
+            step = start_empty_hint(copies) if has_keys else f"run CLUSTER RESET HARD on {join_words(copies)}"
+            message = (
+                f"{join_few(processes)} have the same node ID {node_id}. This can happen when nodes.conf "
+                "or a whole data directory is copied."
+            )
+            hint = "rerun the same command"
+            yield _clone_refusal("same-id", message, processes[0], processes[1], hint, server_steps=step)
+
+
+def _unsupported_bus_ports(topology: Topology, views: Views) -> Iterator[Problem]:
+    """Refuse a non-default bus port before Redis 4.0, whose CLUSTER MEET does not accept a bus port."""
+    for node in topology.nodes:
+        view = views.get(node.name)
+        if view and node.bus_port and node.bus_port != node.port + BUS_OFFSET and 0 < view.version.major < 4:
+            server = f"{node.name} runs {view.kind} {view.version}"
+            message = f"{server}, in which the bus port is always port + 10000."
+            hint = "remove bus_port from the topology, or upgrade the server to 4.0 or later"
+            yield refusal("bus-port-too-old", message, node.name, hint=hint)
+
+
+def replication_refusals(
+    primary_of: Mapping[str, str], views: Views, nodes: Iterable[Node] = ()
+) -> tuple[Problem, ...]:
+    """Return the problems that prevent replication: missing masterauth, versions or too few databases."""
+    return (
+        *(masterauth_refusals(primary_of, views, nodes) if _has_requirepass(views) else ()),
+        *(replica_version_refusals(primary_of, views) if views.mixed_versions else ()),
+        *database_refusals(primary_of, views),
+    )
+
+
+def _has_requirepass(views: Views) -> bool:
+    return any(view.config.get("requirepass") == "set" for view in views.values())
+
+
+def loopback_refusals(topology: Topology, meets: Iterable[Meet], views: Views) -> tuple[Problem, ...]:
+    """Return a problem for each node that would be met at a loopback address in a multi-host cluster.
+
+    A node that learns of 127.0.0.1 through gossip assumes that this means its own host.
+    """
+    hosts = {node.name: addressing.meet_address(node, views[node.name])[0] for node in topology.nodes}
+    remote = next((name for name, host in hosts.items() if not is_loopback_address(host)), None)
+    hint = "list it at an address that all nodes can reach, or set cluster-announce-ip and 'announce' for it"
+    problems = []
+    for meet in meets:
+        if remote is not None and is_loopback_address(meet.host):
+            local = f"{meet.peer} would be introduced as {meet.host}, which only its own host can reach"
+            message = f"{local}, but {remote} is at {hosts[remote]}."
+            problems.append(refusal("loopback-among-others", message, meet.peer, remote, hint))
+    return tuple(problems)
+
+
+def away_node_ids(
+    topology: Topology, views: Views, away: Container[str], ip_of: Callable[[str], str]
+) -> dict[str, str]:
+    """Return the IDs of the nodes in `away`, found by their addresses in the other nodes' lists.
+
+    `ip_of` returns a node's address, if its name resolves. Other nodes may still list a node at a former
+    address. So if exactly one node and exactly one disconnected ID remain unmatched, they are paired up.
+    """
+    lines = _outside_lines(views)
+    id_at = {(peer.ip, peer.port): peer.id for peer in lines if peer.ip}
+    ids: dict[str, str] = {}
+    for node in topology.nodes:
+        if node.name in away:
+            addresses = addressing.possible_addresses(node, ip_of(node.name))
+            node_id = next(filter(None, map(id_at.get, addresses)), None)
+            ids[node.name] = node_id or UnknownId(f"?{node.name}")  # no real ID looks like this
+    unmatched = {peer.id for peer in lines} - set(ids.values())
+    unknown = [name for name, node_id in ids.items() if isinstance(node_id, UnknownId)]
+    linked = any(peer.connected for peer in lines if peer.id in unmatched)
+    if len(unmatched) == len(unknown) == 1 and not (linked or topology.retire):
+        ids[unknown[0]] = unmatched.pop()
+    return ids
+
+
+def know_only_members(views: Views, ids: Mapping[str, str]) -> bool:
+    """Return whether the nodes in `views` list only each other and the nodes that are away.
+
+    `ids` has the IDs of the nodes that are away, as returned by `away_node_ids`.
+    """
+    others = [peer for peer in _outside_lines(views) if peer.id not in ids.values()]
+    unknown = sum(isinstance(node_id, UnknownId) for node_id in ids.values())
+    return len({peer.id for peer in others}) <= unknown and not any(peer.connected for peer in others)
+
+
+def _outside_lines(views: Views) -> list[Peer]:
+    """Return all lines about nodes that are not in `views`."""
+    return [line for lines in views.outside_lines.values() for line in lines.values()]

@@ -1,0 +1,326 @@
+"""What to do first when keys are in danger, or when no replica takes over from a lost primary. Pure.
+
+No command here deletes the last copy of a key, in whatever order and however slowly the commands are run. A
+server may still have newer data on disk. The steps that recover it come first (`Problem.server_steps`).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from shlex import quote
+from types import MappingProxyType
+
+from clusterboot.base.addresses import Endpoint
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS, TAKEOVER, call_line, call_lines
+from clusterboot.base.wording import count_of, duration, inflect, it_or_them, join_few, join_words, with_verb
+from clusterboot.core.nodes.borrowed import BARRIER
+from clusterboot.core.nodes.lost_primaries import (
+    LostPrimary,
+    find_lost_primaries,
+    has_majority,
+    is_electable,
+    is_lost_to_all,
+    link_down_seconds,
+    members_unaware_of,
+)
+from clusterboot.core.nodes.ports import peer_port, redis_cli_line
+from clusterboot.core.nodes.replication_history import started_without_aof
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.safety import held_syncs
+from clusterboot.core.safety.absent_nodes import HOLD_BEFORE_START_HINT, READ_LOG_STEP, STOP_IF_RUNNING_STEP
+from clusterboot.core.safety.newer_replicas import key_loss_problem, newer_replica_problems, urgent_problem
+from clusterboot.core.safety.ordinary_outages import resume_step
+from clusterboot.errors import Lasting, Problem, Remedy, join_steps
+from clusterboot.topology import Auth, Tls
+
+# The cluster-migration-barrier that keeps replicas in their shards: a replica migrates only if its primary
+# keeps this many other replicas. A run cannot save and revert a higher barrier (see `nodes/borrowed`).
+_NO_MIGRATION = 7
+
+
+def urgent_problems(
+    views: Views, ids: Mapping[str, str], away: Mapping[str, Problem] | None = None
+) -> tuple[Problem, ...]:
+    """Return the problems of the most urgent kind; `ids` maps the names of the `away` nodes to their IDs."""
+    names = {node_id: name for name, node_id in ids.items()}
+    # A server that answers is not dead, whatever else is wrong with it.
+    alive = {ids[name] for name, failure in (away or {}).items() if failure.cause not in Cause.MAYBE_DEAD}
+    stopped = (ids[name] for name, failure in (away or {}).items() if failure.cause is Cause.NOT_LISTENING)
+    unnoticed = any(_is_unnoticed(node_id, views) for node_id in stopped)
+    paused = {name for name, failure in (away or {}).items() if failure.cause is Cause.SILENT}
+    kinds = (
+        newer_replica_problems(views),
+        _rdb_ignored(views),
+        _primaries_still_replicating(views),
+        # Suggest no --take-over until the other nodes have noticed every stopped primary. Before that, the
+        # suggested command would omit a primary that has just stopped.
+        () if unnoticed else _election_problems(views, names, alive, paused),
+    )
+    return next(filter(None, map(tuple, kinds)), ())
+
+
+def merged_cluster_problems(
+    ours: Views,
+    others: Views,
+    at_risk: Sequence[str],
+    *,
+    away: Mapping[str, str] = MappingProxyType({}),
+    auth: Auth | None = None,
+    tls: Tls | None = None,
+    old_primaries: Mapping[str, str] | None = None,
+) -> Iterator[Problem]:
+    """Yield a problem if the nodes in `at_risk` will lose their keys because a MEET joined two clusters.
+
+    When two primaries own the same slots, one becomes a replica of the other and syncs from it.
+
+    `away` has the IDs of our nodes that do not answer, by name. Their nodes.conf must also be deleted, or
+    they would merge the clusters again.
+
+    Some replicas in the other cluster may have changed shards, and `old_primaries` has their original
+    primaries. They must replicate those primaries again first, because a Valkey 9.1 node deletes its keys if
+    it is promoted in a different shard.
+    """
+    if not at_risk:
+        return
+    ports = {name: peer_port(view, tls=tls is not None) for name, view in others.items()}
+    cli = {name: redis_cli_line(view.ip, ports[name], auth, tls) for name, view in others.items()}
+    unheld = held_syncs.unheld_nodes(ours.values())
+    unheld_others = held_syncs.unheld_nodes(others.values())
+    remedy: Remedy
+    migratable = _migratable_replicas(others)
+    if unheld or unheld_others or migratable:
+        settings_note = held_syncs.old_settings_note([*unheld, *unheld_others])
+        if migratable:
+            barriers = join_words(sorted({view.config[BARRIER] for view in migratable}))
+            settings_note += f". The commands also raise {BARRIER} to keep replicas in their shards; "
+            settings_note += f"set it back to {barriers} later"
+        holds = {view.name: held_syncs.hold_commands(view) for view in unheld}
+        lines = [*call_lines(holds, all_nodes=not away and len(unheld) == len(ours))]
+        for view in unheld_others:
+            lines += [f"{cli[view.name]} {command}" for command in held_syncs.hold_commands(view)]
+        lines += [f"{cli[view.name]} CONFIG SET {BARRIER} {_NO_MIGRATION}" for view in migratable]
+        hint = f"put full syncs on hold in both clusters immediately{settings_note}"
+        remedy = {"hint": f"{hint}. Run this, then {RERUN_STATUS}:", "commands": tuple(lines)}
+    else:
+        stop = held_syncs.save_and_stop_step([*ours], ours.values())
+        check = f"make sure that {join_words([*away])} {inflect('is', away)} stopped as well" if away else ""
+        steps = join_steps(stop, check, held_syncs.delete_nodes_conf_step([*ours, *away]))
+        # Until they are promoted, the other cluster's nodes would sync from any server at our addresses.
+        hint = (
+            "leave those nodes stopped. The commands below promote the other cluster's nodes and make them "
+            f"forget the stopped nodes (ignore errors about replicas). Run them, then {RERUN_STATUS}:"
+        )
+        commands = _separation_lines(others, cli, [*ours.name_by_id, *away.values()], old_primaries or {})
+        remedy = {"server_steps": steps, "hint": hint, "commands": tuple(commands)}
+    when = "in seconds" if unheld or unheld_others else "once the hold is released"
+    message = (
+        "a CLUSTER MEET has merged two clusters, and their nodes now replicate each other. "
+        f"{with_verb(at_risk, 'loses its')} keys {when}."
+    )
+    yield key_loss_problem("clusters-merged", message, at_risk[0], next(iter(others)), **remedy)
+
+
+def _migratable_replicas(others: Views) -> list[View]:
+    """Return the replicas that could migrate to an orphaned primary before the operator promotes them.
+
+    A Valkey node that is promoted in its new shard deletes its keys, because they belong to the old shard.
+    """
+    barriers = ((view, view.config.get(BARRIER)) for view in others.values() if view.kind == "valkey")
+    return [
+        view for view, barrier in barriers if view.key_count and barrier and to_int(barrier) < _NO_MIGRATION
+    ]
+
+
+def _separation_lines(
+    others: Views, cli: Mapping[str, str], ids: Sequence[str], old_primaries: Mapping[str, str]
+) -> Iterator[str]:
+    """Yield the command lines that make the other cluster reclaim its slots and forget our nodes (`ids`)."""
+    yield from (f"{cli[name]} CLUSTER REPLICATE {primary}" for name, primary in old_primaries.items())
+    for name, view in others.items():
+        # A node that is still a primary may become a replica in the meantime.
+        if view.key_count and view.me.primary_id not in others.name_by_id:
+            yield f"{cli[name]} {TAKEOVER}"
+    for name, view in others.items():
+        # Valkey sends a MEET to any server at the address of a node that has been missing for a long time.
+        if known := [node_id for node_id in ids if view.line_for(node_id)]:
+            yield " && ".join(f"{cli[name]} CLUSTER FORGET {node_id}" for node_id in known)
+
+
+def merge_unchecked_problem(failure: Problem) -> Problem:
+    """Return the problem to report if the check for merged clusters ended in `failure`."""
+    return urgent_problem(
+        "merge-unchecked",
+        "some members are not in the topology and may belong to another cluster. Nodes that sync from those "
+        f"members may lose their keys. This could not be checked: {failure.message}",
+        failure.node,
+        **failure.remedy,
+    )
+
+
+def _rdb_ignored(views: Views) -> Iterator[Problem]:
+    """Yield a problem if primaries restarted with `appendonly yes` and therefore ignored dump.rdb."""
+    primaries = [view for view in views.primaries if view.me.slots and started_without_aof(view)]
+    if not primaries:
+        return
+    names = [view.name for view in primaries]
+    message = (
+        f"{with_verb(names, 'has')} restarted with 'appendonly yes' and found no AOF. Any "
+        "dump.rdb was ignored, and the next save or SHUTDOWN will overwrite it."
+    )
+    # Replicas that are waiting for their first sync still have their own dump.rdb, which may be newer.
+    ids = {view.id for view in primaries}
+    names += [name for name, view in views.items() if view.me.primary_id in ids and started_without_aof(view)]
+    if unheld := held_syncs.unheld_nodes(views.values()):
+        advice = "copy dump.rdb from these nodes to a safe place now, then put all full syncs on hold"
+        yield urgent_problem("rdb-ignored", message, names[0], **held_syncs.hold_remedy(unheld, advice))
+        return
+    nodes = join_words(names)
+    steps = join_steps(
+        f"if {nodes} {inflect('has', names)} no dump.rdb, or did not log 'Creating AOF base file' at the "
+        f"last start, run this and stop here:\n  {call_line(names, 'BGREWRITEAOF')}",
+        f"kill {nodes} with 'kill -9'. Do not use SHUTDOWN or 'systemctl stop', which overwrite dump.rdb",
+        f"move appendonlydir on {nodes} to a safe place. It contains the writes since the restart, and the "
+        f"cluster will not have them. {held_syncs.OLD_KEYS_CAUTION}",
+        held_syncs.start_held_step(names, views.values(), "--appendonly no"),
+    )
+    hint, commands = "turn the AOF back on:", (call_line(names, "CONFIG SET appendonly yes"),)
+    yield urgent_problem("rdb-ignored", message, names[0], hint=hint, server_steps=steps, commands=commands)
+
+
+def _primaries_still_replicating(views: Views) -> Iterator[Problem]:
+    """Yield a problem for each node that is a primary in the cluster but still tries to replicate a server.
+
+    If that server came back empty, the node would sync from it and lose its keys. Redis 8 leaves nodes in
+    this state after two of them have replicated each other. During a failover, a new primary briefly looks
+    the same.
+    """
+    for name, view in views.items():
+        seconds = link_down_seconds(view)
+        persistent = seconds is None or seconds > 3 * view.node_timeout
+        if view.key_count and not (view.me.is_replica or view.in_sync) and persistent:
+            message = (
+                f"{name} is a primary in the cluster (CLUSTER NODES), but is still trying to replicate "
+                "another node (INFO replication)."
+            )
+            stop = held_syncs.save_and_stop_step([name], [view])
+            steps = join_steps(stop, held_syncs.start_held_step([name], [view]))
+            yield urgent_problem("still-replicates", message, name, hint=RERUN_STATUS, server_steps=steps)
+
+
+def _is_unnoticed(node_id: str, views: Views) -> bool:
+    """Whether a stopped node owns slots and some members have not yet noticed that it is gone."""
+    lines = views.lines_about(node_id).values()
+    return any(line.slots for line in lines) and not is_lost_to_all(lines)
+
+
+def _election_problems(
+    views: Views, names: Mapping[str, str], alive: Collection[str], paused: Collection[str]
+) -> Iterator[Problem]:
+    """Yield one problem that covers every lost primary whose keys survive on a replica."""
+    lost = sorted(find_lost_primaries(views), key=lambda primary: primary.slots.ranges)
+    gone = [primary for primary in lost if is_lost_to_all(views.outside_lines[primary.id].values())]
+    successors = {primary.id: primary.successor for primary in gone if primary.successor}
+    if not successors or any(primary.id in alive and primary.line.ip for primary in gone):
+        return
+    can_elect = has_majority(views, len(gone))
+    stuck = [
+        primary
+        for primary in gone
+        if (successor := successors.get(primary.id))
+        # A node without an address is never flagged as failed.
+        if not can_elect or not is_electable(successor, views) or "noaddr" in primary.line.flags
+    ]
+    if not stuck:
+        replaceable = [_name_of(primary, names) for primary in gone if primary.id in successors]
+        yield _failover_pending_problem(replaceable, list(successors.values()))
+        return
+    first = successors[stuck[0].id]
+    if can_elect:
+        obstacle = _election_obstacle(first, views)
+        reason = f"{first.name} cannot be elected as its replacement, because {obstacle}"
+    else:
+        # The operator must make sure that every missing primary stays stopped. A primary that is only cut
+        # off from these nodes may still be serving clients.
+        stuck = gone
+        total = len(gone) + sum(bool(view.me.slots) for view in views.primaries)
+        primaries = count_of(total, "primary", "primaries")
+        reason = f"{len(gone)} of {primaries} cannot vote, so no replica is elected"
+    dead = [_name_of(primary, names) for primary in stuck]
+    message = f"{with_verb(dead, 'is')} not responding. {reason}."
+    remedy = _promote_or_start_remedy(stuck, views, names)
+    if all(name in paused for name in dead):  # a paused process still has all its keys
+        remedy["server_steps"] = join_steps(resume_step(dead), remedy.get("server_steps") or "")
+    yield urgent_problem("no-election", message, dead[0], first.name, **remedy)
+
+
+def _election_obstacle(successor: View, views: Views) -> str:
+    if successor.config.get("cluster-replica-no-failover") == "yes":
+        return "it has 'cluster-replica-no-failover yes'"
+    if members_unaware_of(successor, views):
+        return "other members have forgotten it"
+    if is_electable(successor, views):
+        return "the other nodes have no address for its primary"
+    seconds = link_down_seconds(successor)
+    since = "since it started" if seconds is None else f"for {duration(seconds)}"
+    return f"it has not heard from its primary {since}"
+
+
+def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: Mapping[str, str]) -> Remedy:
+    """Return the remedy if no replica is elected: promote the replicas, or start the lost primaries.
+
+    A replica that was in sync when its primary died has newer data than the primary's RDB file, so the advice
+    is to promote the replica. In two cases, the advice is to start the primary instead:
+    - With an AOF, the primary's data is as recent as the replica's.
+    - A replica that has restarted may have older data than the primary.
+    """
+    ids, dead = {primary.id for primary in gone}, [_name_of(primary, names) for primary in gone]
+    replicas = [view for view in views.values() if view.me.primary_id in ids]
+    up_to_date = all(
+        link_down_seconds(view) is not None and view.info.get("aof_enabled") != "1" for view in replicas
+    )
+    successors = [primary.successor for primary in gone if primary.successor]
+    options = "".join(f" --take-over {quote(names.get(primary.id, primary.id))}" for primary in gone)
+    nodes, pronoun = join_words(dead), it_or_them(dead)
+    network = held_syncs.repair_network_steps(dead, views)
+    stop = f"make sure that {nodes} {inflect('is', dead)} stopped, and that nothing restarts {pronoun}"
+    # If other nodes list a primary without an address, another server has taken that address.
+    startable = [name for name, primary in zip(dead, gone, strict=True) if primary.line.ip]
+    if up_to_date and len(successors) == len(gone):
+        steps = join_steps(network, f"{stop}. A primary with an older RDB file would overwrite its replicas")
+    elif unheld := held_syncs.unheld_nodes(views.values()):
+        return held_syncs.hold_remedy(unheld, HOLD_BEFORE_START_HINT)
+    elif startable:
+        start = held_syncs.start_held_step(startable, views.values())
+        steps = join_steps(network, start, READ_LOG_STEP, STOP_IF_RUNNING_STEP, stop)
+    else:
+        steps = stop
+    promoted = join_words([f"{view.name} ({count_of(view.shard_keys, 'key')})" for view in successors])
+    return {"server_steps": steps, "hint": f"promote {promoted}:", "commands": (f"{REBALANCE}{options}",)}
+
+
+def _failover_pending_problem(gone: Sequence[str], successors: Sequence[View]) -> Problem:
+    names, wait = [successor.name for successor in successors], duration(2 * successors[0].node_timeout + 2)
+    message = f"{with_verb(gone, 'is')} not responding, "
+    message += f"and {join_few(names)} should take over within about {wait}."
+    hint = f"do not start any server yet. Wait for the failover, then {RERUN_STATUS}"
+    return urgent_problem("failover-pending", message, gone[0], names[0], hint, lasting=Lasting.TRANSIENT)
+
+
+def _name_of(gone: LostPrimary, names: Mapping[str, str]) -> str:
+    """Return a lost primary's name. Fall back to its address or, if no node knows that, to its ID."""
+    source = gone.successor.sync_source if gone.successor else Endpoint("", 0)
+    address = gone.line.address if gone.line.ip else str(source) if all(source) else f"node {gone.id[:8]}…"
+    return names.get(gone.id) or address
+
+
+def give_up_keys_remedy(node_id: str, views: Views, hint: str = "give up the keys in its slots:") -> Remedy:
+    """Return the remedy that gives up a lost node's keys and reassigns its slots to other nodes."""
+    # A replica cannot forget its own primary. So if the lost node has a replica, even one without keys, that
+    # replica takes over the slots instead.
+    replicas = [view.name for view in views.values() if view.me.primary_id == node_id]
+    shard = {peer.id for peer in views.lines if node_id in (peer.id, peer.primary_id)}
+    gone = sorted(shard - views.name_by_id.keys())
+    forget = (call_line(views.lines_about(lost_id), f"CLUSTER FORGET {lost_id}") for lost_id in gone)
+    commands = (*((call_line(replicas[:1], TAKEOVER),) if replicas else forget), REBALANCE)
+    return {"hint": hint, "commands": commands}

@@ -1,0 +1,351 @@
+"""Refusals for IDs that nodes list but the topology does not: former, lost and running nodes. Pure.
+
+Every such ID is refused, because MEET would spread it to other nodes. Many are the old IDs of nodes that came
+back empty with a new ID.
+
+Other nodes list the old ID at its address until they connect and find a different ID there, which takes a few
+tenths of a second. After that they list it without an address (`:0 noaddr`; cluster_legacy.c,
+clusterProcessPacket, 'PONG contains mismatching sender ID'). Only CLUSTER FORGET removes it.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
+from typing import NamedTuple
+
+from clusterboot.base.addresses import Endpoint, is_loopback_address
+from clusterboot.base.command_lines import REBALANCE, STATUS
+from clusterboot.base.slots import Slots, union
+from clusterboot.base.wording import count_of, inflect, it_or_them, join_few, join_words, with_verb
+from clusterboot.core.nodes.lost_primaries import is_lost_to_all
+from clusterboot.core.nodes.views import Peer, View, Views
+from clusterboot.core.plan.steps import connected_groups
+from clusterboot.core.safety.held_syncs import release_lines
+from clusterboot.core.safety.ordinary_outages import retire_remedy
+from clusterboot.core.safety.rescue import give_up_keys_remedy
+from clusterboot.errors import Kind, Problem, Remedy, refusal
+
+FROM_BACKUP_STEP = (
+    "if you have a backup of its data, start a node from that backup without nodes.conf, and stop here"
+)
+
+
+class UnknownId(str):
+    """A placeholder for the ID of a node that does not answer and that no node lists at its address."""
+
+    __slots__ = ()
+
+
+class NodeFromBackup(NamedTuple):
+    """A node that was started from a lost node's backup, and the `slots` still listed under the lost node."""
+
+    name: str
+    slots: Slots
+
+
+def nodes_from_backups(views: Views) -> dict[str, NodeFromBackup]:
+    """Return the nodes that were started with a lost node's data, keyed by the lost node's ID.
+
+    Such a node knows no other node, and claims the slots of its keys (verifyClusterConfigWithData). With a
+    config epoch above the lost node's, it can also take the lost node's other slots. A lost node is skipped
+    if it has a surviving replica, because the replica's data is newer than a backup.
+    """
+    alone = [view for view in views.values() if len(view.peers) == 1 and view.key_count and view.me.slots]
+    if not alone:
+        return {}
+    replicated = {view.me.primary_id for view in views.values() if view.shard_keys}
+    served = union(view.me.slots for view in views.values() if view not in alone)
+    restored: dict[str, NodeFromBackup] = {}
+    for node_id, by_node in views.outside_lines.items():
+        lines = by_node.values()
+        if node_id in replicated or any(line.connected for line in lines):
+            continue
+        slots = union(line.slots for line in lines) - served
+        epoch = max(line.epoch for line in lines)
+        for view in alone:
+            if not view.me.slots - slots and (view.me.epoch == 0 or view.me.epoch > epoch):
+                restored.setdefault(node_id, NodeFromBackup(view.name, slots))
+    return restored
+
+
+def start_empty_hint(names: Sequence[str]) -> str:
+    """Return the step that moves nodes' data to another directory and restarts them empty."""
+    return (
+        f"run SAVE on {join_words(names)}, stop {it_or_them(names)}, move dump.rdb, "
+        f"appendonly* and nodes.conf to another directory, and start {it_or_them(names)} again"
+    )
+
+
+def replacement_refusals(
+    addresses: Mapping[str, Endpoint], views: Views, restarted: Collection[str] = ()
+) -> Iterator[Problem]:
+    """Yield a problem for each node that must not be replaced with an empty server.
+
+    `addresses` has the nodes whose server is not running. If such a node was a primary, its replicas would
+    mistake the empty server for it, and lose their data in a full sync. The nodes in `restarted` would come
+    back with the same ID but without their data.
+    """
+    replicated = {view.me.primary_id for view in views.values()}
+    for name, (ip, port) in addresses.items():
+        for reporter, view in views.items():
+            lines = (line for line in view.peers if (line.ip, line.port) == (ip, port))
+            if any(line.id in replicated or (line.slots and name not in restarted) for line in lines):
+                hint = (
+                    "wait until a replica has taken over (this may take 30 s), then rerun the same command"
+                    if name in restarted
+                    else f"run '{STATUS}' to see how to start or replace it without losing keys"
+                )
+                message = (
+                    f"{name} is not running, but {reporter} lists it as a primary. An empty "
+                    "server in its place would wipe its replicas' data."
+                )
+                yield refusal("spawn-member", message, name, reporter, hint)
+                break
+
+
+def address_successors(lines: Mapping[str, Mapping[str, Peer]], views: Views) -> dict[str, str]:
+    """Return, for each old ID, the node that now has its address under a different ID.
+
+    `lines` has the lines about IDs outside the topology, by ID and by reporting node. A loopback address
+    refers to the reporting node's host, so it counts only if that host is this machine.
+    """
+    addresses = {(view.me.ip or view.ip, view.me.port): name for name, view in views.items() if view.me.port}
+    return {
+        node_id: name
+        for node_id, by_node in lines.items()
+        for reporter, line in by_node.items()
+        if (name := addresses.get((line.ip, line.port))) not in (None, reporter)
+        if not is_loopback_address(line.ip) or is_loopback_address(views[reporter].ip)
+    }
+
+
+@dataclass(frozen=True)
+class _Unlisted:
+    """A node outside the topology. `lines` has each reporting node's CLUSTER NODES line about it.
+
+    `successor` is the node that now has its address, under a different ID.
+    """
+
+    id: str
+    lines: Mapping[str, Peer]
+    successor: str | None
+
+    @cached_property
+    def peer(self) -> Peer:
+        """The most informative line about it."""
+        return max(self.lines.values(), key=lambda line: (line.healthy, bool(line.ip)))
+
+    @property
+    def label(self) -> str:
+        """Its address, if known, and its ID."""
+        return f"{self.peer.address if self.peer.ip else 'a node'} (ID {self.id})"
+
+    @property
+    def connected(self) -> bool:
+        """Whether any node has a link to it."""
+        return any(line.connected for line in self.lines.values())
+
+    @property
+    def dead(self) -> bool:
+        """Whether it no longer exists.
+
+        That is the case if every node lists it either without an address, or as failed and without slots. It
+        is also the case if another node has its address and no link to it remains.
+        """
+        lines = self.lines.values()
+        forgotten = all("noaddr" in line.flags or ("fail" in line.flags and not line.slots) for line in lines)
+        return forgotten or (self.successor is not None and not self.connected)
+
+
+def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) -> Iterator[Problem]:
+    """Yield a problem for every ID outside the topology; `away` has the IDs of nodes that did not answer.
+
+    `has_retire` means that the topology already lists members under `retire`.
+    """
+    away = {*away}
+    lines = {node_id: by_node for node_id, by_node in views.outside_lines.items() if node_id not in away}
+    successors, restored = address_successors(lines, views), nodes_from_backups(views)
+    nodes = [_Unlisted(node_id, by_node, successors.get(node_id)) for node_id, by_node in lines.items()]
+    # An unlisted node may have come back without its data, and therefore with a new ID.
+    alone = [
+        name for name, view in views.items() if len(view.peers) == 1 and not (view.me.slots or view.key_count)
+    ]
+    newcomer = alone[0] if len(alone) == len(nodes) == 1 else None
+    suspect = None if any(node.connected for node in nodes) else newcomer
+    failed = {node.id for node in nodes if is_lost_to_all(node.lines.values())}
+    gone = {node.id for node in nodes if suspect or node.dead or node.id in failed or node.id in restored}
+    # A dead primary's disk may have the last copy of its keys. Its lost replicas are given up only with it.
+    unserved = (node for node in nodes if node.peer.slots - views.served_slots)
+    last_copies = {node.id for node in unserved if node.dead and node.id not in restored}
+    replicas = {node.id for node in nodes if node.id in gone and node.peer.primary_id in last_copies}
+    # Servers list nodes in arbitrary order.
+    nodes.sort(key=lambda node: (node.id not in last_copies, node.peer.ip, node.peer.port, node.id))
+    # A topology has only one `retire` list, so all lost members share one hint. Running members are left out.
+    to_retire = [node.id for node in nodes if node.id in gone - last_copies - replicas]
+    command = STATUS if release_lines(views) else REBALANCE  # `up` would wait for a held sync
+    retire_gone = retire_remedy(to_retire, append=has_retire, command=command)
+    # A node that is away, and that no node lists at its address, may be one of these nodes: it may have
+    # moved, or its name may not resolve.
+    moved = sum(isinstance(node_id, UnknownId) for node_id in away)
+    alive: dict[tuple[str, ...], list[Peer]] = defaultdict(list)
+    for node in nodes:
+        if (moved and node.id in gone) or len(nodes) <= moved or node.id in replicas:
+            continue
+        if node.id in restored:
+            yield _has_backup_refusal(node, views[restored[node.id].name], retire_gone)
+        elif node.dead:
+            yield _dead_node_refusal(node, views, suspect, retire_gone)
+        elif node.successor:
+            yield _same_address_refusal(node, node.successor)
+        elif suspect or node.id in failed:
+            yield _lost_node_refusal(node, suspect, retire_gone)
+        else:
+            alive[tuple(node.lines)].append(node.peer)
+    # If more than one group of nodes is already connected, there may be several clusters.
+    several = sum(len(views[names[0]].peers) > 1 for names in connected_groups(views, connected=False)) > 1
+    leavers = [node.id if node.id in gone else node.peer.address for node in nodes]
+    retire_all = None if several else retire_remedy(leavers, append=has_retire)
+    for names, members in alive.items():
+        if len(views) - len(alone) == len(names) < len(alone) and len(names) <= len(members):
+            yield _other_cluster_refusal(names, members)
+        else:
+            yield _live_nodes_refusal(names, members, newcomer, retire_all)
+
+
+# Planned roles and slots are meaningless while members are missing from the topology.
+_unlisted_refusal = partial(
+    refusal, kind=Kind.UNLISTED_MEMBER, hides=frozenset({"stranger", "roles-disagree", "shares-differ"})
+)
+
+
+def _lost_contact_text(lost: _Unlisted) -> str:
+    return f"{with_verb([*lost.lines], 'has')} lost contact with {lost.label}, which is not in the topology"
+
+
+def _relist_step(lost: _Unlisted) -> str:
+    """Return the step for a lost member whose disk may have keys: list it again, so `status` can advise."""
+    return f"if {lost.peer.address} still has its data, add it to 'nodes' before you start it, and stop here"
+
+
+def _has_backup_refusal(lost: _Unlisted, restored: View, retire: Remedy) -> Problem:
+    """Return the problem that a member is lost and that `restored` has keys in its slots.
+
+    If the lost node restarts after `restored` has taken its slots, it becomes a replica of `restored` and
+    deletes its own keys (clusterUpdateSlotsConfigWith). That cannot happen if another node has its address.
+    """
+    names = tuple(lost.lines)
+    keys = f"{restored.name} has {count_of(restored.key_count, 'key')} in its slots"
+    message = f"{_lost_contact_text(lost)}. {keys}, as if restored from a backup."
+    step = None if lost.successor or not lost.peer.ip else _relist_step(lost)
+    problem = refusal("data-lost", message, names[0], restored.name, **retire)._replace(server_steps=step)
+    return problem.with_remarks(f"{restored.name} then takes its place and keeps all its keys")
+
+
+def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retire: Remedy) -> Problem:
+    """Return the problem that members still list a node that no longer exists.
+
+    `retire` is the remedy that retires it, and `suspect` is the node that may once have had its ID. If the
+    dead node's slots are unserved, the advice mentions that a backup may have their keys.
+    """
+    names, successor = tuple(dead.lines), dead.successor
+    address = dead.peer.address if dead.peer.ip else None
+    # If it was the target of an unfinished move, it may have had some of the slot's keys. FORGET also clears
+    # the open slot (clusterDelNode).
+    half_moved = any(end == dead.id for view in views.values() for _, end in view.me.migrating)
+    lost = dead.peer.slots - views.served_slots
+    lead = detail = ""
+    if successor and successor == suspect:
+        lead = f"{suspect} came back empty with a new ID, and "
+    elif successor:
+        detail = f". {successor} now has that address, with a different ID"
+    elif suspect:
+        lead, detail = f"{suspect} is empty and knows no other node, and ", ". That may be its former ID"
+    message = (
+        f"{lead}{join_few(names)} still {inflect('lists', names)} a node that is gone: "
+        f"{address or 'address unknown'} (ID {dead.id}){detail}."
+    )
+    step = FROM_BACKUP_STEP if half_moved or lost else None
+    remedy = give_up_keys_remedy(dead.id, views) if lost else retire
+    # A replica of a node outside the topology cannot be in sync.
+    orphans = (
+        view for view in views.values() if view.me.is_replica and view.me.primary_id not in views.name_by_id
+    )
+    hides = frozenset(("replica-out-of-sync", view.name) for view in orphans) | {"stranger"}
+    if suspect:  # the same run joins that node
+        hides |= {"not-met", "slots-missing"}
+    peer = successor or suspect or address
+    return refusal("ghost", message, names[0], peer, hides=hides, **remedy)._replace(server_steps=step)
+
+
+def _same_address_refusal(node: _Unlisted, successor: str) -> Problem:
+    """Return the problem that an ID is listed as alive at the address of a node with a different ID.
+
+    Either the other nodes' links are outdated, or a different node has that address in their network.
+    """
+    names = tuple(node.lines)
+    message = (
+        f"{with_verb(names, 'lists')} {node.label}, but {successor} has that address with a different ID. "
+        f"Either {successor} has just lost its data, or another cluster uses this address in its own network "
+        "and the clusters would be merged."
+    )
+    hint = "retry in a few seconds. If the problem persists, give each cluster its own addresses"
+    return _unlisted_refusal("stranger", message, names[0], successor, hint)
+
+
+def _lost_node_refusal(lost: _Unlisted, suspect: str | None, retire: Remedy) -> Problem:
+    """Return the problem that an unlisted member is lost; `suspect` may be the same node with a new ID."""
+    names = tuple(lost.lines)
+    detail = f". That may have been {suspect}, which is empty and knows no other node" if suspect else ""
+    message = f"{_lost_contact_text(lost)}{detail}."
+    retire = {**retire, "server_steps": _relist_step(lost)}
+    if suspect:
+        return refusal("data-lost", message, names[0], suspect, **retire)
+    return _unlisted_refusal("stranger", message, names[0], lost.peer.address, **retire)
+
+
+def _other_cluster_refusal(names: Sequence[str], members: Sequence[Peer]) -> Problem:
+    """Return the problem that a topology of mostly fresh nodes lists a small part of a running cluster.
+
+    The advice retires no member, because that cluster is probably somebody else's.
+    """
+    listed = join_few([peer.address for peer in members])
+    message = (
+        f"{with_verb(names, 'is')} already in a cluster with {listed}, which {inflect('is', members)} not in "
+        "the topology."
+    )
+    step = (
+        f"for a new cluster, remove {join_words(names)} from 'nodes'. To grow the existing cluster instead, "
+        "add all its members to 'nodes'"
+    )
+    peer = members[0].address if len(members) == 1 else None
+    return _unlisted_refusal("stranger", message, names[0], peer, step)
+
+
+def _live_nodes_refusal(
+    names: Sequence[str], members: Sequence[Peer], newcomer: str | None, retire: Remedy | None
+) -> Problem:
+    """Return the problem that running members are not in the topology.
+
+    `retire` is the remedy that retires them, or None if there may be several clusters.
+    """
+    listed = join_few([f"{peer.address} (ID {peer.id})" for peer in members])
+    wait = ""
+    if newcomer:  # the other nodes need a few seconds to notice that the old node is gone
+        wait = f"if {newcomer} has just lost its data, rerun the same command in 30 seconds. Otherwise, "
+    if retire is None:
+        detail = "Either the topology lists only part of the cluster, or two clusters would be merged"
+        add = "add this cluster's missing nodes to 'nodes', and give any other cluster its own topology"
+        retire = {"hint": f"{wait}{add}"}
+    else:
+        detail = f"{inflect('it belongs', members).capitalize()} to the same cluster"
+        add = f"add {it_or_them(members)} to 'nodes'"
+        unlisted = "the unlisted node" if len(members) == 1 else "the unlisted nodes"
+        retire = {**retire, "server_steps": f"{wait}if {unlisted} should stay, {add} and stop here"}
+    message = (
+        f"{with_verb(names, 'knows')} {listed}, which {inflect('is', members)} not in the topology. {detail}."
+    )
+    peer = members[0].address if len(members) == 1 else None
+    return _unlisted_refusal("stranger", message, names[0], peer, **retire)

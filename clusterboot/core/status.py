@@ -1,0 +1,258 @@
+"""Reports the state of any cluster, however it was formed: a verdict and all reasons. Changes nothing."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
+from functools import partial
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.wording import count_of
+from clusterboot.core.application.settings import Layout
+from clusterboot.core.control.other_run import beside_other_run, other_run_warning
+from clusterboot.core.diagnosis.priority import prioritize
+from clusterboot.core.diagnosis.reasons import Findings, memory_problems, missing_slots_problem
+from clusterboot.core.diagnosis.slow_nodes import slow_node_warnings
+from clusterboot.core.diagnosis.verdict import UNRESPONSIVE, Judge, failed_slots, served_slots
+from clusterboot.core.diagnosis.wait_times import seconds_to_confirm_any
+from clusterboot.core.goal.examine import Goal, examine
+from clusterboot.core.goal.node_rows import node_rows
+from clusterboot.core.keys import unserved_keys
+from clusterboot.core.keys.compare_replicas import with_replica_diffs
+from clusterboot.core.nodes.borrowed import Settings, with_marks
+from clusterboot.core.nodes.leftover_settings import borrowed_setting_warnings, unmarked_setting_warnings
+from clusterboot.core.nodes.masterauth import primary_by_replica
+from clusterboot.core.nodes.memory import uneven_memory_warnings
+from clusterboot.core.nodes.views import Views, to_int
+from clusterboot.core.observe.client_access import access_warnings
+from clusterboot.core.observe.closer_look import RECHECK_SECONDS, examine_closely, find_urgent_problems
+from clusterboot.core.observe.investigate import find_reasons
+from clusterboot.core.observe.look import Look, end_of_waiting, look_at
+from clusterboot.core.observe.members import find_members
+from clusterboot.core.observe.response_times import time_nodes
+from clusterboot.core.observe.setups import setup_warnings
+from clusterboot.core.observe.watch import LONG_PAUSE_SECONDS
+from clusterboot.core.plan.open_slots import confirmed_stale_slots, stale_open_slots
+from clusterboot.core.plan.placement import place_nodes
+from clusterboot.core.plan.steps import AddSlots
+from clusterboot.core.results import NodeRow, StatusResult
+from clusterboot.core.safety import preflight
+from clusterboot.core.safety.absent_nodes import with_start_advice
+from clusterboot.core.safety.held_syncs import blocking_hold_problems
+from clusterboot.core.safety.preflight import away_node_ids
+from clusterboot.errors import ClusterbootError, Exit, Kind, NodeFailed, Problem, Urgency
+from clusterboot.events import Note, Phase, Reporter
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker, now
+
+# The time between two looks with `wait`.
+_POLL_SECONDS = 0.2
+
+
+async def status(
+    topology: Topology,
+    fleet: Asker,
+    seconds: float = math.inf,
+    *,
+    wait: float = 0.0,
+    report: Reporter = lambda event: None,
+    recorded: Mapping[str, Settings] | None = None,
+    timed: bool = False,
+    for_clients: bool = False,
+) -> StatusResult:
+    """Look at every node and judge the replies. Changes nothing and never raises.
+
+    With `wait`, polls for up to that many seconds until the cluster is Ready or a problem is certain to
+    persist. A node counts as away if it has not sent all its replies after `seconds` seconds. Finding the
+    reasons takes up to another 1.5 s, and checking a suspected clone another second.
+
+    `recorded` has the original settings of nodes that an earlier version of clusterboot left lowered
+    (`borrowed.with_marks`). With `timed`, this also measures response times, which takes a few more seconds
+    if a node seems slow. With `for_clients`, it also warns about what only the application would notice.
+    """
+    until = now() + seconds
+    end = end_of_waiting(wait, until)
+    report(Phase("look", count_of(len(topology.nodes), "node")))
+    deadline = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
+    while True:
+        look = await look_at(fleet, topology.names, until=until, wait=max(0.0, end - now()), report=report)
+        result, views = await _result_of_look(topology, fleet, until, look, recorded or {})
+        verdict = result.verdict
+        deadline.note_progress(verdict.links, verdict.ready_count)
+        if (give_up_after := seconds_to_confirm_any(verdict.reasons)) == math.inf:
+            deadline.note_progress()
+        unusable = (reason for reason in verdict.reasons if reason.exit is Exit.NODE)
+        permanent = any(reason.cause not in Cause.MAY_CLEAR for reason in unusable)
+        permanent |= deadline.idle_seconds >= give_up_after
+        if verdict.ready or permanent or now() + _POLL_SECONDS >= end:
+            if for_clients:
+                result = await _with_application_warnings(result, fleet, views, until)
+            result = await _with_other_run(result, fleet, views, until)
+            return await _with_activity(result, fleet, look._replace(views=views), until) if timed else result
+        report(Note(f"waiting: {verdict.reasons[0].message.removesuffix('.')}"))
+        await asyncio.sleep(_POLL_SECONDS)
+
+
+async def _result_of_look(
+    topology: Topology, fleet: Asker, until: float, look: Look, recorded: Mapping[str, Settings]
+) -> tuple[StatusResult, Views]:
+    """Return the result of a look after all follow-up queries, and the views of all members."""
+    members, views = await find_members(fleet, topology, look.views, until=until)
+    away_ids = away_node_ids(topology, look.views, look.away, fleet.ip)
+    topology, views = members.topology, with_marks(views, recorded)
+    unresponsive = {away_ids[name]: problem.cause in UNRESPONSIVE for name, problem in look.away.items()}
+    views = await with_replica_diffs(fleet, views, until)
+    urgent = await find_urgent_problems(fleet, topology, views, away_ids, look.away, until=until)
+    if any(not problem.transient for problem in urgent):
+        # Return now, because keys may be lost within seconds and other problems would only distract.
+        judge = Judge(place_nodes(topology), views.id_by_name | away_ids, mesh_only=True, gone=topology.gone)
+        verdict = judge.verdict(views)
+        verdict = verdict._replace(mesh=False, served=served_slots(views, verdict.nodes, unresponsive))
+        problems = (*urgent, *look.away.values(), *topology.warnings)
+        return _result(topology, Findings(verdict, judge, views), problems), views
+    find_goal = partial(examine, topology, leaving=members.leaving, away=away_ids)
+    goal = await examine_closely(fleet, topology, views, find_goal, recorded, until=until)
+    views, judge = goal.views, goal.judge
+    away = with_start_advice(look.away, judge.ids, views, has_retire=bool(topology.retire))
+    verdict = judge.verdict(views, away)
+    if not (verdict.ready or goal.clones):
+        verdict = verdict._replace(served=served_slots(views, verdict.nodes, unresponsive))
+    findings = Findings(verdict, judge, views, (*goal.clones, *away.values()))
+    problems = (
+        *urgent,
+        *(() if look.away or urgent or verdict.ready else blocking_hold_problems(views)),
+        *await _stranded_key_refusals(fleet, goal),
+        *_soften_attach_refusals(goal.refusals, views),
+        *(await find_reasons(fleet, topology, findings) if goal.clones or not verdict.ready else ()),
+        *memory_problems(judge, views),
+        *(_lost_slot_problems(views) if away_ids else ()),
+        *goal.warnings,
+        *await _open_slot_warnings(fleet, views, until),
+        *members.leaving.pending_warnings(),
+        *members.leaving.warnings,
+        *uneven_memory_warnings(topology, views),
+        *await _running_move_warnings(fleet, views),
+        *await _unserved_key_warnings(fleet, views),
+        *borrowed_setting_warnings(views),
+        *unmarked_setting_warnings(views),
+    )
+    return _result(topology, findings, problems), views
+
+
+def _result(topology: Topology, findings: Findings, problems: Iterable[Problem]) -> StatusResult:
+    """Return the result with all `problems`: warnings, and reasons why the cluster is not Ready."""
+    shown = prioritize(problems)
+    reasons = tuple(problem for problem in shown if problem.exit is not Exit.DONE)
+    warnings = tuple(problem for problem in shown if problem.exit is Exit.DONE)
+    verdict = findings.verdict._replace(ready=findings.verdict.ready and not reasons, reasons=reasons)
+    nodes = node_rows(topology, findings.views, verdict, findings.judge.ids)
+    return StatusResult(topology, verdict, nodes, warnings)
+
+
+async def _with_application_warnings(
+    result: StatusResult, fleet: Asker, views: Views, until: float
+) -> StatusResult:
+    """Return the result with the warnings about users, settings, data files, addresses and certificates."""
+    topology, reasons = result.topology, result.verdict.reasons
+    # The nodes that are left would make a misleading majority, and the outage comes first anyway.
+    if any(reason.exit is Exit.NODE or reason.urgency < Urgency.REFUSAL for reason in reasons):
+        return result
+    owners = {view.name for view in views.primaries if view.me.slots}
+    layout = Layout(owners, primary_by_replica(views), topology.leaving)
+    warnings = await access_warnings(fleet, topology, views, until)
+    warnings += await setup_warnings(fleet, topology, views, layout, until)
+    return result._replace(warnings=(*result.warnings, *warnings))
+
+
+async def _with_other_run(result: StatusResult, fleet: Asker, views: Views, until: float) -> StatusResult:
+    """Return the result with a warning about another active run first, if there is one."""
+    other_run = await other_run_warning(fleet, views, (*result.verdict.reasons, *result.warnings), until)
+    if other_run is None:
+        return result
+    return result._replace(warnings=(other_run, *beside_other_run(result.warnings)))
+
+
+async def _with_activity(result: StatusResult, fleet: Asker, look: Look, until: float) -> StatusResult:
+    """Return the result with each node's load and response time, and a warning about slow nodes."""
+    # Advice that saves keys must not wait for measurements.
+    urgent = any(reason.urgency is Urgency.KEYS_IN_DANGER for reason in result.verdict.reasons)
+    timings = {} if urgent else await time_nodes(fleet, result.topology, look, until)
+
+    def with_timing(row: NodeRow) -> NodeRow:
+        view, timing = look.views.get(row.name), timings.get(row.name)
+        ops = view.info.get("instantaneous_ops_per_sec") if view else None
+        response = timing.response if timing else None
+        return row._replace(ops_per_second=to_int(ops) if ops else None, response_seconds=response)
+
+    warnings = (*result.warnings, *slow_node_warnings(timings))
+    return result._replace(nodes=tuple(map(with_timing, result.nodes)), warnings=warnings)
+
+
+def _soften_attach_refusals(refusals: Iterable[Problem], views: Views) -> Iterator[Problem]:
+    """Yield the refusals, with special handling of "cannot attach" for a replica that is already attached.
+
+    If that replica is in sync, the refusal becomes a warning: the replica works now, but will be unable to
+    reattach the next time its link breaks. If it is not in sync, the refusal is dropped, because
+    `investigate.find_reasons` has found a more specific reason.
+    """
+    for refusal in refusals:
+        replica, primary = views.get(refusal.node or ""), views.get(refusal.peer or "")
+        if refusal.kind is Kind.CANNOT_SYNC and replica and primary and replica.me.primary_id == primary.id:
+            if replica.in_sync:
+                yield refusal._replace(exit=Exit.DONE)
+        else:
+            yield refusal
+
+
+async def _stranded_key_refusals(fleet: Asker, goal: Goal) -> Iterable[Problem]:
+    """Return why `up` would refuse to assign the unassigned slots: another node has their keys."""
+    if any(isinstance(step, AddSlots) for step in goal.plan.steps):
+        holders = [view for view in goal.views.primaries if view.key_count]
+        with suppress(NodeFailed):  # `up` checks again
+            unserved = await unserved_keys.count_unserved_keys(fleet, holders)
+            names = [view.name for view in holders]
+            return await unserved_keys.keys_elsewhere_problems(fleet, goal.plan.steps, names, unserved)
+    return ()
+
+
+def _lost_slot_problems(views: Views) -> Iterator[Problem]:
+    if slots := failed_slots(views):
+        effect = "clients get errors until the nodes above are back or replaced"
+        yield missing_slots_problem(slots, effect)._replace(urgency=Urgency.CAUSE)
+
+
+async def _open_slot_warnings(fleet: Asker, views: Views, until: float) -> Iterable[Problem]:
+    """Return a warning about stale open slots on replicas. Looks twice, because a move may be in progress."""
+    if not stale_open_slots(views):
+        return ()
+    await asyncio.sleep(RECHECK_SECONDS)
+    again = await look_at(fleet, views, until=until)
+    return preflight.stale_slot_warnings(confirmed_stale_slots(views, again.views))
+
+
+async def _running_move_warnings(fleet: Asker, views: Views) -> Iterable[Problem]:
+    """Return warnings about atomic moves in progress, or about nodes that do not report them."""
+    if not any(view.in_atomic_move for view in views.values()):
+        return ()
+    from clusterboot.core.observe.running_jobs import running_job_warnings, running_jobs
+
+    try:
+        return running_job_warnings(await running_jobs(fleet, views), views)
+    except ClusterbootError as error:
+        return (problem._replace(exit=Exit.DONE) for problem in error.problems)
+
+
+async def _unserved_key_warnings(fleet: Asker, views: Views) -> Iterable[Problem]:
+    """Return warnings about keys that clients cannot reach and that a restart would delete.
+
+    If the nodes cannot be checked for such keys, the warnings say so instead.
+    """
+    try:
+        deleting = (view for view in views.values() if view.deletes_unowned_keys)
+        keys = await unserved_keys.count_unserved_keys(fleet, deleting)
+        return unserved_keys.unserved_warnings(views, keys)
+    except NodeFailed as error:
+        return unserved_keys.unchecked_warnings(error)

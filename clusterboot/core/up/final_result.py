@@ -1,0 +1,203 @@
+"""Builds the result of a run, or its final error, with all reasons and the completed steps."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+
+from clusterboot.base.wording import count_of, duration, join_few
+from clusterboot.core.control.grace import GRACE_SECONDS
+from clusterboot.core.control.revert import Configurator
+from clusterboot.core.diagnosis.reasons import with_memory_problems, with_reasons
+from clusterboot.core.diagnosis.verdict import served_slots
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.nodes import borrowed
+from clusterboot.core.nodes.borrowed import Settings
+from clusterboot.core.nodes.leftover_settings import borrowed_setting_warnings
+from clusterboot.core.nodes.memory import is_full, memory_and_limit
+from clusterboot.core.nodes.parsing import parse_info
+from clusterboot.core.nodes.views import View
+from clusterboot.core.observe.clone_search import find_clones
+from clusterboot.core.observe.investigate import find_away
+from clusterboot.core.observe.look import look_at
+from clusterboot.core.observe.survey import SMALL_CLUSTER
+from clusterboot.core.plan.contents import balance_totals
+from clusterboot.core.plan.open_slots import half_moved_slots
+from clusterboot.core.results import BoostReport, NodeRow, UpResult
+from clusterboot.core.safety.absent_nodes import with_status_first_hint
+from clusterboot.core.up.form import boost_skip_reason
+from clusterboot.core.up.run import Run, forecast_for, result_so_far
+from clusterboot.core.up.standstill import headline_problem, not_ready_reasons, out_of_time_error
+from clusterboot.errors import ClusterbootError, Exit, Interrupted, NodeFailed, OutOfTime, error_from
+from clusterboot.events import Looked, Note
+from clusterboot.wire.ask import Asker, ask_or_raise, now
+
+# Max seconds for the last look, before the reasons are investigated.
+_LOOK_SECONDS = 0.5
+# Max seconds to wait for nodes that an earlier version of clusterboot left lowered.
+_RECORDED_SECONDS = 5.0
+# Max seconds for refreshing the key counts and memory use in a result.
+_USAGE_SECONDS = 5.0
+
+
+def preview(run: Run, goal: Goal) -> UpResult:
+    """Return what `up` would do to reach the goal."""
+    run.warn(borrowed_setting_warnings(goal.views))
+    reason = boost_skip_reason(run, goal)
+    lowers = reason is None and bool(goal.plan.steps)
+    owned = {view.name: view.me.slots for view in goal.views.primaries}
+    contents, forecast = run.rebalance.contents, run.rebalance.takeover_forecast or forecast_for(run, goal)
+    result = result_so_far(run, goal.full_plan)
+    verdict = with_reasons(result.verdict, goal.judge, goal.views, run.away)
+    verdict = with_memory_problems(verdict, goal.judge, goal.views)
+    # Omit the lost nodes named by --take-over, which the topology may still list.
+    nodes = tuple(node for node in result.topology.nodes if node.name in goal.views)
+    places = {name: place for name, place in goal.target.places.items() if name in goal.views}
+    return result._replace(
+        topology=result.topology._replace(nodes=nodes),
+        target=goal.target._replace(places=places),
+        verdict=verdict._replace(served=served_slots(goal.views, verdict.nodes, {})),
+        boost=BoostReport(lowers, {}, reason=reason) if lowers or reason else None,
+        open_slots=len(half_moved_slots(goal.views)) if run.rebalance.has_stages else 0,
+        balanced=balance_totals(owned, forecast.steps, contents) if contents and contents.keys else None,
+        forecast=None if run.mesh_only else forecast,
+        joined=sum(node.name in forecast.before for node in nodes) if run.mesh_only else None,
+    )
+
+
+async def final_result(run: Run, goal: Goal) -> UpResult:
+    """Return the result of `up` once nothing is left to do. A node with full memory makes it Not Ready."""
+    # Search for clones again, because moving the slots may have taken hours since the first search.
+    if run.rebalance.moved.slots and (clones := await find_clones(run.fleet, run.topology, goal.views)):
+        raise error_from(problem._replace(exit=Exit.NODE) for problem in clones)
+    result = result_so_far(run, run.initial_plan)
+    if full := [view.name for view in goal.views.values() if is_full(view)]:
+        # The views of these nodes may be old, so check that their memory is still full.
+        views = goal.views.with_views((await look_at(run.fleet, full)).views)
+        result = result._replace(verdict=with_memory_problems(result.verdict, goal.judge, views))
+    # Refresh the key counts, because replicas may have synced since INFO was read. An empty cluster has none.
+    if any(view.key_count for view in goal.views.values()):
+        # Use only half the remaining time, so that a node that stalls now cannot make a Ready run fail.
+        until = now() + min(_USAGE_SECONDS, run.deadline.remaining() / 2)
+        rows = (_with_current_usage(run.fleet, row, goal.views.get(row.name), until) for row in result.nodes)
+        result = result._replace(nodes=tuple(await asyncio.gather(*rows)))
+    return result
+
+
+async def _with_current_usage(fleet: Asker, row: NodeRow, view: View | None, until: float) -> NodeRow:
+    """Return the row with the node's current key count and memory use (None if the node does not answer)."""
+    if view is None or view.hides_info:
+        return row
+    try:
+        async with asyncio.timeout_at(until):
+            [reply] = await ask_or_raise(fleet, row.name, ("INFO",))
+    except (NodeFailed, TimeoutError):
+        return row._replace(keys=None, memory=None, maxmemory=None)
+    info, databases = parse_info(reply)
+    view = replace(view, info=info, databases=databases)
+    used, limit = memory_and_limit(view)
+    return row._replace(keys=view.key_count, memory=used, maxmemory=limit)
+
+
+async def final_error(run: Run, error: BaseException) -> BaseException:
+    """Return the run's final error. If the run timed out, the error includes all reasons.
+
+    This runs while the settings are being reverted.
+    """
+    if run.dry_run:
+        run.warn(borrowed_setting_warnings(run.views))
+    await run.rebalance.warn_of_unsaved()
+    if isinstance(error, TimeoutError):
+        error = await _deadline_error(run)
+    if run.rebalance.moved.slots and run.goal is not None:
+        # The last look is from before the slots moved, and the move has since finished the slots in flight.
+        look = await look_at(run.fleet, run.names, until=now() + _LOOK_SECONDS)
+        run.set_goal(run.goal._replace(views=run.goal.views.with_views(look.views)))
+    return error
+
+
+def add_outcome(run: Run, error: ClusterbootError) -> None:
+    """Attach the run's warnings and outcome to its error. Call after settings are reverted."""
+    if isinstance(error, Interrupted):
+        if run.rebalance.unfinished is not None:
+            error.problems += (run.rebalance.unfinished,)
+        error.activity = _describe_wait(run)
+    error.problems = tuple(with_status_first_hint(problem, run.views) for problem in error.problems)
+    error.warnings = tuple(run.warnings)
+    changed = run.actor.done or run.rebalance.moved.slots or run.rebalance.stops().stopped
+    done = run.goal is not None and changed
+    error.partial_result = result_so_far(run) if done else run.rebalance.taken_over
+
+
+def _describe_wait(run: Run) -> str:
+    """Return what the run was waiting for when it was stopped. Uses the last look and queries no node."""
+    verdict, goal = run.verdict, run.goal
+    if isinstance(run.last_event, Note):
+        return run.last_event.text
+    if isinstance(run.last_event, Looked) and run.last_event.away:
+        return f"waiting for {join_few(run.last_event.away)} to answer"
+    if verdict is None or goal is None:
+        return f"waiting for the first reply from {count_of(len(run.names), 'node')}"
+    missed = Counter(peer for name, health in verdict.nodes.items() for peer in health.unseen if peer != name)
+    if missed:
+        most = max(missed.values())
+        names = [name for name in run.names if missed[name] == most]
+        established = f"{verdict.links} of {verdict.total_links} established"
+        return f"waiting for links to {join_few(names)} ({established})"
+    reasons = with_reasons(verdict, goal.judge, run.views, run.away).reasons
+    return f"waiting: {reasons[0].message.removesuffix('.')}" if reasons else ""
+
+
+async def _deadline_error(run: Run) -> OutOfTime:
+    """Return the error for an expired deadline, with every reason why the cluster is not Ready."""
+    if run.verdict is None:
+        return OutOfTime(headline_problem(run), *run.away.values())
+    if (unfinished := run.rebalance.unfinished) is not None:
+        # The cluster has formed; only the work of --rebalance is unfinished.
+        away = await find_away(run.fleet, run.names)
+        stages = () if away and run.rebalance.all_moved else (unfinished,)
+        away = [problem._replace(exit=Exit.NOT_READY) for problem in away]
+        return OutOfTime(headline_problem(run), *stages, *away)
+    await _refresh_verdict(run)
+    if run.verdict.ready and run.goal is not None and not run.goal.stages:
+        message = f"the cluster became Ready, but only after the {duration(run.deadline.seconds)} timeout."
+        return OutOfTime.of("out-of-time", message, hint="allow more time with --timeout")
+    seconds = max(0.2, min(1.0, run.deadline.end + GRACE_SECONDS - now()))
+    return out_of_time_error(run, await not_ready_reasons(run, seconds))
+
+
+async def _refresh_verdict(run: Run) -> None:
+    """Refresh the verdict, unless the cluster is large. The last look may have been stuck on one node."""
+    if run.goal is None or len(run.names) > SMALL_CLUSTER:
+        return
+    look = await look_at(run.fleet, run.names, until=now() + _LOOK_SECONDS)
+    views = run.views.with_views(look.views)
+    away = {name: problem for name, problem in look.away.items() if name not in views}
+    run.record_look(views, away, run.goal.judge.verdict(views, away))
+
+
+async def set_marks(fleet: Asker, recorded: Mapping[str, Settings]) -> list[str]:
+    """Set marks on the nodes that an earlier version of clusterboot left lowered.
+
+    That version kept a node's original settings in a record, and `recorded` has these records. A mark stores
+    the same values on the node itself (`nodes/borrowed`), so that any run can revert them. Returns the nodes
+    whose records are no longer needed.
+    """
+    views = (await look_at(fleet, recorded, until=now() + _RECORDED_SECONDS)).views
+    configurator = Configurator(fleet)
+    marked = []
+
+    async def set_mark(name: str, view: View) -> None:
+        change = borrowed.mark_from_record(view, recorded[name])
+        if change is None:
+            return
+        with suppress(NodeFailed):  # the next run tries again
+            await configurator.read(name)  # detects whether the server accepts several settings per command
+            if not change or (await configurator.write(name, change))[1] is None:
+                marked.append(name)
+
+    await asyncio.gather(*(set_mark(name, view) for name, view in views.items()))
+    return marked

@@ -1,0 +1,140 @@
+"""The start of a run: wait for all nodes, look at them, and refuse anything unsafe."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from clusterboot.base.addresses import is_ip_address
+from clusterboot.base.causes import Cause
+from clusterboot.base.wording import count_of, join_few
+from clusterboot.core.diagnosis.priority import prioritize
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.keys.compare_replicas import with_replica_diffs
+from clusterboot.core.nodes.addressing import meet_address
+from clusterboot.core.nodes.borrowed import with_marks
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.observe.clone_search import find_clones
+from clusterboot.core.observe.closer_look import examine_closely, find_urgent_problems
+from clusterboot.core.observe.look import Look, look_at, waiting_note
+from clusterboot.core.observe.members import find_members
+from clusterboot.core.safety import preflight, rescue
+from clusterboot.core.safety.absent_nodes import with_start_advice
+from clusterboot.core.safety.preflight import away_node_ids, know_only_members
+from clusterboot.core.up.extra_meets import new_address_meets
+from clusterboot.core.up.for_clients import warn_about_setups
+from clusterboot.core.up.refuse import check_before_changes, check_other_run, warn_of_other_run
+from clusterboot.core.up.run import RETRY_SECONDS, Run, accept_goal, adopt_lowered, goal_for
+from clusterboot.errors import NodeFailed, error_from, raise_problems, warning
+from clusterboot.events import Phase
+from clusterboot.topology import Topology
+from clusterboot.wire.resolve import resolve_announced
+
+# Extra seconds after the deadline, so that the first look can name the nodes that did not answer.
+_OVERTIME_SECONDS = 0.4
+
+
+async def first_goal(run: Run) -> Goal:
+    """Look at all nodes once they answer, and return what is missing. Raises problems that block the run."""
+    run.report(Phase("look", count_of(len(run.names), "node")))
+    with run.deadline.extended(2 * _OVERTIME_SECONDS):  # extra time to name the nodes that did not answer
+        if (goal := await run.rebalance.take_over_goal()) is not None:
+            return goal
+        try:
+            goal = await _examine_all(run)
+        except NodeFailed as failed:
+            await run.rebalance.finish_half_moved()
+            await warn_of_other_run(run, failed.problems)
+            raise
+        await check_other_run(run, goal)
+        goal = accept_goal(run, goal)
+    await check_before_changes(run, goal)
+    await warn_about_setups(run, goal)
+    if not run.rebalance.has_work(goal):  # a rebalance calls `adopt_lowered` itself once it has the lock
+        await adopt_lowered(run, None)
+    return goal
+
+
+async def _examine_all(run: Run) -> Goal:
+    """Look at all nodes and return the goal.
+
+    Always waits for nodes that are loading their data, and with --wait also for other unusable nodes. Raises
+    NodeFailed with a problem for each node that stays unusable, and TimeoutError if a node is still loading
+    at the deadline. Also raises any urgent problems (`find_urgent_problems`).
+    """
+    # Let the connection and reply timeouts expire first, because their errors say more about a node.
+    until = run.deadline.end + _OVERTIME_SECONDS
+    listed, fleet = run.members.listed, run.fleet
+    wait, recorded = run.request.wait, run.request.recorded_settings
+    # While waiting, reconnect the nodes that answer, unless this is a dry run or extra MEETs are turned off.
+    rejoin = partial(_rejoin, run) if listed.extra_meets and not run.dry_run else None
+    names = listed.names
+    look = await look_at(fleet, names, until=until, wait=wait, report=run.report, while_waiting=rejoin)
+    _check_away(run, look)
+    if look.away:
+        run.report(waiting_note(look.away))
+        async with asyncio.timeout_at(run.deadline.end):
+            while look.away:
+                await asyncio.sleep(RETRY_SECONDS)
+                look = await look_at(fleet, names)
+                _check_away(run, look)
+    # Resolve after the look, because in a container network a hostname resolves only once its node runs.
+    listed = await _resolve_hosts(run, listed, look.views)
+    run.members, views = await find_members(fleet, listed, look.views, gone=run.rebalance.gone, until=until)
+    run.record_look(with_marks(views, recorded), {})
+    if run.views.fresh:
+        return goal_for(run, run.views)
+    compared = await with_replica_diffs(fleet, run.views, until)
+    urgent = await find_urgent_problems(fleet, run.topology, compared, {}, {}, until=until)
+    raise_problems(problem for problem in urgent if not problem.transient)
+    find_goal, until = partial(goal_for, run), run.deadline.end
+    goal = await examine_closely(fleet, run.topology, run.views, find_goal, recorded, until=until)
+    if goal.clones:
+        raise error_from((*goal.clones, *goal.refusals))
+    return goal
+
+
+def _check_away(run: Run, look: Look) -> None:
+    """Store a look in `run`. Raises NodeFailed if a node is away for any reason other than loading."""
+    run.record_look(look.views, look.away)
+    if any(problem.cause is not Cause.LOADING for problem in look.away.values()):
+        ids = away_node_ids(run.members.listed, look.views, look.away, run.fleet.ip)
+        away = with_start_advice(look.away, ids, look.views, has_retire=bool(run.members.listed.retire))
+        raise NodeFailed(*prioritize((*rescue.urgent_problems(look.views, ids, look.away), *away.values())))
+
+
+async def _rejoin(run: Run, views: Views) -> None:
+    """Reconnect the members that answer, so that the cluster can serve clients without the missing ones.
+
+    This is skipped if any member knows a node outside the topology, because gossip would spread that node to
+    all the members.
+    """
+    listed = run.members.listed
+    present = listed._replace(nodes=tuple(node for node in listed.nodes if node.name in views))
+    ids = away_node_ids(listed, views, {*listed.names} - views.keys(), run.fleet.ip)
+    nodes = {node.name: node for node in present.nodes}
+    if not know_only_members(views, ids) or preflight.node_refusals(present, views, views.outside_lines):
+        return
+    # Leave clones alone. The first look reports them once the missing nodes answer.
+    if not new_address_meets(nodes, views) or await find_clones(run.fleet, present, views):
+        return
+    try:
+        present = await _resolve_hosts(run, present, views)
+    except NodeFailed:
+        return  # The hostname may resolve later.
+    meets = run.meets.due_extra(new_address_meets({node.name: node for node in present.nodes}, views))
+    run.meets.record_extra(meets)
+    await run.actor.send(meets, views, extra=True)
+    if meets:
+        names = join_few(list(dict.fromkeys(meet.node for meet in meets)))
+        text = f"{names} had lost contact with nodes that changed address. The new addresses were sent."
+        run.warn([warning("rejoined", text)])
+
+
+async def _resolve_hosts(run: Run, topology: Topology, views: Views) -> Topology:
+    """Return the topology with an IP address for each node that is announced by hostname."""
+    pairs = ((node, views[node.name]) for node in topology.nodes)
+    hosts = {node.name: (meet_address(node, view)[0], view.ip) for node, view in pairs}
+    if all(is_ip_address(host) for host, _ in hosts.values()):
+        return topology
+    return await resolve_announced(topology, hosts, run.deadline.end)

@@ -1,0 +1,227 @@
+"""Follows a plan: polls until it has taken effect, and sends commands between looks to speed that up."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Literal, Protocol
+
+from clusterboot.base.deadline import Deadline
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.nodes.ports import dials_old_address
+from clusterboot.core.nodes.views import Views, handshake_addresses
+from clusterboot.core.observe.watch import Watch
+from clusterboot.core.plan.steps import Meet, Replicate, connected_groups
+from clusterboot.core.up.extra_meets import joining_nodes, new_address_meets, newcomer_meets
+from clusterboot.core.up.meets import BACKOFF_SECONDS
+from clusterboot.core.up.nudges import Nudges
+from clusterboot.core.up.run import Run
+from clusterboot.core.up.slow_syncs import SlowSyncs
+from clusterboot.core.up.standstill import Standstill
+from clusterboot.events import Looked, Phase, PhaseName
+from clusterboot.wire.ask import ANSWER_SECONDS, now
+
+# Bounds, in seconds, for the pause between rounds. The pause is as long as the round took, or twice as long
+# in a large cluster, so that the nodes get time for their own work instead of answering polls.
+_MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.02, 0.5
+# Seconds between extra MEETs for two nodes that list old addresses, in a large cluster. The pause is long
+# because views of a large cluster lag behind, and the two nodes have most likely connected already.
+_LARGE_BACKOFF_SECONDS = 60.0
+# How many nodes of a large cluster are read in full per round while a node is joining.
+_JOIN_SAMPLE_SIZE = 32
+
+StopReason = Literal["ready", "stuck", "changed"]
+"""The cluster is Ready, progress has stalled, or a node is back or has changed role."""
+
+
+async def follow_plan(
+    run: Run, goal: Goal, max_idle: float, run_hooks: Iterable[LookHook], standstill: Standstill
+) -> StopReason:
+    """Poll until a look shows a Ready cluster. After each look, let each `LookHook` act.
+
+    Returns early if nothing has changed for `max_idle` seconds, if a node that was away is back, or if a live
+    node takes an unplanned role. `run.views` and `run.verdict` come from the last look. `run_hooks` are the
+    hooks that keep their state from one plan to the next.
+    """
+    watch = Watch(run.fleet, goal.views, goal.judge)
+    was_replica = _is_replica_by_node(watch)
+    attacher = ReplicaAttacher(run, goal)
+    hooks: list[LookHook] = [attacher, *run_hooks, SlowSyncs(run)]
+    # Fresh nodes have no old addresses, and no existing cluster for newcomers to join.
+    if run.topology.extra_meets and not goal.views.fresh:
+        hooks.append(ExtraMeets(run, attacher, watch))
+    hooks.append(Nudges(run.boost))
+    deadline = Deadline(max_idle, bounded=False)
+    phases: set[PhaseName] = set()
+    while True:
+        away = set(watch.away)
+        # While hundreds of nodes on one host are establishing links, a reply can take ten seconds.
+        watch.timeout = max(ANSWER_SECONDS, run.boost.high_timeout_ms / 2000)
+        await watch.look(may_be_ready=not attacher.pending)
+        _report(run, watch, phases, attaching=bool(attacher.pending))
+        if watch.verdict.ready:
+            return "ready"
+        returned = away - watch.away.keys()
+        if returned or (not watch.away and _has_role_changed(was_replica, watch)):
+            return "changed"
+        acted = [await hook.after_look(watch) for hook in hooks]
+        progress = watch.verdict.links, watch.verdict.ready_count, -len(attacher.pending), watch.known_total
+        deadline.seconds = run.boost.handshake_seconds(max_idle)
+        deadline.note_progress(*progress)
+        await standstill.check(progress)
+        if deadline.expired:
+            return "stuck"
+        if not any(acted):
+            pause = (now() - watch.started_at) * (1 if watch.is_small else 2)
+            await asyncio.sleep(min(_MAX_POLL_SECONDS, max(_MIN_POLL_SECONDS, pause)))
+
+
+def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) -> None:
+    """Store the last look in `run`, and report the nodes' progress to the user."""
+    verdict = watch.verdict
+    run.record_look(watch.views, watch.away, verdict)
+    links = verdict.links
+    if watch.is_small:
+        for name, health in verdict.nodes.items():
+            if health.handshakes:
+                run.dialed[name] |= handshake_addresses(watch.views[name].peers)
+    else:
+        # Not every node has been read in full yet, but each has reported how many nodes it knows.
+        links = max(links, watch.known_total - len(watch.views))
+    run.report(Looked(verdict._replace(links=min(links, verdict.total_links)), tuple(watch.away)))
+    phase: PhaseName = "mesh" if not verdict.mesh else "replicate" if attaching else "ready"
+    if phase not in phases and (phase == "mesh" or not run.mesh_only):
+        phases.add(phase)
+        run.report(Phase(phase))
+
+
+def _is_replica_by_node(watch: Watch) -> dict[str, bool]:
+    """Map each live node that matches the plan to whether it is a replica."""
+    matching = (watch.views[name] for name, health in watch.verdict.nodes.items() if name not in health.stale)
+    return {view.name: view.me.is_replica for view in matching if view.state_ok}
+
+
+def _has_role_changed(was_replica: Mapping[str, bool], watch: Watch) -> bool:
+    """Whether a node that matched the plan reports a different role, and its failover has finished.
+
+    If so, a new plan is needed, because the node would reject its planned steps. The failover has to finish
+    first, because no plan can be made while two nodes claim the same slots. Slots that have merely moved do
+    not need a new plan.
+    """
+    verdict, views = watch.verdict, watch.views
+    stale = (name for name in was_replica if (health := verdict.nodes.get(name)) and name in health.stale)
+    if not any(views[name].me.is_replica != was_replica[name] for name in stale):
+        return False
+    return sum(len(view.me.slots) for view in views.values()) == len(verdict.covered)
+
+
+class LookHook(Protocol):
+    """Helps nodes find each other faster than by gossip alone."""
+
+    async def after_look(self, watch: Watch) -> bool:
+        """Send any commands that are due; return whether looking again immediately may show their effect."""
+
+
+class ReplicaAttacher:
+    """Sends REPLICATE to each replica once it probably knows its primary. `pending` has the unsent steps."""
+
+    def __init__(self, run: Run, goal: Goal) -> None:
+        """Start with the goal's steps."""
+        self._run = run
+        self._target, self._ids = goal.target, goal.judge.ids
+        self._planned = {step for step in goal.plan.steps if isinstance(step, Replicate)}
+        self.pending = set(self._planned)
+        self._unknown_count: dict[str, int] = {}  # the nodes that each replica lacked at the last attempt
+
+    async def after_look(self, watch: Watch) -> bool:
+        """Send the steps that are now likely to succeed; return whether any node accepted one."""
+        actor = self._run.actor
+        if watch.is_small and not self._run.mesh_only:
+            # Point each replica to its primary's new address, but only once.
+            # In a large cluster, the next plan includes these steps instead.
+            moved = {*self._new_address_steps(watch.views)} - self._planned
+            self._planned |= moved
+            self.pending |= moved
+        ready = [step for step in self.pending if self._knows_primary(step, watch)]
+        refused = await actor.send(sorted(ready, key=lambda step: step.node), watch.views)
+        attached = {step for step in ready if step not in refused and step.node not in actor.unreachable}
+        if attached:
+            self.pending -= attached
+            watch.reset_completed()
+        return bool(attached)
+
+    def _new_address_steps(self, views: Views) -> Iterator[Replicate]:
+        """Yield the steps that point replicas to their primaries' new addresses."""
+        for name, primary in self._target.primary_of.items():
+            if dials_old_address(views[name], views[primary]):
+                yield Replicate(name, primary)
+
+    def _knows_primary(self, step: Replicate, watch: Watch) -> bool:
+        """Return whether a replica knows its primary yet, and can therefore replicate it.
+
+        In a small cluster, the views show this. In a large cluster, it is guessed from how many nodes the
+        replica knows, and the server replies 'Unknown node' if REPLICATE comes too early. Sending it early is
+        worth that risk: links that open afterward carry the new role immediately, while existing links carry
+        it only with the next ping.
+        """
+        view = watch.views[step.node]
+        if watch.is_small:
+            peer = view.line_for(self._ids[step.primary])
+            return peer is not None and not peer.handshake
+        # Retry once the replica has learned a quarter of the nodes that it did not know last time.
+        unknown = len(self._ids) - view.known_nodes
+        if unknown > 0.75 * self._unknown_count.get(step.node, len(self._ids)) and unknown > 0:
+            return False
+        self._unknown_count[step.node] = unknown
+        return True
+
+
+class ExtraMeets:
+    """Sends the extra MEETs of one plan, round by round."""
+
+    def __init__(self, run: Run, attacher: ReplicaAttacher, watch: Watch) -> None:
+        self._nodes = {node.name: node for node in run.topology.nodes}
+        self._sent = sent = run.meets
+        self._actor = run.actor
+        self._attacher = attacher
+        # Nodes that joined before the last plan may not be known to all their peers yet.
+        self._joining = sent.joining = sent.joining | joining_nodes(watch.views)
+        self._any_moved = bool(new_address_meets(self._nodes, watch.views))
+        self._connected = False
+        if self._joining:
+            # No other links are forming, so read more nodes to find those that do not know a newcomer.
+            watch.sample_at_least(_JOIN_SAMPLE_SIZE)
+
+    async def after_look(self, watch: Watch) -> bool:
+        """Send the extra MEETs that are due."""
+        meets = [*self._newcomer_meets(watch), *self._new_address_meets(watch)]
+        self._sent.record_extra(meets)
+        await self._actor.send(meets, watch.views, extra=True)
+        return False
+
+    def _new_address_meets(self, watch: Watch) -> list[Meet]:
+        # In a large cluster, checking every round is too expensive, so stop once no such pair is left.
+        # The next plan finds any links that are lost later.
+        meets = new_address_meets(self._nodes, watch.views) if self._any_moved or watch.is_small else ()
+        self._any_moved = bool(meets)
+        backoff = BACKOFF_SECONDS if watch.is_small else _LARGE_BACKOFF_SECONDS
+        return self._sent.due_extra(meets, backoff) if meets else []
+
+    def _newcomer_meets(self, watch: Watch) -> Iterator[Meet]:
+        if not self._joining:
+            return
+        views, verdict = watch.views, watch.verdict
+        if not self._connected:
+            self._connected = len(connected_groups(views)) == 1
+            # The planned MEETs are still forming links, and extra MEETs would abort their handshakes.
+            self._sent.delay_extra((peer, name) for name in self._joining for peer in views if peer != name)
+        # On Redis, start before the planned MEETs are done, so that newcomers learn the slots sooner.
+        # Valkey is fast enough without that, and would drop links.
+        if self._connected or all(view.kind == "redis" for view in views.values()):
+            delayed = self._sent.delayed_pairs()
+            attaching = {step.node: step.primary for step in self._attacher.pending}
+            for meet in newcomer_meets(self._nodes, self._joining, verdict, views, attaching, delayed):
+                # In a large cluster, a peer's view may be stale, but its count of known nodes is current.
+                lacks_peers = views[meet.peer].known_nodes < len(self._nodes)
+                if watch.is_small or lacks_peers or meet.node not in verdict.nodes[meet.peer].unseen:
+                    yield meet

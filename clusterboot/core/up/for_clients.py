@@ -1,0 +1,38 @@
+"""Warns during `up` about what only the application would notice."""
+
+from __future__ import annotations
+
+from clusterboot.core.application.settings import Layout
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.nodes.masterauth import primary_by_replica
+from clusterboot.core.observe.client_access import access_warnings
+from clusterboot.core.observe.setups import setup_warnings
+from clusterboot.core.plan.steps import Detach, Failover
+from clusterboot.core.up.run import Run
+from clusterboot.wire.ask import now
+
+
+async def warn_about_setups(run: Run, goal: Goal) -> None:
+    """Compare the nodes' users and settings before any change, counting nodes in their planned roles."""
+    owners = {view.name for view in goal.views.primaries if view.me.slots}
+    primary_of = primary_by_replica(goal.views)
+    if not run.mesh_only:
+        places, may_get_slots = goal.target.places.items(), run.rebalance.has_stages
+        owners |= {name for name, place in places if place.slots or (may_get_slots and not place.primary)}
+        owners |= {step.node for step in goal.full_plan.steps if isinstance(step, Failover | Detach)}
+        detached = {step.node for step in goal.full_plan.steps if isinstance(step, Detach)}
+        primary_of = {
+            name: primary for name, primary in goal.target.primary_of.items() if name not in detached
+        }
+    layout = Layout(owners, primary_of, run.topology.leaving)
+    run.warn(await setup_warnings(run.fleet, run.topology, goal.views, layout, _time_limit(run)))
+
+
+async def warn_about_access(run: Run, goal: Goal) -> None:
+    """Check addresses and certificates at the end, because nodes learn their addresses when they meet."""
+    run.warn(await access_warnings(run.fleet, run.topology, goal.views, _time_limit(run)))
+
+
+def _time_limit(run: Run) -> float:
+    """Allow only half the remaining time, so that a warning cannot make a run fail."""
+    return now() + run.deadline.remaining() / 2

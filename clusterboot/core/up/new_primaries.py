@@ -1,0 +1,61 @@
+"""Lets new primaries that will receive slots serve clients one second after joining, instead of five.
+
+Once a previously isolated node learns a primary's slots, it rejects clients for its cluster-node-timeout,
+clamped to between 0.5 s and 5 s (clusterUpdateState). The server keeps comparing the elapsed time with its
+current timeout, so lowering the timeout at the last moment is enough to end the wait. The node's first
+replica also has to wait, for the node's repl-diskless-sync-delay (5 s since Redis 7.0).
+
+So the node's other timers are lowered while it joins, but its timeout only for the last 100 ms. This cannot
+cause a failover: the node has no keys or slots, and its vote alone is not a majority among three primaries.
+"""
+
+from __future__ import annotations
+
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.nodes.borrowed import REJOIN_SECONDS
+from clusterboot.core.observe.watch import Watch
+from clusterboot.core.up.run import Run
+from clusterboot.wire.ask import now
+
+_MIN_SERVING_PRIMARIES = 3
+
+
+class NewPrimaries:
+    """Shortens the wait for the new primaries that join in one stage of a rebalance."""
+
+    def __init__(self, run: Run, goal: Goal) -> None:
+        """Find the new primaries. Skip them all if too few primaries are live or timers must not change."""
+        views = goal.views
+        places = goal.target.places.items()
+        slotless = (views[name] for name, place in places if place.role == "primary" and not place.slots)
+        primaries = [view for view in slotless if not (view.state_ok or view.key_count)]
+        serving = sum(view.state_ok and bool(view.me.slots) for view in views.values())
+        allowed = run.rebalance.has_stages and run.request.boost and run.topology.boost
+        self._boost = run.boost
+        self._primaries = primaries if allowed and serving >= _MIN_SERVING_PRIMARIES else []
+        self._waiting_since: dict[str, float] = {}
+
+    async def lower_timers(self) -> None:
+        """Lower all timers on the new primaries except the timeout, so that their replicas sync sooner."""
+        lowered = await self._boost.lower_new_primaries(self._primaries)
+        self._waiting_since = dict.fromkeys(lowered, now())
+
+    async def after_look(self, watch: Watch) -> bool:
+        """Make one new primary serve clients now, if any has waited long enough; return whether one had."""
+        if not self._waiting_since:
+            return False
+        views = watch.views
+        stable = not any(peer.flags & {"fail", "fail?"} for view in views.values() for peer in view.peers)
+        for name, since in tuple(self._waiting_since.items()):
+            if views[name].state_ok:
+                del self._waiting_since[name]
+            elif not any(peer.healthy and peer.slots for peer in views[name].peers):
+                self._waiting_since[name] = watch.started_at
+            elif now() - since > REJOIN_SECONDS and stable and not watch.verdict.nodes[name].unseen:
+                if not await self._boost.end_rejoin_delay(name):
+                    # This node may still have the low timeout. Two such nodes could fail over a slow primary.
+                    self._waiting_since.clear()
+                elif name in self._waiting_since:
+                    self._waiting_since[name] = now()
+                return True
+        return False

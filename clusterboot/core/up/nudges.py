@@ -1,0 +1,78 @@
+"""Speeds up gossip by nudging nodes in batches, and raises the timeout of nodes that are too busy.
+
+Roles and slots travel only in ping and pong headers, so every pair of nodes has to exchange a ping after the
+last change. With a high cluster-node-timeout, that can take minutes. A nudge lowers a node's timeout for a
+moment, which makes the node ping all its peers immediately (`Boost.nudge`).
+
+If all nodes are nudged together on a host with few cores, the lowered timeout expires before the pongs
+arrive. The nodes then drop and reopen their links, which takes even longer. So the size of each batch depends
+on how fast the nodes answered during the previous batch.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from math import inf
+
+from clusterboot.core.control.boost import Boost
+from clusterboot.core.nodes.timeouts import NUDGE_SECONDS
+from clusterboot.core.observe.watch import Watch
+from clusterboot.wire.ask import now
+
+# Nudging starts once _START_FRACTION of all pairs know each other, or when that fraction has not
+# grown for _STALL_SECONDS. Until then, nudges are not needed, because each new link spreads the changes.
+_START_FRACTION, _STALL_SECONDS = 0.9, 1.0
+# Pings in the first batch. Two cores can answer them in a fifth of a second.
+_FIRST_PINGS = 2_000
+# The nodes count as busy if they reply more than _BUSY_SECONDS slower than usual. "Usual" is the fastest
+# response time in the last _RECENT_LOOKS looks.
+_BUSY_SECONDS, _RECENT_LOOKS = 0.25, 5
+# Min seconds between nudges of one node. A node that is nudged sooner skips the peers that it should ping,
+# because gossip from other nodes has just confirmed that those peers are alive.
+_COOLDOWN_SECONDS = 1.5
+
+
+class Nudges:
+    """After each look, raises the timeouts of busy nodes, or nudges a batch of nodes that are not Ready."""
+
+    def __init__(self, boost: Boost) -> None:
+        self._boost = boost
+        self._pings = float(_FIRST_PINGS)  # in the next batch
+        self._nudged_at: dict[str, float] = {}
+        self._answer_seconds: deque[float] = deque(maxlen=_RECENT_LOOKS)
+        self._known, self._grew_at = 0, now()
+
+    async def after_look(self, watch: Watch) -> bool:
+        """Nudge the next batch unless the nodes are busy; return whether any node was nudged."""
+        await self._boost.adapt_timeouts(watch.answer_seconds, watch.away)
+        self._answer_seconds.append(watch.answer_seconds)
+        usual, count = min(self._answer_seconds), len(watch.views)
+        if self._is_linking(watch) or watch.away or watch.answer_seconds > usual + _BUSY_SECONDS:
+            return False
+        batch = self._due_nodes(watch)[: max(1, round(self._pings / count))]
+        seconds = await self._boost.nudge(batch)
+        if seconds is None:
+            return False
+        self._nudged_at |= dict.fromkeys(batch, now())
+        # A nudge ends with two round trips.
+        allowed = NUDGE_SECONDS + _BUSY_SECONDS + 2 * min(usual, _BUSY_SECONDS)
+        if seconds > allowed or len(batch) * count >= self._pings / 2:
+            self._pings *= allowed / seconds
+        return True
+
+    def _is_linking(self, watch: Watch) -> bool:
+        """Return whether the nodes are still finding each other."""
+        if watch.known_total > self._known:
+            self._known, self._grew_at = watch.known_total, now()
+        is_growing = now() < self._grew_at + _STALL_SECONDS
+        return is_growing and self._known < _START_FRACTION * len(watch.views) ** 2
+
+    def _due_nodes(self, watch: Watch) -> list[str]:
+        """Return the nodes to nudge, longest wait first, and replicas before primaries.
+
+        Replicas come first because their roles are the most recent change, so nudging them is often enough.
+        """
+        behind = [name for name, health in watch.verdict.nodes.items() if not health.ready]
+        last = {name: self._nudged_at.get(name, -inf) for name in behind}
+        due = [name for name in behind if now() - last[name] >= _COOLDOWN_SECONDS]
+        return sorted(due, key=lambda name: (last[name], not watch.views[name].me.is_replica))

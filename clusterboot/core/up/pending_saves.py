@@ -1,0 +1,153 @@
+"""Tracks which nodes of a rebalance have yet to save their keys, and saves them before a copy is given up.
+
+A shard that has received keys saves after the last move. The nodes that `plan/keepers` names save before
+the steps that depend on them. Each node saves once, unless it receives more keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Sequence
+from contextlib import suppress
+from functools import partial
+
+from clusterboot.base.wording import join_few
+from clusterboot.core.control.on_disk import Saver
+from clusterboot.core.control.write_disks import read_persistence
+from clusterboot.core.diagnosis.reasons import not_rebalanced_problem
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.plan.keepers import keepers
+from clusterboot.core.plan.steps import Step
+from clusterboot.core.safety.unsaved_keys import (
+    moved_keys_lost_problem,
+    restarted_from_dump,
+    stopped_early_warning,
+)
+from clusterboot.core.up.run import Run, Work, poll_goal
+from clusterboot.errors import Lasting, NodeFailed, raise_problems
+
+# Max times that saves are repeated because a node was lost or changed its role.
+_MAX_RETRIES = 5
+# Max seconds for finding the nodes with save points when a run stops early.
+_LAST_LOOK_SECONDS = 0.5
+
+
+async def save_keepers(run: Run, goal: Goal) -> Goal:
+    """Save the nodes that the plan depends on, in a run without --rebalance. Returns the next goal."""
+    saves = PendingSaves(run)
+    while work := saves.work_before(goal.plan.steps, goal.views):
+        goal = await work(goal)
+    return goal
+
+
+class PendingSaves:
+    """The saves of one run."""
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+        self._saver = Saver(run.fleet, run.report, run.warn)
+        self._receivers: set[str] = set()
+        # The nodes that have received keys which no other shard has, as they were at that time.
+        self._targets: dict[str, View] = {}
+        self._moves: set[tuple[str, str]] = set()  # source and target
+        self._retries = 0
+
+    def note_move(self, source: View, target: View) -> None:
+        """Record that keys are about to go from one primary to another."""
+        views = self._run.views
+        self._moves.add((source.name, target.name))
+        for name in views.shard_of(views[target.name]):
+            if source.key_count and (name in self._saver.done or name not in self._targets):
+                self._targets[name] = views[name]
+            self.note_received(name)
+
+    def note_received(self, name: str) -> None:
+        """Record that a node gets keys which are not on its disk."""
+        self._receivers.add(name)
+        self._saver.done.discard(name)
+
+    @property
+    def sources(self) -> set[str]:
+        """The primaries that have sent keys."""
+        return {source for source, _ in self._moves}
+
+    def work_before(self, steps: Sequence[Step], views: Views) -> Work | None:
+        """Return the work that saves the nodes which `steps` depend on, or None if there are none."""
+        names = keepers(steps, views)
+        # A keeper may be a source whose file is the only one with moved keys, so the targets save first.
+        return self.work_for(names | self._receivers, views) if self._unsaved(names, views) else None
+
+    def work_after_moves(self, views: Views) -> Work | None:
+        """Return the work that saves the nodes which have received keys, or None if they have saved."""
+        return self.work_for(self._receivers, views)
+
+    def work_for(self, names: Collection[str], views: Views) -> Work | None:
+        """Return the work that saves these nodes, or None if they have saved."""
+        return partial(self._save_and_look, names) if self._unsaved(names, views) else None
+
+    def _unsaved(self, names: Collection[str], views: Views) -> list[View]:
+        """Return those of the nodes that stay in the cluster, have their shard's keys, and have not saved."""
+        skipped = self._saver.done | self._run.topology.leaving
+        return [view for name, view in views.only(names).items() if view.in_sync and name not in skipped]
+
+    async def _save_and_look(self, names: Collection[str], goal: Goal) -> Goal:
+        """Save the nodes. If one is lost, wait for it, and leave the rest to the next call."""
+        self.check_targets(goal.views)
+        try:
+            waited = await self._save(names, goal.views)
+        except NodeFailed as failed:
+            self._retries += 1
+            if lasting := [problem for problem in failed.problems if problem.lasting is Lasting.UNTIL_FIXED]:
+                resume = "then rerun the same command"
+                raise NodeFailed(*(problem.with_remarks(resume) for problem in lasting)) from failed
+            if self._retries > _MAX_RETRIES:
+                raise
+            waited = True
+        return await poll_goal(self._run) if waited else goal
+
+    async def _save(self, names: Collection[str], views: Views) -> bool:
+        """Save those of the nodes that have yet to, and return whether any has files. Raises NodeFailed."""
+        rebalance = self._run.rebalance
+        disks = await self._saver.read_disks(self._unsaved(names, views))
+        if not disks:
+            return False
+        remaining = {disk.view.name: disk for disk in disks}
+        while remaining:
+            rebalance.unfinished = not_rebalanced_problem(f"save the keys of {join_few([*remaining])}")
+            await self._saver.save([remaining.pop(name) for name in self._first(remaining, views)], views)
+        rebalance.unfinished = None
+        return True
+
+    def _first(self, names: Collection[str], views: Views) -> list[str]:
+        """Return the nodes that save first. A source waits for its targets, as its save drops moved keys."""
+        senders = (source for source, target in self._moves if target in names and source in views)
+        later = {name for source in senders for name in views.shard_of(views[source])}
+        return [name for name in names if name not in later] or [*names]
+
+    def check_targets(self, views: Views) -> None:
+        """Raise NodeFailed if a target has lost the moved keys in a restart. The sources' files must stay."""
+        unsaved = (view for name, view in self._targets.items() if name not in self._saver.done)
+        restarted = (view for view in unsaved if restarted_from_dump(view, views))
+        raise_problems(
+            moved_keys_lost_problem(view.name, self._sources_of(view, views)) for view in restarted
+        )
+
+    def _sources_of(self, target: View, views: Views) -> list[str]:
+        shard = views.shard_of(views[target.name])
+        return sorted({source for source, name in self._moves if name in shard} or self.sources)
+
+    async def warn_of_unsaved(self) -> None:
+        """Warn about the targets that have not saved when the run stops early."""
+        unsaved: list[str] = []
+
+        async def check(view: View) -> None:
+            with suppress(NodeFailed, TimeoutError):  # the run's error names a node that does not answer
+                async with asyncio.timeout(_LAST_LOOK_SECONDS):
+                    disk = await read_persistence(self._run.fleet, view)
+                if disk.needs_bgsave and disk.view.key_count and view.name not in self._saver.failed:
+                    unsaved.append(view.name)
+
+        await asyncio.gather(*map(check, self._unsaved(self._targets, Views(self._targets))))
+        if unsaved:
+            self._run.warn([stopped_early_warning(sorted(unsaved))])

@@ -1,0 +1,66 @@
+"""The last checks before the first change: refusals that depend on the plan or need extra queries."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+
+from clusterboot.core.control.act import command_for
+from clusterboot.core.control.lock import find_other_run
+from clusterboot.core.control.other_run import beside_other_run, other_run_warning
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.keys.unserved_keys import keys_elsewhere_problems, unchecked_warnings, unserved_warnings
+from clusterboot.core.nodes.leftover_settings import borrowed_setting_warnings
+from clusterboot.core.plan.steps import MoveSlots
+from clusterboot.core.up.run import Run
+from clusterboot.errors import Exit, NodeFailed, Problem, Refused, raise_problems
+from clusterboot.wire.permissions import missing_permissions
+
+
+async def check_before_changes(run: Run, goal: Goal) -> None:
+    """Raise all problems that block the plan and can be found only by querying nodes. Changes nothing."""
+    views, steps = goal.views, goal.full_plan.steps
+    lost: Mapping[str, int] = {}
+    unchecked: Iterable[Problem] = ()
+    try:
+        lost = await run.rebalance.count_unserved(goal)
+    except NodeFailed as error:
+        unchecked = unchecked_warnings(error)
+    with_keys = (view for view in views.primaries if view.key_count)
+    holders = [view.name for view in with_keys if not run.rebalance.gets_slots_back(view, lost)]
+    problems = await keys_elsewhere_problems(run.fleet, steps, holders, lost)
+    problems += await run.rebalance.other_run_refusals(goal)
+    commands = [(step.node, command_for(step, views)) for step in steps if not isinstance(step, MoveSlots)]
+    lacking = await missing_permissions(run.fleet, commands, run.rebalance.permission_probes(goal))
+    if run.dry_run and len(commands) == len(steps):
+        # In a dry run, missing permissions are only warnings, so that a read-only user still gets the plan.
+        # Plans with moves are the exception, because moves have to be measured. One warning per user is
+        # enough, because its hint covers all nodes.
+        by_advice = {problem.advice: problem._replace(exit=Exit.DONE) for problem in reversed(lacking)}
+        run.warn(reversed(by_advice.values()))
+    else:
+        problems += lacking
+    raise_problems(problems)
+    run.warn(unchecked)
+    unserved = [*run.rebalance.unfixed(unserved_warnings(views, lost))]
+    await warn_of_other_run(run, unserved)
+    run.warn(unserved)
+
+
+async def check_other_run(run: Run, goal: Goal) -> None:
+    """Report another active run before its unfinished work is reported as a set of problems.
+
+    A dry run of a rebalance is refused, as the real run would be when it tries to lock the cluster.
+    """
+    if not run.rebalance.has_work(goal):
+        pending = (*run.members.leaving.pending_warnings(), *borrowed_setting_warnings(goal.views))
+        await warn_of_other_run(run, (*goal.refusals, *goal.warnings, *pending))
+    elif run.dry_run and (other_run := await find_other_run(run.fleet, goal.views, run.lock)):
+        raise Refused(other_run)
+
+
+async def warn_of_other_run(run: Run, problems: Collection[Problem]) -> None:
+    """If another active run may have caused `problems`, say so, and give no advice about its work."""
+    until = run.deadline.end
+    if run.lock is None and (other_run := await other_run_warning(run.fleet, run.views, problems, until)):
+        run.warn((other_run,))
+        run.warnings.revise = beside_other_run

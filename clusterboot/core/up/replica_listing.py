@@ -1,0 +1,138 @@
+"""Gets new replicas listed in CLUSTER SLOTS, where clients look for them. Ready does not depend on this.
+
+Since Redis 7.0, a node omits a replica until it has heard that the replica's offset is above 0, and CLUSTER
+SHARDS calls that replica "loading" (isReplicaAvailable). Without writes, the offset stays 0 until the primary
+pings its replicas, which it does every 10 s. A WAIT that blocks advances the offset without a write, because
+the primary asks its replicas for an acknowledgment. The other nodes hear of it with their next ping.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable
+from contextlib import suppress
+
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.nodes.replication_history import was_promoted
+from clusterboot.core.nodes.timeouts import high_timeout
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.core.observe.watch import Watch
+from clusterboot.core.plan.steps import Replicate
+from clusterboot.core.up.run import Run
+from clusterboot.errors import NodeFailed
+from clusterboot.wire.ask import INFO_REPLICATION, ask_all, ask_each, poll_while
+from clusterboot.wire.replies import Command, Rejected, Reply
+
+# No primary has this many replicas, so the command blocks, with a timeout of 1 ms.
+_WAIT: Command = ("WAIT", "9999", "1")
+_CLUSTER_SLOTS: Command = ("CLUSTER", "SLOTS")
+_POLL_SECONDS = 0.02
+# With lowered timers, this many nodes ping each other every 0.2 s, unless they are busy.
+_FEW_NODES, _BOOSTED_SECONDS = 16, 1.5
+# On Redis 7.0, the offset is often a second late (see `_advance`), which is not worth the wait.
+_OLD_REDIS_SECONDS = 0.15
+# With default timers, nodes ping each other about every 7.5 s.
+_LOCAL_SECONDS = 10.0
+
+
+class ReplicaListing:
+    """Advances offsets while the cluster forms, so that the pings that spread the roles also carry them."""
+
+    def __init__(self, run: Run, goal: Goal) -> None:
+        self._run = run
+        self._planned = {step.primary for step in goal.plan.steps if isinstance(step, Replicate)}
+        self._sent: set[tuple[str, bool]] = set()  # each primary, and whether it had a replica then
+        self._done = run.mesh_only
+
+    async def after_look(self, watch: Watch) -> bool:
+        """Advance the offsets that are still 0."""
+        return await self._advance(view for name, view in watch.views.items() if name not in watch.away)
+
+    async def _advance(self, views: Iterable[View]) -> bool:
+        """Send WAIT before a primary's first replica connects, and again afterward if that had no effect.
+
+        The first attempt puts the offset into the snapshot, but does nothing on Redis 7.0. The second one may
+        reach the replica a second late, because after a sync the stream waits for an acknowledgment.
+        """
+        states = {(view.name, _has_replica(view)) for view in views if _needs_offset(view)} - self._sent
+        due = sorted(name for name, has_replica in states if has_replica or name in self._planned)
+        if self._done or not due:
+            return False
+        self._sent |= states
+        replies, _ = await ask_all(due, lambda name: self._run.fleet.ask(name, _WAIT))
+        self._done = any(isinstance(reply, Rejected) for [reply] in replies.values())
+        return True
+
+    async def wait(self, *, boosted: bool) -> bool:
+        """Wait briefly, and only once, until all nodes list all replicas. Return False if a node failed."""
+        run, views = self._run, self._run.views
+        owners = {view.id for view in views.primaries if view.me.slots}
+        replicas = {view.id for view in views.values() if view.me.primary_id in owners}
+        seconds = self._max_seconds(boosted=boosted)
+        behind, failed = [*views], False
+
+        async def is_pending() -> bool:
+            nonlocal behind, failed
+            replies, away = await ask_all(behind, lambda name: run.fleet.ask(name, _CLUSTER_SLOTS))
+            behind = [name for name, [reply] in replies.items() if _omits_any(reply, replicas)]
+            failed = bool(away)
+            return bool(behind) and not failed
+
+        with suppress(TimeoutError):
+            # Leave time for the rest of the run.
+            async with asyncio.timeout(min(seconds or _BOOSTED_SECONDS, run.deadline.remaining() / 2)):
+                await self._advance(views.values())
+                if replicas and seconds and not self._done:
+                    await poll_while(is_pending, pause=_POLL_SECONDS)
+                    early = (views[name] for name in self._planned if (name, False) in self._sent)
+                    await asyncio.gather(*map(self._wait_for_stream, early))
+        self._done = True
+        return not failed
+
+    async def _wait_for_stream(self, primary: View) -> None:
+        """Wait until replicas whose offset came with their snapshot also get the writes after it.
+
+        After a diskless sync, the stream can start a second late. A crash in that second would lose every
+        write since the run ended.
+        """
+        fleet, views = self._run.fleet, self._run.views
+        replicas = [name for name, view in views.items() if view.me.primary_id == primary.id]
+        with suppress(NodeFailed):  # the cluster was Ready a moment ago
+            _, info = await fleet.ask(primary.name, _WAIT, INFO_REPLICATION)
+            written = to_int(parse_fields(info).get("master_repl_offset", ""))
+
+            async def is_behind() -> bool:
+                replies = await ask_each(fleet, replicas, INFO_REPLICATION)
+                offsets = (parse_fields(reply).get("slave_repl_offset", "") for reply in replies.values())
+                return any(to_int(offset) < written for offset in offsets)
+
+            await poll_while(is_behind, pause=_POLL_SECONDS)
+
+    def _max_seconds(self, *, boosted: bool) -> float:
+        count = len(self._run.views)
+        if self._run.request.local and not high_timeout(count):  # with a high timeout, pings take minutes
+            return _LOCAL_SECONDS
+        if not boosted or count > _FEW_NODES:
+            return 0.0
+        is_old = any(view.version < (7, 2) for view in self._run.views.primaries)
+        return _OLD_REDIS_SECONDS if is_old else _BOOSTED_SECONDS
+
+
+def _has_replica(view: View) -> bool:
+    return to_int(view.info.get("connected_slaves", "")) > 0
+
+
+def _needs_offset(view: View) -> bool:
+    # A promoted replica's unchanged offset proves that it has had no writes (`moves/conflicting_values`).
+    eligible = view.version.major >= 7 and not view.me.is_replica and not was_promoted(view)
+    return eligible and view.info.get("master_repl_offset") == "0"
+
+
+def _omits_any(reply: Reply, replicas: set[str]) -> bool:
+    """Return whether a reply to CLUSTER SLOTS lacks any of these IDs; False for an error reply."""
+    if not isinstance(reply, list):
+        return False
+    # Each entry has the first slot, the last slot, the primary and the replicas, as [host, port, ID, ...].
+    nodes = (node for entry in reply if isinstance(entry, list) for node in entry[3:])
+    return not replicas <= {str(node[2]) for node in nodes if isinstance(node, list) and len(node) > 2}

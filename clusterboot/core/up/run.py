@@ -1,0 +1,342 @@
+"""One run of `up`: its request, its progress, and how a look at all nodes becomes the next goal."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from contextlib import AsyncExitStack, suppress
+
+from clusterboot import events
+from clusterboot.base.addresses import Endpoint
+from clusterboot.core.control.act import Actor
+from clusterboot.core.control.boost import Boost
+from clusterboot.core.control.lock import cluster_lock, find_other_run
+from clusterboot.core.diagnosis.verdict import Verdict
+from clusterboot.core.goal.examine import Goal, examine, mid_run_problems
+from clusterboot.core.goal.node_rows import node_rows
+from clusterboot.core.keys.unserved_keys import count_unserved_keys
+from clusterboot.core.nodes.borrowed import lowered_nodes
+from clusterboot.core.nodes.leftover_settings import unmarked_setting_warnings
+from clusterboot.core.nodes.memory import uneven_memory_warnings
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.observe.look import look_at
+from clusterboot.core.observe.members import Members, find_members
+from clusterboot.core.plan.contents import SlotUsage
+from clusterboot.core.plan.steps import Plan
+from clusterboot.core.results import Forecast, MoveReport, PlannedMove, StopReport, UpResult
+from clusterboot.core.safety import preflight
+from clusterboot.core.up.extra_meets import one_sided_meets
+from clusterboot.core.up.meets import SentMeets
+from clusterboot.core.up.request import UpRequest
+from clusterboot.errors import Kind, NodeFailed, Problem, raise_problems
+from clusterboot.events import Event
+from clusterboot.topology import Topology
+from clusterboot.wire.replies import Command
+
+# Seconds before retrying a node that is away.
+RETRY_SECONDS = 0.2
+# Max seconds to check for other runs when this run stops early. This must fit within GRACE_SECONDS.
+_OTHER_RUNS_SECONDS = 0.25
+
+
+Work = Callable[[Goal], Awaitable[Goal]]
+"""A piece of work that brings the cluster closer to the topology, and returns the goal from a new look."""
+
+
+class NoRebalance:
+    """The rebalancing hooks of a run without --rebalance. Most do nothing, and `Rebalance` overrides them.
+
+    `has_stages`: the goal includes the stages, which move slots.
+    `gone`: the IDs of the nodes that the user declared permanently lost.
+    `taken_over`: the state of the cluster after replicas have replaced those nodes.
+    `takeover_forecast`: in a dry run, the outcome of replacing them and of the stages that follow.
+    `contents`: what each slot contains, once that is known.
+    `planned_moves`: the most recently measured moves.
+    `unfinished`: during a stage, the problem that describes the remaining work.
+    `all_moved`: all slots have moved, and the members only have to agree on the new owners.
+    `new_ids`: the nodes that get a new ID because this run resets them and joins them again.
+    """
+
+    has_stages = False
+
+    def __init__(self, run: Run) -> None:
+        """Start with nothing done."""
+        self._run = run
+        self.gone: frozenset[str] = frozenset()
+        self.taken_over: UpResult | None = None
+        self.takeover_forecast: Forecast | None = None
+        self.contents: SlotUsage | None = None
+        self.planned_moves: tuple[PlannedMove, ...] = ()
+        self.moved = MoveReport()
+        self.repaired = False
+        self.retired: tuple[str, ...] = ()
+        self.unfinished: Problem | None = None
+        self.all_moved = False
+        self.new_ids: set[str] = set()
+
+    def suggest(self, warnings: Iterable[Problem]) -> None:
+        """Report warnings whose only purpose is to suggest --rebalance."""
+        self._run.warn(warnings)
+
+    def unfixed(self, warnings: Iterable[Problem]) -> Iterable[Problem]:
+        """Return the warnings about anything that this run is not going to fix."""
+        return warnings
+
+    def gets_slots_back(self, view: View, lost: Mapping[str, int]) -> bool:
+        """Return whether a node first gets the unassigned slots of its keys. `lost`: see `count_unserved`."""
+        return False
+
+    async def take_over_goal(self) -> Goal | None:
+        """Return the goal of replacing lost nodes with their replicas, if that is needed."""
+        return None
+
+    async def finish_half_moved(self) -> None:
+        """Finish interrupted moves even though some members are away."""
+
+    async def count_unserved(self, goal: Goal) -> Mapping[str, int]:
+        """Return the number of keys that clients cannot reach, for each primary that may delete such keys."""
+        deleting = (view for view in goal.views.primaries if view.deletes_unowned_keys and not view.copy_of)
+        return await count_unserved_keys(self._run.fleet, deleting)
+
+    async def other_run_refusals(self, goal: Goal) -> list[Problem]:
+        """Return refusals for other runs or jobs that are moving slots right now."""
+        return []
+
+    def permission_probes(self, goal: Goal) -> Iterable[tuple[str, Command]]:
+        """Return harmless commands that test the ACL permissions needed on each member."""
+        return ()
+
+    def has_work(self, goal: Goal) -> bool:
+        """Return whether there is any work besides joining nodes."""
+        return False
+
+    async def measure(self, goal: Goal) -> Goal:
+        """Measure the planned work, and return the updated goal."""
+        return goal
+
+    def before_forming(self, goal: Goal) -> Work | None:
+        """Return the work to do before the cluster is formed."""
+        return None
+
+    def next_stage(self, goal: Goal) -> Work | None:
+        """Return the next piece of work once the cluster is formed."""
+        return None
+
+    async def warn_of_unsaved(self) -> None:
+        """Warn about moved keys that are not on disk when the run stops early."""
+
+    def stops(self) -> StopReport:
+        """Return the state of the retired nodes' servers."""
+        return StopReport()
+
+
+class Run:
+    """The state of a run. `views`, `away` and `verdict` come from the last look, `goal` from the last plan.
+
+    `members` holds the topology, including retiring members.
+    """
+
+    def __init__(self, request: UpRequest, *, dry_run: bool = False) -> None:
+        """Start a run for `request`; a `dry_run` changes nothing."""
+        self.request = request
+        self.dry_run = dry_run
+        self.mesh_only = request.mesh_only or request.topology.slots == "none"  # only join the nodes
+        self.members = Members(request.topology, request.topology)
+        self.fleet = request.fleet
+        self.deadline = request.deadline
+        self.boost = Boost(request.fleet, self.names, request.helper)
+        self.actor = Actor(request.fleet, self.report)
+        self.meets = SentMeets()
+        self.dialed: defaultdict[str, set[Endpoint]] = defaultdict(set)  # client addresses, by node
+        self.first_syncs: dict[str, int] = {}  # each node's sync_full at the start
+        self.views = Views()
+        self.away: Mapping[str, Problem] = {}
+        self.verdict: Verdict | None = None
+        self.goal: Goal | None = None
+        self.initial_plan = Plan((), 1)  # the steps that were missing at the start
+        self.served = request.served  # the slots that had an owner in any look
+        self.given_up: tuple[Problem, ...] = ()  # warnings about redundancy that the run gives up
+        self.rebalance = NoRebalance(self)
+        self.lock = request.lock  # set once this run or its caller has locked the cluster
+        self.exit_stack = AsyncExitStack()  # resources to release after the settings are reverted
+        self.last_event: Event | None = None  # the last event that shows what the run is doing
+        self.warnings = events.Warnings(self.report)
+        self.warn = self.warnings.add
+        self.warn(request.warnings)
+
+    @property
+    def topology(self) -> Topology:
+        """The nodes in the topology file, plus retiring members until they are removed."""
+        return self.members.topology
+
+    @property
+    def names(self) -> tuple[str, ...]:
+        """The names of all nodes in the topology."""
+        return self.topology.names
+
+    def report(self, event: Event) -> None:
+        """Report an event to the user. Some events also count as progress for the deadline."""
+        if not isinstance(event, events.StepDone | events.Warned):
+            self.last_event = event
+        match event:
+            case events.StepDone(resent=False, extra=False):
+                self.deadline.note_progress(1, key=event.step)
+            case events.MoveProgress():
+                self.deadline.note_progress(event.slots, event.keys, key="moves")
+            case events.Looked():
+                for view in self.views.values():
+                    if synced := to_int(view.info.get("master_sync_read_bytes", "")):
+                        self.deadline.note_progress(synced, key=(view.id, view.me.primary_id))
+        self.request.report(event)
+
+    async def acquire_lock(self, views: Views) -> bool:
+        """Lock the cluster, unless it is already locked; return whether this had to wait for another run."""
+        if self.lock is not None:
+            return False
+        leaving = views.keys() - {*self.members.listed.names}
+        lock = cluster_lock(self.fleet, views, self.warn, leaving)
+        self.lock = await self.exit_stack.enter_async_context(lock)
+        return self.lock.waited
+
+    def record_look(self, views: Views, away: Mapping[str, Problem], verdict: Verdict | None = None) -> None:
+        """Store the results of the last look."""
+        self.views, self.away, self.verdict = views, away, verdict
+
+    def set_goal(self, goal: Goal | None) -> None:
+        """Make `goal` the current goal."""
+        if self.goal is None and goal is not None:
+            self.initial_plan = goal.full_plan
+            counts = {name: view.info.get("sync_full", "") for name, view in goal.views.items()}
+            self.first_syncs = {name: to_int(count) for name, count in counts.items()}
+        self.goal = goal
+
+
+async def look_again(run: Run) -> Views:
+    """Poll until all nodes answer in the same look, which waits out restarts. The caller limits the time."""
+    assert run.goal is not None, "there was a first look"
+    while True:
+        listed = run.members.listed
+        look = await look_at(run.fleet, listed.names)
+        if not look.away:
+            away, gone = run.members.away, run.rebalance.gone
+            members, views = await find_members(run.fleet, listed, look.views, away=away, gone=gone)
+            # Wait for a retiring member that has just stopped answering, as for any other node.
+            if not members.away - away:
+                run.members = members
+                return views
+        # Keep the last views of nodes that are away. Without them, the other nodes would seem to lack peers.
+        verdict = run.goal.judge.verdict(look.views, look.away)
+        run.record_look(run.views.with_views(look.views), look.away, verdict)
+        run.report(events.Looked(verdict, tuple(look.away)))
+        await asyncio.sleep(RETRY_SECONDS)
+
+
+async def poll_goal(run: Run, *, stuck: bool = False) -> Goal:
+    """Return the goal from a new look. Raises all problems that prevent the run from continuing."""
+    return accept_goal(run, goal_for(run, await look_again(run)), stuck=stuck)
+
+
+def goal_for(run: Run, views: Views, seen_before: Collection[Problem] = ()) -> Goal:
+    """Return this run's goal for `views`. `seen_before` has the previous look's unconfirmed refusals."""
+    rebalance, mesh_only = run.rebalance.has_stages, run.mesh_only
+    topology, leaving, contents = run.topology, run.members.leaving, run.rebalance.contents
+    return examine(
+        topology, views, leaving, contents, rebalance=rebalance, mesh_only=mesh_only, seen_before=seen_before
+    )
+
+
+def accept_goal(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
+    """Adopt the result of a full look as the next goal, and return it.
+
+    `stuck` means that nothing has changed for so long that gossip alone will not help. Raises all problems
+    that prevent the run from continuing.
+    """
+    views, leaving, first = goal.views, run.members.leaving, run.goal is None
+    if first:
+        run.warn((*unmarked_setting_warnings(views), *leaving.warnings))
+        # Warn only once, because memory use fluctuates.
+        run.rebalance.suggest(uneven_memory_warnings(run.topology, views))
+    ids = run.goal.judge.ids if run.goal is not None else {}
+    ids = {name: node_id for name, node_id in ids.items() if name not in run.rebalance.new_ids}
+    raise_problems(mid_run_problems(ids, views, goal.refusals, acted=bool(run.actor.done)))
+    if first and run.rebalance.has_work(goal):
+        warn_about_redundancy(run, run.topology, forecast_for(run, goal))
+    covered = {problem.kind for problem in run.given_up} & {Kind.FEW_PRIMARIES}
+    run.warn(problem for problem in run.rebalance.unfixed(goal.warnings) if problem.kind not in covered)
+    if leaving.leavers:
+        run.rebalance.suggest(leaving.pending_warnings())
+    if stuck and goal.plan.groups == 1:
+        # All nodes are already connected, directly or indirectly, so the minimal plan has no MEETs. Add MEETs
+        # for the pairs in which only one node knows the other.
+        from clusterboot.core.diagnosis.bus import BusView
+
+        unlisted = BusView(run.topology, views).one_sided_pairs()
+        meets = one_sided_meets(run.topology, views, unlisted)
+        raise_problems(preflight.loopback_refusals(run.topology, meets, views))
+        goal = goal._replace(plan=Plan((*goal.plan.steps, *meets), 1))
+    if first or goal.plan.steps:
+        run.report(events.Planned(goal.target, goal.full_plan if first else goal.plan))
+    run.served |= views.served_slots
+    run.record_look(views, {}, goal.judge.verdict(views))
+    run.set_goal(goal)
+    return goal
+
+
+def forecast_for(run: Run, goal: Goal) -> Forecast:
+    """Return the cluster as it is, and as the run will leave it."""
+    from clusterboot.core.goal.forecast import forecast_run
+
+    leavers, contents = run.members.leaving.leavers, run.rebalance.contents
+    return forecast_run(run.topology, goal, leavers, contents, rebalance=run.rebalance.has_stages)
+
+
+def warn_about_redundancy(run: Run, topology: Topology, forecast: Forecast) -> None:
+    """Say what the run gives up while the user can still stop it. A dry run says so only in its result."""
+    from clusterboot.core.goal.redundancy import redundancy_warnings
+
+    run.given_up = tuple(redundancy_warnings(topology, forecast))
+    if not run.dry_run:
+        run.warn(run.given_up)
+
+
+async def adopt_lowered(run: Run, seconds: float | None = _OTHER_RUNS_SECONDS) -> None:
+    """Record the nodes that a killed run left lowered, so that this run reverts them.
+
+    If another run is active, the lowered settings are in use and must not be reverted. If the check for
+    active runs takes longer than `seconds`, reverting is left to the next run.
+    """
+    if lowered_nodes(run.views) and not run.dry_run:
+        with suppress(NodeFailed, TimeoutError):
+            async with asyncio.timeout(seconds):
+                if await find_other_run(run.fleet, run.views, run.lock) is None:
+                    run.boost.adopt_lowered(run.views)
+
+
+def result_so_far(run: Run, plan: Plan | None = None) -> UpResult:
+    """Return what the run did and the state of the cluster, whether or not the goal was reached.
+
+    `plan` has the steps that were missing at the start. Call this only after `accept_goal` has set a goal.
+    """
+    goal, boost, rebalance = run.goal, run.boost.report(), run.rebalance
+    assert goal is not None, "there is no outcome before the first look"
+    assert run.verdict is not None, "the first look ends with a verdict"
+    return UpResult(
+        topology=run.topology,
+        target=goal.target,
+        plan=plan or goal.plan,
+        verdict=run.verdict,
+        nodes=node_rows(run.topology, goal.views, run.verdict, goal.judge.ids),
+        steps=tuple(run.actor.done),
+        boost=boost if boost.used or boost.reason else None,
+        seconds=run.deadline.elapsed,
+        dry_run=run.dry_run,
+        mesh_only=run.mesh_only,
+        warnings=tuple(dict.fromkeys((*run.given_up, *run.warnings))),
+        given_up=run.given_up,
+        moved=rebalance.moved,
+        retired=rebalance.retired,
+        stops=rebalance.stops(),
+        repaired=rebalance.repaired or bool(boost.restored),
+        planned_moves=rebalance.planned_moves if run.dry_run else (),
+    )

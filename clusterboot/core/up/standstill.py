@@ -1,0 +1,129 @@
+"""Explains why an `up` run has not reached Ready yet, and decides whether waiting will help."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from math import inf
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.wording import duration
+from clusterboot.core.diagnosis.reasons import Findings
+from clusterboot.core.diagnosis.verdict import UNRESPONSIVE, served_slots, served_suffix
+from clusterboot.core.diagnosis.wait_times import seconds_to_confirm_all
+from clusterboot.core.observe.investigate import INVESTIGATION_SECONDS, find_away, find_reasons
+from clusterboot.core.observe.watch import LONG_PAUSE_SECONDS
+from clusterboot.core.plan.steps import Meet
+from clusterboot.core.up.run import Run
+from clusterboot.errors import Exit, OutOfTime, Problem, not_ready
+from clusterboot.wire.ask import now
+
+_MAX_REFUSALS_SHOWN = 5
+# Investigate the reasons after _IDLE_SECONDS without any change. Each later wait is _BACKOFF_FACTOR times as
+# long, because an investigation takes a second, during which the run does nothing else.
+_IDLE_SECONDS, _BACKOFF_FACTOR = 2.0, 1.5
+_MAX_PAUSE_SECONDS = 10.0
+
+
+async def not_ready_reasons(run: Run, seconds: float = INVESTIGATION_SECONDS) -> tuple[Problem, ...]:
+    """Return every reason why the cluster is not Ready. The run must already have a verdict."""
+    assert run.verdict is not None, "the first look ends with a verdict"
+    if run.goal is None:  # replicas are taking over, and not all members agree yet
+        answering = (name for name in run.views if name not in run.away)
+        return (*await find_away(run.fleet, answering, seconds / 2), *run.away.values())
+    findings = Findings(run.verdict, run.goal.judge, run.views, tuple(run.away.values()))
+    met = [(done.step.node, done.step.peer) for done in run.actor.done if isinstance(done.step, Meet)]
+    return await find_reasons(
+        run.fleet,
+        run.topology,
+        findings,
+        met,
+        run.dialed,
+        seconds=seconds,
+        in_run=True,
+        first_syncs=run.first_syncs,
+    )
+
+
+def out_of_time_error(run: Run, problems: Sequence[Problem]) -> OutOfTime:
+    """Return the error for a run that stops for these reasons, at or before its deadline."""
+    assert run.verdict is not None, "the first look ends with a verdict"
+    ids = run.goal.judge.ids if run.goal is not None else {}
+    away = [problem for problem in problems if problem.exit is Exit.NODE and problem.node in ids]
+    answering = run.views.only(run.views.keys() - {problem.node for problem in away})
+    unresponsive = {ids[problem.node]: problem.cause in UNRESPONSIVE for problem in away if problem.node}
+    served_text = served_suffix(served_slots(answering, run.verdict.nodes, unresponsive))
+    everything = dict.fromkeys((*step_failures(run), *problems))
+    permanent = seconds_to_confirm_all(everything) < inf
+    return OutOfTime(headline_problem(run, served_text, permanent=permanent), *everything)
+
+
+def headline_problem(run: Run, served_text: str = "", *, permanent: bool = False) -> Problem:
+    """Return the headline problem of an unfinished run.
+
+    `served_text` is the phrase from `served_suffix` that says which slots are served. `permanent` means that
+    nothing will change until the user fixes the other problems.
+    """
+    goal = "a full mesh" if run.mesh_only else "done" if run.rebalance.unfinished else "Ready"
+    limit, elapsed = duration(run.deadline.seconds), duration(run.deadline.elapsed)
+    served = "" if run.mesh_only else served_text
+    message = f"no progress for {limit}: not {goal}{served}."
+    if permanent and not run.deadline.expired:
+        message = f"not {goal} after {elapsed}{served}. This will not clear on its own."
+    elif run.deadline.bounded:
+        message = f"not {goal} within {limit}{served}."
+    hint = "rerun the same command to resume; use --timeout to allow more time"
+    if permanent and run.request.wait:  # as in `roll`, which always waits and has no --wait
+        hint = "fix the cause, then rerun the same command"
+    elif permanent:  # the remedy of the cause comes first
+        return not_ready("out-of-time", message)
+    return not_ready("out-of-time", message, hint=hint)
+
+
+def step_failures(run: Run) -> list[Problem]:
+    """Return the failures of steps that are still planned.
+
+    Nodes that are loading or down are omitted, because `investigate.find_reasons` reports them.
+    """
+    planned = run.goal.plan.steps if run.goal is not None else ()
+    refusals = [run.actor.rejections[step] for step in planned if step in run.actor.rejections]
+    shown = [problem for problem in refusals if problem.cause is not Cause.LOADING][:_MAX_REFUSALS_SHOWN]
+    down = Cause.NOT_LISTENING
+    failures = [problem for problem in run.actor.unreachable.values() if problem.cause is not down]
+    return [*failures, *(problem._replace(exit=Exit.NOT_READY) for problem in shown)]
+
+
+class Standstill:
+    """Stops a run that no longer makes progress, however often it has replanned."""
+
+    def __init__(self, run: Run, handshake: float) -> None:
+        """Start the clock. A lost MEET is resent after `handshake` seconds at the earliest."""
+        self._run = run
+        self._handshake = handshake
+        self._deadline = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
+        self._min_idle = _IDLE_SECONDS
+        self._pause, self._next_check_at = _IDLE_SECONDS, 0.0
+
+    async def check(self, progress: tuple[float, ...]) -> None:
+        """Raise OutOfTime once all remaining problems need the user to fix them.
+
+        `progress` has numbers that grow as the run progresses. With --wait the run continues, because the
+        user may be fixing the cause.
+        """
+        self._deadline.note_progress(*progress)
+        idle = self._deadline.idle_seconds
+        if idle < _IDLE_SECONDS:
+            self._min_idle = _IDLE_SECONDS
+        if self._run.request.wait or idle < self._min_idle or now() < self._next_check_at:
+            return
+        problems = await not_ready_reasons(self._run)
+        handshake = self._run.boost.handshake_seconds(self._handshake)
+        give_up_after = seconds_to_confirm_all((*step_failures(self._run), *problems), handshake)
+        if idle >= give_up_after:
+            raise out_of_time_error(self._run, problems)
+        self._min_idle = min(give_up_after, idle * _BACKOFF_FACTOR)
+        if give_up_after == inf:
+            self._deadline.note_progress()
+            # Back off, so that the queries do not hold up a long sync.
+            self._pause = min(self._pause * _BACKOFF_FACTOR, _MAX_PAUSE_SECONDS)
+            self._next_check_at = now() + self._pause

@@ -1,0 +1,114 @@
+"""An overview of `up`: look at every node, make the missing changes, and repeat until nothing is missing.
+
+    look        at all nodes once they answer, and refuse anything unsafe before making any change
+    take over*  promote the replicas of permanently lost primaries (--take-over)
+    begin*      acquire the cluster lock, so that no other run moves slots, and finish interrupted moves
+    save        the nodes that keep the keys, before any step that gives up another copy
+    form        briefly lower the timers on new nodes, so that they find each other sooner; send the missing
+                steps, such as MEET, and track them until the cluster is Ready
+    revert      set the timers back to their original values
+    stages*     fail over, reassign replicas, move slots with their keys, and remove retiring nodes; if a node
+                crashes along the way, wait until it returns or its replica takes over
+
+    * only with --rebalance, on a live cluster
+
+No matter how a run ends, the timers are reverted and then the lock is released. The missing steps are always
+worked out from the nodes' current state, and a node with lowered timers stores their original values itself.
+So a crash, Ctrl-C or a second `up` needs no special handling.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+
+from clusterboot.core.control.grace import on_early_exit, revert_on_failure
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.plan.keepers import keepers
+from clusterboot.core.results import UpResult
+from clusterboot.core.up.final_result import add_outcome, final_error, final_result, preview
+from clusterboot.core.up.first_goal import first_goal
+from clusterboot.core.up.for_clients import warn_about_access
+from clusterboot.core.up.form import form
+from clusterboot.core.up.request import UpRequest
+from clusterboot.core.up.run import NoRebalance, Run, Work, adopt_lowered, poll_goal
+from clusterboot.events import Phase
+
+__all__ = ["UpRequest", "dry_run", "up"]
+
+
+async def up(request: UpRequest, stages: type[NoRebalance] = NoRebalance) -> UpResult:
+    """Turn a topology's nodes into a Ready cluster, and return what was done.
+
+    With --meet-only, the goal is only a full mesh, in which every node sees every other. If a node rejects
+    writes because its memory is full, the result reports that. For --rebalance, `stages` is the class
+    `Rebalance`.
+    """
+    async with start_run(request, stages) as run:
+        goal = await first_goal(run)
+        if not run.rebalance.has_stages and keepers(goal.plan.steps, goal.views):
+            # An unfinished rebalance has drained a primary, whose files may be the only ones with the keys.
+            from clusterboot.core.up.pending_saves import save_keepers
+
+            goal = await save_keepers(run, goal)
+        while work := next_work(run, goal):
+            goal = await work(goal)
+        await warn_about_access(run, goal)
+        return await final_result(run, goal)
+
+
+async def dry_run(request: UpRequest, stages: type[NoRebalance] = NoRebalance) -> UpResult:
+    """Return what `up` would do, and change nothing."""
+    async with start_run(request, stages, dry_run=True) as run:
+        goal = await first_goal(run)
+        await warn_about_access(run, goal)
+        return preview(run, await run.rebalance.measure(goal))
+
+
+@asynccontextmanager
+async def start_run(
+    request: UpRequest, stages: type[NoRebalance], *, dry_run: bool = False
+) -> AsyncIterator[Run]:
+    """Start a run and clean up after it: revert the nodes' timers, then release the lock.
+
+    If the run stops early, this raises Refused if something is unsafe, NodeFailed if a node is unreachable or
+    rejects a step, OutOfTime at the deadline, or Interrupted after a signal. The error lists every reason and
+    any timers that are left for the next run to revert. Its `partial_result` holds the completed steps.
+    """
+    run = Run(request, dry_run=dry_run)
+    run.rebalance = stages(run)
+    reverting = revert_on_failure(run.boost, partial(final_error, run), partial(adopt_lowered, run))
+    with on_early_exit(partial(add_outcome, run)):
+        try:
+            async with run.exit_stack, reverting, run.deadline.enforced():
+                yield run
+        except BaseException:
+            run.warn(run.boost.warnings)
+            raise
+
+
+def next_work(run: Run, goal: Goal) -> Work | None:
+    """Return the next piece of work, or None when nothing is left to do.
+
+    `goal` holds each node's state as last polled, and the steps still needed to match the topology.
+    """
+    assert run.verdict is not None, "each look ends with a verdict"
+    if work := run.rebalance.before_forming(goal):
+        return work
+    if goal.plan.steps or not run.verdict.ready:
+        return partial(form, run)
+    if run.boost.must_revert:
+        return partial(revert_timers, run)
+    return run.rebalance.next_stage(goal)
+
+
+async def revert_timers(run: Run, goal: Goal) -> Goal:
+    """Revert the nodes' timers.
+
+    If a node stalls or fails during this, the cluster may no longer be Ready, so the nodes are polled again.
+    """
+    run.report(Phase("restore"))
+    stable = await run.boost.revert()
+    run.warn(run.boost.warnings)
+    return goal if stable else await poll_goal(run)

@@ -1,0 +1,1 @@
+"""Copies and compares keys: `backup`, `restore`, `compare` and `migrate`."""

@@ -1,0 +1,1 @@
+"""`backup`: saves one RDB file of each shard, and a manifest."""

@@ -1,0 +1,66 @@
+"""An overview of `backup`.
+
+    look     at all nodes: every slot must have one owner that answers, and no slot may be moving
+    choose   a replica that has caught up and has all keys for each shard, or its primary if there is none
+    receive  all shards' RDB files in parallel; once every chosen node has forked, check the slots again
+    finish   add the topology and the manifest, and give the files their final names
+
+A backup does not change any node's settings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from pathlib import Path
+
+from clusterboot.base import manifest
+from clusterboot.base.wording import count_of
+from clusterboot.core.goal.describe import describe_with_access
+from clusterboot.core.nodes.views import Views
+from clusterboot.data.backup.new_backup import NewBackup
+from clusterboot.data.backup.snapshot import Snapshot, report_progress
+from clusterboot.data.results import BackupResult
+from clusterboot.data.session import Session, run_all
+from clusterboot.data.shards import look_at_shards, refuse_moving_slots, replicas_of, slot_owners
+from clusterboot.errors import Refused
+from clusterboot.topology.writer import live_cluster_yaml
+
+
+async def backup(session: Session, directory: NewBackup) -> BackupResult:
+    """Write a backup of the cluster into `directory`."""
+    async with session.running():
+        session.begin_phase("look", count_of(len(session.topology.nodes), "node"), "checking the nodes")
+        created = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
+        views = await look_at_shards(session)
+        await refuse_moving_slots(session.fleet, views)
+        snapshots = [
+            Snapshot(session, primary, replicas_of(primary, views), directory.create(f"{number}.rdb"))
+            for number, primary in enumerate(slot_owners(views), 1)
+        ]
+        session.begin_phase("backup", count_of(len(snapshots), "shard"), "waiting for the files")
+        files = (snapshot.receive() for snapshot in snapshots)
+        confirmation = _confirm_slots(session, snapshots, views)
+        await run_all([*files, confirmation, report_progress(session, snapshots)])
+    shards = tuple(snapshot.manifest_entry() for snapshot in snapshots)
+    topology = describe_with_access(session.topology, views, Path.cwd())
+    text = live_cluster_yaml(topology, topology.nodes[0].address, tls=topology.tls)
+    directory.finish({manifest.TOPOLOGY_FILE: text, manifest.MANIFEST_FILE: manifest.dumps(created, shards)})
+    return BackupResult(str(directory.directory), shards, session.deadline.elapsed, tuple(session.warnings))
+
+
+async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before: Views) -> None:
+    """Wait until every chosen node has forked to write its RDB file, then raise Refused if slots have moved.
+
+    The keys of a slot that moved between two forks might not be in any file.
+    """
+    for snapshot in snapshots:
+        await snapshot.forked.wait()
+    after = await look_at_shards(session)
+    await refuse_moving_slots(session.fleet, after)
+    # Compare by shard: a failover moves no keys, but handing all slots to another primary does.
+    shard_of = {view.id: view.me.primary_id or view.id for view in before.values()}
+    slots_before = {view.id: view.me.slots for view in slot_owners(before)}
+    if slots_before != {shard_of.get(view.id): view.me.slots for view in slot_owners(after)}:
+        hint = "rerun the same command once the move has finished"
+        raise Refused.of("slots-open", "slots have moved since the backup began.", hint=hint)

@@ -1,0 +1,233 @@
+"""Chooses the node that sends a shard's RDB file, and saves the file to disk.
+
+The node sends the file as it would to a new replica (PSYNC). With `rdb-only`, no writes follow the file.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.manifest import Shard, rdb_format
+from clusterboot.base.wording import join_few, megabytes
+from clusterboot.core.control.replica_wait import catches_up_within
+from clusterboot.core.nodes.memory import backlog_headroom, has_backlog, memory_and_limit
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.nodes.saves import is_saving, save_progress
+from clusterboot.core.nodes.versions import missing_modules, server_title
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.core.nodes.waiting_replicas import HOLD_MIN_SECONDS
+from clusterboot.data.backup.new_backup import PartialFile
+from clusterboot.data.counts import DRIFT_COUNTERS, check_replica_keys, increase, with_fresh_info
+from clusterboot.data.session import Session
+from clusterboot.errors import Exit, NodeFailed, Refused, warning
+from clusterboot.events import CopyProgress, Note
+from clusterboot.wire.ask import INFO_PERSISTENCE, now, poll_while
+from clusterboot.wire.raw import RawConnection, encode_command
+from clusterboot.wire.replies import Rejected, permission_problem
+
+# Max seconds for a replica to catch up. If it does not, its primary sends the file.
+_CATCH_UP_SECONDS = 2.0
+# Flush the file to disk after this many bytes, so that no single flush takes long enough to look like a hang.
+_FSYNC_BYTES = 64 * 2**20
+_PROGRESS_SECONDS = 0.25
+# A node announces its file before it forks, and answers nothing until the fork is done.
+_FORK_SECONDS = 60.0
+# Max attempts to get a recent enough file from a node.
+_MAX_ATTEMPTS = 3
+
+
+class Snapshot:
+    """The transfer of one shard's RDB file from `sender` (the primary or a replica) to `file`.
+
+    `keys` estimates how many keys have arrived. `saving` is whether the sender is saving, for any reader.
+    """
+
+    def __init__(self, session: Session, primary: View, replicas: Sequence[View], file: PartialFile) -> None:
+        self._session = session
+        self._primary = self.sender = primary
+        self._replicas = replicas
+        self._file = file
+        self.keys, self.all_keys = 0, primary.key_count
+        self.forked = asyncio.Event()
+        self.requested = self.saving = self.done = False
+        # The time of the last request or of the fork. A new save can start at either time.
+        self._waiting_since = 0.0
+
+    @property
+    def size(self) -> int:
+        """The bytes received so far."""
+        return self._file.size
+
+    @property
+    def sync_delay(self) -> int:
+        """The seconds that the sender waits for more replicas before it forks."""
+        diskless = self.sender.config.get("repl-diskless-sync") == "yes"
+        return to_int(self.sender.config.get("repl-diskless-sync-delay", "")) if diskless else 0
+
+    async def receive(self) -> None:
+        """Get the file from a replica that has all keys or, failing that, from the primary.
+
+        Raises NodeFailed, or UsageError if the file cannot be written.
+        """
+        for replica in self._replicas:
+            if await self._has_all_keys(replica):
+                try:
+                    return await self._receive_from(replica)
+                except NodeFailed as failed:
+                    # The replica may have just lost its primary (NOMASTERLINK), so try the next node.
+                    if self.forked.is_set() or failed.problems[0].cause in Cause.FORBIDDEN:
+                        raise
+        check_backlog(self._session, self._primary, "a backup")
+        return await self._receive_from(self._primary)
+
+    async def _has_all_keys(self, replica: View) -> bool:
+        session, primary = self._session, self._primary
+        if replica.in_sync and await catches_up_within(session.fleet, primary, replica, _CATCH_UP_SECONDS):
+            # A replica only logs a command that it cannot run, so values may differ although counts do not.
+            skipped_writes = to_int(replica.info.get("unexpected_error_replies", ""))
+            same_count = await check_replica_keys(session, primary, replica)
+            return same_count and not skipped_writes and not missing_modules(replica, [primary])
+        return False
+
+    async def _count_saved_keys(self) -> None:
+        """Record how many keys the sender is saving. Raises NodeFailed if it has just lost some."""
+        sender = self.sender
+        forked = await with_fresh_info(self._session.fleet, sender, _FORK_SECONDS)
+        if forked.run_id != sender.run_id or (
+            sender.me.is_replica and increase(sender, forked, *DRIFT_COUNTERS)
+        ):
+            raise _outdated_data_error(sender)
+        self.all_keys = to_int(forked.info.get("current_save_keys_total", "")) or forked.key_count
+
+    async def _receive_from(self, sender: View) -> None:
+        self.sender, self.requested = sender, True
+        for _ in range(_MAX_ATTEMPTS):
+            async with self._session.fleet.raw(sender.name) as connection:
+                await _send_replconf(connection, sender)
+                self._waiting_since = now()
+                if await connection.psync() >= to_int(self._primary.info["master_repl_offset"]):
+                    await self._count_saved_keys()
+                    return await self._save(connection)
+            # The offered file lacks the latest writes. Without repl-diskless-sync, a node offers a file that
+            # it is already writing for another reader, so wait for that save to finish and try again.
+            await poll_while(self._writes_older_file, pause=_PROGRESS_SECONDS)
+        raise _outdated_data_error(sender)
+
+    async def _writes_older_file(self) -> bool:
+        return (await self._read_persistence()).get("rdb_bgsave_in_progress") == "1"
+
+    async def _read_persistence(self) -> dict[str, str]:
+        return parse_fields(*await self._session.fleet.ask(self.sender.name, INFO_PERSISTENCE))
+
+    async def _save(self, connection: RawConnection) -> None:
+        self.forked.set()
+        file, synced, self._waiting_since = self._file, 0, now()
+        async with aclosing(connection.rdb_file()) as chunks:
+            async for chunk in chunks:
+                file.write(chunk)
+                self._session.deadline.note_progress()
+                if file.size - synced >= _FSYNC_BYTES:
+                    synced = file.size
+                    await asyncio.to_thread(file.sync)
+        await asyncio.to_thread(file.sync)
+        self.keys, self.done = self.all_keys, True
+
+    async def check_progress(self) -> None:
+        """Ask the sender how far it has got with this file, or with a save that this file has to wait for."""
+        since, forked = self._waiting_since, self.forked.is_set()
+        with suppress(NodeFailed):  # a node that stays silent makes no progress
+            fields = await self._read_persistence()
+            self.saving = is_saving(fields)
+            delayed = 0.0 if forked or self.saving else min(now() - since, self._allowed_delay)
+            saved = save_progress(self.sender, fields)
+            self._session.deadline.note_progress(delayed, *saved, key=(self, since))
+            if forked:
+                sent = to_int(fields.get("current_save_keys_processed", ""))
+                self.keys = max(self.keys, min(sent, self.all_keys))
+
+    @property
+    def _allowed_delay(self) -> int:
+        """The seconds of sync delay that count as progress. A delay that puts syncs on hold does not."""
+        if not self.sender.config:  # the user may not read the delay
+            return HOLD_MIN_SECONDS
+        limit = max(HOLD_MIN_SECONDS, self._session.deadline.seconds)
+        return self.sync_delay if self.sync_delay <= limit else 0
+
+    def manifest_entry(self) -> Shard:
+        """Return the manifest entry for the finished file."""
+        sender, file = self.sender, self._file
+        if (rdb := rdb_format(file.header)) is None:
+            message = f"{sender.name} sent data that is not an RDB file."
+            hint = "check that the address points to the node itself, not to a proxy"
+            raise NodeFailed.of("odd-reply", message, node=sender.name, hint=hint)
+        slots, server, digest = self._primary.me.slots, server_title(sender), file.sha256.hexdigest()
+        return Shard(file.path.name, slots, sender.name, server, rdb, file.size, digest, self.all_keys)
+
+
+def _outdated_data_error(sender: View) -> NodeFailed:
+    message = f"{sender.name} offers only data from before the backup started. It may have restarted."
+    hint = f"run '{STATUS}' and follow its advice"
+    return NodeFailed.of("primary-changed", message, node=sender.name, hint=hint)
+
+
+async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> None:
+    """Report the senders' progress to the user and to the deadline, until all files are complete."""
+    start = now()
+    while running := [snapshot for snapshot in snapshots if not snapshot.done]:
+        waiting = [snapshot for snapshot in running if not snapshot.forked.is_set()]
+        session.activity = _describe_activity(waiting, running)
+        if all(snapshot.requested for snapshot in waiting):  # before that, the senders have not been chosen
+            session.report(Note(session.activity if waiting else ""))
+        if len(waiting) == len(snapshots):
+            start = now()  # exclude the initial wait from the transfer rate
+        await asyncio.sleep(_PROGRESS_SECONDS)
+        await asyncio.gather(*(snapshot.check_progress() for snapshot in running if snapshot.requested))
+        if size := sum(snapshot.size for snapshot in snapshots):
+            keys = sum(snapshot.keys for snapshot in snapshots)
+            all_keys = sum(snapshot.all_keys for snapshot in snapshots)
+            session.report(CopyProgress(keys, all_keys, size, now() - start))
+
+
+def _describe_activity(waiting: Sequence[Snapshot], running: Sequence[Snapshot]) -> str:
+    """Return what a backup is waiting for. The senders of `waiting` have not forked yet."""
+    names = join_few([snapshot.sender.name for snapshot in waiting or running])
+    if not waiting:
+        sending = any(snapshot.size for snapshot in running)
+        return f"receiving from {names}" if sending else f"waiting for {names} to finish saving"
+    delay = max(snapshot.sync_delay for snapshot in waiting)
+    reason = f" (repl-diskless-sync-delay is {delay} s)" if delay else ""
+    if delay <= HOLD_MIN_SECONDS and any(snapshot.saving for snapshot in waiting):
+        reason = " (another save or an AOF rewrite has to finish first)"
+    return f"waiting for {names} to start sending{reason}"
+
+
+def check_backlog(session: Session, primary: View, reason: str) -> None:
+    """Warn if PSYNC would create a backlog that a primary has no room for. Refuse if keys could be lost."""
+    (used, limit), growth = memory_and_limit(primary), backlog_headroom(primary)
+    if has_backlog(primary) or not (used and limit and used + growth > limit):
+        return
+    evicts = primary.info.get("maxmemory_policy") != "noeviction"
+    message = f"after {reason}, {primary.name} keeps a replication backlog of up to {megabytes(growth)}. "
+    message += f"That does not fit in its maxmemory, so it may {'evict keys' if evicts else 'reject writes'}."
+    hint = "raise its maxmemory or lower its repl-backlog-size"
+    problem = warning("backlog-too-big", message, primary.name, hint=hint)
+    # Refuse only if the node has never evicted keys. A cache that evicts keys anyway can be backed up.
+    if evicts and not to_int(primary.info.get("evicted_keys", "")):
+        raise Refused(problem._replace(exit=Exit.REFUSED))
+    session.warn([problem])
+
+
+async def _send_replconf(connection: RawConnection, sender: View) -> None:
+    """Tell a node what this reader supports. Errors about unknown options are ignored."""
+    options = ["capa eof capa psync2", "rdb-only 1"]
+    if sender.kind == "valkey":
+        # Without this, Valkey 9.1 sends an older format, and disconnects if a hash field has a TTL.
+        options.append(f"version {sender.version}")
+    commands = b"".join(encode_command(b"REPLCONF", *option.encode().split()) for option in options)
+    for reply in await connection.ask("REPLCONF", commands, len(options), max_bytes=2**16):
+        if isinstance(reply, Rejected) and reply.denied:
+            raise NodeFailed(permission_problem(sender.name, [reply]))

@@ -1,0 +1,1 @@
+"""`compare`: finds the keys that differ between two servers or clusters."""

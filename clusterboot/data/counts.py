@@ -1,0 +1,110 @@
+"""Compares key counts: a server's with what was read from it, and a replica's with its primary's."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from dataclasses import replace
+
+from clusterboot.base.wording import with_verb
+from clusterboot.core.nodes.parsing import parse_fields, parse_info
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.data.session import Session
+from clusterboot.errors import NodeFailed, Problem, node_problem, warning
+from clusterboot.wire.ask import (
+    ANSWER_SECONDS,
+    COMMAND_STATS,
+    Asker,
+    as_text,
+    ask_each,
+    ask_or_raise,
+    poll_while,
+)
+
+# A hash is deleted when its last field expires. Redis and Valkey count such fields under different names.
+EXPIRY_COUNTERS = ("expired_keys", "expired_subkeys", "expired_fields")
+# A replica that evicts a key, or rejects a command from its primary, still advances its offset.
+DRIFT_COUNTERS = ("evicted_keys", "unexpected_error_replies")
+_EXPIRING = re.compile(r"(?:expires|subexpiry|keys_with_volatile_items)=(\d{1,19})")
+_FLUSH_CALLS = re.compile(r"cmdstat_(?:flushall|flushdb|sflush|cluster\|flushslot):calls=(\d{1,19})")
+_FLUSHING_FIELDS, _FLUSH_SECONDS = ("lazyfree_pending_objects", "blocked_clients"), 5.0
+_MAX_COMPARISONS = 20
+
+
+def increase(before: View, after: View, *counters: str) -> int:
+    """Return how much these INFO counters have grown together. CONFIG RESETSTAT restarts them at 0."""
+    values = ((to_int(before.info.get(name, "")), to_int(after.info.get(name, ""))) for name in counters)
+    return sum(new - old if new >= old else new for old, new in values)
+
+
+def expiring_keys(view: View) -> int:
+    """Return at most how many of a server's keys have a TTL, or fields with one."""
+    lines = " ".join(view.info.get(f"db{number}", "") for number in view.databases)
+    return sum(map(int, _EXPIRING.findall(lines)))
+
+
+def is_wide_gap(missing: int, total: int) -> bool:
+    """Return whether more keys are missing than ordinary writes between two counts would explain."""
+    return missing > max(total / 100, min(100, total / 2))
+
+
+async def with_fresh_info(fleet: Asker, view: View, timeout: float = ANSWER_SECONDS) -> View:
+    """Return the view with the server's current INFO and key counts. Raises NodeFailed."""
+    info, databases = parse_info(*await ask_or_raise(fleet, view.name, ("INFO",), timeout=timeout))
+    return replace(view, info=info, databases=databases)
+
+
+async def count_flushes(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
+    """Return how often each server has been flushed. Raises NodeFailed."""
+    names = [view.name for view in views]
+
+    async def is_flushing() -> bool:
+        # Since Redis 7.4, a flush blocks its client while the memory is freed, and is counted only afterward.
+        infos = map(parse_fields, (await ask_each(fleet, names, ("INFO",))).values())
+        return any(all(to_int(info.get(name, "")) for name in _FLUSHING_FIELDS) for info in infos)
+
+    await poll_while(is_flushing, _FLUSH_SECONDS)
+    stats = await ask_each(fleet, names, COMMAND_STATS)
+    return {name: sum(map(int, _FLUSH_CALLS.findall(as_text(text)))) for name, text in stats.items()}
+
+
+async def check_replica_keys(session: Session, primary: View, replica: View) -> bool:
+    """Return whether a replica is known to have as many keys as its primary. Warn if it has fewer.
+
+    Only counts at the same offset are exact. While clients write, a replica that has never evicted a key
+    passes if its count is between its primary's counts at an earlier and a later offset.
+    """
+    fleet = session.fleet
+    with suppress(NodeFailed):
+        samples = [await with_fresh_info(fleet, primary)]
+        for _ in range(_MAX_COMPARISONS):
+            replica = await with_fresh_info(fleet, replica)
+            samples.append(await with_fresh_info(fleet, primary))
+            counts = {to_int(view.info.get("master_repl_offset", "")): view.key_count for view in samples}
+            if not replica.in_sync:
+                return False
+            if (exact := counts.get(replica.repl_offset)) is not None:
+                if replica.key_count < exact:
+                    message = f"the replica {replica.name} has only {replica.key_count:,} of the {exact:,} "
+                    session.warn([drift_warning(f"{message}keys on {primary.name}", replica)])
+                return replica.key_count == exact
+            in_range = min(counts.values()) <= replica.key_count <= max(counts.values())
+            if in_range and not to_int(replica.info.get("evicted_keys", "")):
+                return True
+    return False
+
+
+def drift_warning(finding: str, replica: View) -> Problem:
+    """Return the warning about a replica that is in sync, but lacks keys."""
+    hint = "check its log; it needs its primary's modules and commands, and 'replica-ignore-maxmemory yes'. "
+    hint += "Then force a full sync, as 'clusterboot explain replica-lacks-keys' shows"
+    return warning(
+        "replica-lacks-keys", f"{finding}, so a failover would lose keys.", replica.name, hint=hint
+    )
+
+
+def flush_problem(names: Sequence[str]) -> Problem:
+    """Return the problem for servers that were flushed during a restore."""
+    message = f"{with_verb(names, 'was')} flushed during the restore, so keys may be missing."
+    return node_problem("keys-missing", message, names[0], hint="find out who sent FLUSHALL or FLUSHDB")

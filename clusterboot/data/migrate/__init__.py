@@ -1,0 +1,1 @@
+"""`migrate`: copies a live source, follows its writes, and hands them over to the target."""

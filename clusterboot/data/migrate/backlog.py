@@ -1,0 +1,223 @@
+"""What the target of a migration lacks of one source primary's writes, and how to bring it up to date. Pure.
+
+A changed key is simply copied again. That is too slow for a big key that keeps changing, so such a key is
+copied once at a known replication offset, and the commands after that offset are replayed.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
+
+from clusterboot.base.slots import slot_of_bytes
+from clusterboot.data.migrate import writes
+from clusterboot.data.migrate.writes import CommandTable, Words
+from clusterboot.data.restore.dumps import BIG_KEY_BYTES
+
+# A key with a dump of this size is huge.
+_HUGE_KEY_BYTES = 2**20
+# The cutover has work to do for each replayed key. Beyond this many, only huge keys are replayed.
+_MAX_REPLAYED = 1000
+# Each DUMP of a huge key blocks the source. After this many, it waits until it is quiet, or for the pause.
+_MAX_COPIES, _QUIET_SECONDS = 3, 5.0
+# The time that DUMP and RESTORE may need for a key that has not been measured.
+_SECONDS_PER_BYTE = 1e-7
+_BATCH_KEYS = 1000
+
+
+class Obstacle(Exception):
+    """A command whose effect cannot be followed. The arguments are its name and its database."""
+
+
+class Work(NamedTuple):
+    """What to do, in this order: send the `replays`, copy the `batches`, and copy the `groups` for replay.
+
+    Each replay is a command with the keys that it changes. A group must be read at one offset.
+    """
+
+    replays: list[tuple[Words, Words]]
+    batches: list[list[bytes]]
+    groups: list[list[bytes]]
+
+
+class Backlog:
+    """The writes that are not on the target yet.
+
+    `changed` has the keys to copy, and `waiting` the huge keys whose copy is put off, with the time of the
+    change. `replayed` has each replayed key's offset, and `lengths` the command that returns its length.
+    `cross_slot` counts the commands that a cluster would have rejected.
+    """
+
+    def __init__(self, commands: CommandTable, sizes: dict[bytes, int]) -> None:
+        """Take the source's commands, and the sizes of the big keys, which the caller keeps up to date."""
+        self._positions, self._sizes = commands.positions, sizes
+        self.changed: set[bytes] = set()
+        self.waiting: dict[bytes, float] = {}
+        self.replayed: dict[bytes, int] = {}
+        self.lengths: dict[bytes, bytes] = {}
+        self.writes, self.functions_changed = 0, False
+        self.cross_slot: Counter[str] = Counter()
+        self._replays: list[tuple[Words, Words]] = []
+        self._candidates: set[bytes] = set()  # the changed big keys that are worth replaying
+        self._linked: dict[bytes, set[bytes]] = {}  # the lists that LMOVE connects to a big list
+        self._rewritten: set[bytes] = set()
+        self._never_replayed: set[bytes] = set()
+        self._copy_seconds: dict[bytes, list[float]] = {}
+        self._database = 0
+        self._transaction: list[tuple[bytes, Words]] | None = None
+
+    def add(self, words: Words, start: int, end: int) -> None:
+        """Add a command, given the offsets at which it starts and ends. Raises Obstacle."""
+        name = words[0].upper()
+        if (positions := self._positions.get(name)) is None or name in writes.HARMLESS:
+            return self._add_keyless(name, words)
+        if self._database:
+            raise Obstacle(name, self._database)
+        self.writes += 1
+        keys = named = words[positions.keys]
+        if len(keys) != 1 or positions.movable:
+            keys = writes.changed_keys(name, words, positions)
+            named = writes.named_keys(name, words, positions)
+            self._count_cross_slot(name.decode(), named)
+        if self._transaction is not None:
+            self._transaction.append((name, named))
+        for key in keys:
+            if end - start >= BIG_KEY_BYTES * len(keys):
+                self._sizes.setdefault(key, (end - start) // len(keys))
+            if key in self._sizes or key in self.replayed:
+                self._add_big(key, *writes.plain_form(name, words, key), end)
+            else:
+                self.changed.add(key)
+        return None
+
+    def _add_keyless(self, name: bytes, words: Words) -> None:
+        if name == b"SELECT":
+            self._database = int(words[1])
+        elif name == b"MULTI":
+            self._transaction = []
+        elif name == b"EXEC":
+            commands, self._transaction = self._transaction or [], None
+            # Keys that expire during one command are deleted in a transaction too.
+            named = [key for name, keys in commands if name not in (b"DEL", b"UNLINK") for key in keys]
+            self._count_cross_slot("MULTI or a script", named if len(commands) > 1 else ())
+        elif name == b"FUNCTION":
+            self.functions_changed = True
+        elif name not in writes.HARMLESS:
+            raise Obstacle(name, 0)
+
+    def _count_cross_slot(self, label: str, keys: Iterable[bytes]) -> None:
+        if len({*map(slot_of_bytes, keys)}) > 1:
+            self.cross_slot[label] += 1
+
+    def _add_big(self, key: bytes, name: bytes, words: Words, offset: int) -> None:
+        if offset <= self.replayed.get(key, -1):
+            return  # its copy includes this command
+        if name in writes.LIST_MOVES:
+            self._add_move(key, words, offset)
+        elif name in writes.LENGTH_COMMANDS:
+            self._replay(words, key, length=writes.LENGTH_COMMANDS[name])
+        elif name not in writes.TTL_CHANGES:
+            self.copy_again([key])
+        elif key not in self.replayed:
+            self._propose(key)
+
+    def _add_move(self, key: bytes, words: Words, offset: int) -> None:
+        """Add what LMOVE does to one of its lists. It is called for the source list first."""
+        source, target = words[1:3]
+        together = slot_of_bytes(source) == slot_of_bytes(target)
+        if together and all(self.replayed.get(end, offset) < offset for end in (source, target)):
+            if not (self._replays and self._replays[-1][1] is words):
+                self._replay(words, source, target, length=b"LLEN")
+        elif key == source != target:
+            self._replay(writes.pop_of(words), key, length=b"LLEN")
+        elif together:  # only the source list knows the element, so both have to be replayed
+            linked = self._linked.get(source, {source}) | self._linked.get(target, {target})
+            self._linked.update(dict.fromkeys(linked, linked))
+            self._propose(key)
+        else:
+            self.copy_again([key])
+
+    def _replay(self, words: Words, *keys: bytes, length: bytes) -> None:
+        if keys[0] in self.replayed:
+            self._replays.append((keys, words))
+            self.lengths.update(dict.fromkeys(keys, length))
+        else:
+            self._propose(keys[0])
+
+    def _propose(self, key: bytes) -> None:
+        self.replayed.pop(key, None)
+        self.changed.add(key)
+        self._candidates.add(key)
+
+    def copy_again(self, keys: Iterable[bytes]) -> None:
+        """Add keys that have changed in a way that cannot be replayed."""
+        for key in keys:
+            self.replayed.pop(key, None)
+            self.changed.add(key)
+            self._rewritten.add(key)
+
+    def cancel_replay(self, keys: Iterable[bytes], *, permanently: bool) -> None:
+        """Record that these keys get a plain copy after all."""
+        for key in keys:
+            self.replayed.pop(key, None)
+            self._never_replayed.update([key] if permanently else ())
+
+    def note_deleted(self, keys: set[bytes]) -> None:
+        """Forget the sizes of keys that are gone."""
+        for key in self._sizes.keys() & keys:
+            del self._sizes[key]
+
+    def note_copy(self, key: bytes, seconds: float) -> None:
+        """Record how long it took to copy a key on its own."""
+        if self._is_huge(key):
+            self._copy_seconds.setdefault(key, []).append(seconds)
+
+    def _is_huge(self, key: bytes) -> bool:
+        return self._sizes.get(key, 0) >= _HUGE_KEY_BYTES
+
+    def slow_keys(self) -> dict[bytes, float]:
+        """Return the huge keys that have to be copied, with the seconds that each needs."""
+        keys = filter(self._is_huge, (self._sizes.keys() & self.changed) | self.waiting.keys())
+        return {key: self._copy_seconds.get(key, [self._sizes[key] * _SECONDS_PER_BYTE])[-1] for key in keys}
+
+    def take(self, now: float, *, paused: bool = False) -> Work:
+        """Return the work that is due, and forget it. While writes are `paused`, all work is due."""
+        changed, self.changed = self.changed, set()
+        for key in self._copy_seconds.keys() & changed:
+            if len(self._copy_seconds[key]) >= _MAX_COPIES:
+                changed.remove(key)
+                self.waiting[key] = now if key in self._rewritten else self.waiting.get(key, now)
+        for key in [key for key, since in self.waiting.items() if paused or now - since >= _QUIET_SECONDS]:
+            del self.waiting[key]
+            changed.add(key)
+        groups = [*self._take_groups(changed)]
+        for key in self.replayed.keys() & changed:  # a plain copy has no offset
+            del self.replayed[key]
+        replays, self._replays, self._rewritten = self._replays, [], set()
+        return Work(replays, [*self._batches(changed)], groups)
+
+    def _take_groups(self, changed: set[bytes]) -> Iterator[list[bytes]]:
+        """Yield the keys to replay from now on, and remove them from `changed`."""
+        room = _MAX_REPLAYED - len(self.replayed)
+        for key in self._candidates & changed:
+            self._candidates.remove(key)
+            if key in changed and (room > 0 or self._is_huge(key)) and key not in self._never_replayed:
+                group = self._linked.get(key, {key})
+                room -= len(group)
+                changed -= group
+                self.waiting = {key: since for key, since in self.waiting.items() if key not in group}
+                yield [*group]
+
+    def _batches(self, keys: set[bytes]) -> Iterator[list[bytes]]:
+        big = self._sizes.keys() & keys
+        small = [*keys - big]
+        yield from (small[start : start + _BATCH_KEYS] for start in range(0, len(small), _BATCH_KEYS))
+        batch, total = list[bytes](), 0
+        for key in sorted(big, key=self._sizes.__getitem__):
+            if batch and total + self._sizes[key] > _HUGE_KEY_BYTES:
+                yield batch
+                batch, total = [], 0
+            batch.append(key)
+            total += self._sizes[key]
+        yield from [batch] if batch else []

@@ -1,0 +1,221 @@
+"""Hands the writes over from the source of a migration to its target: pause, fence, and prove.
+
+The pause only spares clients errors while the last changes are copied. Safety comes from the fence: after it,
+the source's offsets are read again, because the pause may have run out at any moment.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import suppress
+
+from clusterboot.base.wording import duration, join_few
+from clusterboot.core.control.replica_wait import catches_up_within
+from clusterboot.core.nodes.memory import is_full
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.safety.fence import fenced_problem, is_fenced
+from clusterboot.data.compare.comparison import Side
+from clusterboot.data.counts import count_flushes, increase
+from clusterboot.data.migrate import refusals as migration
+from clusterboot.data.migrate.cutover_timing import ROUND_SHARE, slow_round_problem
+from clusterboot.data.migrate.fence import Fence, pause_writes, resume_writes
+from clusterboot.data.migrate.following import Following
+from clusterboot.data.migrate.members import read_roles, read_source_nodes, with_fence_settings
+from clusterboot.data.migrate.writes import CommandTable
+from clusterboot.data.restore.losses import confirm_replicas
+from clusterboot.data.restore.memory_guard import full_problem
+from clusterboot.data.restore.target_checks import unwritable_problems
+from clusterboot.data.session import Session, run_all
+from clusterboot.data.shards import replicas_of, slot_owners
+from clusterboot.errors import NodeFailed, OutOfTime, Problem, node_problem, not_ready, raise_problems
+from clusterboot.events import Note
+from clusterboot.wire.ask import finish_tasks, now, poll_while
+
+_MAX_PAUSES, _SECONDS_BETWEEN_PAUSES = 5, 1.0
+# Clients get errors from the fence on, so the rest of the cutover gets only this much longer than the pause.
+_FENCED_SECONDS = 5.0
+_LIFT_SECONDS = 5.0
+# How long a member may be away or out of sync before the cutover, as it is during a restart.
+_MEMBER_SECONDS = 30.0
+_WATCH_SECONDS = 1.0
+
+
+class Cutover:
+    """Both sides of a migration. Their views are those at its start, and include all members."""
+
+    def __init__(
+        self, session: Session, source: Side, target: Side, commands: CommandTable, fence: Fence
+    ) -> None:
+        self._session, self._source, self._target = session, source, target
+        self._commands, self._fence = commands, fence
+        # A promoted replica is no longer listed by its primary, so members are only ever added.
+        self._sources, self._targets = source.views, target.views
+        self._flushes: dict[str, int] = {}
+
+    async def check_source(self, *, attached: bool) -> list[migration.SourceNode]:
+        """Return the source's nodes. Raises if they cannot be followed or fenced."""
+        session = self._source.session
+        views = self._sources = await with_fence_settings(session, self._sources)
+        if fenced := [name for name, view in views.items() if is_fenced(view)]:
+            raise_problems([fenced_problem(fenced)])
+        nodes = await read_source_nodes(session, views, self._commands)
+        raise_problems(migration.source_refusals(nodes, attached=attached))
+        return nodes
+
+    @property
+    def target_views(self) -> Views:
+        """The target's members at the last check."""
+        return self._targets
+
+    @property
+    def target_keys(self) -> int:
+        """How many keys the target had at the last check."""
+        return sum(view.key_count for view in slot_owners(self._targets))
+
+    async def begin(self) -> None:
+        """Record what the target has been through before the first write."""
+        self._flushes = await count_flushes(self._session.fleet, self._target.owners)
+
+    async def watch(self) -> None:
+        """Raise as soon as a primary on either side changes, instead of hours later. Never returns."""
+        while True:
+            await asyncio.sleep(_WATCH_SECONDS)
+            raise_problems(await self.primary_changes())
+
+    async def primary_changes(self) -> list[Problem]:
+        """Return what has happened to the primaries of a side, if they all answer."""
+        problems: list[Problem] = []
+        for side in (self._source, self._target):
+            with suppress(NodeFailed):
+                views = await read_roles(side.session, side.views.only({view.name for view in side.owners}))
+                problems += self._changes(side, views)
+        return problems
+
+    def _changes(self, side: Side, views: Views) -> Iterator[Problem]:
+        yield from migration.role_changes(side.views, views, is_source=side is self._source)
+        for view in slot_owners(views.only(side.views)):
+            if side is self._source:
+                used = [number for number, keys in view.databases.items() if keys]
+                yield from filter(None, [migration.database_refusal(view.name, used)])
+            elif evicted := increase(side.views[view.name], view, "evicted_keys"):
+                yield full_problem(view.name, evicted)
+
+    async def _read_all(self) -> None:
+        """Read all members of both sides. Raises if any has changed."""
+        sides = (self._source, self._sources), (self._target, self._targets)
+        sources, targets = await asyncio.gather(*(read_roles(side.session, views) for side, views in sides))
+        raise_problems((*self._changes(self._source, sources), *self._changes(self._target, targets)))
+        self._sources, self._targets = sources, targets
+
+    async def check_members(self) -> None:
+        """Raise unless all members of both sides answer, and the target is in sync and accepts writes."""
+
+        async def unreached() -> list[Problem]:
+            sources, silent = await self._source.keys.members()
+            targets, missing = await self._target.keys.members()
+            self._sources, self._targets = self._sources.with_views(sources), targets
+            raise_problems((*self._changes(self._source, sources), *self._changes(self._target, targets)))
+            problems = [migration.unreached_problem(problem, is_source=True) for problem in silent]
+            problems += [migration.unreached_problem(problem, is_source=False) for problem in missing]
+            self._session.report(Note(f"waiting for {problems[0].node}" if problems else ""))
+            return problems
+
+        raise_problems(await poll_while(unreached, _MEMBER_SECONDS, _WATCH_SECONDS))
+        await self._read_all()
+        raise_problems(unwritable_problems(self._targets))
+        raise_problems(full_problem(name) for name, view in self._targets.items() if is_full(view))
+        await self._wait_for_replicas(_MEMBER_SECONDS)
+        await confirm_replicas(self._session, self._target.views, self._targets)
+        await self.check_source(attached=True)
+
+    async def _wait_for_replicas(self, seconds: float) -> None:
+        """Raise NodeFailed unless the target's replicas get all that their primaries had at the last read."""
+        views, behind = self._targets, []
+
+        async def wait(owner: View, replica: View) -> None:
+            if not await catches_up_within(self._session.fleet, owner, replica, seconds):
+                behind.append(replica.name)
+
+        await run_all(
+            wait(owner, replica) for owner in slot_owners(views) for replica in replicas_of(owner, views)
+        )
+        if behind:
+            message = (
+                f"a failover in the target would lose keys, because {join_few(behind)} did not catch up."
+            )
+            hint = "wait until 'clusterboot status TOPOLOGY' reports Ready"
+            raise NodeFailed(node_problem("replica-behind", message, behind[0], hint=hint))
+
+    async def run(self, following: Following, max_pause: float) -> float:
+        """Fence the source and complete the target. Return how long that took; writes are still paused.
+
+        On any failure, the source serves as before, unless the `Fence` still has nodes.
+        """
+        seconds, slow_keys = 0.0, dict[bytes, float]()
+        for _ in range(_MAX_PAUSES):
+            async with following.in_background():
+                await asyncio.sleep(_SECONDS_BETWEEN_PAUSES if seconds else 0)
+                await self.check_members()
+            await following.catch_up(max_pause)
+            start = now()
+            try:
+                with self._source.session.rewording_errors():
+                    await pause_writes(self._source.session.fleet, self._owners, max_pause)
+                await following.collect()
+                # A huge key may have changed just before the pause.
+                if sum((slow_keys := following.slow_keys()).values()) <= ROUND_SHARE * max_pause:
+                    await following.apply(paused=True)
+                    if now() - start <= 2 * ROUND_SHARE * max_pause:
+                        await self._fence_and_finish(following, max_pause + _FENCED_SECONDS)
+                        return now() - start
+            except BaseException:
+                await finish_tasks([asyncio.ensure_future(self._give_back())], _LIFT_SECONDS)
+                raise
+            seconds = now() - start
+            await self.resume_writes()
+        raise OutOfTime(slow_round_problem(seconds, slow_keys, max_pause))
+
+    @property
+    def _owners(self) -> list[str]:
+        return [view.name for view in self._source.owners]
+
+    async def resume_writes(self) -> None:
+        """End the pause, if it has not run out."""
+        await resume_writes(self._source.session.fleet, self._owners)
+
+    async def _give_back(self) -> None:
+        # Lift first, or the paused writes would fail.
+        await self._fence.lift()
+        await self.resume_writes()
+
+    async def _fence_and_finish(self, following: Following, seconds: float) -> None:
+        try:
+            async with asyncio.timeout(seconds):
+                with self._source.session.rewording_errors():
+                    await self._fence.put_up(self._sources)
+                fenced = await read_roles(self._source.session, self._sources.only(self._owners))
+                await following.collect()
+                await following.apply(paused=True)
+                await run_all(follower.finish() for follower in following.followers)
+                await self._prove(fenced)
+        except TimeoutError:
+            message = f"the cutover was not finished within {duration(seconds)}."
+            hint = "check that all nodes on both sides answer"
+            raise OutOfTime(not_ready("out-of-time", message, hint=hint)) from None
+
+    async def _prove(self, fenced: Views) -> None:
+        """Raise unless the target has all writes, on its replicas too, and the source takes no more."""
+        await self._read_all()
+        for view in self._sources.values():
+            # INFO has this field only while the setting applies.
+            if "min_slaves_good_slaves" not in view.info:
+                message = f"in the source, {view.name} lost its fence during the migration."
+                raise NodeFailed(node_problem("source-changed", message, view.name))
+        flushes = await count_flushes(self._session.fleet, self._target.owners)
+        if flushed := [name for name, count in flushes.items() if count > self._flushes[name]]:
+            raise NodeFailed(migration.differing_problem(f"in the target, {flushed[0]} was flushed."))
+        sources = slot_owners(fenced), slot_owners(self._sources)
+        unserved = self._source.keys.skipped + self._target.keys.skipped
+        raise_problems([migration.count_problem(sources, slot_owners(self._targets), unserved)])
+        await self._wait_for_replicas(_FENCED_SECONDS / 2)

@@ -1,0 +1,57 @@
+"""Pauses the writes of a migration's source, and puts up or lifts its fence (see `safety/fence`)."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from math import ceil
+
+from clusterboot.core.nodes.views import Views, to_int
+from clusterboot.core.safety.fence import FENCE, FENCE_SETTING
+from clusterboot.errors import NodeFailed, Problem
+from clusterboot.wire.ask import Asker, ask_all, ask_each, ask_or_raise
+from clusterboot.wire.replies import parse_config, raise_errors
+
+# A pause ends on its own, so a node that is slow to answer is not waited for.
+_UNPAUSE_SECONDS = 1.0
+
+
+async def pause_writes(fleet: Asker, names: Iterable[str], seconds: float) -> None:
+    """Make the nodes hold back writes for `seconds`. Raises NodeFailed."""
+    replies = await ask_each(fleet, names, ("CLIENT", "PAUSE", str(ceil(1000 * seconds)), "WRITE"))
+    for name, reply in replies.items():
+        raise_errors(name, reply)
+
+
+async def resume_writes(fleet: Asker, names: Iterable[str]) -> None:
+    """End the pause early. Never raises."""
+    await ask_all(names, lambda name: fleet.ask(name, ("CLIENT", "UNPAUSE"), timeout=_UNPAUSE_SECONDS))
+
+
+class Fence:
+    """The fence of one source. `nodes` has the nodes that may have it."""
+
+    def __init__(self, fleet: Asker, nodes: Collection[str] = ()) -> None:
+        self._fleet = fleet
+        self.nodes = [*nodes]
+
+    async def put_up(self, views: Views) -> None:
+        """Fence all nodes. Their views must have the original setting. Raises NodeFailed."""
+
+        async def fence(name: str) -> None:
+            value = FENCE + to_int(views[name].config[FENCE_SETTING])
+            await ask_or_raise(self._fleet, name, ("CONFIG", "SET", FENCE_SETTING, str(value)))
+
+        self.nodes = [*views]
+        if problems := (await ask_all(views, fence))[1]:
+            raise NodeFailed(*problems.values())
+
+    async def lift(self) -> list[Problem]:
+        """Set the original value back, and return the problems of the nodes that may keep the fence."""
+
+        async def unfence(name: str) -> None:
+            config = parse_config(*await ask_or_raise(self._fleet, name, ("CONFIG", "GET", FENCE_SETTING)))
+            if (value := to_int(config.get(FENCE_SETTING, ""))) >= FENCE:
+                await ask_or_raise(self._fleet, name, ("CONFIG", "SET", FENCE_SETTING, str(value - FENCE)))
+            self.nodes.remove(name)
+
+        return [*(await ask_all(self.nodes, unfence))[1].values()]

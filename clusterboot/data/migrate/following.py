@@ -1,0 +1,184 @@
+"""Follows all primaries of a migration's source, in rounds that each copy the latest changes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, deque
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+
+from clusterboot.base.wording import quoted_key
+from clusterboot.core.keys.differences import TTL_DIFFERS, UNCOMPARABLE
+from clusterboot.core.keys.functions import Libraries, Library, read_libraries
+from clusterboot.core.nodes.views import to_int
+from clusterboot.data.compare.comparison import Side
+from clusterboot.data.counts import with_fresh_info
+from clusterboot.data.migrate.cutover_timing import CatchUp, slow_round_problem
+from clusterboot.data.migrate.follower import Follower
+from clusterboot.data.migrate.refusals import UNCOMPARED_WARNING, cross_slot_warnings
+from clusterboot.data.restore.libraries import plan_libraries
+from clusterboot.data.session import Session, run_all, task_group
+from clusterboot.errors import OutOfTime
+from clusterboot.events import FollowProgress, Note
+from clusterboot.wire.ask import ask_or_raise, now
+from clusterboot.wire.replies import raise_errors
+
+# The pause between two rounds, in which repeated writes to a key add up to one copy.
+_ROUND_PAUSE_SECONDS = 0.02
+# The write rate is measured over this many rounds.
+_RATE_ROUNDS = 50
+_REPORT_SECONDS = 0.25
+
+
+class Following:
+    """The followers of all shards. `libraries` are the functions that the target already got."""
+
+    def __init__(
+        self,
+        session: Session,
+        source: Side,
+        target: Side,
+        followers: Sequence[Follower],
+        libraries: Libraries,
+    ) -> None:
+        self._session, self._source, self._target = session, source, target
+        self.followers = followers
+        self._libraries = libraries
+        self._functions_changed = True  # they were read before the feeds began
+        self._watched: list[set[bytes]] = []
+        self._next_collection = asyncio.Event()
+        self._counts = deque([(now(), 0)], _RATE_ROUNDS)
+        self._synced_at = now()  # the target has all writes from before this time
+        self._cross_slot: set[str] = set()
+
+    @property
+    def writes(self) -> int:
+        """How many writes were followed."""
+        return sum(follower.backlog.writes for follower in self.followers)
+
+    def progress(self) -> FollowProgress:
+        """Return the recent write rate, and the lag."""
+        (first_at, first), (last_at, last) = self._counts[0], self._counts[-1]
+        return FollowProgress(
+            (last - first) / max(last_at - first_at, _ROUND_PAUSE_SECONDS), now() - self._synced_at
+        )
+
+    async def report_progress(self) -> None:
+        """Show the lag, also during the copy and during a long round. Never returns."""
+        while True:
+            await asyncio.sleep(_REPORT_SECONDS)
+            self._session.report(self.progress())
+
+    def warn_of_cross_slot_commands(self) -> bool:
+        """Warn about the commands that the target would have rejected. Return whether any is new."""
+        counts = sum((follower.backlog.cross_slot for follower in self.followers), Counter[str]())
+        new = {name: counts[name] for name in counts.keys() - self._cross_slot}
+        self._session.warn(cross_slot_warnings(new))
+        self._cross_slot.update(new)
+        return bool(new)
+
+    def slow_keys(self) -> dict[bytes, float]:
+        """Return the huge keys that have yet to be copied, with the seconds that each needs."""
+        return {
+            key: cost for follower in self.followers for key, cost in follower.backlog.slow_keys().items()
+        }
+
+    async def collect(self) -> None:
+        """Find out what has changed up to now."""
+        collected, self._next_collection = self._next_collection, asyncio.Event()
+        await run_all(follower.collect() for follower in self.followers)
+        for keys in self._watched:
+            self._drop_changing(keys)
+        collected.set()
+        self._counts.append((now(), self.writes))
+
+    async def apply(self, *, paused: bool = False) -> None:
+        """Copy what has changed. While writes are `paused`, leave nothing for later."""
+        await run_all(follower.apply(paused=paused) for follower in self.followers)
+        backlogs = [follower.backlog for follower in self.followers]
+        if self._functions_changed or any(backlog.functions_changed for backlog in backlogs):
+            self._functions_changed = False
+            for backlog in backlogs:
+                backlog.functions_changed = False
+            await self._copy_functions()
+
+    async def _round(self) -> float:
+        """Run one round, and return how long it took."""
+        start = now()
+        await self.collect()
+        await self.apply()
+        self._synced_at = start
+        self._session.deadline.note_progress()
+        return now() - start
+
+    async def catch_up(self, max_pause: float) -> None:
+        """Follow until the remaining work fits in a pause. Raises OutOfTime if it stops shrinking."""
+        attempt = CatchUp(max_pause, now())
+        while not attempt.is_ready(seconds := await self._round(), self.slow_keys(), now()):
+            if attempt.is_hopeless(now()):
+                raise OutOfTime(slow_round_problem(seconds, self.slow_keys(), max_pause))
+            busy = next(iter(self.slow_keys()), None)
+            self._session.report(Note(f"waiting for the key {quoted_key(busy)} to be quiet" if busy else ""))
+            await asyncio.sleep(_ROUND_PAUSE_SECONDS)
+        self._session.report(Note(""))
+
+    @asynccontextmanager
+    async def in_background(self, *, only_collect: bool = False) -> AsyncIterator[None]:
+        """Keep following during the block. The last round is finished, never cut short."""
+        done = asyncio.Event()
+
+        async def follow() -> None:
+            while not done.is_set():
+                await (self.collect() if only_collect else self._round())
+                await asyncio.sleep(_ROUND_PAUSE_SECONDS)
+
+        async with task_group() as group:
+            group.create_task(follow())
+            yield
+            done.set()
+
+    @asynccontextmanager
+    async def only_stable(self, keys: set[bytes], differing: dict[bytes, str]) -> AsyncIterator[None]:
+        """Limit a comparison to keys that do not change from before it starts until after it ends."""
+        self._drop_changing(keys)
+        self._watched.append(keys)
+        yield
+        if differing:
+            await self._next_collection.wait()
+        self._watched = [other for other in self._watched if other is not keys]
+        for key, kind in [*differing.items()]:
+            # Redis 6.2 tells only the remaining TTL, so a slow reply makes the copy's TTL too long.
+            for follower in self.followers if kind == TTL_DIFFERS and key in keys else ():
+                follower.backlog.copy_again([key])
+            if kind == UNCOMPARABLE and key in keys:
+                self._session.warn([UNCOMPARED_WARNING])
+            if kind in (TTL_DIFFERS, UNCOMPARABLE) or key not in keys:
+                del differing[key]
+
+    def _drop_changing(self, keys: set[bytes]) -> None:
+        for follower in self.followers:
+            backlog = follower.backlog
+            for changing in (
+                backlog.changed,
+                backlog.waiting.keys(),
+                backlog.replayed.keys(),
+                follower.copying,
+            ):
+                keys -= changing & keys
+
+    async def _copy_functions(self) -> None:
+        session, source, libraries = self._session, self._source, dict[str, Library]()
+        with source.session.rewording_errors():
+            for view in reversed(source.owners):  # as in a restore, the first shard's code counts
+                latest = await with_fresh_info(source.session.fleet, view)
+                if to_int(latest.info.get("number_of_libraries", "1")):  # otherwise, no permission is needed
+                    libraries |= await read_libraries(source.session.fleet, view)
+        if libraries == self._libraries:
+            return
+        for view in self._target.views.primaries:
+            for name in self._libraries.keys() - libraries.keys():
+                replies = await session.fleet.ask(view.name, ("FUNCTION", "DELETE", name))
+                raise_errors(view.name, *replies, ignore="not found")
+        for name, loads in (await plan_libraries(session, self._target.views, libraries, "replace")).items():
+            await ask_or_raise(session.fleet, name, *loads)
+        self._libraries = libraries

@@ -1,0 +1,266 @@
+"""What forbids a migration at its start, what stops it later, and what the application will notice. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from clusterboot.base.wording import count_of, join_few, with_verb
+from clusterboot.core.nodes.replication_history import was_demoted
+from clusterboot.core.nodes.views import Version, View, Views, to_int
+from clusterboot.core.safety.fence import FENCE_SETTING
+from clusterboot.core.safety.preflight import describe_databases
+from clusterboot.data.migrate.writes import SWEEPING
+from clusterboot.errors import Kind, Problem, node_problem, refusal, warning
+
+# The names of the connections that read a source's writes, and that list its clients.
+FEED_NAME, ASKER_NAME = "clusterboot-migrate", "clusterboot-check"
+MAX_LAG_SETTING = "min-replicas-max-lag"
+# Earlier versions cannot pause only writes, or let scripts pass the fence.
+_OLDEST_SOURCE = Version(6, 2, 7)
+
+# After an accident on the source, the target may have the last copy, which starting over would delete.
+CHECK_SOURCE = "make sure that the source still has its keys"
+UNCOMPARED_WARNING = warning(
+    "not-compared",
+    "some keys of module types were copied, but cannot be compared, because their dumps vary.",
+    hint="check some of them with the module's own commands",
+)
+# `commands/migrate` fills in both arguments.
+RESTORE_LINE = "clusterboot restore SOURCE TARGET"
+needs_restore = partial(
+    refusal,
+    kind=Kind.NEEDS_RESTORE,
+    hint="stop the writers, and copy the keys with:",
+    extra_lines=(RESTORE_LINE,),
+)
+
+
+class SourceNode(NamedTuple):
+    """A node of the source: its `view`, the fields of each line of CLIENT LIST, and its `module_writes`."""
+
+    view: View
+    clients: Sequence[Mapping[str, str]]
+    module_writes: Sequence[str] = ()
+
+
+def source_refusals(nodes: Sequence[SourceNode], *, attached: bool) -> Iterator[Problem]:
+    """Yield what makes the source unsafe to follow or to fence. If `attached`, one feed is this run's."""
+    for rule in (_too_old, _fence_disabled, _module_writes, _other_databases):
+        if problem := next(filter(None, map(rule, nodes)), None):
+            yield problem
+    for view, clients, _ in nodes:
+        feeds = [client for client in clients if client.get("name") == FEED_NAME]
+        if len(feeds) > attached:
+            message = f"another 'migrate' is following {view.name}."
+            yield refusal("cannot-follow", message, view.name, hint="wait for that run, or stop it")
+            return
+
+
+def _too_old(node: SourceNode) -> Problem | None:
+    view = node.view
+    if view.version >= _OLDEST_SOURCE:
+        return None
+    message = f"{view.name} runs version {view.version}, and only {_OLDEST_SOURCE} or later can be fenced."
+    return needs_restore("cannot-fence", message, view.name)
+
+
+def _fence_disabled(node: SourceNode) -> Problem | None:
+    view = node.view
+    if FENCE_SETTING not in view.config:
+        return needs_restore("cannot-fence", f"{view.name} hides its {FENCE_SETTING} setting.", view.name)
+    if view.config.get(MAX_LAG_SETTING) != "0":
+        return None
+    message = f"{view.name} has {MAX_LAG_SETTING} 0, so it would keep accepting writes after the cutover."
+    hint = f"on each source node, run 'CONFIG SET {FENCE_SETTING} 0' and 'CONFIG SET {MAX_LAG_SETTING} 10'"
+    return refusal("cannot-fence", message, view.name, hint=hint)
+
+
+def _module_writes(node: SourceNode) -> Problem | None:
+    return _unfollowable(node.view.name, node.module_writes) if node.module_writes else None
+
+
+def _unfollowable(name: str, commands: Sequence[str]) -> Problem:
+    message = f"clients have sent {join_few(commands)} to {name}, which may change keys without naming them."
+    return needs_restore("cannot-follow", message, name)
+
+
+def _other_databases(node: SourceNode) -> Problem | None:
+    view = node.view
+    if problem := database_refusal(view.name, [number for number, keys in view.databases.items() if keys]):
+        return problem
+    # A queue's database is often empty. A subscriber's database does not matter.
+    for client in filter(is_application, node.clients):
+        if (database := to_int(client.get("db", ""))) and "P" not in client.get("flags", ""):
+            return database_refusal(view.name, [0, database], f"the client {client.get('addr')}")
+    return None
+
+
+def database_refusal(name: str, used: Collection[int], user: str = "keys") -> Problem | None:
+    """Return a refusal if any of the `used` databases is not database 0. `user` says what is in them."""
+    if not (others := sorted({*used} - {0})):
+        return None
+    message = f"{name} has {user} in {describe_databases(others)}, whose writes the cutover would stop too."
+    hint = "keep only database 0 on this server. Or stop the writers, and copy only one database:"
+    line = f"{RESTORE_LINE} --database {min(used)}"
+    return needs_restore("other-databases", message, name, hint=hint, extra_lines=(line,))
+
+
+def is_application(client: Mapping[str, str]) -> bool:
+    """Return whether a line of CLIENT LIST is neither replication, nor a Sentinel, nor the asker."""
+    is_replication = bool({*client.get("flags", "")} & {*"MS"})
+    return not (is_replication or client.get("name", "").startswith(("sentinel-", ASKER_NAME)))
+
+
+def obstacle_problem(name: str, command: bytes, database: int) -> Problem:
+    """Return the problem for a command in a node's replication stream that cannot be followed."""
+    shown = command.decode(errors="replace")[:50]
+    if command not in SWEEPING:
+        return database_refusal(name, [0, database]) or _unfollowable(name, [shown])
+    return node_problem(
+        "source-changed", f"{name} ran {shown} during the migration.", name, hint=CHECK_SOURCE
+    )
+
+
+def replica_refusal(view: View) -> Problem | None:
+    """Return a refusal if a standalone source is a replica."""
+    if view.info.get("role") != "slave" or view.info.get("cluster_enabled") == "1":
+        return None
+    message = f"{view.name} is a replica, and only a primary can be followed and fenced."
+    return refusal("cannot-follow", message, view.name, hint=f"name its primary, {view.sync_source}")
+
+
+def unreached_problem(failure: Problem, *, is_source: bool) -> Problem:
+    """Return the refusal for a member that cannot be asked, given why. It could be promoted unnoticed."""
+    code, side = ("cannot-fence", "source") if is_source else ("replica-behind", "target")
+    message = f"a replica in the {side} could take over unnoticed: {failure.message}"
+    hint = f"make it reachable from this machine and let it sync, or remove it from the {side}"
+    return refusal(code, message, failure.node, hint=hint)
+
+
+def still_fenced_warning(failure: Problem) -> Problem:
+    """Return the warning for a member of the source that `undo` cannot ask."""
+    message = f"a member may still be fenced: {failure.message}"
+    return warning(
+        "source-fenced", message, failure.node, hint="restart it, or run this command again once it answers"
+    )
+
+
+def saved_fence_warnings(calls: Mapping[str, Collection[str]]) -> Iterator[Problem]:
+    """Yield a warning if a fence may be in a config file. `calls` has the commands that each node has run."""
+    # Redis 6.2 does not count subcommands, but Sentinel sends SLAVEOF along with each CONFIG REWRITE.
+    if names := [
+        name for name, commands in calls.items() if "config|rewrite" in commands or "slaveof" in commands
+    ]:
+        message = f"a restart may bring the fence back, if CONFIG REWRITE has saved it on {join_few(names)}."
+        yield warning("source-fenced", message, names[0], hint="run CONFIG REWRITE again on these nodes")
+
+
+def target_keys_refusal(source: Iterable[View], target: Iterable[View], *, discard: bool) -> Problem | None:
+    """Return a refusal if the target has keys. An empty source suggests that the arguments are swapped."""
+    keys, is_swapped = sum(view.key_count for view in target), not any(view.key_count for view in source)
+    if not keys or (discard and not is_swapped):
+        return None
+    message = f"the target already has {keys:,} {'key' if keys == 1 else 'keys'}"
+    if is_swapped:
+        hint = "name the source first, and the target last"
+        return refusal("target-has-keys", f"{message}, and the source has none.", hint=hint)
+    hint = "use an empty cluster. If these keys are only from an unfinished 'migrate', add '--existing "
+    hint += "discard', which overwrites or deletes all of them"
+    return refusal("target-has-keys", f"{message}.", hint=hint)
+
+
+def busy_target_refusal(before: Views, after: Views) -> Problem | None:
+    """Return a refusal if clients have written to the target between two looks."""
+
+    def writes(view: View) -> int:
+        changes, fields = (
+            to_int(view.info.get(name, "")) for name in ("rdb_changes_since_last_save", "expired_fields")
+        )
+        return changes - fields
+
+    if not (busy := [name for name, view in after.items() if writes(view) > writes(before[name])]):
+        return None
+    message = (
+        f"clients are writing to {busy[0]} in the target, and '--existing discard' would delete their keys."
+    )
+    hint = "check the order of the arguments, and whether the clients have already switched"
+    return refusal("target-has-keys", message, busy[0], hint=hint)
+
+
+def role_changes(before: Views, after: Views, *, is_source: bool) -> Iterator[Problem]:
+    """Yield a problem for each node that may have lost writes, or taken some that were not followed."""
+    code, side = ("source-changed", "source") if is_source else ("primary-changed", "target")
+    for name, view in after.items():
+        if change := _role_change(before.get(name), view):
+            yield node_problem(
+                code,
+                f"in the {side}, {name} {change} during the migration.",
+                name,
+                hint=CHECK_SOURCE if is_source else None,
+            )
+
+
+def _role_change(before: View | None, after: View) -> str:
+    if before is None or not before.me.slots:
+        return "became a primary" if after.me.slots else ""
+    if before.run_id != after.run_id:
+        return "restarted"
+    if after.me.is_replica or was_demoted(before, after):
+        return "failed over"
+    is_moving = after.me.has_open_slots or after.in_atomic_move
+    return "gained or lost slots" if is_moving or before.me.slots != after.me.slots else ""
+
+
+def _lasting_keys(views: Iterable[View]) -> tuple[int, int]:
+    """Return how many keys have no TTL, and how many hashes may vanish with their last field."""
+    text = ",".join(view.info.get("db0", "") for view in views)
+    keys, expiring, hashes = (
+        sum(map(int, re.findall(rf"\b(?:{field})=(\d{{1,19}})", text)))
+        for field in ("keys", "expires", "subexpiry|keys_with_volatile_items")
+    )
+    return keys - expiring, hashes
+
+
+def count_problem(
+    source: tuple[Sequence[View], Sequence[View]], target: Sequence[View], unserved: int
+) -> Problem | None:
+    """Return a problem if the target has more or fewer keys without a TTL than the fenced source.
+
+    That happens if somebody wrote to the target after the comparison. `source` has its primaries before and
+    after the last copy, because it may still evict keys. `unserved` keys are in slots of other nodes.
+    """
+    (most, hashes), (least, _) = map(_lasting_keys, source)
+    has, own_hashes = _lasting_keys(target)
+    slack = hashes + own_hashes + unserved
+    if least - slack <= has <= most + slack:
+        return None
+    return differing_problem(f"the target has {has:,} keys without a TTL, but the source has {least:,}.")
+
+
+def differing_problem(message: str) -> Problem:
+    """Return the problem for a target that differs from the source, although it has all followed writes."""
+    return node_problem(
+        "keys-differ",
+        message,
+        hint="stop any client that writes to the target, and save its keys if they matter",
+    )
+
+
+def quorum_warnings(views: Iterable[View]) -> Iterator[Problem]:
+    """Yield a warning if the source needs replicas for its writes, because the feed counts as one."""
+    if names := [view.name for view in views if view.me.slots and to_int(view.config.get(FENCE_SETTING, ""))]:
+        message = f"{with_verb(names, 'counts')} clusterboot as a replica, which weakens {FENCE_SETTING}."
+        hint = "do not stop a replica of the source during the migration"
+        yield warning("counts-as-replica", message, names[0], hint=hint)
+
+
+def cross_slot_warnings(counts: Mapping[str, int]) -> Iterator[Problem]:
+    """Yield a warning about the commands that the source has accepted, but that a cluster rejects."""
+    if counts:
+        calls = [f"{name} ({count_of(count, 'call')})" for name, count in sorted(counts.items())]
+        message = f"clients send {join_few(calls)} with keys in different slots. The target will reject them."
+        hint = "give related keys the same hash tag, as in {user1}:name"
+        yield warning("commands-limited", message, hint=hint)

@@ -1,0 +1,53 @@
+"""Finds what the application has on the source of a migration, but would lack on the target. Pure."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+
+from clusterboot.base.wording import with_verb
+from clusterboot.core.application.settings import persistence_of, settings_of
+from clusterboot.core.application.users import Users, locked_out
+from clusterboot.core.nodes.views import View, group_pairs
+from clusterboot.errors import Problem, warning
+
+_HINT = "change that on all nodes of the target before the cutover, also in their config files"
+
+
+def successor_problems(
+    source: tuple[View, Users], targets: Sequence[tuple[View, Users]], used: Collection[str]
+) -> Iterator[Problem]:
+    """Yield warnings about the targets' settings, and about the `used` users. Unknown values are left out."""
+    settings = settings_of(source[0])
+    gaps = ((gap, view.name) for view, _ in targets for gap in _setting_gaps(settings, settings_of(view)))
+    for (verb, rest), names in group_pairs(gaps).items():
+        yield warning(
+            "settings-differ", f"unlike the source, {with_verb(names, verb)} {rest}.", names[0], hint=_HINT
+        )
+    faults = (
+        ((user, fault), view.name)
+        for view, users in targets
+        for user, fault in (locked_out(source[1], users) if users else {}).items()
+        # A new cluster often has new passwords, which the clients get with its address.
+        if user in used and "password" not in fault
+    )
+    for (user, fault), names in group_pairs(faults).items():
+        message = f"{with_verb(names, fault)} the user {user}, which clients are using on the source."
+        yield warning("users-differ", message, names[0], hint=_HINT)
+
+
+def _setting_gaps(source: Mapping[str, str], target: Mapping[str, str]) -> Iterator[tuple[str, str]]:
+    """Yield how a target is worse than the source, as a verb and the rest of a sentence."""
+    old, new = persistence_of(source), persistence_of(target)
+    if old == "appendonly" != new:
+        yield "has", "no AOF, so a crash loses more writes"
+    elif old and not new and "save" in target:
+        yield "saves", "nothing to disk, so a restart can lose all keys"
+    if _evicts(target) and not _evicts(source):
+        yield "evicts", "keys when memory is full"
+    events = "notify-keyspace-events"
+    if source.get(events) and target.get(events) == "":
+        yield "sends", f"no keyspace notifications ({events})"
+
+
+def _evicts(settings: Mapping[str, str]) -> bool:
+    return settings.get("maxmemory", "0") != "0" and settings.get("maxmemory-policy") != "noeviction"

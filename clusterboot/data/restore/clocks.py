@@ -1,0 +1,73 @@
+"""Compares the clocks of a source and the target. Expiry times are absolute, so a difference changes TTLs."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from math import inf
+from typing import NamedTuple
+
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.nodes.views import Views, to_int
+from clusterboot.data.shards import slot_owners
+from clusterboot.data.sources.batches import Origin
+from clusterboot.errors import Problem, warning
+from clusterboot.wire.ask import Asker
+
+# Clocks that agree within this many milliseconds count as equal, so that expiry times are copied exactly.
+_TOLERANCE_MS = 1000
+
+
+class Clock(NamedTuple):
+    """How many milliseconds a server's clock is `ahead` of this machine's, give or take `error`."""
+
+    ahead: int
+    error: float
+
+    def now(self) -> int:
+        """Return the time on the server, in Unix milliseconds."""
+        return int(1000 * time.time()) + self.ahead
+
+
+class Clocks(NamedTuple):
+    """The `latest` clock in the target, and the `skews`: how far each primary is ahead of the source.
+
+    `skews` is in milliseconds, and omits primaries whose clocks agree with the source's.
+    """
+
+    latest: Clock
+    skews: dict[str, int]
+
+
+async def compare_clocks(fleet: Asker, views: Views, origin: Origin) -> Clocks:
+    """Read the clocks of a source's server and of the target's primaries. Raises NodeFailed."""
+    with origin.rewording_errors():
+        source = await _read_clock(origin.fleet, origin.view.name)
+    names = [view.name for view in slot_owners(views)]
+    clocks = await asyncio.gather(*(_read_clock(fleet, name) for name in names))
+    skews = {
+        name: clock.ahead - source.ahead
+        for name, clock in zip(names, clocks, strict=True)
+        if abs(clock.ahead - source.ahead) > _TOLERANCE_MS + clock.error + source.error
+    }
+    return Clocks(max(clocks), skews)
+
+
+async def _read_clock(fleet: Asker, name: str) -> Clock:
+    start = 1000 * time.time()
+    fields = parse_fields(*await fleet.ask(name, ("INFO", "server")))
+    error = abs(1000 * time.time() - start) / 2
+    microseconds = to_int(fields.get("server_time_usec", ""))
+    return Clock(round(microseconds / 1000 - start - error), error) if microseconds else Clock(0, inf)
+
+
+def clock_warning(skews: dict[str, int], origin: Origin) -> Problem:
+    """Return the warning about the largest of the `skews`."""
+    name = max(skews, key=lambda name: abs(skews[name]))
+    seconds, relation = abs(skews[name]) / 1000, "ahead of" if skews[name] > 0 else "behind"
+    message = f"the clock of {name} is {seconds:,.0f} s {relation} "
+    if origin.live:
+        message += f"that of {origin.view.name}. Keys keep their remaining TTL, but hash fields do not."
+        return warning("clocks-differ", message, name, hint="synchronize the clocks, for example with NTP")
+    message += "this machine's. Keys that have expired by either clock are skipped."
+    return warning("clocks-differ", message, name, hint="synchronize the clocks first, for example with NTP")

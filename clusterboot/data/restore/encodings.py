@@ -1,0 +1,75 @@
+"""The settings that decide how a server stores a value, and so how much memory it needs on the target."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from math import inf
+
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.data.sources.batches import Batch
+from clusterboot.wire.ask import Asker
+from clusterboot.wire.replies import parse_config
+
+# The limits above which RESTORE expands a compact value, each with the command that counts the members and
+# a low estimate of the bytes that a member gains. Every version knows the "ziplist" names.
+_MEMBER_LIMITS = {
+    "hash-max-ziplist-entries": ("HLEN", 32),
+    "zset-max-ziplist-entries": ("ZCARD", 64),
+    "set-max-listpack-entries": ("SCARD", 32),
+    "set-max-intset-entries": ("SCARD", 32),
+}
+_SETTINGS = (
+    *_MEMBER_LIMITS,
+    *("hash-max-ziplist-value", "zset-max-ziplist-value", "set-max-listpack-value", "list-compress-depth"),
+)
+_SET_LISTPACKS_SINCE = (7, 2)
+
+
+async def read_encodings(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
+    """Return the lowest value of each setting on these servers; none if they refuse CONFIG."""
+    commands = [("CONFIG", "GET", setting) for setting in _SETTINGS]
+    lowest: dict[str, int] = {}
+    for replies in await asyncio.gather(*(fleet.ask(view.name, *commands) for view in views)):
+        config = parse_config(*replies)
+        for setting in filter(config.__contains__, _SETTINGS):
+            value = to_int(config[setting])
+            lowest[setting] = min(value, lowest.get(setting, value))
+    return lowest
+
+
+def loader_settings(target: Mapping[str, int], loader: View) -> dict[str, int]:
+    """Return the settings with which a local server stores keys as the target will."""
+    has_all = loader.version[:2] >= _SET_LISTPACKS_SINCE
+    return {setting: value for setting, value in target.items() if has_all or "listpack" not in setting}
+
+
+def lower_limits(target: Mapping[str, int], source: Mapping[str, int]) -> dict[str, int]:
+    """Return the target's limits that the source's compact values may exceed; all if `source` is unknown."""
+    default = 0 if source else inf
+    return {
+        name: target[name] for name in _MEMBER_LIMITS if target.get(name, inf) < source.get(name, default)
+    }
+
+
+async def sizes_on_target(batch: Batch, sizes: list[int], limits: Mapping[str, int]) -> list[int]:
+    """Return the keys' `sizes`, with the growth of those that exceed the target's `limits`."""
+    if not limits:
+        return sizes
+    min_bytes = 2 * min(limits.values())
+    large = batch.only([size > min_bytes for size in sizes])
+    settings = [
+        f"{kind}-max-{encoding if kind == 'set' else encoding.replace('listpack', 'ziplist')}-entries"
+        for kind, encoding in zip(
+            await large.texts("TYPE"), await large.texts("OBJECT ENCODING"), strict=True
+        )
+    ]
+    growth: dict[bytes, int] = {}
+    for setting, limit in limits.items():
+        compact, (command, per_member) = (
+            large.only([name == setting for name in settings]),
+            _MEMBER_LIMITS[setting],
+        )
+        counts = zip(compact.keys, await compact.numbers(command), strict=True)
+        growth |= {key: members * per_member for key, members in counts if members > limit}
+    return [size + growth.get(key, 0) for key, size in zip(batch.keys, sizes, strict=True)]

@@ -1,0 +1,116 @@
+"""Checks that the target can read the sources' RDB formats, and chooses the server that loads the files."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import count
+
+from clusterboot.base.command_lines import call_line
+from clusterboot.base.slots import slot_of
+from clusterboot.base.wording import join_words
+from clusterboot.core.nodes.versions import (
+    COMMON_FORMAT,
+    RdbFormat,
+    rdb_format_of,
+    rdb_readable,
+    readable_if_relaxed,
+    server_title,
+)
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.data.restore import dumps
+from clusterboot.data.restore.encodings import loader_settings
+from clusterboot.data.restore.target_checks import receivers
+from clusterboot.data.shards import slot_owners
+from clusterboot.data.sources.batches import Origin
+from clusterboot.data.sources.rdb_files import RdbFile
+from clusterboot.data.sources.rdb_server import VERSION_CHECK, Loader
+from clusterboot.errors import Problem, UsageError, refusal
+from clusterboot.local.binary import Binary
+from clusterboot.wire.ask import Asker, as_text
+from clusterboot.wire.replies import raise_errors
+
+# A dump from Redis 7.4 with a type that does not exist. The error shows whether its format was accepted.
+_FOREIGN_DUMP = dumps.with_footer(b"\xff", COMMON_FORMAT + 1).decode(errors="surrogateescape")
+_FORMAT_ERROR, _TYPE_ERROR = "payload version", "data format|RDB type"
+
+
+async def file_format_refusal(fleet: Asker, file: RdbFile, views: Views) -> Problem | None:
+    """Return a refusal if a node cannot read a file's RDB format."""
+    origin = f" from {file.shard.server}" if file.shard else ""
+    return await _format_refusal(fleet, file.format, f"{file.path} (RDB format {file.format}{origin})", views)
+
+
+async def dump_format_refusal(fleet: Asker, origin: Origin, views: Views) -> Problem | None:
+    """Return a refusal if a node cannot read a live server's DUMP format."""
+    written = rdb_format_of(origin.view)
+    source = f"{origin.source} (RDB format {written} from {server_title(origin.view)})"
+    return await _format_refusal(fleet, written, source, views)
+
+
+async def _format_refusal(fleet: Asker, written: RdbFormat, source: str, views: Views) -> Problem | None:
+    if not (strangers := non_readers(written, views)):
+        return None
+    if view := next((view for view in strangers if not readable_if_relaxed(written, view)), None):
+        message = f"{view.name} runs {server_title(view)}, which cannot read {source}."
+        hint = (
+            "restore into a cluster that runs the same server as the source, in the same or a newer version"
+        )
+        return refusal("versions-cannot-load", message, view.name, hint=hint)
+    for view in slot_owners(views):
+        if await _is_strict(fleet, view):
+            message = f"{view.name} runs {server_title(view)}, which reads {source} only with "
+            message += f"'{VERSION_CHECK} relaxed'."
+            line = call_line((), f"CONFIG SET {VERSION_CHECK} relaxed")
+            hint = "set that for the restore, and back to 'strict' afterward:"
+            return refusal("versions-cannot-load", message, view.name, hint=hint, commands=(line,))
+    return None
+
+
+def non_readers(written: RdbFormat, views: Views) -> list[View]:
+    """Return the nodes that would receive keys in a format that is not theirs to read."""
+    return [view for view in receivers(views) if not rdb_readable(written, rdb_format_of(view))]
+
+
+async def _is_strict(fleet: Asker, owner: View) -> bool:
+    """Return whether a primary rejects Redis's formats. This writes nothing, and works without CONFIG."""
+    keys = (f"clusterboot-probe-{number}" for number in count())
+    key = next(key for key in keys if slot_of(key) in owner.me.slots)
+    [reply] = await fleet.ask(owner.name, ("RESTORE", key, "0", _FOREIGN_DUMP))
+    raise_errors(owner.name, reply, ignore=f"{_FORMAT_ERROR}|{_TYPE_ERROR}")
+    return _FORMAT_ERROR in as_text(reply)
+
+
+def choose_loader(
+    binaries: Iterable[Binary], files: Sequence[RdbFile], views: Views, encodings: Mapping[str, int]
+) -> Loader:
+    """Return the first server that loads all files and whose DUMP all nodes can read. Raises UsageError.
+
+    For files from Redis and a Valkey target, Redis comes first: it can name the keys that Valkey cannot read.
+    """
+    relaxed = any(non_readers(file.format, views) for file in files)
+    reasons, fallback = [], None
+    for binary in binaries:
+        local = View("", "", (), {f"{binary.kind.lower()}_version": binary.version})
+        version, settings = rdb_format_of(local), loader_settings(encodings, local)
+        foreign = [file for file in files if not rdb_readable(file.format, version)]
+        nodes = (
+            view
+            for view in non_readers(version, views)
+            if not (relaxed and readable_if_relaxed(version, view))
+        )
+        if too_recent := next(
+            (file for file in foreign if not readable_if_relaxed(file.format, local)), None
+        ):
+            reasons.append(f"the local {binary.title} cannot load {too_recent.path}")
+        elif node := next(nodes, None):
+            reasons.append(f"the local {binary.title} writes a format that {server_title(node)} cannot read")
+        elif foreign:
+            fallback = fallback or Loader(binary, {**settings, VERSION_CHECK: "relaxed"})
+        else:
+            return Loader(binary, settings)
+    if fallback:
+        return fallback
+    oldest = min(receivers(views), key=lambda view: rdb_format_of(view) or 0)
+    message = f"no server on this machine is suitable for reading the files: {join_words(reasons)}."
+    hint = f"install {server_title(oldest)}, which the cluster runs, and pass its binary with --server PATH"
+    raise UsageError.of("server-not-found", message, hint=hint)

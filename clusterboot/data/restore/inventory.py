@@ -1,0 +1,302 @@
+"""Takes stock of the sources and checks that the target can hold their keys, before any key is written."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Mapping, Sequence
+from math import ceil, inf
+from typing import NamedTuple
+
+from clusterboot.base.slots import Slots
+from clusterboot.base.wording import megabytes, quoted_key
+from clusterboot.core.keys.functions import Library, read_libraries
+from clusterboot.core.keys.node_keys import used_databases
+from clusterboot.core.nodes import memory
+from clusterboot.core.nodes.memory import backlog_headroom, data_size, free_memory, memory_and_limit
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.safety.preflight import databases_needed
+from clusterboot.data.counts import expiring_keys
+from clusterboot.data.restore import target_checks
+from clusterboot.data.restore.clocks import clock_warning, compare_clocks
+from clusterboot.data.restore.encodings import lower_limits, read_encodings, sizes_on_target
+from clusterboot.data.restore.key_checks import KeyChecks
+from clusterboot.data.restore.libraries import conflicting_library
+from clusterboot.data.restore.module_data import search_index_warnings
+from clusterboot.data.results import OnExisting
+from clusterboot.data.session import Session
+from clusterboot.data.shards import slot_owners
+from clusterboot.data.sources.batches import Batch, Origin
+from clusterboot.data.sources.rdb_files import memory_when_saved
+from clusterboot.data.sources.source import FileSource, Source
+from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
+from clusterboot.wire.raw import encode_per_key
+from clusterboot.wire.replies import Rejected, permission_problem, raise_errors
+
+# Extra bytes per key on a cluster node, for its slot index.
+_SLOT_INDEX_BYTES = 16
+# Bytes per key in a server's tables, which MEMORY USAGE omits.
+_TABLE_BYTES = 24
+# Max bytes by which a RESTORE command exceeds its key's size in memory.
+_COMMAND_OVERHEAD_BYTES = 64
+# Allows for hash tables that grow in steps and for clients that keep writing.
+_HEADROOM_FACTOR = 1.1
+
+
+class Options(NamedTuple):
+    """The user's choices. `command_with` returns their command line with more words, for hints."""
+
+    existing: OnExisting | None
+    dry_run: bool
+    command_with: target_checks.CommandWith
+
+
+class _SkippedFile(NamedTuple):
+    """A file whose `keys` were not measured. They need at most `max_bytes` on the owners of its `slots`."""
+
+    slots: Slots
+    keys: int
+    max_bytes: int
+    max_key_bytes: int
+
+
+class Inventory:
+    """The totals of all sources added so far.
+
+    `existing` is how many of the sources' `keys` the target already has. `needed_bytes` is how many extra
+    bytes each primary needs. Both are known only if the keys were measured.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        views: Views,
+        options: Options,
+        checks: KeyChecks,
+        encodings: Mapping[str, int],
+    ) -> None:
+        self._session = session
+        self._views = views
+        self._policy, self._dry_run, self._command_with = options
+        self._needs_growth = self._dry_run or any(memory_and_limit(view)[1] for view in slot_owners(views))
+        self._asks_target = self._needs_growth and any(view.key_count for view in slot_owners(views))
+        self.encodings = encodings
+        self.checks = checks
+        self.shards = self.keys = self.outdated = self.expired = self.existing = 0
+        self.needed_bytes: Counter[str] = Counter()
+        self.libraries: dict[str, Library] = {}
+        self.source_databases: set[int] = set()
+        self._sent_bytes: Counter[str] = Counter()
+        self._key_hashes: dict[Source, set[int]] = {}
+        self._skipped: dict[Source, _SkippedFile] = {}
+        self._warned_of_clocks = False
+
+    async def add(self, source: Source, later: Sequence[Source], *, may_overlap: bool) -> None:
+        """Add a source. Raises if anything forbids restoring it.
+
+        The `later` sources will be added after it. `may_overlap` means that other sources may share its keys.
+        """
+        session, origins = self._session, await source.origins()
+        self.shards += len(origins)
+        counts = await self._count_keys(source, origins)
+        if session.selection.database is None:
+            await self._check_databases(origins, counts, later)
+        for origin in origins:
+            self.source_databases.update(used_databases(origin.view))
+            if session.selection.pattern is None:
+                await self._add_libraries(origin)
+            await self._check_clock(source, origin)
+            session.warn(await search_index_warnings(session.fleet, slot_owners(self._views)[0], origin))
+        limits, grows = await self._lower_limits(origins[0])
+        must_measure = self._dry_run or may_overlap or grows or any(map(self.checks.needs_types, origins))
+        if must_measure or not await self._try_skipping(source, origins, counts.total()):
+            await self._add_keys(source, origins, limits, may_overlap=may_overlap)
+        else:  # skip the scan, which takes a third of the run
+            self.keys += counts.total()
+
+    async def _count_keys(self, source: Source, origins: Sequence[Origin]) -> Counter[int]:
+        """Return the number of selected keys in each of a source's databases."""
+        selection, counts = self._session.selection, Counter[int]()
+        if selection.pattern is None:
+            return sum((Counter(selection.databases(origin.view)) for origin in origins), counts)
+
+        async def count(batch: Batch) -> None:
+            counts[batch.database] += len(batch.keys)
+
+        await source.for_each_batch(self._views, count)
+        return counts
+
+    async def _check_databases(
+        self, origins: Sequence[Origin], counts: Mapping[int, int], later: Sequence[Source]
+    ) -> None:
+        if lacking := await target_checks.missing_databases(self._session.fleet, self._views, counts):
+            node, databases = lacking
+            others = [origin for source in later for origin in await source.origins()]
+            needed = databases_needed(
+                [*self._views.values(), *(origin.view for origin in (*origins, *others))]
+            )
+            keys = {number: counts[number] for number in databases}
+            raise Refused(
+                target_checks.database_refusal(origins[0].source, keys, node, needed, self._command_with)
+            )
+
+    async def _check_clock(self, source: Source, origin: Origin) -> None:
+        dropped = isinstance(source, FileSource) and (await source.load()).keys > origin.view.key_count
+        if (dropped or expiring_keys(origin.view)) and not self._warned_of_clocks:
+            skews = (await compare_clocks(self._session.fleet, self._views, origin)).skews
+            self._warned_of_clocks = bool(skews)
+            self._session.warn([clock_warning(skews, origin)] if skews else [])
+
+    async def _lower_limits(self, origin: Origin) -> tuple[dict[str, int], bool]:
+        """Return the target's encoding limits that may be below a server's, and whether that is known."""
+        if not (origin.live and self._needs_growth and self.encodings):
+            return {}, False
+        with origin.rewording_errors():
+            own = await read_encodings(origin.fleet, [origin.view])
+        limits = lower_limits(self.encodings, own)
+        return limits, bool(own and limits)
+
+    async def _try_skipping(self, source: Source, origins: Sequence[Origin], keys: int) -> bool:
+        """Return whether a source's keys need not be measured. A skipped file is recorded."""
+        targets = slot_owners(self._views)
+        size = sum(data_size(origin.view.info) for origin in origins)
+        if not isinstance(source, FileSource):
+            # Measuring means reading a live source twice, so skip it if its keys easily fit on any primary.
+            return all(free_memory(view) - backlog_headroom(view) >= 2 * size for view in targets)
+        [origin], largest = origins, (await source.load()).max_key_bytes
+        if largest > self.checks.max_harmless_bytes():
+            return False
+        self._skipped[source] = _SkippedFile(
+            origin.slots, keys, 2 * (size + keys * _SLOT_INDEX_BYTES), largest
+        )
+        if not self.has_ample_memory(self._views):
+            del self._skipped[source]
+        return source in self._skipped
+
+    def has_ample_memory(self, views: Views) -> bool:
+        """Return whether the skipped files fit, however unevenly their keys are spread over their slots."""
+        for view in slot_owners(views):
+            limit = memory_and_limit(view)[1]
+            if limit and (files := [file for file in self._skipped.values() if file.slots & view.me.slots]):
+                unmeasured = sum(file.max_bytes for file in files) + max(file.max_key_bytes for file in files)
+                if self.peak_memory(view) + backlog_headroom(view) + unmeasured > limit:
+                    return False
+        return True
+
+    async def measure_skipped_files(self) -> None:
+        """Measure the skipped files after all, because later files or clients have used up the margin."""
+        while self._skipped:
+            source, file = self._skipped.popitem()
+            self._session.begin_phase("check", source.name, f"reading {source.name}")
+            self.keys -= file.keys
+            await self._add_keys(source, await source.origins(), {}, may_overlap=False)
+
+    async def _add_keys(
+        self, source: Source, origins: Sequence[Origin], limits: Mapping[str, int], *, may_overlap: bool
+    ) -> None:
+        needed: Counter[str] = Counter()
+        keys = measured = 0
+
+        async def add_batch(batch: Batch) -> None:
+            nonlocal keys, measured
+            if may_overlap:
+                self._refuse_overlap(source, batch)
+            await self.checks.check_types(batch)
+            sizes = await batch.sizes()
+            batch, sizes = batch.only([*map(bool, sizes)]), [*filter(None, sizes)]
+            await self.checks.check_sizes(batch, sizes)
+            growths = await self._growth(batch, await sizes_on_target(batch, sizes, limits))
+            for slot, size, growth in zip(batch.slots, sizes, growths, strict=True):
+                owner = batch.target.owners[slot]
+                needed[owner] += growth
+                if growth or self._policy == "replace":
+                    self._sent_bytes[owner] += size + _COMMAND_OVERHEAD_BYTES
+            keys, measured = keys + len(sizes), measured + sum(sizes)
+
+        totals = await source.for_each_batch(self._views, add_batch)
+        self.checks.refuse_unreadable()
+        self.keys += keys
+        self.outdated += totals.outdated
+        self.expired += max(0, totals.keys - keys)
+        # MEMORY USAGE omits the server's tables and only samples big values, so take the total from INFO.
+        size = sum(data_size(origin.view.info) for origin in origins)
+        total = keys * size / max(1, keys + totals.outdated)
+        if self._session.selection.is_partial:  # INFO also counts the other keys
+            total = measured + keys * _TABLE_BYTES
+        correction = max(1.0, (total + keys * _SLOT_INDEX_BYTES) / max(1, measured))
+        if isinstance(source, FileSource) and not self.encodings:
+            # The target's settings are unknown, so assume those of the server that saved the file.
+            correction *= min(1.0, (memory_when_saved(source.file) or inf) / max(1, size))
+        self.needed_bytes.update({name: int(size * correction) for name, size in needed.items()})
+
+    async def _add_libraries(self, origin: Origin) -> None:
+        if not to_int(origin.view.info.get("number_of_libraries", "1")):
+            return  # no libraries: skip the query, so that the user does not need FUNCTION permissions
+        with origin.rewording_errors():
+            incoming = await read_libraries(origin.fleet, origin.view)
+        if not incoming and "number_of_libraries" in origin.view.info:
+            message = f"the functions of {origin.source} are not restored: it has FUNCTION renamed or "
+            message += "disabled."
+            hint = "load them manually on all primaries"
+            self._session.warn([warning("functions-differ", message, hint=hint)])
+        for name, library in incoming.items():
+            if other := conflicting_library(name, library, self.libraries):
+                message = f"the library {name} in {origin.source} is not restored, "
+                message += f"because it conflicts with the library {other} from an earlier shard."
+                hint = "check the functions after the restore, because they differed between shards"
+                self._session.warn([warning("functions-differ", message, hint=hint)])
+            else:
+                self.libraries[name] = library
+
+    def _refuse_overlap(self, source: Source, batch: Batch) -> None:
+        # Store hashes of the key names, which need less memory than the names themselves.
+        hashes = {hash((batch.database, key)): key for key in batch.keys}
+        for other, seen in self._key_hashes.items():
+            if other is not source and (both := seen.intersection(hashes)):
+                key = quoted_key(hashes[both.pop()])
+                message = f"{other.name} and {source.name} both have the key {key}."
+                hint = "restore the newer source first, and then the older one with --existing keep"
+                raise Refused(refusal("backup-overlaps", message, hint=hint))
+        self._key_hashes.setdefault(source, set()).update(hashes)
+
+    async def _growth(self, batch: Batch, sizes: list[int]) -> list[int]:
+        """Return how many bytes each key adds to the target."""
+        if not self._asks_target:
+            return sizes
+        target = batch.target
+        replies = await target.ask("MEMORY USAGE", batch.slots, encode_per_key(["MEMORY USAGE"], batch.keys))
+        for slot, reply in zip(batch.slots, replies, strict=True):
+            if isinstance(reply, Rejected) and reply.denied:
+                raise NodeFailed(permission_problem(target.owners[slot], [reply], ["+memory|usage"]))
+            raise_errors(target.owners[slot], reply)
+        self.existing += len(replies) - replies.count(None)
+        pairs = zip(sizes, replies, strict=True)
+        if self._policy == "replace":
+            # A key that shrinks may be written last, so do not count on the memory that it frees.
+            return [max(0, size - old) if isinstance(old, int) else size for size, old in pairs]
+        return [size if old is None else 0 for size, old in pairs]
+
+    def peak_memory(self, view: View) -> int:
+        """Estimate a primary's peak memory use during the restore, in bytes, including a reserve."""
+        name = view.name
+        backlog = min(self._sent_bytes[name], backlog_headroom(view)) if memory.has_backlog(view) else 0
+        used = memory_and_limit(view)[0] or 0
+        # A big key is in memory twice while it arrives.
+        return int(
+            used + _HEADROOM_FACTOR * self.needed_bytes[name] + backlog + self.checks.largest_key[name]
+        )
+
+    def peak_memory_percent(self, views: Views) -> int | None:
+        """Return the highest percentage of maxmemory that any primary reaches, or None if none has one."""
+        limits = ((view, memory_and_limit(view)[1]) for view in slot_owners(views))
+        percentages = (memory.percent_full(self.peak_memory(view), limit) for view, limit in limits if limit)
+        return max(percentages, default=None)
+
+    def memory_refusals(self, views: Views) -> Iterator[Problem]:
+        """Yield a refusal for each primary that would exceed its maxmemory."""
+        for view in slot_owners(views):
+            peak, limit = self.peak_memory(view), memory_and_limit(view)[1]
+            if limit and self._sent_bytes[view.name] and peak > limit:
+                message = f"{view.name} would exceed its maxmemory of {megabytes(limit)}: it needs about "
+                message += f"{megabytes(1e6 * ceil(peak / 1e6))} for the restore."
+                hint = "raise maxmemory on it and its replicas, or restore into a cluster with more primaries"
+                yield refusal("too-little-memory", message, view.name, hint=hint)

@@ -1,0 +1,173 @@
+"""Checks single keys: whether the target can read their types, and whether they are too big for it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from math import ceil, inf
+
+from clusterboot.base.command_lines import config_set_lines
+from clusterboot.base.wording import join_words, megabytes, quoted_key
+from clusterboot.core.keys.big_keys import MAX_SECONDS_PER_BYTE, current_timeout, measure_key
+from clusterboot.core.nodes.versions import missing_modules, rdb_format_of
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.data.restore import dumps, module_data, target_checks
+from clusterboot.data.restore.formats import non_readers
+from clusterboot.data.restore.target_checks import SizeLimits
+from clusterboot.data.session import Session
+from clusterboot.data.shards import slot_owners
+from clusterboot.data.sources.batches import Batch, Origin, Values
+from clusterboot.data.sources.local_memory import MEMORY_PER_DUMP_BYTE, spare_memory
+from clusterboot.errors import Problem, Refused, raise_problems, refusal, warning
+
+# Keys up to this size are not checked, because they are never too big to restore and never block a server.
+_BIG_KEY_BYTES = 2**20
+# Redis and Valkey dump these types alike.
+_PORTABLE_TYPES = {"string", "list", "set", "zset"}
+
+
+class KeyChecks:
+    """The checks for one restore. `largest_key` has the size of each primary's biggest measured key.
+
+    `check_types` and `check_sizes` run if the keys are measured first, and `check_values` during the copy.
+    """
+
+    def __init__(self, session: Session, views: Views, limits: SizeLimits) -> None:
+        self._session = session
+        self._views = views
+        self._limits = limits
+        self._receivers = target_checks.receivers(views)
+        self._max_value_bytes = min(min(limits[view.name].values()) for view in slot_owners(views))
+        self._foreign: dict[int | None, bool] = {}
+        self._unreadable: Counter[str] = Counter()
+        self._examples: dict[str, bytes] = {}
+        self._warned_of_rules = False
+        self.largest_key: Counter[str] = Counter()
+
+    def is_foreign(self, origin: Origin) -> bool:
+        """Return whether a server's dumps go from Redis to Valkey, which reads only some of them."""
+        if (written := rdb_format_of(origin.view)) not in self._foreign:
+            self._foreign[written] = bool(non_readers(written, self._views))
+        return self._foreign[written]
+
+    def needs_types(self, origin: Origin) -> bool:
+        """Return whether a server may well have keys that the target cannot read."""
+        return self.is_foreign(origin) or any(
+            missing_modules(view, [origin.view]) for view in self._receivers
+        )
+
+    def max_harmless_bytes(self) -> float:
+        """Return the size up to which no key causes a refusal or a warning."""
+        blocks_at = min(view.node_timeout for view in slot_owners(self._views)) / 2 / MAX_SECONDS_PER_BYTE
+        return min(blocks_at, self._max_copied_bytes())
+
+    def _max_copied_bytes(self) -> float:
+        return min(self._max_value_bytes, spare_memory() / MEMORY_PER_DUMP_BYTE or inf)
+
+    def _has_module_types(self, origin: Origin) -> bool:
+        """Return whether a server has modules whose keys need checking."""
+        needed = (
+            module_data.modules_needed(module_data.VECTOR_SET, origin.view, view) for view in self._receivers
+        )
+        return "module" in origin.view.info and (bool(origin.view.modules) or any(needed))
+
+    async def check_types(self, batch: Batch) -> None:
+        """Raise Refused if a module is missing, and count keys for `refuse_unreadable`."""
+        origin = batch.scan.origin
+        if self._has_module_types(origin) or self.is_foreign(origin):
+            kinds = await batch.texts("TYPE")
+            await self._check_module_keys(batch, batch.keys, kinds)
+            if self.is_foreign(origin):
+                for part in await batch.scan.split_batch(
+                    batch.only([kind not in _PORTABLE_TYPES for kind in kinds])
+                ):
+                    self._count_unreadable(await part.values())
+
+    async def check_values(self, batch: Batch, values: Values) -> None:
+        """Raise Refused if the target cannot take a value. It may be new, or may not have been measured."""
+        origin = batch.scan.origin
+        self._check_value_sizes(values)
+        if self._has_module_types(origin):
+            await self._check_module_keys(batch, values.keys, [*map(dumps.module_type, values.dumps)])
+        if self.is_foreign(origin):
+            self._count_unreadable(values)
+            self.refuse_unreadable()
+
+    async def _check_module_keys(self, batch: Batch, keys: Sequence[bytes], kinds: Sequence[str]) -> None:
+        origin = batch.scan.origin
+        examples = dict(zip(kinds, keys, strict=True))
+        for kind, key in examples.items():
+            raise_problems([module_data.missing_module_refusal(origin, key, kind, self._receivers)])
+        if module_data.TIME_SERIES in examples and not self._warned_of_rules:
+            series = [key for key, kind in zip(keys, kinds, strict=True) if kind == module_data.TIME_SERIES]
+            problem = await module_data.compaction_warning(origin, batch.database, series)
+            if problem and not self._warned_of_rules:  # another batch may have been faster
+                self._warned_of_rules = True
+                self._session.warn([problem])
+
+    def _count_unreadable(self, values: Values) -> None:
+        for key, dump in zip(values.keys, values.dumps, strict=True):
+            if dump[0] > dumps.LAST_COMMON_TYPE:
+                kind = dumps.redis_only_kind(dump)
+                self._unreadable[kind] += 1
+                self._examples[kind] = key
+
+    def refuse_unreadable(self) -> None:
+        """Raise Refused if keys were found that only Redis can read."""
+        if self._unreadable:
+            kinds = [
+                f"{kind} ({count:,}, such as {quoted_key(self._examples[kind])})"
+                for kind, count in sorted(self._unreadable.items())
+            ]
+            message = f"Valkey cannot read the source's {join_words(kinds)}."
+            hint = "copy the other keys with --match, and recreate these; or restore into Redis"
+            raise Refused(refusal("versions-cannot-load", message, hint=hint))
+
+    async def check_sizes(self, batch: Batch, sizes: list[int]) -> None:
+        """Refuse keys too big for their owner to accept, and warn about keys that would block it too long."""
+        if max(sizes, default=0) <= _BIG_KEY_BYTES:
+            return
+        for key, slot, size in zip(batch.keys, batch.slots, sizes, strict=True):
+            if size <= _BIG_KEY_BYTES:
+                continue
+            owner, origin = self._views[batch.target.owners[slot]], batch.scan.origin
+            self.largest_key[owner.name] = max(size, self.largest_key[owner.name])
+            if size > self._max_copied_bytes():  # only its dump shows whether it really is too big
+                self._check_value_sizes(await batch._replace(keys=[key], slots=[slot]).values())
+            if size * MAX_SECONDS_PER_BYTE > owner.node_timeout / 2:
+                name = key.decode(errors="surrogateescape")
+                with origin.rewording_errors():
+                    cost = await measure_key(origin.fleet, origin.view.name, batch.database, name)
+                if cost.seconds > owner.node_timeout / 2:
+                    self._session.warn([_slow_key_warning(key, cost.seconds, owner)])
+
+    def _check_value_sizes(self, values: Values) -> None:
+        """Raise Refused if a value is larger than the target accepts in one command."""
+        if (size := max(map(len, values.dumps), default=0)) >= self._max_value_bytes:
+            key = values.keys[[*map(len, values.dumps)].index(size)]
+            raise_problems([_big_key_refusal(key, size, self._limits)])
+
+
+def _big_key_refusal(key: bytes, size: int, limits: SizeLimits) -> Problem:
+    message = f"the key {quoted_key(key)} is {megabytes(size)}, more than the nodes accept in one command."
+    # Larger keys may follow, so a limit is raised to at least its default.
+    needed = {
+        setting: max(size * 5 // 4, default) for setting, default in target_checks.SIZE_DEFAULTS.items()
+    }
+    too_low = {
+        name: {setting: value for setting, value in values.items() if value < needed[setting]}
+        for name, values in limits.items()
+    }
+    lines = config_set_lines(
+        {name: {setting: needed[setting] for setting in too_low[name]} for name in too_low}
+    )
+    shown = (*lines, "after the restore, set them back:", *config_set_lines(too_low))
+    return refusal("key-too-big", message).with_hint("raise their limits:", commands=lines, extra_lines=shown)
+
+
+def _slow_key_warning(key: bytes, seconds: float, owner: View) -> Problem:
+    message = f"restoring the key {quoted_key(key)} may block {owner.name} for about {seconds:.1f} s, "
+    message += f"and a node that is silent for {owner.node_timeout:g} s is failed over."
+    hint = f"set cluster-node-timeout to {1000 * ceil(2 * seconds + 1)} on all nodes for the restore, "
+    hint += f"and back to {current_timeout(owner)} afterward"
+    return warning("key-too-big", message, owner.name, hint=hint)

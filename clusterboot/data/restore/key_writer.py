@@ -1,0 +1,203 @@
+"""Writes keys into a cluster with RESTORE, and counts them."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from functools import partial
+from itertools import repeat
+from operator import add
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.wording import quoted_key
+from clusterboot.core.nodes.views import Views
+from clusterboot.data.restore.clocks import Clocks, compare_clocks
+from clusterboot.data.restore.dumps import BIG_KEY_BYTES, FOOTER_BYTES, common_footer
+from clusterboot.data.restore.inventory import Inventory
+from clusterboot.data.restore.memory_guard import MemoryGuard
+from clusterboot.data.results import OnExisting
+from clusterboot.data.session import Session
+from clusterboot.data.sources.batches import Batch, Scan, Values
+from clusterboot.data.sources.source import Source
+from clusterboot.errors import NodeFailed, Problem
+from clusterboot.events import CopyProgress
+from clusterboot.wire.ask import now
+from clusterboot.wire.raw import Pieces, bulk_headers, encode_command
+from clusterboot.wire.replies import Rejected, explain_reply
+
+_NOT_OK = Rejected("its reply is not OK", command="RESTORE")
+_PROGRESS_SECONDS = 0.1
+# A dump above this size is sent as it is, instead of being copied into its command.
+_BIG_DUMP_BYTES = 2**20
+# Allows for errors in reading a clock.
+_CLOCK_MARGIN_MS = 1000
+_LAST_EXPIRY = 2**63 - 1
+_SAMPLES_PER_BATCH = 50
+
+
+def _restore_commands(values: Values, *options: bytes, foreign: bool = False) -> Sequence[bytes | Pieces]:
+    """Return a RESP-encoded RESTORE command for each value. `foreign` values go from Redis to Valkey."""
+    start, end = encode_command(b"RESTORE", b"", b"", b"", b"ABSTTL", *options).split(b"$0\r\n\r\n" * 3)
+    ttls = [
+        b"\r\n$1\r\n0\r\n" if at == -1 else b"\r\n$%d\r\n%d\r\n" % (len(str(at)), at) for at in values.expiry
+    ]
+    keys, dumps = values.keys, values.dumps
+    bodies: Iterable[bytes | memoryview] = dumps
+    ends: Iterable[bytes] = repeat(b"\r\n" + end)
+    if foreign:
+        bodies = (memoryview(dump)[:-FOOTER_BYTES] for dump in dumps)
+        ends = map(add, map(common_footer, dumps), ends)
+    parts = zip(
+        repeat(start), bulk_headers(keys), keys, ttls, bulk_headers(dumps), bodies, ends, strict=False
+    )
+    if max(map(len, dumps), default=0) <= _BIG_DUMP_BYTES:
+        return [*map(b"".join, parts)]
+    return [pieces if len(pieces[-2]) > _BIG_DUMP_BYTES else b"".join(pieces) for pieces in parts]
+
+
+class KeyWriter:
+    """Writes keys, and keeps count.
+
+    `keys` and `size` are the keys and bytes written, and `replaced` is how many existing keys were
+    overwritten. Skipped keys are counted as `expired`, as `outdated` (in a file whose shard did not own the
+    slot), or as `kept` (the target keeps its existing value). `receivers` are the nodes written to.
+
+    For the final count, `views` shows the target before the first write, `short_lived` counts the keys that
+    may have expired on arrival, and `samples` has some keys without a TTL, by database and slot.
+    """
+
+    def __init__(
+        self,
+        session: Session,
+        views: Views,
+        policy: OnExisting | None,
+        inventory: Inventory,
+        big_keys: dict[bytes, int] | None = None,
+    ) -> None:
+        """Take the target's `views`. If `big_keys` is given, it gets the size of each big dump."""
+        self._session = session
+        self.views = views
+        self._guard = MemoryGuard(session.fleet, views, inventory.encodings, keeps=policy != "replace")
+        self._clocks: dict[str, Clocks] = {}
+        self.samples: defaultdict[int, dict[int, bytes]] = defaultdict(dict)
+        self.short_lived = 0
+        self._big_keys = big_keys
+        self.receivers: set[str] = set()
+        self._policy = policy
+        self._inventory = inventory
+        self._start = self._reported_at = now()
+        self.keys = self.size = self.outdated = self.expired = self._existing = self.replaced = 0
+
+    @property
+    def kept(self) -> int:
+        """The number of keys whose value on the target was kept."""
+        return self._existing + self._guard.kept
+
+    async def copy(self, source: Source) -> None:
+        """Write all of a source's keys. Raises NodeFailed at the first key that a node rejects."""
+        done = self.keys + self.kept
+        totals = await source.for_each_batch(self.views, self._write)
+        self.outdated += totals.outdated
+        self.expired += max(0, totals.keys - (self.keys + self.kept - done))
+
+    def report(self, expected: int = 0) -> None:
+        """Report progress against the `expected` number of keys, or as complete if none is given."""
+        self._reported_at = now()
+        done = self.keys + self.kept  # a live source may have more keys by now
+        self._session.report(CopyProgress(done, max(done, expected), self.size, now() - self._start))
+
+    async def _write(self, batch: Batch) -> None:
+        for part in await batch.scan.split_batch(batch):
+            await self._write_part(part)
+
+    async def overwrite(self, batch: Batch, values: Values) -> None:
+        """Write values that were already read, whether or not their keys exist."""
+
+        async def send(batch: Batch, part: Values) -> None:
+            await self._restore(batch, part, b"REPLACE")
+
+        await self._write_values(batch, values, send)
+
+    async def _write_values(
+        self, batch: Batch, values: Values, send: Callable[[Batch, Values], Awaitable[None]]
+    ) -> tuple[Values, Clocks | None]:
+        """Check values and send them. Return them as they were sent, and the clocks if any has a TTL."""
+        await self._inventory.checks.check_values(batch, values)
+        if self._big_keys is not None and max(map(len, values.dumps), default=0) >= BIG_KEY_BYTES:
+            sizes = zip(values.keys, map(len, values.dumps), strict=True)
+            self._big_keys.update((key, size) for key, size in sizes if size >= BIG_KEY_BYTES)
+        clocks = await self.clocks_for(batch.scan) if max(values.expiry, default=-1) != -1 else None
+        if clocks and clocks.skews:
+            values = _with_target_times(batch, values, clocks)
+        await self._guard.write(batch, values, partial(send, batch))
+        return values, clocks
+
+    async def _write_part(self, batch: Batch) -> None:
+        values, clocks = await self._write_values(batch, await batch.values(), self._send)
+        first = zip(values.slots[:_SAMPLES_PER_BATCH], values.keys, values.expiry, strict=False)
+        self.samples[batch.target.database] |= {slot: key for slot, key, at in first if at == -1}
+        if clocks:
+            # A node replies OK to a key that expired on its way, and may not count it as expired.
+            due = clocks.latest.now() + _CLOCK_MARGIN_MS
+            self.short_lived += len([at for at in values.expiry if -1 < at < due])
+        if now() - self._reported_at >= _PROGRESS_SECONDS:
+            self.report(self._inventory.keys)
+
+    async def clocks_for(self, scan: Scan) -> Clocks:
+        """Return how the target's clocks differ from that of a source's server."""
+        if (name := scan.origin.view.name) not in self._clocks:
+            self._clocks[name] = await compare_clocks(self._session.fleet, self.views, scan.origin)
+        return self._clocks[name]
+
+    async def _send(self, batch: Batch, values: Values) -> None:
+        # Try without REPLACE first, in order to count the keys that already exist.
+        existing = await self._restore(batch, values)
+        if self._policy == "replace":
+            await self._restore(batch, existing, b"REPLACE")
+            self.replaced += len(existing.keys)
+        else:
+            self._existing += len(existing.keys)
+
+    async def _restore(self, batch: Batch, values: Values, *options: bytes) -> Values:
+        """Send RESTORE for each value, and return the values whose keys already exist."""
+        target, foreign = batch.target, self._inventory.checks.is_foreign(batch.scan.origin)
+        replies = await target.ask(
+            "RESTORE", values.slots, _restore_commands(values, *options, foreign=foreign)
+        )
+        self.receivers |= target.asked_nodes
+        written = replies.count(b"OK")
+        self.keys += written
+        if written == len(replies):
+            self.size += sum(map(len, values.dumps))
+            return values.only([])
+        self.size += sum(map(len, values.only([reply == b"OK" for reply in replies]).dumps))
+        exists = [isinstance(reply, Rejected) and reply.startswith("BUSYKEY") for reply in replies]
+        problems = {}
+        for key, slot, reply, busy in zip(values.keys, values.slots, replies, exists, strict=True):
+            if not busy and reply != b"OK" and (node := target.owners[slot]) not in problems:
+                problems[node] = _rejected_key_problem(
+                    key, reply if isinstance(reply, Rejected) else _NOT_OK, node
+                )
+        if problems:
+            raise NodeFailed(*problems.values())
+        return values.only(exists)
+
+
+def _with_target_times(batch: Batch, values: Values, clocks: Clocks) -> Values:
+    """Return the values for a target whose clocks differ from the source's."""
+    skews = (clocks.skews.get(batch.target.owners[slot], 0) for slot in values.slots)
+    pairs = zip(values.expiry, skews, strict=True)
+    if batch.scan.origin.live:
+        return values._replace(
+            expiry=[at if at == -1 else min(at + skew, _LAST_EXPIRY) for at, skew in pairs]
+        )
+    # This machine's clock may be the wrong one, so shifting a file's times could bring back expired keys.
+    local_time = 1000 * time.time()
+    return values.only([at == -1 or at > local_time + skew for at, skew in pairs])
+
+
+def _rejected_key_problem(key: bytes, reply: Rejected, node: str) -> Problem:
+    if explain_reply(reply, node).cause is Cause.REFUSED:  # other errors have nothing to do with the key
+        reply = Rejected(reply, reply.user, f"RESTORE of the key {quoted_key(key)}")
+    return explain_reply(reply, node)

@@ -1,0 +1,81 @@
+"""Plans how a source's function libraries are loaded on all of the target's primaries."""
+
+from __future__ import annotations
+
+from shlex import quote
+
+from clusterboot.base.command_lines import call_line
+from clusterboot.core.keys.functions import Libraries, Library, read_libraries, taken_functions
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.data.results import OnExisting
+from clusterboot.data.session import Session
+from clusterboot.errors import Problem, Refused, raise_problems, refusal, warning
+from clusterboot.wire.permissions import missing_permissions
+from clusterboot.wire.replies import MAX_SHOWN_LENGTH, Command, Rejected, raise_errors
+
+_UNDEFINED = "clusterboot_end_of_library"
+
+
+def conflicting_library(name: str, library: Library, present: Libraries) -> str | None:
+    """Return the name of the library in `present` that conflicts with `library`, or None.
+
+    That is either another library that shares a function name, or a library `name` with different code.
+    """
+    sharing = iter(taken_functions(name, library, present).values())
+    return next(sharing, name if present.get(name, library) != library else None)
+
+
+async def plan_libraries(
+    session: Session, views: Views, incoming: Libraries, policy: OnExisting | None
+) -> dict[str, list[Command]]:
+    """Return the FUNCTION LOAD commands for each primary. `policy` applies to libraries that differ."""
+    if not incoming:
+        return {}
+    needed = [(view.name, ("FUNCTION", verb)) for view in views.primaries for verb in ("LIST", "LOAD")]
+    raise_problems(await missing_permissions(session.fleet, needed))
+    commands: dict[str, list[Command]] = {}
+    blocked: dict[tuple[str, str], list[str]] = {}
+    for view in views.primaries:
+        present = await read_libraries(session.fleet, view)
+        for name, library in incoming.items():
+            other = conflicting_library(name, library, present)
+            if other and (other, policy) != (name, "replace"):
+                blocked.setdefault((name, other), []).append(view.name)
+            elif present.get(name) != library:
+                await _try_loading(session, view, name, library)
+                commands.setdefault(view.name, []).append(("FUNCTION", "LOAD", "REPLACE", library.script))
+    if policy != "keep":
+        raise_problems(_conflict_refusal(name, other, nodes) for (name, other), nodes in blocked.items())
+    for (name, other), nodes in blocked.items():
+        message = f"the source's library {name} is not restored, because {nodes[0]} keeps its own library "
+        message += f"{other}."
+        hint = "check that its functions work with the restored keys"
+        session.warn([warning("functions-differ", message, nodes[0], hint=hint)])
+    return commands
+
+
+async def _try_loading(session: Session, view: View, name: str, library: Library) -> None:
+    """Raise Refused if a primary cannot load a Lua library, without loading it.
+
+    The library runs under another name and then fails on purpose, so the node discards it.
+    """
+    header, _, code = library.script.partition("\n")
+    if header.lower().startswith("#!lua "):
+        script = f"#!lua name=clusterboot_probe\n(function(...) {code}\nend)() {_UNDEFINED}()"
+        [reply] = await session.fleet.ask(view.name, ("FUNCTION", "LOAD", script))
+        if isinstance(reply, Rejected) and _UNDEFINED not in reply:
+            raise_errors(view.name, reply, ignore="^ERR ")
+            message = f"{view.name} cannot load the library {name}: {reply[:MAX_SHOWN_LENGTH]}"
+            hint = "load an adapted library of that name on all primaries, and use '--existing keep'"
+            raise Refused(refusal("functions-differ", message, view.name, hint=hint))
+
+
+def _conflict_refusal(name: str, other: str, nodes: list[str]) -> Problem:
+    if other == name:
+        message = f"the library {name} on {nodes[0]} differs from the one in the source."
+        hint = "use '--existing keep' to keep the cluster's code, or '--existing replace' to overwrite it"
+        return refusal("functions-differ", message, nodes[0], hint=hint)
+    message = f"the library {other} on {nodes[0]} shares a function name with the source's library {name}."
+    hint = f"use '--existing keep' to skip {name}, or save the code of {other} and then delete that library:"
+    delete = call_line(nodes, f"FUNCTION DELETE {quote(other)}")
+    return refusal("functions-differ", message, nodes[0], hint=hint, extra_lines=(delete,))

@@ -1,0 +1,151 @@
+"""Checks that the target still has the keys that it accepted.
+
+Clients may write during a restore, so only proof of a loss is an error. An unexplained gap is a warning.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from contextlib import AsyncExitStack, suppress
+
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.slots import Slots, union
+from clusterboot.base.wording import with_verb
+from clusterboot.core.control.replica_wait import catches_up_within
+from clusterboot.core.nodes.replication_history import was_demoted
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.data.counts import (
+    DRIFT_COUNTERS,
+    EXPIRY_COUNTERS,
+    check_replica_keys,
+    count_flushes,
+    drift_warning,
+    flush_problem,
+    increase,
+    is_wide_gap,
+    with_fresh_info,
+)
+from clusterboot.data.restore.key_writer import KeyWriter
+from clusterboot.data.restore.memory_guard import full_problem
+from clusterboot.data.router import Router
+from clusterboot.data.session import Session
+from clusterboot.data.shards import look_at_shards, replicas_of, slot_owners
+from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, warning
+from clusterboot.wire.ask import Asker
+
+# How many seconds the replicas get to catch up at the end, and the nodes to answer after a failure.
+_CATCH_UP_SECONDS, _LAST_LOOK_SECONDS = 10.0, 1.0
+_GAP_HINT = (
+    "check whether clients deleted them on purpose; a second run with '--existing keep' brings them back"
+)
+
+
+async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, int]) -> Views:
+    """Raise NodeFailed if the cluster has lost keys, and warn if it may have. `flushes` is from the start.
+
+    Returns the nodes that have restored keys: primaries, and the replicas that have caught up.
+    """
+    session.activity = "counting the keys"
+    before, after = writer.views, await look_at_shards(session)
+    gained = {view.name: view.me.slots - _shard_slots(view, before) for view in slot_owners(after)}
+    holders = sorted(writer.receivers | {name for name, slots in gained.items() if slots and name in before})
+    raise_problems(problem for name in holders for problem in _node_losses(before[name], after.get(name)))
+    missing, moved = _missing_keys(writer, after), union(gained.values())
+    flushes_now = await count_flushes(session.fleet, after.primaries)
+    if flushed := [name for name in holders if flushes_now[name] > flushes.get(name, flushes_now[name])]:
+        # Without a gap, the flush may have come before the first key, or hit another database.
+        raise_problems([flush_problem(flushed)] if missing > 0 else [])
+        session.warn([flush_problem(flushed)._replace(exit=Exit.DONE)])
+    missing -= writer.short_lived
+    # Nodes are not counted at the same instant, so keys that move between them make the total inexact.
+    if is_wide_gap(missing, writer.keys) if moved else missing > 0:
+        message = f"the target's key count is {missing:,} lower than it should be after the restore."
+        session.warn([warning("keys-missing", message, hint=_GAP_HINT)])
+    elif moved and await _left_keys_behind(session, writer, after, moved):
+        message = f"restored keys are missing in {moved.phrase}, whose owner changed during the restore."
+        session.warn([warning("keys-missing", message, hint=f"run '{STATUS}' for the next step")])
+    behind = await confirm_replicas(session, before, after)
+    shards = {name for holder in holders for name in after.shard_of(after[holder])}
+    return after.only(shards.difference(behind))
+
+
+def _shard_slots(view: View, before: Views) -> Slots:
+    """Return the slots that a node, or its primary at the time, had before the restore."""
+    shard = before[view.name].me.primary_id or view.id if view.name in before else view.id
+    return union(owner.me.slots for owner in before.primaries if owner.id == shard)
+
+
+def _node_losses(before: View, after: View | None) -> Iterator[Problem]:
+    if after is None or after.me.is_replica or after.run_id != before.run_id or was_demoted(before, after):
+        message = f"{before.name} failed over or restarted during the restore, so keys may be missing."
+        yield node_problem("primary-changed", message, before.name)
+    elif evicted := increase(before, after, "evicted_keys"):
+        yield full_problem(before.name, evicted)
+
+
+def _missing_keys(writer: KeyWriter, after: Views) -> int:
+    """Return how many fewer keys the cluster has than it had and received, apart from expired ones."""
+    before = writer.views
+    had, has = (sum(view.key_count for view in slot_owners(views)) for views in (before, after))
+    expired = sum(
+        increase(before[view.name], view, *EXPIRY_COUNTERS) for view in after.only(before).primaries
+    )
+    return had + writer.keys - writer.replaced - expired - has
+
+
+async def _left_keys_behind(session: Session, writer: KeyWriter, views: Views, moved: Slots) -> bool:
+    """Return whether slots changed owner without their keys, which the old owner may still be counting."""
+    missing = checked = 0
+    for database, samples in writer.samples.items():
+        slots = [slot for slot in moved if slot in samples]
+        async with AsyncExitStack() as stack:
+            router = Router(session, views, database, stack)
+            missing += await router.count_missing(slots, [samples[slot] for slot in slots])
+        checked += len(slots)
+    return missing > checked / 2
+
+
+async def confirm_replicas(session: Session, before: Views, after: Views) -> list[str]:
+    """Wait for the replicas, and warn about those that lack keys. Returns those that are still behind."""
+    session.activity = "waiting for the replicas"
+
+    async def catches_up(owner: View, replica: View) -> bool:
+        if not await catches_up_within(session.fleet, owner, replica, _CATCH_UP_SECONDS):
+            return False
+        with suppress(NodeFailed):
+            latest = await with_fresh_info(session.fleet, replica)
+            if increase(before.get(replica.name, replica), latest, *DRIFT_COUNTERS):
+                finding = f"the replica {replica.name} rejected or evicted keys during the copy"
+                session.warn([drift_warning(finding, replica)])
+            else:
+                await check_replica_keys(session, owner, replica)
+            return True
+        return False
+
+    pairs = [(owner, replica) for owner in slot_owners(after) for replica in replicas_of(owner, after)]
+    with session.deadline.extended(_CATCH_UP_SECONDS):
+        done = await asyncio.gather(*(catches_up(*pair) for pair in pairs))
+    if behind := [replica.name for (_, replica), has_all in zip(pairs, done, strict=True) if not has_all]:
+        message = f"{with_verb(behind, 'has')} not caught up yet. A failover now would lose restored keys."
+        hint = f"keep the source until '{STATUS}' reports Ready"
+        session.warn([warning("replica-behind", message, behind[0], hint=hint)])
+    return behind
+
+
+async def with_evictions(fleet: Asker, before: Views, problems: Iterable[Problem]) -> tuple[Problem, ...]:
+    """Return the problems of a failed run, and its evictions, which the next run could not notice."""
+    evictions = {}
+
+    async def check(view: View) -> None:
+        with suppress(NodeFailed, TimeoutError):
+            latest = await asyncio.wait_for(with_fresh_info(fleet, view), _LAST_LOOK_SECONDS)
+            if evicted := increase(view, latest, "evicted_keys"):
+                evictions[view.name] = full_problem(view.name, evicted)
+
+    await asyncio.gather(*map(check, before.primaries))
+    updated = [
+        evictions.pop(problem.node or "", problem) if problem.kind is Kind.MEMORY_FULL else problem
+        for problem in problems
+    ]
+    return (*updated, *evictions.values())

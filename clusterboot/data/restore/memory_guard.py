@@ -1,0 +1,131 @@
+"""Paces writes so that no primary exceeds its maxmemory, however much the keys grow on arrival.
+
+A primary that evicts keys replies OK to every write, so only INFO shows how full it is. A dump does not say
+how much memory its value will need. So the worst case has to fit, and batches shrink as a primary fills up.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import replace
+
+from clusterboot.core.nodes.memory import free_memory, memory_and_limit, write_margin
+from clusterboot.core.nodes.parsing import parse_info
+from clusterboot.core.nodes.views import Views
+from clusterboot.data.counts import increase
+from clusterboot.data.restore import dumps
+from clusterboot.data.sources.batches import Batch, Values
+from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
+from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, ask_all, ask_or_raise
+
+# _OVERHEAD_BYTES: the size of a RESTORE command without its value, and of a key's entry in the tables.
+# _MAX_BACKLOG_BYTES: the most bytes that one command adds to the replication backlog.
+_OVERHEAD_BYTES, _MAX_BACKLOG_BYTES = 150, 2**20
+# All batches in flight fit if each needs at most this share of the free memory.
+_EASY_SHARE = 1 / 8
+
+
+class MemoryGuard:
+    """Tracks the memory that the batches in flight may need on each primary that has a maxmemory."""
+
+    def __init__(self, fleet: Asker, views: Views, encodings: Mapping[str, int], *, keeps: bool) -> None:
+        """Take the target's `encodings`, and whether it `keeps` the keys that it already has."""
+        self._compresses_lists = bool(encodings.get("list-compress-depth"))
+        self._keeps = keeps
+        self.kept = 0  # keys that were not sent, because the target has them
+        self._fleet = fleet
+        self._views = views
+        self._limited = {name for name, view in views.items() if memory_and_limit(view)[1]}
+        self._last_free = {view.name: free_memory(view) for view in views.primaries}
+        self._in_flight: Counter[str] = Counter()
+        self._alone = asyncio.Lock()
+
+    async def write(self, batch: Batch, values: Values, send: Callable[[Values], Awaitable[None]]) -> None:
+        """Call `send` with the values, in parts if necessary. Raises NodeFailed if a primary is full."""
+        if not self._limited:
+            return await send(values)
+        needed = self._rough_bound(batch, values) or self._worst_case(batch, values)
+        if not self._alone.locked():
+            self._in_flight += needed
+            try:
+                in_flight, free = self._in_flight.copy(), await self._free_memory(needed)
+                if all(in_flight[name] <= free[name] for name in needed):
+                    return await send(values)
+            finally:
+                self._in_flight -= needed
+        async with self._alone:
+            while self._in_flight:  # noqa: ASYNC110 - any of several batches may be the last
+                await asyncio.sleep(FAST_POLL_SECONDS)
+            while values.keys:
+                count = await self._count_fitting(
+                    batch, values, await self._free_memory(self._worst_case(batch, values))
+                )
+                await send(values.only([True] * count))
+                self.kept += count == 0
+                values = values.only([index >= max(1, count) for index in range(len(values.keys))])
+        return None
+
+    def _rough_bound(self, batch: Batch, values: Values) -> Counter[str]:
+        """Return a bound that is much cheaper than `_worst_case`, but only if it easily fits."""
+        size = 3 * (sum(map(len, values.keys)) + len(values.keys) * _OVERHEAD_BYTES)
+        size += (2 + dumps.MAX_COMPRESSION) * sum(map(len, values.dumps))
+        if size > _EASY_SHARE * min(self._last_free.values()):
+            return Counter()
+        return Counter(
+            dict.fromkeys(
+                self._limited.intersection(map(batch.target.owners.__getitem__, values.slots)), size
+            )
+        )
+
+    def _worst_case(self, batch: Batch, values: Values) -> Counter[str]:
+        sizes, owners = dict.fromkeys(self._views, 0), batch.target.owners
+        for slot, key, dump in zip(values.slots, values.keys, values.dumps, strict=True):
+            # The node holds the command, a copy in its replication backlog, and the value.
+            sizes[owners[slot]] += 3 * (len(key) + _OVERHEAD_BYTES) + 2 * len(dump) + dumps.max_memory(dump)
+        return Counter({name: sizes[name] for name in self._limited if sizes[name]})
+
+    async def _count_fitting(self, batch: Batch, values: Values, free: dict[str, float]) -> int:
+        """Return how many of the first values can be sent together, or 0 to keep the first key as it is.
+
+        Raises NodeFailed if the first value is needed and does not fit.
+        """
+        count = len(values.keys)
+        while count:
+            needed = self._worst_case(batch, values.only([True] * count))
+            if all(size <= free[name] for name, size in needed.items()):
+                return count
+            count //= 2
+        # Even one key may not fit, so take a closer look at it.
+        name, dump = batch.target.owners[values.slots[0]], values.dumps[0]
+        if self._keeps and not await batch.target.count_missing(values.slots[:1], values.keys[:1]):
+            return 0
+        command = len(dump) + _OVERHEAD_BYTES
+        value = dumps.expanded_memory(dump, compresses_lists=self._compresses_lists)
+        if command + value + min(command, _MAX_BACKLOG_BYTES) > free[name]:
+            raise NodeFailed(full_problem(name))
+        return 1
+
+    async def _free_memory(self, names: Iterable[str]) -> dict[str, float]:
+        """Return the nodes' free bytes. Raises NodeFailed if one has evicted keys since the start."""
+
+        async def read(name: str) -> float:
+            replies = await ask_or_raise(self._fleet, name, ("INFO", "memory"), ("INFO", "stats"))
+            view = replace(self._views[name], info=parse_info(*replies)[0])
+            if evicted := increase(self._views[name], view, "evicted_keys"):
+                raise NodeFailed(full_problem(name, evicted))
+            return free_memory(view) - write_margin(view)
+
+        free, problems = await ask_all(names, read)
+        if problems:
+            raise NodeFailed(*problems.values())
+        self._last_free |= free
+        return free
+
+
+def full_problem(name: str, evicted: int = 0) -> Problem:
+    """Return the problem for a primary that has no room for more keys."""
+    lost = f" and evicted {evicted:,} keys" if evicted else ""
+    message = f"{name} reached its maxmemory{lost} during the copy."
+    return node_problem("too-little-memory", message, name, hint="raise its maxmemory", kind=Kind.MEMORY_FULL)

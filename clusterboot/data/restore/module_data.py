@@ -1,0 +1,88 @@
+"""Which module a key needs, and what modules store outside their keys, where DUMP does not reach it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from dataclasses import replace
+
+from clusterboot.base.wording import join_few, quoted_key
+from clusterboot.core.keys.modules import first_module_type
+from clusterboot.core.keys.node_keys import batches, in_database
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.nodes.versions import missing_modules
+from clusterboot.core.nodes.views import View
+from clusterboot.data.sources.batches import Origin
+from clusterboot.errors import Problem, refusal, warning
+from clusterboot.wire.ask import Asker
+from clusterboot.wire.replies import Rejected, Reply, as_list, as_strings
+
+TIME_SERIES, VECTOR_SET = "TSDB-TYPE", "vectorset"
+# Servers do not say which module a type belongs to, so any other type is taken to need all modules.
+_MODULE_BY_TYPE = {
+    TIME_SERIES: "timeseries",
+    "ReJSON-RL": "ReJSON",
+    **dict.fromkeys(("MBbloom--", "MBbloomCF", "CMSk-TYPE", "TopK-TYPE", "TDIS-TYPE"), "bf"),
+}
+_SERIES_PER_REQUEST = 200
+
+
+def modules_needed(kind: str, source: View, target: View) -> str:
+    """Return a phrase such as "module bf" for what a target lacks to read keys of a type, or ""."""
+    if kind == VECTOR_SET:  # built into Redis 8.0, which has the same RDB format as 7.4
+        has_type = [f"name={kind}," in view.info.get("module", "") for view in (source, target)]
+        return f"module {kind}" if has_type == [True, False] else ""
+    if (module := _MODULE_BY_TYPE.get(kind, "")) in source.modules:
+        source = replace(source, info={"module": f"name={module},ver={source.modules[module]}"})
+    return missing_modules(target, [source]) if first_module_type([kind]) else ""
+
+
+def missing_module_refusal(origin: Origin, key: bytes, kind: str, targets: Iterable[View]) -> Problem | None:
+    """Return a refusal if one of the `targets` lacks the module for a key of type `kind`."""
+    for view in targets:
+        if missing := modules_needed(kind, origin.view, view):
+            message = f"{origin.source} has keys of type {kind}, but {view.name} lacks the {missing}. "
+            message += f"One such key is {quoted_key(key)}."
+            hint = "load the same modules on all nodes (loadmodule in their config files), and restart them"
+            hint = "restore into Redis 8.0 or later, which has vector sets" if kind == VECTOR_SET else hint
+            return refusal("module-missing", message, view.name, hint=hint).as_server_step()
+    return None
+
+
+async def compaction_warning(origin: Origin, database: int, series: Sequence[bytes]) -> Problem | None:
+    """Return a warning if one of the time `series` has compaction rules, or if that cannot be checked."""
+    for keys in batches(series, _SERIES_PER_REQUEST):
+        commands = (("TS.INFO", key.decode(errors="surrogateescape")) for key in keys)
+        with origin.rewording_errors():
+            replies = await origin.fleet.ask(origin.view.name, *in_database(database, *commands))
+        for key, reply in zip(keys, replies[1:] if database else replies, strict=False):
+            if _may_have_rules(reply):
+                message = f"compaction rules are not restored for time series such as {quoted_key(key)}."
+                if isinstance(reply, Rejected):
+                    message = "compaction rules of time series are not restored, and the source refuses "
+                    message += "TS.INFO, which would show whether it has any."
+                hint = "recreate them with TS.CREATERULE; TS.INFO on the source lists them"
+                return warning("module-data-skipped", message, hint=hint)
+    return None
+
+
+def _may_have_rules(info: Reply) -> bool:
+    if isinstance(info, Rejected):
+        return info.denied_or_unknown
+    return bool(dict(zip(as_strings(info)[::2], as_list(info)[1::2], strict=False)).get("rules"))
+
+
+async def search_index_warnings(fleet: Asker, target: View, origin: Origin) -> list[Problem]:
+    """Return a warning if a source has search indexes that the target is not known to have."""
+    if "search" not in origin.view.modules:
+        return []
+    with origin.rewording_errors():
+        listed, info = await origin.fleet.ask(origin.view.name, ("FT._LIST",), ("INFO", "modules"))
+    lacking = {*as_strings(listed)}
+    if lacking and "search" in target.modules:
+        lacking -= {*as_strings(*await fleet.ask(target.name, ("FT._LIST",)))}
+    if not lacking and (
+        isinstance(listed, list) or parse_fields(info).get("search_number_of_indexes") == "0"
+    ):
+        return []
+    message = f"search indexes are not restored{f': {join_few(sorted(lacking))}' if lacking else ''}."
+    return [warning("module-data-skipped", message, hint="recreate them with FT.CREATE")]

@@ -1,0 +1,286 @@
+"""An overview of `restore`.
+
+    look     at the target cluster: all slots must be served, none may be moving, and its server versions
+             must be able to read the sources' data
+    check    the sources: first the file checksums, then the keys. Local servers load the files
+    refuse   anything that would stop the restore halfway, before making any change
+    copy     the functions to all primaries, and each key to its slot's owner with DUMP and RESTORE
+    confirm  that the primaries have gained as many keys as were written, and that the replicas have them too
+    save     the nodes that have received keys, because users delete the source afterward
+
+The target receives only ordinary client commands and BGSAVE, and a live source is only read. So a killed
+run leaves nothing behind but keys, which the next run can skip.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import AsyncExitStack
+from typing import NamedTuple
+
+from clusterboot.base.wording import count_of
+from clusterboot.core.control.grace import on_early_exit
+from clusterboot.core.control.on_disk import Saver, failed_save_refusals
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.safety.unsaved_keys import stopped_early_warning
+from clusterboot.data.counts import count_flushes
+from clusterboot.data.restore import formats, target_checks
+from clusterboot.data.restore.encodings import read_encodings
+from clusterboot.data.restore.inventory import Inventory, Options
+from clusterboot.data.restore.key_checks import KeyChecks
+from clusterboot.data.restore.key_writer import KeyWriter
+from clusterboot.data.restore.libraries import plan_libraries
+from clusterboot.data.restore.losses import confirm_keys, with_evictions
+from clusterboot.data.results import OnExisting, RestoreResult
+from clusterboot.data.session import Session
+from clusterboot.data.shards import look_at_shards, refuse_moving_slots, slot_owners
+from clusterboot.data.sources.batches import Origin
+from clusterboot.data.sources.live_session import LiveSession
+from clusterboot.data.sources.live_source import live_source
+from clusterboot.data.sources.local_memory import local_memory_refusal
+from clusterboot.data.sources.rdb_files import RdbFile, verify_checksum, with_partial_hint
+from clusterboot.data.sources.rdb_server import rdb_servers
+from clusterboot.data.sources.source import FileSource, Source, empty_slot_warnings
+from clusterboot.errors import ClusterbootError, Refused, raise_problems
+from clusterboot.local.binary import Binary
+from clusterboot.wire.ask import ask_or_raise
+from clusterboot.wire.permissions import missing_permissions
+from clusterboot.wire.replies import Command
+from clusterboot.wire.traffic import OnExchange
+
+
+class RestoreRequest(NamedTuple):
+    """What to restore.
+
+    `binaries` are the servers that may load the RDB files. `before_write` is called before the first write.
+    `command_with` returns the user's command line with more words, for hints.
+    """
+
+    live_sources: Sequence[LiveSession]
+    files: Sequence[RdbFile]
+    binaries: Iterable[Binary]
+    existing: OnExisting | None
+    dry_run: bool
+    before_write: Callable[[], None]
+    on_exchange: OnExchange | None = None
+    command_with: target_checks.CommandWith = lambda *words: " ".join(
+        ("clusterboot restore SOURCE TOPOLOGY", *words)
+    )
+
+
+class Checked(NamedTuple):
+    """What the checks have found: the target's `views`, and the FUNCTION LOAD commands for each primary."""
+
+    views: Views
+    sources: Sequence[Source]
+    inventory: Inventory
+    functions: Mapping[str, list[Command]]
+
+
+async def restore(session: Session, request: RestoreRequest) -> RestoreResult:
+    """Restore all sources, and return what was restored. An error carries its `partial_result`."""
+    run = Restore(session, request)
+
+    def add_outcome(error: ClusterbootError) -> None:
+        error.partial_result = run.result
+
+    try:
+        with on_early_exit(add_outcome):
+            await run.run()
+    except ClusterbootError as error:
+        if run.writer:
+            error.problems = await with_evictions(session.fleet, run.writer.views, error.problems)
+        raise
+    return run.result
+
+
+async def save_target(session: Session, views: Views, detail: str = "") -> None:
+    """Return once these nodes have their keys on disk. `views` must have each replica's primary.
+
+    `detail` is shown in place of the number of nodes. Raises NodeFailed.
+    """
+    session.deadline.note_progress()  # a wait for replicas may have used up the time
+    saver = Saver(session.fleet, session.report, session.warn)
+    disks = await saver.read_disks(views.values())
+    if not disks:
+        return
+    session.begin_phase("save", detail or count_of(len(disks), "node"), "saving the keys to disk")
+    try:
+        await saver.save(disks, views)
+    except BaseException:
+        attempted = saver.done | saver.failed
+        if unsaved := [
+            disk.view.name for disk in disks if disk.needs_bgsave and disk.view.name not in attempted
+        ]:
+            session.warn([stopped_early_warning(unsaved)])
+        raise
+
+
+class Restore:
+    """One restore. `migrate` runs its two steps, `check` and `copy`, with work of its own in between."""
+
+    def __init__(self, session: Session, request: RestoreRequest) -> None:
+        self._session = session
+        self._request = request
+        self._planned = RestoreResult(live=bool(request.live_sources), dry_run=request.dry_run)
+        self.writer: KeyWriter | None = None
+
+    @property
+    def result(self) -> RestoreResult:
+        """What has been restored so far, even after an error, or what a dry run would restore."""
+        session = self._session
+        result = self._planned._replace(seconds=session.deadline.elapsed, warnings=tuple(session.warnings))
+        if (done := self.writer) is None:
+            return result
+        counts = ("keys", "size", "expired", "outdated", "kept", "replaced")
+        return result._replace(**{name: getattr(done, name) for name in counts})
+
+    async def run(self) -> None:
+        """Restore all sources."""
+        session = self._session
+        async with session.running():
+            async with AsyncExitStack() as stack:
+                checked = await self.check(stack)
+                if self._request.dry_run:
+                    session.warn(empty_slot_warnings(checked.sources))
+                    return
+                flushes = await count_flushes(session.fleet, checked.views.primaries)
+                self._request.before_write()
+                writer = await self.copy(checked)
+                session.warn(empty_slot_warnings(checked.sources))
+            await save_target(session, await confirm_keys(session, writer, flushes))
+
+    async def check(self, stack: AsyncExitStack) -> Checked:
+        """Raise anything that would stop the copy halfway. Closing `stack` stops the local servers."""
+        session = self._session
+        session.begin_phase("look", count_of(len(session.topology.nodes), "node"), "checking the nodes")
+        views = await look_at_shards(session)
+        # Look at live sources first, so that no hint offers --existing if the arguments are wrong.
+        live, origins = await self._live_sources(views)
+        await self._check_target(views, origins)
+        encodings = await read_encodings(session.fleet, slot_owners(views))
+        sources = [*live, *await self._file_sources(views, encodings, stack)]
+        inventory = await self._check_sources(sources, views, encodings)
+        views = await look_at_shards(session)  # reading the sources may have taken minutes
+        if not inventory.has_ample_memory(views):
+            await inventory.measure_skipped_files()
+            views = await look_at_shards(session)
+        await self._check_target(views)
+        raise_problems(inventory.memory_refusals(views))
+        functions = await plan_libraries(session, views, inventory.libraries, self._request.existing)
+        self._set_plan(inventory, views, functions)
+        return Checked(views, sources, inventory, functions)
+
+    async def copy(self, checked: Checked, big_keys: dict[bytes, int] | None = None) -> KeyWriter:
+        """Write the functions and the keys. For `big_keys`, see `KeyWriter`."""
+        session, (views, sources, inventory, functions) = self._session, checked
+        writer = self.writer = KeyWriter(session, views, self._request.existing, inventory, big_keys)
+        targets = count_of(len(slot_owners(views)), "shard")
+        session.begin_phase("copy", f"into {targets}", "loading the functions")
+        for name, commands in functions.items():
+            await ask_or_raise(session.fleet, name, *commands)
+            if commands:
+                writer.receivers.add(name)
+        for source in reversed(sources):  # the file that was checked last is still loaded
+            session.activity = f"restoring {source.name}"
+            await writer.copy(source)
+        writer.report()
+        return writer
+
+    async def _check_target(self, views: Views, live: Sequence[Origin] = ()) -> None:
+        """Raise any problem of the target that forbids a restore. `live` are the live sources' servers."""
+        session, request = self._session, self._request
+        only_source = live if len(request.live_sources) == 1 and not request.files else ()
+        await refuse_moving_slots(session.fleet, views)
+        restores = [(view.name, ("RESTORE",)) for view in slot_owners(views)]
+        writable = [view for view in target_checks.receivers(views) if view.writable or view.me.is_replica]
+        files = {file.format: file for file in reversed(request.files)}.values()  # the first of each format
+        problems = (
+            *[await formats.file_format_refusal(session.fleet, file, views) for file in files],
+            *(
+                ()
+                if request.existing
+                else target_checks.existing_keys_refusals(views, only_source, session.selection)
+            ),
+            *target_checks.unwritable_problems(views),
+            *await failed_save_refusals(session.fleet, writable),
+            *await missing_permissions(session.fleet, restores),
+        )
+        raise_problems(problems)
+
+    async def _live_sources(self, views: Views) -> tuple[list[Source], list[Origin]]:
+        sources: list[Source] = []
+        all_origins: list[Origin] = []
+        servers = {"the target": [*views.values()]}
+        for session in self._request.live_sources:
+            self._session.begin_phase("check", session.name, f"checking {session.name}")
+            sources.append(await live_source(session))
+            origins = await sources[-1].origins()
+            for origin in origins:
+                raise_problems([target_checks.same_server_refusal(origin, servers)])
+                raise_problems([await formats.dump_format_refusal(self._session.fleet, origin, views)])
+            servers[session.name] = [origin.view for origin in origins]
+            all_origins += origins
+        return sources, all_origins
+
+    async def _file_sources(
+        self, views: Views, encodings: Mapping[str, int], stack: AsyncExitStack
+    ) -> list[Source]:
+        """Verify the files and return them as sources. Closing `stack` stops the servers that load them."""
+        session, files = self._session, self._request.files
+        if not files:
+            return []
+        loader = formats.choose_loader(self._request.binaries, files, views, encodings)
+        raise_problems(map(local_memory_refusal, files))
+        servers = await stack.enter_async_context(
+            rdb_servers(loader, session.deadline, self._request.on_exchange)
+        )
+        session.begin_phase("check", count_of(len(files), "file"), "reading the files")
+        for file in files:
+            try:
+                for _ in verify_checksum(file):
+                    session.deadline.note_progress()
+                    await asyncio.sleep(0)  # let signals and the deadline interrupt
+            except Refused as damaged:
+                others = [other for other in files if other != file]
+                raise Refused(with_partial_hint(damaged.problems[0], others)) from None
+        await servers.preload(files)
+        return [FileSource(session, file, servers) for file in files]
+
+    async def _check_sources(
+        self, sources: Sequence[Source], views: Views, encodings: Mapping[str, int]
+    ) -> Inventory:
+        session, request = self._session, self._request
+        limits = await target_checks.size_limits(session.fleet, views)
+        options = Options(request.existing, request.dry_run, request.command_with)
+        inventory = Inventory(session, views, options, KeyChecks(session, views, limits), encodings)
+        # The files of one backup never share slots.
+        may_overlap = len(sources) > max(1, sum(file.shard is not None for file in request.files))
+        for added, source in enumerate(sources, 1):
+            session.begin_phase("check", source.name, f"reading {source.name}")
+            await inventory.add(source, sources[added:], may_overlap=may_overlap)
+        if session.selection.is_partial and not inventory.keys:
+            raise Refused(
+                target_checks.nothing_selected_refusal(session.selection, inventory.source_databases)
+            )
+        return inventory
+
+    def _set_plan(self, inventory: Inventory, views: Views, functions: Mapping[str, list[Command]]) -> None:
+        """Record what the restore is about to do."""
+        request = self._request
+        replaced = inventory.existing if request.existing == "replace" else 0
+        kept = inventory.existing - replaced
+        self._planned = self._planned._replace(
+            shards=inventory.shards,
+            primaries=len(slot_owners(views)),
+            keys=inventory.keys - kept,
+            size=sum(file.size for file in request.files),
+            expired=inventory.expired,
+            outdated=inventory.outdated,
+            kept=kept,
+            replaced=replaced,
+            libraries=len({load for loads in functions.values() for load in loads}),
+            memory=inventory.needed_bytes.total(),
+            fullest_percent=inventory.peak_memory_percent(views),
+        )

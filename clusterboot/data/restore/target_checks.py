@@ -1,0 +1,120 @@
+"""Checks whether a cluster can accept a restore: its existing keys, its state and its databases."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
+from shlex import quote
+
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.wording import count_of
+from clusterboot.core.keys.node_keys import select_rejection
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.safety.preflight import describe_databases
+from clusterboot.data.selection import ALL_KEYS, Selection
+from clusterboot.data.shards import replicas_of, slot_owners
+from clusterboot.data.sources.batches import Origin
+from clusterboot.errors import Problem, node_problem, raise_problems, refusal
+from clusterboot.wire.ask import Asker
+from clusterboot.wire.permissions import missing_permissions
+from clusterboot.wire.replies import parse_config
+
+# The settings that limit a command's size, with their defaults.
+SIZE_DEFAULTS = {"proto-max-bulk-len": 2**29, "client-query-buffer-limit": 2**30}
+SizeLimits = dict[str, dict[str, int]]  # their values, by node
+CommandWith = Callable[..., str]  # returns the user's command line with these words added
+
+
+def receivers(views: Views) -> list[View]:
+    """Return the nodes that receive keys. Replicas count, because they run the same RESTORE commands."""
+    return [view for primary in slot_owners(views) for view in (primary, *replicas_of(primary, views))]
+
+
+def existing_keys_refusals(
+    views: Views, source: Sequence[Origin], selection: Selection = ALL_KEYS
+) -> Iterator[Problem]:
+    """Yield a refusal if the cluster has keys. `source` has the servers of the only source, if it is live."""
+    if nonempty := [view for view in slot_owners(views) if view.key_count]:
+        keys, first = sum(view.key_count for view in nonempty), nonempty[0].name
+        message = f"the target already has {keys:,} {'key, on' if keys == 1 else 'keys, some on'} {first}."
+        hint = "check that the target is the right cluster. Then add '--existing keep' to restore only the "
+        hint += "keys that it lacks, or '--existing replace' to overwrite keys with the same name"
+        problem = refusal("target-has-keys", message, first, hint=hint)
+        if not source or any(origin.view.key_count for origin in source):
+            yield problem
+        elif re.search(r":\d+$", source[0].source):  # an address cannot be the target
+            yield problem.with_hint("the source has no keys, so check that its address is the right one")
+        else:
+            hint = "the source has no keys, so the arguments may be swapped. Try the other direction:"
+            swapped = f"clusterboot restore TOPOLOGY {quote(source[0].source)}{selection.flags} --dry-run"
+            yield problem.with_hint(hint, extra_lines=(swapped,))
+
+
+def unwritable_problems(views: Views) -> Iterator[Problem]:
+    """Yield a problem for each primary that rejects writes from clients."""
+    for view in slot_owners(views):
+        if not (view.state_ok and view.writable) or view.lacks_replicas:
+            message, hint = f"{view.name} is currently rejecting writes.", f"run '{STATUS}' to see why"
+            yield node_problem("target-not-writable", message, view.name, hint=hint, commands=(STATUS,))
+
+
+def same_server_refusal(origin: Origin, others: Mapping[str, Iterable[View]]) -> Problem | None:
+    """Return a refusal if a live server belongs to one of the `others`, or replicates it.
+
+    Copying a cluster onto itself would overwrite new values with those read a moment earlier.
+    """
+    ids = {origin.view.run_id, origin.view.info.get("master_replid", "")} - {""}
+    for other, views in others.items():
+        if any(ids & {view.run_id, view.info.get("master_replid")} for view in views):
+            message = f"{origin.source} and {other} are the same server or cluster."
+            hint = "list each source only once, and the target last; one member stands for its whole cluster"
+            return refusal("named-twice", message, origin.view.name, hint=hint)
+    return None
+
+
+async def missing_databases(
+    fleet: Asker, views: Views, used: Collection[int]
+) -> tuple[str, list[int]] | None:
+    """Return a node that lacks some of the `used` databases, and those databases. Raises NodeFailed."""
+    if not (others := sorted({*used} - {0})):
+        return None
+    raise_problems(await missing_permissions(fleet, [(view.name, ("SELECT",)) for view in receivers(views)]))
+    for view in receivers(views):
+        if await select_rejection(fleet, view.name, others[-1]) is not None:
+            return view.name, [
+                number for number in others if await select_rejection(fleet, view.name, number)
+            ]
+    return None
+
+
+def database_refusal(
+    source: str, keys: Mapping[int, int], node: str, needed: int, command_with: CommandWith
+) -> Problem:
+    """Return the refusal for `keys`, counted by database, in databases that a node does not have."""
+    message = f"{source} has {count_of(sum(keys.values()), 'key')} in {describe_databases([*keys])}, "
+    message += f"which {node} does not have."
+    hint = f"all databases fit only in Valkey 9 or later with 'cluster-databases {needed}'. "
+    hint += "Or copy just one into database 0, with '--database 0' or:"
+    line = command_with("--database", str(max(keys, key=keys.__getitem__)))
+    return refusal("other-databases", message, node, hint=hint, extra_lines=(line,))
+
+
+def nothing_selected_refusal(selection: Selection, used: Collection[int]) -> Problem:
+    """Return the refusal for a selection without keys. The sources have keys in the `used` databases."""
+    hint = "check the pattern: it has to match the whole name, as in --match 'tenant:42:*'"
+    if not used:
+        hint = "the source has no keys at all, so check that it is the right one"
+    elif selection.database not in (None, *used):
+        hint = f"check --database: the source has keys in {describe_databases(sorted(used))}"
+    return refusal("nothing-selected", "there are no such keys, or they have expired.", hint=hint)
+
+
+async def size_limits(fleet: Asker, views: Views) -> SizeLimits:
+    """Return the limits of the nodes that receive keys. Assumes the defaults if CONFIG is denied."""
+
+    async def read(name: str) -> tuple[str, dict[str, int]]:
+        config = parse_config(*await fleet.ask(name, *(("CONFIG", "GET", key) for key in SIZE_DEFAULTS)))
+        return name, {key: to_int(config.get(key, "")) or default for key, default in SIZE_DEFAULTS.items()}
+
+    return dict(await asyncio.gather(*(read(view.name) for view in receivers(views))))

@@ -1,0 +1,139 @@
+"""Routes key commands to the owners of their slots, and follows slots that move."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from functools import partial
+from itertools import compress, count
+from typing import cast
+
+from clusterboot.base.slots import SLOT_COUNT, Slots, slots_of
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.observe.look import look_at
+from clusterboot.data.session import Session
+from clusterboot.errors import NodeFailed
+from clusterboot.events import Note
+from clusterboot.wire.ask import POLL_SECONDS, ask_all
+from clusterboot.wire.raw import (
+    Pieces,
+    RawConnection,
+    RawReply,
+    any_rejected,
+    encode_command,
+    encode_per_key,
+    pipeline,
+)
+from clusterboot.wire.replies import Rejected, raise_errors
+
+# These replies mean that the command did not run. It is retried once an owner serves its slot.
+_RETRYABLE_ERRORS = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN ")
+# Max bytes in the reply to one command.
+_MAX_REPLY_BYTES = 2**16
+
+
+def _is_retryable(reply: RawReply) -> bool:
+    return isinstance(reply, Rejected) and reply.startswith(_RETRYABLE_ERRORS)
+
+
+class Router:
+    """Connections to the primaries, with one database selected.
+
+    `owners` has each slot's primary. `asked_nodes` has the nodes that commands were sent to.
+    """
+
+    def __init__(self, session: Session, views: Views, database: int, stack: AsyncExitStack) -> None:
+        self._session = session
+        self._names = [*views]
+        self.database = database
+        self._stack = stack
+        self._connections: dict[str, RawConnection] = {}
+        self.owners = [""] * SLOT_COUNT
+        self.asked_nodes: set[str] = set()
+        self._update_owners(views)
+
+    def _update_owners(self, views: Views) -> None:
+        # If two nodes claim a slot, the higher epoch wins.
+        for view in sorted(views.primaries, key=lambda view: view.me.epoch):
+            for low, high in view.me.slots.ranges:
+                self.owners[low : high + 1] = [view.name] * (high + 1 - low)
+
+    async def ask(
+        self, name: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]
+    ) -> list[RawReply]:
+        """Send each command to its slot's owner, and return the replies in order.
+
+        `name` is the name that all of `commands` share, such as RESTORE.
+        """
+        replies = await self.ask_once(name, slots, commands)
+        while any_rejected(replies) and (indexes := [*compress(count(), map(_is_retryable, replies))]):
+            waiting = [slots[index] for index in indexes]
+            await self._wait_for(Slots.from_numbers(waiting), replies[indexes[0]])
+            retried = await self.ask_once(name, waiting, [commands[index] for index in indexes])
+            for index, reply in zip(indexes, retried, strict=True):
+                replies[index] = reply
+        if self._session.waiting:
+            self._session.waiting = ""
+            self._session.report(Note(""))
+        return replies
+
+    async def count_missing(self, slots: Sequence[int], keys: Sequence[bytes]) -> int:
+        """Return how many of these keys the cluster is not known to have."""
+        # This needs no further permission: RESTORE looks for the key before it rejects the invalid dump.
+        replies = await self.ask(
+            "RESTORE", slots, [encode_command(b"RESTORE", key, b"0", b"x") for key in keys]
+        )
+        return sum(not str(reply).startswith("BUSYKEY") for reply in replies)
+
+    async def unlink(self, keys: Sequence[bytes]) -> None:
+        """Delete keys. Raises NodeFailed."""
+        slots = slots_of(keys)
+        replies = await self.ask("UNLINK", slots, encode_per_key(["UNLINK"], keys))
+        for slot, reply in zip(slots, replies, strict=True):
+            raise_errors(self.owners[slot], reply)
+
+    async def ask_once(
+        self, name: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]
+    ) -> list[RawReply]:
+        """Like `ask`, but without retries, which could change the order of the commands for one key."""
+        nodes = [*map(self.owners.__getitem__, slots)]
+        sent: defaultdict[str, list[bytes | Pieces]] = defaultdict(list)
+        for node, command in zip(nodes, commands, strict=True):
+            sent[node].append(command)
+        self.asked_nodes |= sent.keys()
+        answers, problems = await ask_all(sent, partial(self._send, name, sent))
+        if problems:
+            raise NodeFailed(*problems.values())
+        if all(replies.count(b"OK") == len(replies) for replies in answers.values()):
+            return [b"OK"] * len(nodes)
+        unread = {node: iter(replies) for node, replies in answers.items()}
+        return [*map(next, map(unread.__getitem__, nodes))]
+
+    async def _send(self, name: str, commands: dict[str, list[bytes | Pieces]], node: str) -> list[RawReply]:
+        connection = self._connections.get(node)
+        # A server closes idle connections after its `timeout`.
+        if connection is None or connection.closed:
+            connection = await self._stack.enter_async_context(self._session.fleet.raw(node))
+            self._connections[node] = connection
+            await connection.select(self.database)
+        return await self._exchange(connection, name, pipeline(commands[node]), len(commands[node]))
+
+    async def _exchange(self, node: RawConnection, name: str, commands: Pieces, total: int) -> list[RawReply]:
+        return await node.ask(name, commands, total, total * _MAX_REPLY_BYTES)
+
+    async def _wait_for(self, slots: Slots, reply: RawReply) -> None:
+        """Pause briefly, then refresh the slot owners."""
+        session = self._session
+        session.waiting = f"waiting for {slots.phrase}: {self.owners[slots.ranges[0][0]]} replies {reply!s}"
+        session.report(Note("waiting for slots that are moving or not served"))
+        await asyncio.sleep(POLL_SECONDS)
+        self._update_owners((await look_at(session.fleet, self._names)).views)
+
+
+class NestedRouter(Router):
+    """A router for commands whose replies may be big, or lists. These are `Nested` values."""
+
+    async def _exchange(self, node: RawConnection, name: str, commands: Pieces, total: int) -> list[RawReply]:
+        return cast("list[RawReply]", await node.ask_nested(name, commands, total))

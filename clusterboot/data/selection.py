@@ -1,0 +1,43 @@
+"""The part of a source that `restore` copies."""
+
+from __future__ import annotations
+
+from shlex import quote
+from typing import NamedTuple
+
+from clusterboot.core.nodes.views import View
+
+
+class Selection(NamedTuple):
+    """The keys that match `pattern` in one `database`, which are copied into database 0. None means all."""
+
+    database: int | None = None
+    pattern: str | None = None
+
+    @property
+    def is_partial(self) -> bool:
+        """Whether some keys may be left out."""
+        return self != ALL_KEYS
+
+    @property
+    def flags(self) -> str:
+        """The options that every suggested command has to repeat, each preceded by a space."""
+        given = {"--database": self.database, "--match": self.pattern}
+        return "".join(f" {name} {quote(str(value))}" for name, value in given.items() if value is not None)
+
+    def describe(self, source: str) -> str:
+        """Return a phrase such as "keys matching 'a:*' in database 3 of dump.rdb"."""
+        where = source if self.database is None else f"database {self.database} of {source}"
+        return where if self.pattern is None else f"keys matching '{self.pattern}' in {where}"
+
+    def databases(self, view: View) -> dict[int, int]:
+        """Return a server's key count in each selected database that has keys, whatever their names."""
+        counts = sorted(view.databases.items())
+        return {number: keys for number, keys in counts if keys and self.database in (None, number)}
+
+    def target_database(self, database: int) -> int:
+        """Return the database that gets the keys from a source's `database`."""
+        return database if self.database is None else 0
+
+
+ALL_KEYS = Selection()

@@ -1,0 +1,112 @@
+"""The shared state and the timeout of a `backup` or `restore` run."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Coroutine, Iterable
+from contextlib import asynccontextmanager
+from itertools import chain
+
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.wording import duration
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.observe.investigate import find_away
+from clusterboot.core.safety.absent_nodes import with_status_first_hint
+from clusterboot.data.selection import ALL_KEYS, Selection
+from clusterboot.errors import Exit, NodeFailed, OutOfTime, Problem, not_ready
+from clusterboot.events import Phase, PhaseName, Reporter, Warnings
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker
+from clusterboot.wire.pauses import call_after_pauses
+
+
+class Session:
+    """The connections to a cluster, the warnings so far, and the latest views of its nodes.
+
+    The timeout message names the run's `activity` or, more specifically, what it was `waiting` for. It
+    also names the nodes that do not answer, both in this cluster and in the live `sources`.
+    """
+
+    def __init__(
+        self,
+        topology: Topology,
+        fleet: Asker,
+        report: Reporter,
+        deadline: Deadline,
+        selection: Selection = ALL_KEYS,
+    ) -> None:
+        self.selection = selection
+        self.topology = topology
+        self.fleet = fleet
+        self.report = report
+        self.deadline = deadline
+        self.warnings = Warnings(report)
+        self.views = Views()
+        self.activity = "checking the nodes"
+        self.waiting = ""
+        self.sources: list[Session] = []
+
+    def begin_phase(self, phase: PhaseName, detail: str, activity: str) -> None:
+        """Begin a phase, which counts as progress."""
+        self.report(Phase(phase, detail))
+        self.activity = activity
+        self.deadline.note_progress()
+
+    def warn(self, problems: Iterable[Problem]) -> None:
+        """Report each warning once."""
+        self.warnings.add(problems)
+
+    def reword(self, problem: Problem) -> Problem:
+        """Return the problem, without any advice to start a stopped node if that could lose keys."""
+        return problem if problem.source else with_status_first_hint(problem, self.views, writes_keys=True)
+
+    async def away_problems(self) -> list[Problem]:
+        """Return the problems of the nodes that do not answer."""
+        problems = await find_away(self.fleet, self.topology.names)
+        return [*map(self.reword, problems)]
+
+    @asynccontextmanager
+    async def running(self) -> AsyncIterator[None]:
+        """Raise OutOfTime at the deadline, and pass the problems of a NodeFailed through `reword`."""
+        try:
+            with call_after_pauses(self.deadline.exclude_pause):
+                async with self.deadline.enforced():
+                    yield
+        except NodeFailed as failed:
+            raise NodeFailed(*map(self.reword, failed.problems)) from failed
+        except TimeoutError:
+            limit = duration(self.deadline.seconds)
+            reason = f"not finished within {limit}" if self.deadline.bounded else f"no progress for {limit}"
+            hint = "use --timeout to set a longer limit for the whole run"
+            sessions = self, *self.sources
+            away = chain(*await asyncio.gather(*(session.away_problems() for session in sessions)))
+            message = f"{reason}: stopped while {self.waiting or self.activity}."
+            timed_out = not_ready("out-of-time", message, hint=hint)
+            raise OutOfTime(timed_out, *(problem._replace(exit=Exit.NOT_READY) for problem in away)) from None
+
+
+@asynccontextmanager
+async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
+    """Yield a task group. The first error cancels the block and the other tasks, and is raised."""
+    try:
+        async with asyncio.TaskGroup() as group:
+            yield group
+    except ExceptionGroup as failed:
+        raise failed.exceptions[0] from None
+
+
+@asynccontextmanager
+async def running_alongside(*jobs: Coroutine[object, object, None]) -> AsyncIterator[None]:
+    """Run jobs until the block ends. An error in any of them cancels the block, and is raised."""
+    async with task_group() as group:
+        tasks = [*map(group.create_task, jobs)]
+        yield
+        for task in tasks:
+            task.cancel()
+
+
+async def run_all(jobs: Iterable[Coroutine[object, object, None]]) -> None:
+    """Run jobs concurrently. The first error cancels the other jobs and is raised."""
+    async with task_group() as group:
+        for job in jobs:
+            group.create_task(job)

@@ -1,0 +1,143 @@
+"""Finds the shards of a live cluster and their replicas, and checks that each slot has exactly one owner."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import REBALANCE, STATUS, UP
+from clusterboot.base.slots import ALL_SLOTS, union
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.observe.look import look_at
+from clusterboot.core.observe.members import find_members
+from clusterboot.core.observe.running_jobs import running_jobs
+from clusterboot.core.safety.preflight import away_node_ids
+from clusterboot.core.safety.rescue import urgent_problems
+from clusterboot.data.session import Session
+from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, refusal
+from clusterboot.wire.ask import POLL_SECONDS, Asker
+from clusterboot.wire.permissions import missing_permissions
+
+_MAX_LOOKS = 10
+_STATUS_HINT = f"run '{STATUS}' for the next step"
+
+_LookFunction = Callable[[Session], Awaitable[tuple[Views, dict[str, Problem]]]]
+
+
+def with_status_hint(problem: Problem, hint: str = _STATUS_HINT, *, as_command: bool = False) -> Problem:
+    """Return the problem with a hint to run `status`. `as_command` also offers that command to scripts."""
+    return problem.with_hint(hint, commands=(STATUS,) if as_command else ())._replace(kind=Kind.FOR_STATUS)
+
+
+def slot_owners(views: Views) -> list[View]:
+    """Return the primaries that own slots, in slot order."""
+    return sorted((view for view in views.primaries if view.me.slots), key=lambda view: view.me.slots.ranges)
+
+
+def replicas_of(primary: View, views: Views) -> list[View]:
+    """Return a primary's reachable replicas."""
+    return [view for view in views.values() if view.me.primary_id == primary.id]
+
+
+async def look_at_shards(session: Session, look: _LookFunction | None = None) -> Views:
+    """Return the views of the nodes that answer. Raises unless each slot has exactly one owner among them.
+
+    An unreachable node that owns no slots only causes a warning, because a dead replica must not stop the
+    nightly backup. `look` defaults to `look_at_nodes`.
+    """
+    fleet = session.fleet
+    for _ in range(_MAX_LOOKS):
+        views, away = await (look or look_at_nodes)(session)
+        problems = [*_unserved_problems(views, away)] or [*_dispute_refusals(views)]
+        if not problems or any(problem.exit is Exit.NODE for problem in problems):
+            break
+        # While slots are moving, nodes that are queried a moment apart may disagree about the owners.
+        await asyncio.sleep(POLL_SECONDS)
+    raise_problems(problems)
+    # Refuse if keys are in danger. If a primary has restarted empty, a backup without its keys would look
+    # complete.
+    urgent = (problem for problem in urgent_problems(views, {}) if not problem.transient)
+    refusals = (problem._replace(exit=Exit.REFUSED) for problem in urgent)
+    hint = f"keys are at risk: run '{STATUS}' now for the next step"
+    raise_problems(with_status_hint(problem, hint, as_command=True) for problem in refusals)
+    hiding = [name for name, view in views.items() if view.hides_info]
+    raise_problems(await missing_permissions(fleet, [(name, ("INFO",)) for name in hiding]))
+    # Without key counts, a primary that has lost its keys looks like one that never had any.
+    empty = {view.id for view in slot_owners(views) if not view.key_count}
+    for view in views.values():
+        if view.compare_error and view.me.primary_id in empty:
+            message = f"{view.name} has keys, but its primary has none and may have started without its data."
+            emptied = refusal("primary-emptied", message, view.name)
+            # With this login, `status` cannot compare the keys either, so it would not show how to save them.
+            hint = f"a sync may delete these keys. Run '{STATUS}' now, but with an administrator's login, "
+            hint += "because this user cannot compare keys"
+            raise_problems([with_status_hint(emptied, hint)])
+    session.warn(with_status_hint(problem._replace(exit=Exit.DONE)) for problem in away.values())
+    session.views = session.views.with_views(views)
+    return views
+
+
+async def look_at_nodes(session: Session) -> tuple[Views, dict[str, Problem]]:
+    """Return the views of the members that answer, and the other members' problems by ID."""
+    topology, fleet = session.topology, session.fleet
+    look = await look_at(fleet, topology.names)
+    if not look.views:
+        # After an outage, the order in which servers start decides whether keys survive.
+        hint = f"check its host and port; if all servers are down, run '{STATUS}' before starting any of them"
+        stopped = Cause.NOT_LISTENING | Cause.HUNG_UP
+        errors = look.away.values()
+        raise NodeFailed(
+            *(with_status_hint(error, hint) if error.cause in stopped else error for error in errors)
+        )
+    _, views = await find_members(fleet, topology, look.views)
+    ids = away_node_ids(topology, views, look.away, fleet.ip)
+    return views, {ids[name]: problem for name, problem in look.away.items()}
+
+
+def _unserved_problems(views: Views, away: Mapping[str, Problem]) -> Iterator[Problem]:
+    """Yield problems for slots that none of these nodes serves. `away` has the unreachable nodes by ID."""
+    missing = ALL_SLOTS - views.served_slots
+    absent = {
+        line.id: line for line in views.lines if line.slots & missing and line.id not in views.name_by_id
+    }
+    for node_id, line in absent.items():
+        if node_id in away:
+            name = away[node_id].node
+            message = f"the shard with {line.slots.phrase} is unavailable: its primary {name} cannot be used."
+            yield with_status_hint(node_problem("shard-unavailable", message, name), as_command=True)
+            yield away[node_id].with_hint()  # drop the hint to start the node, which could lose keys
+        else:
+            message = f"the shard with {line.slots.phrase} is unavailable: its primary {line.address} is "
+            message += "not in the topology."
+            hint = f"add it under 'nodes'; if it is dead, {_STATUS_HINT}"
+            yield with_status_hint(node_problem("shard-unavailable", message, line.address), hint)
+    if unassigned := missing - union(line.slots for line in absent.values()):
+        unformed = refusal("slots-missing", f"no node serves {unassigned.phrase}.", hint=f"run '{UP}' first")
+        yield unformed._replace(kind=Kind.NEVER_FORMED) if views.fresh else with_status_hint(unformed)
+        yield from (problem.with_hint() for node_id, problem in away.items() if node_id not in absent)
+
+
+def _dispute_refusals(views: Views) -> Iterator[Problem]:
+    """Yield a refusal for each primary with slots that another node also claims or has taken over."""
+    # Gossip lags behind moves, so rely on what others say about a node only if it did not answer.
+    lines = (line for line in views.lines if line.slots and (line.myself or line.id not in views.name_by_id))
+    claims = {(line.id, line.epoch, line.slots): line for line in lines}
+    stable = [line._replace(slots=line.slots - line.open_slots) for line in claims.values()]
+    for view in slot_owners(views):
+        own = view.me.slots - view.me.open_slots
+        rivals = (line for line in stable if line.id != view.id)
+        rivals = (line for line in rivals if line.epoch >= view.me.epoch and line.slots & own)
+        if rival := next(rivals, None):
+            name = views.name_by_id.get(rival.id, rival.address)
+            message = f"{view.name} and {name} both claim {(rival.slots & own).phrase}."
+            yield with_status_hint(refusal("slots-disagree", message, view.name, name), as_command=True)
+
+
+async def refuse_moving_slots(fleet: Asker, views: Views) -> None:
+    """Raise Refused if slots are being moved (by copying or atomically), or were left open."""
+    names = [view.name for view in views.primaries if view.me.has_open_slots or view.in_atomic_move]
+    if names := names or [job.node for job in await running_jobs(fleet, views)]:
+        hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
+        message = f"slots are being moved to or from {names[0]}."
+        raise_problems([refusal("slots-open", message, names[0], hint=hint)])

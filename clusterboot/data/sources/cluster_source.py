@@ -1,0 +1,157 @@
+"""Reads a live cluster as the source of `restore`. Slots that move are read again from their new owners."""
+
+from __future__ import annotations
+
+import asyncio
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots, union
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.observe.discovery import reach_members
+from clusterboot.core.observe.survey import with_peers
+from clusterboot.data.session import Session
+from clusterboot.data.shards import look_at_nodes, look_at_shards, slot_owners, with_status_hint
+from clusterboot.data.sources.batches import BatchHandler, Origin
+from clusterboot.data.sources.live_session import LiveSession
+from clusterboot.data.sources.node_scan import NodeScan, ScanPass, stable_slots
+from clusterboot.data.sources.source import KeyTotals
+from clusterboot.errors import NodeFailed, Problem, raise_problems, refusal
+from clusterboot.events import Note
+from clusterboot.topology import Node
+from clusterboot.wire.ask import CLUSTER_NODES, poll_while
+from clusterboot.wire.replies import unreached_member_problem
+
+# A slot that stays open for this many seconds was probably left behind by an interrupted move.
+_MOVE_SECONDS = 10.0
+_POLL_SECONDS = 0.2
+
+
+class ClusterSource:
+    """A live cluster as a source. Members that are not in its topology are reached at announced addresses."""
+
+    def __init__(self, session: LiveSession) -> None:
+        self.name = session.name
+        self._session = session
+        self._unreached: set[str] = set()
+        self.skipped = 0  # in the last pass: the keys of other nodes' slots, and those that were read before
+
+    async def origins(self) -> list[Origin]:
+        """Return the primaries. Raises unless all slots can be read."""
+        session, views = self._session, await self.look()
+        still_open = _open_slots(views)
+
+        async def recheck_open_slots() -> Slots:
+            nonlocal still_open, views
+            views = await self.look()
+            still_open &= _open_slots(views)
+            return still_open
+
+        with session.rewording_errors():
+            seconds = min(_MOVE_SECONDS, session.deadline.remaining() / 2)
+            if still_open and await poll_while(recheck_open_slots, seconds):
+                raise_problems([_open_slots_refusal(still_open, views)])
+            owners = slot_owners(views)
+            origins = [session.origin(await session.with_info(view), view.me.slots) for view in owners]
+            await session.refuse_unreadable(origins)
+        return origins
+
+    async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
+        """Call `handle` for each batch of keys, one primary at a time, until all slots have been read."""
+        read_keys, unread, keys = ScanPass(), ALL_SLOTS, 0
+        self.skipped = 0
+        while unread:
+            views, before = await self.look(), unread
+            stable = unread - _open_slots(views)
+            for view in slot_owners(views):
+                if slots := view.me.slots & stable & unread:
+                    scan = await self._scan(view, slots, read_keys, target, handle)
+                    unread, keys = unread - Slots.from_numbers(scan.slots), keys + scan.keys
+                    self.skipped += scan.skipped
+            await self._wait_for(unread if unread == before else NO_SLOTS)
+        return KeyTotals(keys)
+
+    async def _wait_for(self, slots: Slots) -> None:
+        """If any slots cannot be read yet, report them and pause briefly."""
+        run = self._session.run
+        waiting = f"waiting for {slots.phrase} of {self.name} to stop moving" if slots else ""
+        if waiting != run.waiting:
+            run.waiting = waiting
+            run.report(Note(waiting))
+        await asyncio.sleep(_POLL_SECONDS if slots else 0)
+
+    async def _scan(
+        self, view: View, slots: Slots, read_keys: ScanPass, target: Views, handle: BatchHandler
+    ) -> NodeScan:
+        """Read slots from a primary. The result's `slots` are the ones that were read completely."""
+        session = self._session
+        scan = NodeScan(session.origin(view, slots), read_keys)
+        try:
+            with session.rewording_errors():
+                # Read INFO before the slots. INFO lists the databases that have keys, and that list holds
+                # only for slots that the node still owns afterward.
+                view = await session.with_info(view)
+                view = with_peers(session.fleet, view, "", *await session.fleet.ask(view.name, CLUSTER_NODES))
+            scan = NodeScan(session.origin(view, slots & stable_slots(view)), read_keys)
+            await session.read(scan, target, handle)
+        except NodeFailed as failed:
+            if not failed.problems[0].source:
+                raise
+            # The failure is harmless if the node has handed over these slots. It may have been stopped or
+            # restarted right afterward.
+            later = (await self.look()).get(view.name)
+            if later and later.me.slots & slots:
+                raise
+            scan.slots.clear()
+        scan.record_read_keys()
+        return scan
+
+    async def members(self) -> tuple[Views, list[Problem]]:
+        """Return the members that answer, and a problem for each of the others."""
+        self._unreached.clear()
+        with self._session.rewording_errors():
+            views, away = await self._look_at_members(self._session)
+        lines = (next(iter(listed.values())) for listed in views.outside_lines.values())
+        unknown = {line.id: unreached_member_problem(line.address) for line in lines}
+        return views, [*(unknown | away).values()]
+
+    async def look(self) -> Views:
+        """Return the members that answer. Raises unless each slot has exactly one owner among them."""
+        with self._session.rewording_errors():
+            return await look_at_shards(self._session, self._look_at_members)
+
+    async def _look_at_members(self, session: Session) -> tuple[Views, dict[str, Problem]]:
+        """Return the views of the members that answer, and the other members' problems by ID."""
+        views, away = await look_at_nodes(session)
+        raise_problems(problem for problem in away.values() if problem.cause is Cause.CLUSTER_DISABLED)
+        with_slots = {line.id for line in views.lines if line.slots}
+        # Skip unreachable replicas. Each attempt takes seconds, and nothing is read from them.
+        skipped = views.name_by_id.keys() | (self._unreached - with_slots)
+        first = next(node for node in session.topology.all_nodes if node.name in views)
+        known = [views[first.name], *views.values()]
+        reached, failures = await reach_members(session.fleet, first.host, known, skipped)
+        self._unreached |= failures.keys()
+        if (reached.keys() | failures.keys()) - away.keys():
+            self._session.lists_all_members = False
+        views = views.with_views({view.name: view for _, view in reached.values()})
+        # A member that was just reached at its announced address may also be in the topology, under an
+        # address that does not work. Drop such entries.
+        complete = reached and views.served_slots == ALL_SLOTS
+        unknown = away.keys() - views.outside_lines.keys() if complete else ()
+        dropped = {away.pop(id_).node for id_ in unknown if away[id_].cause in Cause.MAY_CLEAR}
+        nodes = [node for node in session.topology.nodes if node.name not in dropped]
+        nodes += [Node(view.name, *address) for address, view in reached.values()]
+        session.topology = session.topology._replace(nodes=tuple(nodes))
+        return views, {id_: problem for id_, problem in failures.items() if id_ in with_slots} | away
+
+
+def _open_slots(views: Views) -> Slots:
+    """Return the slots whose keys may be on two nodes."""
+    return union(view.me.open_slots for view in views.primaries)
+
+
+def _open_slots_refusal(slots: Slots, views: Views) -> Problem:
+    name = next(view.name for view in views.primaries if view.me.open_slots & slots)
+    message = f"the move of {slots.phrase} to or from {name} has not finished."
+    hint = f"wait for the move to finish; if it was interrupted, '{STATUS}' explains how to complete it"
+    return with_status_hint(refusal("slots-open", message, name), hint, as_command=True)

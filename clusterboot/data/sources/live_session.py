@@ -1,0 +1,225 @@
+"""Connects to a live source of `restore`, and rewords its problems to distinguish it from the target."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from shlex import quote
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.slots import Slots
+from clusterboot.core.nodes.parsing import parse_info
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.observe.survey import sentinel_problem
+from clusterboot.core.safety.absent_nodes import with_status_first_hint
+from clusterboot.data.counts import (
+    EXPIRY_COUNTERS,
+    count_flushes,
+    expiring_keys,
+    flush_problem,
+    increase,
+    is_wide_gap,
+)
+from clusterboot.data.session import Session
+from clusterboot.data.sources.batches import BatchHandler, Origin, Scan, restart_problem
+from clusterboot.errors import (
+    ClusterbootError,
+    Kind,
+    Problem,
+    error_from,
+    join_steps,
+    raise_problems,
+    warning,
+)
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker, ask_or_raise
+from clusterboot.wire.permissions import missing_permissions
+from clusterboot.wire.replies import loading_problem
+
+# These replace the usual hints, which assume a cluster that clusterboot manages.
+_HINTS = {
+    Cause.NOT_LISTENING: "check its host and port; for a cluster, name any member that is running",
+    Cause.WRONG_LOGIN: "check 'auth' in its topology file; --ask-pass applies only to the target",
+    Cause.CLUSTER_DISABLED: "pass each standalone server as a separate source",
+    Cause.UNKNOWN_COMMAND: "save the source as an RDB file, and restore from that file",
+}
+
+
+class LiveSession(Session):
+    """The session for one live source. `run` is the session of the whole restore.
+
+    `name` is the source's topology file or address. `login` has the options that log in to an address.
+    """
+
+    side = "source"  # what messages call it
+
+    def __init__(
+        self, run: Session, name: str, topology: Topology, fleet: Asker, *, has_file: bool, login: str = ""
+    ) -> None:
+        super().__init__(topology, fleet, run.report, run.deadline, run.selection)
+        self.warnings = run.warnings
+        self.run = run
+        self.name = name
+        run.sources.append(self)
+        self.lists_all_members = True
+        self._has_file = has_file
+        self._login = login
+        # What each server had at first: its keys, its number of flushes, and how many keys match.
+        self._first_views: dict[str, View] = {}
+        self._flushes: dict[str, int] = {}
+        self._matches: dict[str, int] = {}
+
+    def reword(self, problem: Problem) -> Problem:
+        """Return the problem, reworded to name the source and with advice that applies to it."""
+        if problem.source:
+            return problem
+        needs_status = problem.kind is Kind.FOR_STATUS or problem.cause is Cause.CLUSTER_DOWN
+        if problem.advice and not needs_status:
+            problem = self._with_source_hint(problem)
+        if (stopped := with_status_first_hint(problem, self.views)) != problem:
+            problem, needs_status = stopped, True
+        if needs_status and self._has_file and not self.lists_all_members:
+            # `status` would treat the other members as unlisted nodes, and might suggest retiring them.
+            step = f"add the other members to 'nodes' in {self.name}, at the addresses that clients use"
+            problem = problem._replace(server_steps=join_steps(step, problem.server_steps or ""))
+        if needs_status and not self._has_file:
+            problem = self._with_status_by_address(problem)
+        prefix = f"the {self.side} "
+        prefix = prefix if problem.message.startswith(self.name) else f"in {prefix}{self.name}, "
+        return problem._replace(message=prefix + problem.message, source=self.name)
+
+    def _with_status_by_address(self, problem: Problem) -> Problem:
+        """Return the problem with a `status` command that logs in, and asks a node other than the faulty one.
+
+        If `status` were given a stopped node, it would not find the cluster, and would advise starting it.
+        """
+        member = next((name for name in (self.name, *self.views) if name != problem.node), self.name)
+        return problem.with_command_replaced(STATUS, f"clusterboot status {quote(member)}{self._login}")
+
+    def _with_source_hint(self, problem: Problem) -> Problem:
+        if not self._has_file and problem.cause is Cause.WRONG_LOGIN:
+            if not self._login:
+                problem = problem._replace(message=f"{problem.node} requires a password.")
+                return problem.with_hint("add --password-env NAME (the variable that holds its password)")
+            return problem.with_hint(
+                f"check '{self._login.strip()}'; a source without a password needs no login"
+            )
+        # If the very first connection is closed or gets an invalid reply, the port may require TLS.
+        if not (self._has_file or self._first_views) and problem.cause in Cause.NOT_REDIS | Cause.HUNG_UP:
+            tls = "tls: {ca: ca.pem}  # add 'cert' and 'key' if it requires a client certificate"
+            hint = "check the port; if it uses TLS, put these lines in old.yaml, "
+            hint += "and pass that file as the source:"
+            return problem.with_hint(hint, extra_lines=("version: 1", f'nodes: ["{self.name}"]', tls))
+        if problem.kind is Kind.NEVER_FORMED:
+            return problem.with_hint("check that this is the right source")
+        return problem.with_hint(_HINTS[problem.cause]) if problem.cause in _HINTS else problem
+
+    @contextmanager
+    def rewording_errors(self) -> Iterator[None]:
+        """Reword errors raised in the block so that they name the source."""
+        try:
+            yield
+        except ClusterbootError as failed:
+            raise error_from(map(self.reword, failed.problems)) from failed
+
+    def warn(self, problems: Iterable[Problem]) -> None:
+        """Report each warning once."""
+        super().warn(map(self.reword, problems))
+
+    async def away_problems(self) -> list[Problem]:
+        """Return the problems of nodes that do not answer, but only those that may be temporary.
+
+        The other problems are left out because a standalone server always rejects CLUSTER INFO.
+        """
+        return [problem for problem in await super().away_problems() if problem.cause in Cause.MAY_CLEAR]
+
+    async def with_info(self, view: View) -> View:
+        """Return the view with fresh INFO. Raises if the server has restarted since the first query."""
+        [reply] = await ask_or_raise(self.fleet, view.name, ("INFO",))
+        raise_problems([sentinel_problem(view.name, reply)])
+        info, databases = parse_info(reply)
+        view = replace(view, info=info, databases=databases)
+        raise_problems([loading_problem(view.name)] if info.get("loading") == "1" else [])
+        first = self._first_views.setdefault(view.name, view)
+        if first.run_id != view.run_id:
+            raise_problems([restart_problem(view.name)])
+        if view.peers and not first.peers:  # it has turned out to be a cluster node
+            self._first_views[view.name] = view
+        if view.name not in self._flushes:
+            self._flushes |= await count_flushes(self.fleet, [view])
+        return view
+
+    def origin(self, view: View, slots: Slots) -> Origin:
+        """Return the Origin for the source server that holds these slots. Its INFO must be fresh."""
+        microseconds = to_int(view.info.get("server_time_usec", ""))
+        clock_offset = microseconds / 1e6 - time.time() if microseconds else 0.0
+        return Origin(self.name, self.fleet, view, slots, self.rewording_errors, clock_offset, live=True)
+
+    async def read(self, scan: Scan, target: Views, handle: BatchHandler) -> None:
+        """Run a scan, and check that the server has not lost keys."""
+        await scan.run(self.run, target, handle)
+        before = scan.origin.view
+        with self.rewording_errors():
+            after = await self.with_info(before)
+            await self._check_count(scan, after)
+        if increase(before, after, "evicted_keys"):
+            message = f"{before.name} evicted keys while it was being read, so the copy may lack them."
+            hint = "this is normal for a cache; otherwise, raise its maxmemory"
+            self.warn([warning("source-evicts", message, before.name, hint=hint)])
+
+    async def _check_count(self, scan: Scan, after: View) -> None:
+        """Warn if a scan listed far fewer keys than the server had at first. Raise if it was flushed."""
+        name, before = after.name, self._first_views[after.name]
+        if before.peers and (scan.slots != {*before.me.slots} or _counts_other_slots(before)):
+            return
+        flushed = (await count_flushes(self.fleet, [after]))[name] > self._flushes[name]
+        had, has = (sum(self.selection.databases(view).values()) for view in (before, after))
+        listed = scan.keys + scan.skipped
+        if self.selection.pattern is not None:  # only the first scan says how many keys match
+            had, listed = (had, has) if flushed else (self._matches.setdefault(name, listed), listed)
+        # A replica counts no expired keys, because its primary deletes them.
+        explained = expiring_keys(before) if before.info.get("role") == "slave" and not flushed else 0
+        explained += increase(before, after, *EXPIRY_COUNTERS, "evicted_keys")
+        if is_wide_gap(had - listed - explained, had):
+            raise_problems([flush_problem([name])] if flushed else [])
+            message = f"{name} had {had:,} keys when the copy began, but only {listed:,} were found."
+            hint = "check whether clients deleted the others on purpose"
+            self.warn([warning("keys-missing", message, name, hint=hint)])
+
+    async def refuse_unreadable(self, origins: Iterable[Origin]) -> None:
+        """Raise NodeFailed unless the user may read all keys on these servers."""
+        needed, selects = [], []
+        for origin in origins:
+            name = origin.view.name
+            needed += [(name, (command,)) for command in ("SCAN", "DUMP", origin.expiry_command)]
+            if others := [database for database in self.selection.databases(origin.view) if database]:
+                selects += [(name, ("SELECT", str(database))) for database in (*others, 0)]
+        raise_problems(await missing_permissions(self.fleet, needed, selects))
+
+
+class WatchedSession(LiveSession):
+    """The session for either `side` of a comparison or a migration, which notice missing keys themselves."""
+
+    def _with_source_hint(self, problem: Problem) -> Problem:
+        by_address = [
+            side for side in self.run.sources if isinstance(side, LiveSession) and not side._has_file
+        ]
+        if self._login and by_address[1:] and problem.cause is Cause.WRONG_LOGIN:
+            return problem.with_hint(
+                "the login applies to both addresses; if theirs differ, name a topology file for one"
+            )
+        is_usual = self.side == "target" and self._has_file  # a cluster that clusterboot manages
+        return problem if is_usual else super()._with_source_hint(problem)
+
+    async def read(self, scan: Scan, target: Views, handle: BatchHandler) -> None:
+        """Run a scan."""
+        await scan.run(self.run, target, handle)
+
+
+def _counts_other_slots(view: View) -> bool:
+    """Return whether a node's key count includes slots that are arriving, or that it is still deleting."""
+    trimming = view.cluster.get("cluster_slot_migration_active_trim_running", "0") != "0"
+    return trimming or bool(view.in_atomic_move) or view.me.has_open_slots

@@ -1,0 +1,73 @@
+"""How much memory this machine has for RDB files and big keys. Only Linux reports it."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from pathlib import Path
+
+from clusterboot.base.wording import megabytes, quoted_key
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.nodes.views import to_int
+from clusterboot.data.sources.rdb_files import RdbFile
+from clusterboot.errors import Problem, refusal
+
+_ROOT = Path("/")
+# Once loaded, the keys use at least this many times the size of the RDB file in memory.
+_MEMORY_PER_FILE_BYTE = 1.5
+# A key needs this many times the size of its dump: once in clusterboot, and once in a local server's reply.
+MEMORY_PER_DUMP_BYTE = 2
+# A cgroup's usage includes cached files, which the kernel drops when it needs the memory.
+_CACHED_FILES = re.compile(r"^(?:in)?active_file (\d+)", re.MULTILINE)
+# The files with a limit and with the usage that counts toward it, in cgroup v2 and v1.
+_CGROUP_FILES = (
+    ("memory.max", "memory.current"),
+    ("memory.high", "memory.current"),
+    ("memory.limit_in_bytes", "memory.usage_in_bytes"),
+)
+
+
+def local_memory_refusal(file: RdbFile) -> Problem | None:
+    """Return a refusal if this machine clearly has too little free memory to load a file."""
+    return _refusal(str(file.path), _MEMORY_PER_FILE_BYTE * file.size, _available())
+
+
+def big_key_refusal(key: bytes, dump_size: int) -> Problem | None:
+    """Return a refusal if this machine has too little free memory to copy a key."""
+    return _refusal(f"the key {quoted_key(key)}", MEMORY_PER_DUMP_BYTE * dump_size, spare_memory())
+
+
+def _refusal(subject: str, needed: float, available: int) -> Problem | None:
+    if 0 < available < needed:
+        message = f"reading {subject} needs at least {megabytes(needed)} of memory on this machine, "
+        message += f"but only {megabytes(available)} is free."
+        return refusal("too-little-memory", message, hint="run the command on a machine with more memory")
+    return None
+
+
+def spare_memory() -> int:
+    """Return the bytes that are free, both on this machine and in our container or service; 0 if unknown."""
+    return min([_available(), *_free_in_cgroups()])
+
+
+def _available() -> int:
+    return 1024 * to_int(parse_fields(_read(_ROOT / "proc/meminfo")).get("MemAvailable", "").strip(" kB"))
+
+
+def _free_in_cgroups() -> Iterator[int]:
+    for line in _read(_ROOT / "proc/self/cgroup").splitlines():
+        controller, _, path = line.partition(":")[2].partition(":/")
+        # The limits of all parents apply too, and a container may see its own group as the root.
+        for group in (Path(path), *Path(path).parents):
+            directory = _ROOT / "sys/fs/cgroup" / controller / group
+            for limit_file, usage_file in _CGROUP_FILES:
+                if (limit := _read(directory / limit_file)).isdecimal():
+                    cached = sum(map(int, _CACHED_FILES.findall(_read(directory / "memory.stat"))))
+                    yield max(0, int(limit) - to_int(_read(directory / usage_file)) + cached)
+
+
+def _read(path: Path) -> str:
+    with suppress(OSError):
+        return path.read_text(errors="surrogateescape").strip()
+    return ""

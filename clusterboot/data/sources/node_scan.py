@@ -1,0 +1,114 @@
+"""Scans one primary of a live cluster, and detects which of its slots move during the scan.
+
+SCAN can miss keys that move to or from the node during the scan. So a slot counts as completely read only if,
+at every SCAN call, the node owned the slot and the slot was not open.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import defaultdict
+from itertools import accumulate
+
+from clusterboot.base.slots import Slots
+from clusterboot.core.nodes.views import View
+from clusterboot.core.observe.survey import with_peers
+from clusterboot.data.session import Session
+from clusterboot.data.sources.batches import Batch, BatchHandler, Origin, Scan, expect_strings
+from clusterboot.wire.raw import RawConnection, RawReply, encode_command, encode_per_key
+from clusterboot.wire.replies import Rejected, raise_errors
+
+# How many keys with hash tags are read per batch if the user may not run MEMORY USAGE.
+_UNMEASURED_KEYS = 20
+_REDIRECT_ERRORS = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN Hash slot not served")
+_CLUSTER_NODES = encode_command(b"CLUSTER", b"NODES")
+
+
+class ScanPass:
+    """One pass over the cluster. `hashes` identifies the keys that were read before their slots moved."""
+
+    def __init__(self) -> None:
+        self.hashes: defaultdict[tuple[int, int], set[int]] = defaultdict(set)  # by database and slot
+
+
+def stable_slots(view: View) -> Slots:
+    """Return the slots that a node owns and that are not being moved."""
+    return view.me.slots - view.me.open_slots
+
+
+class NodeScan(Scan):
+    """One scan of a primary. It removes slots that move from `slots`, and skips keys already read."""
+
+    def __init__(self, origin: Origin, read_keys: ScanPass) -> None:
+        super().__init__(origin)
+        self._read_keys = read_keys
+        self._own_line = b""
+        self._finished_batches = 0  # with --match, most batches have no keys
+        self._redirected: set[tuple[int, int]] = set()
+        # The slot and hash of each finished key, by database. This needs ten bytes per key.
+        self._done = defaultdict[int, "tuple[array[int], array[int]]"](lambda: (array("H"), array("q")))
+
+    async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
+        # Send both commands in one packet, so that a slot cannot leave and come back between them.
+        *listed, nodes = expect_strings(source, await source.ask("SCAN", command + _CLUSTER_NODES, 2))
+        flags = nodes.find(b" myself,")
+        line = nodes[nodes.rfind(b"\n", 0, max(0, flags)) + 1 :].partition(b"\n")[0]
+        if (state := line.split(b" ", 6)[-1]) != self._own_line:  # ignore the ping times
+            origin, self._own_line = self.origin, state
+            view = with_peers(origin.fleet, origin.view, "", line.decode(errors="replace"))
+            self.slots.difference_update(origin.slots - stable_slots(view))
+        return listed
+
+    async def _handle_batch(self, batch: Batch, handle: BatchHandler) -> None:
+        async def handle_and_record(wanted: Batch) -> None:
+            await handle(wanted)
+            slots, hashes = self._done[wanted.database]
+            slots.extend(wanted.slots)
+            hashes.extend(map(hash, wanted.keys))
+
+        if read := self._read_keys.hashes:
+            pairs = zip(batch.keys, batch.slots, strict=True)
+            unread = [hash(key) not in read.get((batch.database, slot), ()) for key, slot in pairs]
+            self.skipped += unread.count(False)
+            batch = batch.only(unread)
+        await super()._handle_batch(batch, handle_and_record)
+
+    async def split_batch(self, batch: Batch) -> list[Batch]:
+        """Split a batch by size if its keys have hash tags.
+
+        A cluster node lists keys slot by slot, so such a batch may consist entirely of big keys.
+        """
+        if b"{" not in b"".join(batch.keys):
+            return await super().split_batch(batch)
+        with self.origin.rewording_errors():
+            commands = b"".join(encode_per_key(["MEMORY USAGE"], batch.keys))
+            replies = await batch.source.ask("MEMORY USAGE", commands, len(batch.keys))
+        limit = self.origin.batch_bytes
+        sizes = (size if isinstance(size, int) else limit // _UNMEASURED_KEYS for size in replies)
+        indexes = [total // limit for total in accumulate(sizes)]
+        return [batch.only([index == part for index in indexes]) for part in dict.fromkeys(indexes)]
+
+    def _note_progress(self, session: Session) -> None:
+        # Count only keys beyond what earlier scans of the same slots reached. Otherwise slots that keep
+        # moving back and forth would keep the run from ever timing out.
+        this_pass = (self._read_keys, self.origin.view.name, self.origin.slots)
+        self._finished_batches += 1
+        session.deadline.note_progress(self.keys + self.skipped, self._finished_batches, key=this_pass)
+
+    def _handle_rejections(self, batch: Batch, replies: list[RawReply]) -> None:
+        per_key = len(replies) // len(batch.keys)
+        for index, reply in enumerate(replies):
+            if isinstance(reply, Rejected) and reply.startswith(_REDIRECT_ERRORS):
+                self.slots.discard(batch.slots[index // per_key])
+                self._redirected.add((batch.database, hash(batch.keys[index // per_key])))
+            else:
+                raise_errors(batch.source.node, reply)
+
+    def record_read_keys(self) -> None:
+        """Record which keys were already read in the slots that moved, so that the next scan skips them."""
+        self.keys -= len(self._redirected)
+        if dropped := {*self.origin.slots} - self.slots:
+            for database, (slots, hashes) in self._done.items():
+                for slot, key_hash in zip(slots, hashes, strict=True):
+                    if slot in dropped and (database, key_hash) not in self._redirected:
+                        self._read_keys.hashes[database, slot].add(key_hash)

@@ -1,0 +1,278 @@
+"""Find the RDB files that `restore` reads, and check that they are intact."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+import json
+import os
+import re
+import shlex
+import stat
+import zlib
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from itertools import combinations
+from pathlib import Path
+from typing import BinaryIO, NamedTuple
+
+from clusterboot.base import manifest
+from clusterboot.base.manifest import MANIFEST_FILE, Shard
+from clusterboot.base.slots import ALL_SLOTS, Slots, union
+from clusterboot.base.wording import count_of, os_error_text
+from clusterboot.data.sources import file_formats
+from clusterboot.errors import Problem, Refused, UsageError, raise_problems, refusal
+
+_MAX_MANIFEST_BYTES = 16 * 2**20
+_CHUNK_BYTES = 4 * 2**20
+# An RDB file ends with this byte and, since format 5, a checksum. 'redis-cli --rdb -' cannot truncate a pipe,
+# so it leaves the end mark of a diskless sync there too. Servers ignore that, as they do an added newline.
+_ENDING = re.compile(rb"\xff.{8}(?:[0-9a-f]{40})?\n?\Z", re.DOTALL)
+_HEADERS = re.compile(rb"REDIS\d{4}\xfa"), re.compile(rb"VALKEY\d{3}\xfa")  # faster than one pattern
+_CHECKSUM_SINCE, _TAIL_BYTES = 5, 64
+# The field "used-mem" is a 32-bit integer, or a length and digits.
+_USED_MEMORY = re.compile(rb"\xfa\x08used-mem(?:\xc2(.{4})|[\x01-\x14](\d+))", re.DOTALL)
+RECOPY_HINT = "copy the backup here again, or use another backup"
+
+
+class RdbFile(NamedTuple):
+    """An RDB file. `format` is its RDB version, and `shard` is its manifest entry, if it has one.
+
+    `head` has the first bytes of its RDB data. `size` is its size on disk, even if it is `gzipped`.
+    """
+
+    path: Path
+    format: int
+    size: int
+    mtime_ns: int
+    shard: Shard | None
+    head: bytes = b""
+    gzipped: bool = False
+
+    @property
+    def is_unchanged(self) -> bool:
+        """Whether the file still exists and has not changed since it was found."""
+        with suppress(OSError):
+            status = self.path.stat()
+            return (status.st_size, status.st_mtime_ns) == (self.size, self.mtime_ns)
+        return False
+
+    @property
+    def slots(self) -> Slots:
+        """The slots whose keys are valid. A node may still have stale keys in slots that it has given up."""
+        return self.shard.slots if self.shard else ALL_SLOTS
+
+
+def rdb_files(sources: Sequence[Path]) -> list[RdbFile]:
+    """Return the RDB files for `sources`, which are backup directories or single files.
+
+    Only a few bytes of each file are read. Raises UsageError for an unreadable source, and Refused for
+    missing, truncated or overlapping files.
+    """
+    files: list[RdbFile] = []
+    for source in sources:
+        is_backup = os.path.isdir(source)  # noqa: PTH112 - pathlib raises on long names
+        files += _backup_files(source) if is_backup else [_rdb_file(source, _manifest_entry(source))]
+    for first, second in combinations((file for file in files if file.shard), 2):
+        if both := first.slots & second.slots:
+            message = f"{first.path} and {second.path} both contain {both.phrase}."
+            raise Refused(refusal("backup-overlaps", message, hint="restore one backup at a time"))
+    return files
+
+
+def _backup_files(directory: Path) -> list[RdbFile]:
+    if not os.path.lexists(directory / MANIFEST_FILE):
+        with _explain_read_errors(directory):
+            inside = [path for path in directory.iterdir() if os.path.lexists(path / MANIFEST_FILE)]
+        if inside:
+            message = f"{directory} is not a backup itself, but contains {count_of(len(inside), 'backup')}."
+            newest = shlex.quote(str(max(sorted(inside), key=_creation_time)))
+            hint = (
+                f"name one as the source; the newest is {newest}"
+                if inside[1:]
+                else f"name {newest} as the source"
+            )
+            raise Refused(refusal("backup-incomplete", message, hint=hint))
+        raise_problems([file_formats.aof_directory_refusal(directory)])
+        if os.path.lexists(packed := directory / f"{MANIFEST_FILE}.gz"):
+            message, hint = f"cannot read {packed}: it is compressed.", "unpack only this file with gunzip"
+            raise UsageError.of("backup-unreadable", message, hint=hint)
+        message = f"{directory} is not a complete backup: it has no {MANIFEST_FILE}, which is written last."
+        hint = "use another backup; to restore RDB files from elsewhere, pass the files, not the directory"
+        raise Refused(refusal("backup-incomplete", message, hint=hint))
+    shards = _read_manifest(directory / MANIFEST_FILE)
+    files: list[RdbFile] = []
+    problems: list[Problem] = []
+    for shard in shards:
+        try:
+            files.append(_rdb_file(directory / shard.file, shard))
+        except Refused as refused:
+            problems += refused.problems
+    if missing := ALL_SLOTS - union(shard.slots for shard in shards):
+        message = f"{directory / MANIFEST_FILE} lists no file for {missing.phrase}."
+        problems.append(refusal("backup-incomplete", message, hint=RECOPY_HINT))
+    if problems:
+        raise Refused(*(with_partial_hint(problem, files) for problem in problems))
+    return files
+
+
+def _creation_time(backup: Path) -> str:
+    """Return when a backup began, or "" if that is unknown. File times change when a backup is copied."""
+    unreadable = suppress(UsageError, LookupError, TypeError, RecursionError)
+    with unreadable, _open_regular_file(backup / MANIFEST_FILE) as stream:
+        return str(json.loads(stream.read(_MAX_MANIFEST_BYTES))["created"])
+    return ""
+
+
+def backup_senders(directory: Path) -> set[str]:
+    """Return the nodes that sent a backup's files, or none if the directory has no readable manifest."""
+    with suppress(UsageError, Refused):
+        return {shard.node for shard in _read_manifest(directory / MANIFEST_FILE)}
+    return set()
+
+
+def with_partial_hint(problem: Problem, files: Sequence[RdbFile]) -> Problem:
+    """Add a remark to the problem about one file, explaining how to restore only the other `files`."""
+    paths = shlex.join(str(file.path) for file in files)
+    return problem.with_remarks(paths and f"to restore only the other shards, pass their files: {paths}")
+
+
+def _manifest_entry(path: Path) -> Shard | None:
+    """Return the manifest entry for a file that was passed on its own, if a manifest next to it lists it."""
+    listing = path.parent / MANIFEST_FILE
+    shards = _read_manifest(listing) if os.path.isfile(listing) else []  # noqa: PTH113 - as in `rdb_files`
+    return next((shard for shard in shards if path.name in (shard.file, f"{shard.file}.gz")), None)
+
+
+def _read_manifest(path: Path) -> list[Shard]:
+    with _open_regular_file(path) as stream:
+        text = stream.read(_MAX_MANIFEST_BYTES)
+    try:
+        return manifest.loads(text)
+    except manifest.NewerVersion:
+        message = f"{path} was written by a newer version of clusterboot."
+        raise Refused(refusal("versions-cannot-load", message, hint="upgrade clusterboot")) from None
+    except ValueError as error:
+        remark = "or move the manifest elsewhere, and pass the RDB files instead of the directory"
+        raise Refused(damage_refusal(path, str(error)).with_remarks(remark)) from None
+
+
+def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
+    if shard and not os.path.lexists(path):
+        if os.path.lexists(gzipped := Path(f"{path}.gz")):
+            return _rdb_file(gzipped, shard)
+        message = f"{path} is missing. It holds the keys in {shard.slots.phrase}."
+        raise Refused(refusal("backup-incomplete", message, hint=RECOPY_HINT))
+    with _open_unpacked(path) as stream:
+        head, status = stream.read(file_formats.HEAD_BYTES), os.fstat(stream.fileno())
+        tail = os.pread(stream.fileno(), _TAIL_BYTES, max(0, status.st_size - _TAIL_BYTES))
+    version, packed = manifest.rdb_format(head), isinstance(stream, gzip.GzipFile)
+    if version is None:
+        raise_problems([file_formats.other_format_problem(path, head, gzipped=packed)])
+    if shard and not packed and status.st_size != shard.bytes:
+        reason = f"it is {status.st_size:,} bytes, but the manifest says {shard.bytes:,}"
+        raise Refused(damage_refusal(path, reason))
+    if version is None:
+        if shard or path.suffix == ".rdb":
+            raise Refused(damage_refusal(path, "it has no RDB header"))
+        raise _unreadable_error(path, "it is not a backup directory, an RDB file or a topology (.yaml)")
+    version = max(version, shard.rdb if shard else 0)
+    file = RdbFile(path, version, status.st_size, status.st_mtime_ns, shard, head, packed)
+    raise_problems([file_formats.aof_base_refusal(path, head)])
+    if not (shard or packed):
+        _check_ending(file, tail)
+    return file
+
+
+def _check_ending(file: RdbFile, tail: bytes) -> None:
+    """Raise Refused unless a file, whose last bytes are `tail`, ends where its RDB data ends."""
+    complete = _ENDING.search(tail) or (file.format < _CHECKSUM_SINCE and tail.endswith(b"\xff"))
+    # A server would load only the RDB part of an AOF, and miss the commands that follow it.
+    signs_of_aof = (file_formats.AOF_PREAMBLE in file.head, not complete, tail.endswith(b"\r\n"))
+    if sum(signs_of_aof) > 1:
+        problem = refusal("backup-damaged", f"cannot read {file.path}: it is an AOF.")
+        raise Refused(file_formats.with_aof_hint(problem, file.path, gzipped=file.gzipped))
+    if not complete:
+        raise Refused(damage_refusal(file.path, "it is truncated, or has other data at its end"))
+
+
+def read_verified(file: RdbFile) -> Iterator[bytes]:
+    """Yield a file's RDB data in chunks. Raises Refused at the end if it is truncated or was changed."""
+    sha256, tail = hashlib.sha256(), b""
+    with _open_unpacked(file.path) as stream:
+        while chunk := stream.read(_CHUNK_BYTES):
+            if file.shard:
+                sha256.update(chunk)
+            else:
+                _refuse_joined_files(file.path, tail + chunk)
+            tail = tail[-_TAIL_BYTES:] + chunk[-_TAIL_BYTES:]
+            yield chunk
+    if file.shard is None:
+        _check_ending(file, tail)
+    elif sha256.hexdigest() != file.shard.sha256:
+        raise Refused(damage_refusal(file.path, "its SHA-256 checksum does not match the manifest"))
+
+
+def _refuse_joined_files(path: Path, data: bytes) -> None:
+    """Raise Refused if another file follows the end of one in `data`. A server would load only the first."""
+    for start in (header.start() for pattern in _HEADERS for header in pattern.finditer(data)):
+        if _ENDING.search(data, max(0, start - _TAIL_BYTES), start):
+            problem = damage_refusal(path, "it has several RDB files joined together")
+            raise Refused(problem.with_hint("pass the original files, each on its own"))
+
+
+def verify_checksum(file: RdbFile) -> Iterator[int]:
+    """Compare a file with the checksum in its manifest, yielding the size of each chunk as it is read.
+
+    Raises Refused if they differ. Without a manifest, only the server checks the checksum inside the file.
+    A gzip file is checked when it is unpacked.
+    """
+    return map(len, () if file.gzipped else read_verified(file))
+
+
+def memory_when_saved(file: RdbFile) -> int | None:
+    """Return how many bytes of memory the server used when it wrote a file, if the file says so."""
+    if (field := _USED_MEMORY.search(file.head)) is None:
+        return None
+    return int.from_bytes(field[1], "little") if field[1] else int(field[2])
+
+
+def damage_refusal(path: Path, reason: str) -> Problem:
+    """Return the refusal for a damaged file."""
+    return refusal("backup-damaged", f"{path} is damaged: {reason}.", hint=RECOPY_HINT)
+
+
+@contextmanager
+def _open_unpacked(path: Path) -> Iterator[BinaryIO | gzip.GzipFile]:
+    with _open_regular_file(path) as stream:
+        gzipped = os.pread(stream.fileno(), len(manifest.GZIP_MAGIC), 0) == manifest.GZIP_MAGIC
+        try:
+            yield gzip.GzipFile(fileobj=stream) if gzipped else stream
+        except (gzip.BadGzipFile, EOFError, zlib.error):
+            raise Refused(damage_refusal(path, "its gzip data is truncated or corrupt")) from None
+
+
+@contextmanager
+def _open_regular_file(path: Path) -> Iterator[BinaryIO]:
+    # Without O_NONBLOCK, opening a FIFO that has no writer would block.
+    flags = os.O_RDONLY | os.O_NONBLOCK | os.O_NOCTTY
+    with _explain_read_errors(path), os.fdopen(os.open(path, flags), "rb") as stream:
+        mode = os.fstat(stream.fileno()).st_mode
+        if stat.S_ISFIFO(mode):
+            raise UsageError(file_formats.pipe_problem(path))
+        if not stat.S_ISREG(mode):
+            raise _unreadable_error(path, "it is not a regular file")
+        yield stream
+
+
+@contextmanager
+def _explain_read_errors(path: Path) -> Iterator[None]:
+    try:
+        yield
+    except (OSError, ValueError) as error:
+        raise _unreadable_error(path, os_error_text(error)) from None
+
+
+def _unreadable_error(path: Path, reason: str) -> UsageError:
+    hint = "pass a backup directory, RDB files, HOST:PORT or a topology file first, and the target last"
+    return UsageError.of("backup-unreadable", f"cannot read {path}: {reason}.", hint=hint)

@@ -1,0 +1,311 @@
+"""Standalone servers that each load one RDB file, so that its keys can be read with DUMP.
+
+They listen only on Unix sockets in a private directory, and never save. The guardian stops them and removes
+that directory, no matter how clusterboot exits.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, asynccontextmanager, contextmanager, suppress
+from math import inf
+from pathlib import Path
+from typing import NamedTuple
+
+from clusterboot.base.deadline import Deadline, note_progress
+from clusterboot.base.wording import os_error_text
+from clusterboot.core.nodes.parsing import parse_fields, parse_info
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.data.session import run_all
+from clusterboot.data.sources.local_memory import spare_memory
+from clusterboot.data.sources.rdb_files import RdbFile, damage_refusal, memory_when_saved, read_verified
+from clusterboot.errors import ClusterbootError, Exit, NodeFailed, Problem, Refused, UsageError, refusal
+from clusterboot.local.binary import Binary
+from clusterboot.local.guardian_client import GuardianClient
+from clusterboot.local.launch import last_lines
+from clusterboot.local.server import CONFIG, LOG
+from clusterboot.topology import Node, Topology
+from clusterboot.wire.ask import Asker, poll_while
+from clusterboot.wire.client import Fleet
+from clusterboot.wire.traffic import OnExchange
+
+# With "relaxed", Valkey 9 and later read the RDB formats of Redis.
+VERSION_CHECK = "rdb-version-check"
+_SOCKET, _RDB = "socket", "dump.rdb"
+# Use 1,024 databases, because a server rejects a file that uses a database it does not have.
+_CONFIGURATION = f"""port 0
+unixsocket {_SOCKET}
+unixsocketperm 600
+save ""
+dbfilename {_RDB}
+databases 1024
+"""
+# A socket path is limited to 103 bytes on macOS, and to 107 on Linux.
+_MAX_PATH_BYTES = 103
+# The more often a loading server is polled, the closer `max_key_bytes` is to the truth.
+_POLL_SECONDS = 0.01
+# Seconds to wait for the guardian to report that a server has exited.
+_EXIT_SECONDS = 1.0
+# Matches the counts in log lines such as "… keys loaded: 7, keys expired: 2, all fields expired hashes: 1."
+# They are read from the log because INFO lacks some of them.
+_LOG_KEY_COUNTS = re.compile(r"(?:keys loaded|keys expired|keys skipped|expired hashes): (\d+)")
+_LOG_LOADED = "DB loaded from disk"
+_LOG_DAMAGE = re.compile(
+    r"(?i)short read|checksum|CRC error|corrupt|RDB (reading|error)|unknown RDB|signature"
+)
+_LOG_FOREIGN_TYPE = re.compile(r"(?i)foreign type|unknown (RDB encoding )?type")
+_LOG_NO_MODULE = re.compile(r"(?i)The RDB file contains .*module.*")
+# Files stay loaded together only within this share of the free memory. The rest is left to other processes,
+# which may include the target's primaries and replicas.
+_MEMORY_SHARE = 0.2
+# Max servers that run, and that load, at one time; and the memory that a server needs besides `used_memory`.
+_MAX_SERVERS, _MAX_LOADING, _PROCESS_BYTES = 32, 4, 8 * 2**20
+
+
+class Loader(NamedTuple):
+    """The server that loads the files, and the settings that it gets."""
+
+    binary: Binary
+    settings: Mapping[str, int | str]
+
+
+class LoadedFile(NamedTuple):
+    """A loaded RDB file. `fleet` queries its server. `keys` counts all keys in the file, even if expired."""
+
+    fleet: Asker
+    view: View
+    keys: int
+    max_key_bytes: int
+
+
+def max_key_bytes(samples: Iterable[tuple[int, int]]) -> int:
+    """Return a size that no key exceeds, given a server's key count and data bytes while it loaded a file.
+
+    The last sample is from after the load. Keys load one by one, so the key after the first N is built
+    between the last sample with fewer than N keys and the first with more. It cannot be larger than the
+    growth between the two. Fewer samples only make the result larger.
+    """
+    growth = start = last_keys = last_size = 0
+    for keys, size in samples:
+        growth, start = max(growth, size - start), min(start, size)
+        if keys > last_keys:
+            growth, start = max(growth, size - last_size), min(last_size, size)
+        last_keys, last_size = keys, size
+    # A sample may include a buffer or an expired key, which hides that much growth once it is freed.
+    return 2 * growth
+
+
+class RdbServer:
+    """Runs a server on one RDB file. `number` identifies the server to the guardian, in place of a port."""
+
+    def __init__(self, file: RdbFile, number: int, loader: Loader, guardian: GuardianClient) -> None:
+        self._file = file
+        self._number = number
+        self._binary, self._settings = loader
+        self._guardian = guardian
+        self._directory = guardian.directory / str(number)
+        self._fleet: Fleet | None = None
+        self.name = f"the server for {file.path}"
+        self.loaded: LoadedFile | None = None
+        self.used_memory = 0
+
+    async def load(
+        self, stack: ExitStack, on_exchange: OnExchange | None, progress: Callable[[int], object]
+    ) -> LoadedFile:
+        """Start the server and wait for its keys. `progress` is called with the bytes read so far."""
+        file = self._file
+        await self._prepare_directory()
+        topology = Topology((Node(self.name, self._start(stack), 0),))  # it needs no user or password
+        fleet = self._fleet = Fleet(topology, lambda node: (None, None), on_exchange=on_exchange)
+        fields: dict[str, str] = {}
+        samples = []
+        while fields.get("loading") != "0":
+            await asyncio.sleep(_POLL_SECONDS)
+            if not await self._is_running():
+                raise self.exit_error()
+            with suppress(NodeFailed):  # it is not listening yet, or is busy with a big key
+                [reply] = await fleet.ask(self.name, ("INFO",))
+                fields, (info, databases) = parse_fields(reply), parse_info(reply)
+                self.used_memory = to_int(fields.get("used_memory", ""))
+                # The overhead has the table of all keys, which is allocated in one piece, like a big key.
+                size = self.used_memory - to_int(fields.get("used_memory_overhead", ""))
+                samples.append((sum(databases.values()), size))
+                progress(to_int(fields.get("loading_loaded_bytes", "")))
+        view = View(self.name, "", (), info, databases=databases)
+        log = self._read_log()
+        (self._directory / _RDB).unlink(missing_ok=True)
+        if not file.is_unchanged:
+            raise Refused(damage_refusal(file.path, "it was changed or removed during this run"))
+        if _LOG_LOADED not in log:
+            hint = "make sure that your --server script does not change the server's files, log or "
+            hint += "'appendonly'"
+            raise self._load_error("it started without loading the file", hint)
+        if to_int(info.get("maxmemory", "")) and info.get("maxmemory_policy") != "noeviction":
+            raise self._load_error("it may evict keys", "remove 'maxmemory' from your --server script")
+        in_file = sum(map(int, _LOG_KEY_COUNTS.findall(log)))
+        self.loaded = LoadedFile(fleet, view, max(view.key_count, in_file), max_key_bytes(samples))
+        return self.loaded
+
+    async def _prepare_directory(self) -> None:
+        settings = "".join(f"{name} {value}\n" for name, value in self._settings.items())
+        with _explain_tmpdir_errors():
+            self._directory.mkdir(0o700)
+            (self._directory / CONFIG).write_text(_CONFIGURATION + settings)
+            if not self._file.gzipped:
+                # Resolve the path, because /dev/stdin means another file to the server.
+                (self._directory / _RDB).symlink_to(self._file.path.resolve())
+                return
+            with (self._directory / _RDB).open("wb") as unpacked:
+                for chunk in read_verified(self._file):
+                    unpacked.write(chunk)
+                    note_progress()
+                    await asyncio.sleep(0)  # let signals and the deadline interrupt
+
+    def _start(self, stack: ExitStack) -> str:
+        """Start a server with the file, and return the path of its socket."""
+        self._guardian.send("start", self._number)
+        if len(os.fsencode(path := self._directory / _SOCKET)) <= _MAX_PATH_BYTES:
+            return str(path)
+        descriptor = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
+        stack.callback(os.close, descriptor)
+        return f"/proc/self/fd/{descriptor}/{_SOCKET}"
+
+    async def _is_running(self) -> bool:
+        self._guardian.poll()
+        if pid := self._guardian.pids.get(self._number):
+            _raise_oom_score(pid)
+        return self._number not in self._guardian.server_exits
+
+    async def stop(self) -> None:
+        """Stop the server, and wait until its memory is free."""
+        if self._fleet is not None:
+            await self._fleet.close()
+            self._guardian.send("stop", self._number)
+            await poll_while(self._is_running, pause=_POLL_SECONDS)
+        self._fleet = self.loaded = None
+
+    async def has_exited(self) -> bool:
+        """Return whether the server has exited. Call this after it has failed to answer."""
+        return not await poll_while(self._is_running, _EXIT_SECONDS)
+
+    def exit_error(self) -> ClusterbootError:
+        """Return an error that explains why the server exited."""
+        status, log, path = self._guardian.server_exits[self._number], self._read_log(), self._file.path
+        reason = last_lines(log) or f"it exited with status {status}"
+        hint = "choose another server with --server"
+        if VERSION_CHECK in self._settings and _LOG_FOREIGN_TYPE.search(log):
+            message = f"{path} has data that Valkey cannot read, such as hashes with field TTLs."
+            hint = "to see which keys, set --server to the Redis version that wrote the file"
+            return Refused(refusal("versions-cannot-load", message, hint=hint))
+        if module := _LOG_NO_MODULE.search(log):
+            reason = last_lines(module[0])
+            hint = "set --server to a script that starts the server with that module"
+        elif self.loaded is None and (damage := next(filter(_LOG_DAMAGE.search, log.splitlines()), None)):
+            return Refused(damage_refusal(path, f'{self._binary.title} reports "{last_lines(damage)}"'))
+        elif status < 0:
+            reason = f"it was killed by signal {-status}"
+            hint = "this machine may be out of memory; free some, or run the command on another machine"
+        return self._load_error(reason, hint)
+
+    def _load_error(self, reason: str, hint: str) -> UsageError:
+        message = f"{self._binary.title} cannot read {self._file.path}: {reason}."
+        return UsageError(Problem("backup-not-loaded", message, hint=hint, exit=Exit.USAGE))
+
+    def _read_log(self) -> str:
+        with suppress(OSError):
+            return (self._directory / LOG).read_text(errors="replace")
+        return ""
+
+
+class RdbServers:
+    """The `running` servers: one for each file if memory is ample, otherwise one at a time."""
+
+    def __init__(
+        self, loader: Loader, deadline: Deadline, on_exchange: OnExchange | None, stack: ExitStack
+    ) -> None:
+        with _explain_tmpdir_errors():
+            self._guardian = GuardianClient(loader.binary.path)
+        stack.callback(self._guardian.close)
+        self._loader = loader
+        self._deadline = deadline
+        self._on_exchange = on_exchange
+        self._stack = stack
+        self._started = 0
+        self.running: dict[RdbFile, RdbServer] = {}
+
+    async def preload(self, files: Sequence[RdbFile]) -> None:
+        """Load all files in parallel if they easily fit in memory, so that none has to be loaded twice."""
+        budget = _MEMORY_SHARE * spare_memory() - len(files) * _PROCESS_BYTES
+        expected = sum(memory_when_saved(file) or inf for file in files)
+        if expected > budget or not 1 < len(files) <= _MAX_SERVERS:
+            return
+        waiting = iter(dict.fromkeys(files))
+
+        async def worker() -> None:
+            for file in waiting:
+                await self._load(file, budget)
+
+        try:
+            await run_all(worker() for _ in range(_MAX_LOADING))
+        except (MemoryError, UsageError):
+            await self.stop()  # one server at a time may still work, and reports its error if not
+
+    async def load(self, file: RdbFile) -> LoadedFile:
+        """Return a loaded file. If it is not loaded yet, it takes the place of the previous one."""
+        if (server := self.running.get(file)) and server.loaded:
+            return server.loaded
+        await self.stop()
+        return await self._load(file, inf)
+
+    async def _load(self, file: RdbFile, budget: float) -> LoadedFile:
+        self._started += 1
+        server = self.running[file] = RdbServer(file, self._started, self._loader, self._guardian)
+
+        def progress(size: int) -> None:
+            self._deadline.note_progress(size, key=server)
+            # Keys may need more memory here than where they were saved, because settings decide the encoding.
+            if sum(other.used_memory for other in self.running.values()) > budget:
+                raise MemoryError
+
+        return await server.load(self._stack, self._on_exchange, progress)
+
+    async def stop(self) -> None:
+        """Stop all servers, and wait until their memory is free."""
+        await run_all(server.stop() for server in self.running.values())
+        self.running.clear()
+
+
+def _raise_oom_score(pid: int) -> None:
+    """Make Linux kill this process first if memory runs out, rather than a cluster node on this machine."""
+    with suppress(OSError):
+        Path(f"/proc/{pid}/oom_score_adj").write_text("1000")
+
+
+@asynccontextmanager
+async def rdb_servers(
+    loader: Loader, deadline: Deadline, on_exchange: OnExchange | None
+) -> AsyncIterator[RdbServers]:
+    """Yield the servers, with no file loaded. If the block fails because one has exited, explain the exit."""
+    with ExitStack() as stack:
+        servers = RdbServers(loader, deadline, on_exchange, stack)
+        try:
+            yield servers
+        except NodeFailed as failed:
+            for server in servers.running.values():
+                if failed.problems[0].node == server.name and await server.has_exited():
+                    raise server.exit_error() from failed
+            raise
+        await servers.stop()
+
+
+@contextmanager
+def _explain_tmpdir_errors() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        message = f"cannot write {error.filename or 'a temporary file'}: {os_error_text(error)}."
+        hint = "set TMPDIR to a directory with free space"
+        raise UsageError.of("file-unwritable", message, hint=hint) from None

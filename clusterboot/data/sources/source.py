@@ -1,0 +1,107 @@
+"""The interface for the sources that `restore` reads keys from, and the simplest source: an RDB file."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple, Protocol
+
+from clusterboot.base.slots import ALL_SLOTS, SLOT_COUNT, Slots, union
+from clusterboot.base.wording import with_verb
+from clusterboot.core.nodes.views import Views
+from clusterboot.data.counts import is_wide_gap
+from clusterboot.data.session import Session
+from clusterboot.data.sources.batches import Batch, BatchHandler, Origin, Scan
+from clusterboot.data.sources.file_formats import aof_warnings
+from clusterboot.data.sources.rdb_files import RdbFile
+from clusterboot.data.sources.rdb_server import LoadedFile, RdbServers
+from clusterboot.errors import Problem, warning
+
+# A range of slots without keys is reported if it is this wide, and this unlikely to be empty by chance.
+_MIN_GAP_SLOTS, _GAP_CHANCE = 100, 1e-15
+
+
+class KeyTotals(NamedTuple):
+    """A source's key counts.
+
+    `keys` counts the keys in the source's slots, including expired ones. `outdated` counts the keys in a file
+    that are outside its shard's slots.
+    """
+
+    keys: int
+    outdated: int = 0
+
+
+class Source(Protocol):
+    """An RDB file, a standalone server or a cluster. `name` is the name that the user gave for it."""
+
+    name: str
+
+    async def origins(self) -> list[Origin]:
+        """Return the servers that currently hold its keys, one per shard."""
+
+    async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
+        """Call `handle` for each batch of its keys."""
+
+
+class FileSource:
+    """An RDB file, which a local server loads on demand. `used_slots` has the slots of the keys read."""
+
+    def __init__(self, session: Session, file: RdbFile, servers: RdbServers) -> None:
+        self.name = str(file.path)
+        self._session = session
+        self.file = file
+        self._servers = servers
+        self.used_slots: set[int] = set()
+
+    async def origins(self) -> list[Origin]:
+        """Return the local server, with the file loaded."""
+        loaded = await self.load()
+        self._session.warn(_incomplete_file_warnings(self.file, loaded.keys))
+        return [Origin(self.name, loaded.fleet, loaded.view, self.file.slots)]
+
+    async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
+        """Call `handle` for each batch of keys in the file's slots."""
+        scan = Scan(*await self.origins())
+
+        async def record_and_handle(batch: Batch) -> None:
+            self.used_slots.update(batch.slots)
+            await handle(batch)
+
+        await scan.run(self._session, target, handle if self.file.shard else record_and_handle)
+        if self._session.selection.is_partial:  # the server does not say which keys had expired
+            return KeyTotals(scan.keys, scan.skipped)
+        return KeyTotals((await self.load()).keys - scan.skipped, scan.skipped)
+
+    async def load(self) -> LoadedFile:
+        """Load the file, unless it is still loaded."""
+        return await self._servers.load(self.file)
+
+
+def _incomplete_file_warnings(file: RdbFile, keys: int) -> Iterator[Problem]:
+    if file.shard is None:
+        yield from aof_warnings(file.path, file.head)
+    elif is_wide_gap(file.shard.keys - keys, file.shard.keys):
+        message = f"{file.path} has only {keys:,} of the {file.shard.keys:,} keys that its manifest lists."
+        hint = (
+            f"use another backup, unless clients were deleting keys; {file.shard.node} may have lacked them"
+        )
+        yield warning("keys-missing", message, hint=hint)
+
+
+def empty_slot_warnings(sources: Sequence[Source]) -> Iterator[Problem]:
+    """Yield a warning if files without a manifest, which have all been read, seem to leave out a shard."""
+    files = [source for source in sources if isinstance(source, FileSource)]
+    loose = [source for source in files if not source.file.shard]
+    used = union(Slots.from_numbers(source.used_slots) for source in loose)
+    empty = ALL_SLOTS - used - union(source.file.slots for source in files if source.file.shard)
+    if len(files) == len(sources) and (gaps := unlikely_gaps(empty, len(used))):
+        message = f"{with_verb([source.name for source in loose], 'has')} no keys in {gaps.phrase}."
+        yield warning(
+            "slots-without-keys", message, hint="to restore a whole cluster, pass one file per shard"
+        )
+
+
+def unlikely_gaps(empty: Slots, used_count: int) -> Slots:
+    """Return the ranges in `empty` that keys in `used_count` random slots would hardly ever leave empty."""
+    min_width = max(_MIN_GAP_SLOTS, SLOT_COUNT * (1 - _GAP_CHANCE ** (1 / max(1, used_count))))
+    return Slots.of((low, high) for low, high in empty.ranges if high - low >= min_width)

@@ -1,1 +1,0 @@
-"""The engine of `up`: polls the nodes, makes the missing changes, and waits for the result."""

@@ -1,0 +1,1 @@
+"""Changes a live cluster: `up --rebalance` and `roll`."""

@@ -1,0 +1,120 @@
+"""Checks that the application can use a node before the node gets slots, by a move or by a failover."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable, Mapping
+from itertools import chain
+
+from clusterboot.base.deadline import progress_counter
+from clusterboot.base.wording import join_few
+from clusterboot.core.application.users import active_users, declared_users, locked_out, missing_user_refusal
+from clusterboot.core.nodes.masterauth import primary_by_replica
+from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.core.observe.setups import ACL_LIST, rejection_notes, users_by_node
+from clusterboot.core.plan.steps import Failover, MoveSlots
+from clusterboot.errors import Exit, Problem, raise_problems, warning
+from clusterboot.events import Warn
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker, as_text, ask_each, poll_while
+from clusterboot.wire.replies import Rejected, Reply, as_strings
+
+# CLIENT LIST shows only each open connection's last command, so it is sampled for this many seconds.
+_SAMPLE_SECONDS = 1.0
+# Module names: of RediSearch 2 and later and of valkey-search, and of RediSearch 1, which Debian ships.
+_SEARCH, _OLD_SEARCH = "search", "ft"
+
+
+async def check_users(
+    fleet: Asker, topology: Topology, views: Views, steps: Iterable[object], warn: Warn, *, acted: bool
+) -> None:
+    """Raise Refused if `steps` would send clients to a node that rejects their login.
+
+    If the run has `acted`, this raises NodeFailed instead, because a refusal promises that nothing changed.
+    """
+    pairs = _handovers(steps, views)
+    users = users_by_node(await ask_each(fleet, (name for pair in pairs for name in pair), ACL_LIST))
+    nodes = {node.name: node for node in topology.nodes}
+    faults = [
+        (source, target, user, fault)
+        for source, target in pairs
+        if source in users and target in users  # `setup_warnings` has a note on the other nodes
+        for user, fault in locked_out(users[source], users[target]).items()
+        if user not in declared_users((nodes[source], nodes[target]))
+    ]
+    in_use = await users_in_use(fleet, group_pairs((source, user) for source, _, user, _ in faults), warn)
+    refusals: dict[tuple[str, str], Problem] = {}
+    for source, target, user, fault in faults:
+        # After a failover, the source itself is a client of the target.
+        follows = views[target].me.primary_id == views[source].id
+        if user in in_use[source] or (follows and user == views[source].config.get("masteruser")):
+            refusals.setdefault((target, user), missing_user_refusal(target, source, user, fault))
+    raise_problems(problem._replace(exit=Exit.NODE) if acted else problem for problem in refusals.values())
+
+
+async def users_in_use(
+    fleet: Asker, wanted: Mapping[str, Collection[str]], warn: Warn, seconds: float = _SAMPLE_SECONDS
+) -> dict[str, set[str]]:
+    """Return which of the `wanted` users are running data commands, by node. Raises NodeFailed."""
+    in_use: dict[str, set[str]] = {name: set() for name in wanted}
+
+    async def none_seen() -> bool:
+        replies = await ask_each(fleet, wanted, ("CLIENT", "LIST"))
+        warn(rejection_notes({name: [reply] for name, reply in replies.items()}))
+        lists = {name: as_text(reply) for name, reply in replies.items() if not isinstance(reply, Rejected)}
+        for name, clients in lists.items():
+            in_use[name] = active_users(clients).intersection(wanted[name])
+        return bool(lists) and not any(in_use.values())
+
+    await poll_while(none_seen, seconds)
+    return in_use
+
+
+async def index_warnings(fleet: Asker, views: Views, steps: Iterable[object]) -> list[Problem]:
+    """Return warnings about search indexes that the targets of moves lack. Raises NodeFailed."""
+    moves = _handovers((step for step in steps if isinstance(step, MoveSlots)), views)
+    searching = {name for name, view in views.items() if view.modules.keys() & {_SEARCH, _OLD_SEARCH}}
+    pairs = [(source, target) for source, target in moves if source in searching]
+    names = sorted(searching.intersection(chain(*pairs)))
+    replies = {name: await _list_indexes(fleet, views[name]) for name in names}
+    warnings = [*rejection_notes({name: [reply] for name, reply in replies.items()})]
+    for target, sources in group_pairs((target, source) for source, target in pairs).items():
+        needed = {index for source in sources for index in as_strings(replies[source])}
+        missing = sorted(needed.difference(as_strings(replies.get(target))))
+        if missing and not isinstance(replies.get(target), Rejected):
+            indexes = f"index{'es' if len(missing) > 1 else ''} {join_few(missing)}"
+            message = f"{target} lacks the search {indexes}, so searches may miss the keys that move to it."
+            hint = "run the application's FT.CREATE on it once it has slots, which also indexes existing keys"
+            if _OLD_SEARCH in views[sources[0]].modules:
+                hint = "with RediSearch 1, build a new index whose name and documents share a {hash tag}. "
+                hint += "Do not run FT.DROP on the old one, because that deletes its documents"
+            warnings.append(warning("search-index-left-behind", message, target, sources[0], hint))
+    return warnings
+
+
+async def _list_indexes(fleet: Asker, view: View) -> Reply:
+    """Return a node's reply to FT._LIST. RediSearch 1 lacks that command, and has a key for each index."""
+    if _SEARCH in view.modules:
+        return (await fleet.ask(view.name, ("FT._LIST",)))[0]
+    indexes: list[Reply] = []
+    cursor, note_progress = "", progress_counter("indexes", view.name, view.me.slots)
+    while cursor != "0":
+        match await fleet.ask(view.name, ("SCAN", cursor or "0", "COUNT", "1000", "TYPE", "ft_index0")):
+            case [[str(cursor), keys]]:
+                # With a hash tag in its name, all of an index's keys move together.
+                indexes += (key.removeprefix("idx:") for key in as_strings(keys) if "{" not in key)
+            case [error]:
+                return error
+        note_progress()
+    return indexes
+
+
+def _handovers(steps: Iterable[object], views: Views) -> list[tuple[str, str]]:
+    """Return each node that serves some clients now, paired with the node that `steps` send them to."""
+    primary_of, pairs = primary_by_replica(views), []
+    for step in steps:
+        if isinstance(step, Failover):
+            pairs.append((step.peer, step.node))
+        elif isinstance(step, MoveSlots):
+            # The source may still be a replica, which takes over before the slots move.
+            pairs.append((primary_of.get(step.node, step.node), step.peer))
+    return [*dict.fromkeys(pairs)]

@@ -1,0 +1,209 @@
+"""Moves slots with the servers' atomic migration jobs, and falls back to copying keys if the jobs fail.
+
+A "window" is a batch of slots that move together (see `move`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, replace
+from typing import ClassVar
+
+from clusterboot.base.deadline import note_progress
+from clusterboot.base.slots import Slots
+from clusterboot.core.keys.big_keys import KeySizes
+from clusterboot.core.keys.functions import library_refusals, read_libraries
+from clusterboot.core.keys.node_keys import batches, count_keys, read_keyspace
+from clusterboot.core.nodes.borrowed import JOB_LOG
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.observe.running_jobs import Job, running_jobs
+from clusterboot.core.results import PlannedMove
+from clusterboot.errors import NodeFailed, raise_problems
+from clusterboot.resize.moves.conflicting_values import ConflictingValues
+from clusterboot.resize.moves.copy_pace import CopyPace
+from clusterboot.resize.moves.copying import CopyMover, ReportProgress
+from clusterboot.resize.moves.job import JobPace, Window
+from clusterboot.resize.moves.job_kinds import job_window
+from clusterboot.resize.moves.key_sender import WindowState
+from clusterboot.resize.moves.measure import job_login_problem, measure_copy
+from clusterboot.resize.moves.successors import Successors
+from clusterboot.resize.moves.valkey_jobs import max_ranges
+from clusterboot.wire.ask import INFO_PERSISTENCE, Asker, now, poll_while
+
+# Max slots to copy at a time after their job has failed. Slots are open while they are copied.
+_MAX_COPIED_SLOTS = 50
+# A job gets three attempts. These are the seconds to pause after each failed attempt.
+_RETRY_SECONDS = (0.25, 0.5, 0.0)
+# Max seconds to wait for a target to end a job whose source has died.
+_STALE_JOB_SECONDS = 5.0
+# A Valkey job can finish only during a break in the writes to its slots. If it finds no break and has more
+# keys than this, it is split, because copying the keys would take longer than waiting for another job.
+_MAX_COPIED_KEYS = 20_000
+# If a source moves more keys than this, a full log of finished jobs slows the move down by seconds.
+_MANY_KEYS = 200_000
+
+
+def sources_slowed_by_job_log(moves: Sequence[PlannedMove], views: Views) -> list[str]:
+    """Return the sources whose job log should be shortened, because their jobs move many keys.
+
+    Targets keep their whole log. If a source reports a job as failed, the target's log shows whether the
+    slots arrived anyway.
+    """
+    keys: Counter[str] = Counter()
+    for move in moves:
+        keys[move.step.node] += move.keys if move.method == "atomic" else 0
+    sources = keys.keys() - {move.step.peer for move in moves}
+    return sorted(name for name in sources if keys[name] > _MANY_KEYS and JOB_LOG in views[name].config)
+
+
+@dataclass(frozen=True, slots=True)
+class JobMover:
+    """Moves windows from one source to one target with jobs. `copying.CopyMover` has the same methods.
+
+    `reserve_target` returns a context manager that keeps other sources from moving slots to the target.
+    """
+
+    fleet: Asker
+    conflicts: ConflictingValues
+    report_progress: ReportProgress
+    pace: JobPace
+    reserve_target: Callable[[], AbstractAsyncContextManager[None]]
+    awaits_former_primary: Callable[[View], Awaitable[bool]]
+    # There are no slots to reopen: if a job's source or target dies, the other node cleans up.
+    opens_slots: ClassVar = False
+
+    async def move(self, source: View, target: View, slots: Slots, state: WindowState) -> None:
+        """Move one window from its owner, `source`, and add its key count to `state`.
+
+        `pace` is updated with how long the move took. Waits while the source is saving its data. If the job
+        fails three times, the slots are copied instead. A job that finds no break in the writes to its slots
+        is also replaced by copying if it has few keys, and is split if it has many.
+
+        Raises Refused if slots are open (an operator is moving some by hand) or belong to another job. Raises
+        NodeFailed if a node rejects the job or does not answer, or if the job fails and the slots cannot be
+        copied. Slots that have not moved by then stay on the source.
+
+        On cancellation, the job gets a few seconds to finish before it is canceled.
+        """
+        if source.kind == "valkey" and await self.awaits_former_primary(source):
+            await self._copy_after_failover(source, target, slots, state)
+            return
+        before = await read_keyspace(self.fleet, target)
+
+        async def count_arrived() -> int:
+            if target.kind == "valkey":
+                # INFO does not count a job's keys until the job has finished.
+                arriving = replace(target, databases=source.databases)
+                return sum((await count_keys(self.fleet, arriving, slots)).values())
+            return max(0, sum((await read_keyspace(self.fleet, target)).values()) - sum(before.values()))
+
+        async def poll_progress() -> int:
+            # A job cannot start until its source has finished a save, which may take minutes.
+            [saving] = await self.fleet.ask(source.name, INFO_PERSISTENCE)
+            if saved := to_int(parse_fields(saving).get("current_save_keys_processed", "")):
+                note_progress(saved, key=("save", source.name, slots))
+            # Keys that clients add on the target must not make a stuck job look alive forever.
+            return min(state.expected_keys, await count_arrived())
+
+        async with self.report_progress(poll_progress):
+            await self._migrate(source, target, slots, state)
+
+    async def _migrate(self, source: View, target: View, slots: Slots, state: WindowState) -> None:
+        """Move slots with jobs, falling back to copying."""
+
+        async def migrate_parts(*parts: Slots) -> None:
+            for part in parts:
+                await self._migrate(source, target, part, state)
+
+        if len(slots.ranges) > (limit := max_ranges(source, target)):
+            await migrate_parts(*(Slots(tuple(ranges)) for ranges in batches(slots.ranges, limit)))
+            return
+        if source.kind == "redis":
+            # A Redis job replaces the target's functions with the source's. The two were compared earlier,
+            # but a client may have loaded other functions since.
+            queries = read_libraries(self.fleet, source), read_libraries(self.fleet, target)
+            incoming, present = await asyncio.gather(*queries)
+            raise_problems(library_refusals(source, incoming, target, present))
+        counted = await count_keys(self.fleet, source, slots)
+        keys = sum(counted.values())
+        state.expected_keys = max(state.expected_keys, keys)
+        if trial := self.pace.trial_slots(target.id, slots, counted):
+            await migrate_parts(trial, slots - trial)
+            return
+        window = job_window(self.fleet, source, target, slots)
+        job = await self._run_job(window, keys)
+        if job.moved:
+            state.keys += keys
+            return
+        full = "OOM" in job.message
+        divisible = window.starved and len(slots) > 1
+        should_copy = not (full or (divisible and keys > _MAX_COPIED_KEYS))
+        sizes = await measure_copy(self.fleet, source, target, slots) if should_copy else KeySizes()
+        if should_copy and not sizes.refusals:
+            await self._copy(source, target, slots, state, CopyPace(sizes.key_bytes, counted))
+        elif divisible:
+            # Fewer slots get fewer writes, so a smaller job is more likely to find a break in the writes.
+            self.pace.record_starvation(len(slots))
+            await migrate_parts(*slots.take(len(slots) // 2))
+        else:
+            raise NodeFailed(window.failure_problem(job), *sizes.refusals)
+
+    async def _run_job(self, window: Window, keys: int) -> Job:
+        """Try a window up to three times, and return the last job. Raises NodeFailed if an ACL blocks it."""
+        await asyncio.sleep(self.pace.rest_seconds)
+        for pause in _RETRY_SECONDS:
+            start = now()
+            job = await window.run()
+            if job.moved:
+                self.pace.learn(len(window.slots), keys, job.paused, now() - start)
+            if job.moved or window.starved:
+                break
+            if problem := await job_login_problem(self.fleet, window.source, window.target, job.message):
+                raise NodeFailed(problem)
+            await asyncio.sleep(pause)
+        return job
+
+    async def _copy_after_failover(
+        self, source: View, target: View, slots: Slots, state: WindowState
+    ) -> None:
+        """Copy slots that the source's former primary will claim when it restarts.
+
+        During a job's handover, a Valkey source accepts any node's claim (clusterSlotFailoverGranted). The
+        job then fails, and both ends delete the keys.
+        """
+        sizes = await measure_copy(self.fleet, source, target, slots)
+        if sizes.refusals:
+            raise NodeFailed(*sizes.refusals)  # the run waits for the former primary, and plans again
+        pace = CopyPace(sizes.key_bytes, await count_keys(self.fleet, source, slots))
+        await self._copy(source, target, slots, state, pace)
+
+    async def _copy(
+        self, source: View, target: View, slots: Slots, state: WindowState, pace: CopyPace
+    ) -> None:
+        """Copy slots that no job can move."""
+        state.resumable = False  # copying opens slots, which have to be closed before the next job can start
+        while slots:
+            batch, slots = slots.take(_MAX_COPIED_SLOTS)
+            async with self.reserve_target():  # a job cannot start on a node with open slots
+                copying = CopyMover(self.fleet, self.conflicts, self.report_progress, pace)
+                await copying.move(source, target, batch, state)
+
+    async def must_wait(self, source: View, old_target: View, target: View) -> bool:
+        """Wait for a Valkey target to end its job with a dead source. Returns True if the job still runs.
+
+        Until that job ends, the target deletes the keys it has received, and would delete the next job's too.
+        """
+
+        async def is_running() -> bool:
+            jobs = await running_jobs(self.fleet, Views({target.name: target}))
+            return any(job.source == source.id for job in jobs)
+
+        return target.kind == "valkey" and await poll_while(is_running, _STALE_JOB_SECONDS)
+
+    async def confirm_move(self, members: Successors, source: View, target: View, slots: Slots) -> None:
+        """Wait until all primaries know the slots' new owner, and its replicas have the keys."""
+        await members.confirm_move(target, slots)

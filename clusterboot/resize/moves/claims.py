@@ -1,0 +1,122 @@
+"""Works around a bug in some Redis versions that makes a target lose slots it has just received.
+
+An affected node flags a slot internally when the owner briefly stops claiming it, for example after an
+earlier move. The flag stays when the slot changes owners. If the node later receives that slot and then hears
+from the old owner, it gives up the slot and deletes its keys. The slot is left unserved (fixed in
+redis/redis#12564).
+
+No command shows these flags. But a node clears them when another node claims a slot that it lists under a
+different owner. So the workaround makes the target list one of the source's slots under a third primary, and
+then has the source claim that slot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from math import inf
+
+from clusterboot.base.addresses import is_ip_address
+from clusterboot.base.slots import Slots
+from clusterboot.core.control.replica_wait import node_changed_error
+from clusterboot.core.nodes.views import Version, View, Views
+from clusterboot.errors import NodeFailed
+from clusterboot.resize.moves.slot_owners import GOSSIP_SECONDS, read_peers, send_setslot
+from clusterboot.wire.ask import Asker, now, poll_while
+
+_BUGGY_VERSIONS = ((Version(7, 0, 13), Version(7, 0, 15)), (Version(7, 2, 0), Version(7, 2, 3)))
+# Seconds between requests to send claims, and between polls.
+_RESEND_SECONDS, _POLL_SECONDS = 0.2, 0.02
+
+KeepIdle = Callable[[str], AbstractAsyncContextManager[None]]
+"""Keeps a node from importing or exporting slots within the block."""
+
+
+def may_lose_slots(target: View) -> bool:
+    """Return whether a node's version has the bug."""
+    return target.kind == "redis" and any(first <= target.version <= last for first, last in _BUGGY_VERSIONS)
+
+
+async def clear_stale_flags(
+    fleet: Asker, source: View, target: View, views: Views, keep_idle: KeepIdle
+) -> None:
+    """Make `target` clear its flags on `source`'s slots before it receives any slot. Takes up to 0.3 s.
+
+    During that time, `target` redirects clients for one slot to a third primary, which knows the real owner.
+    `keep_idle` keeps that primary out of other moves. Does nothing if there is no third primary or all slots
+    are open. Raises NodeFailed if `target` does not hear from `source`.
+    """
+    third = {view.id: view for view in views.values() if view.id not in (source.id, target.id)}
+    seen = await read_peers(fleet, source, source, *third.values())
+    others = [third[peer.id] for peer in seen if peer.id in third and peer.healthy and not peer.is_replica]
+    if others:
+        async with keep_idle(others[0].name):
+            await _reclaim_one_slot(fleet, source, target, others[0])
+
+
+async def _reclaim_one_slot(fleet: Asker, source: View, target: View, other: View) -> None:
+    common = await _common_slots(fleet, source, target)
+    if not common:
+        return
+    slot = next(iter(common))
+    # First make sure that the source knows the third primary's current epoch. If the target knew a newer one,
+    # it would tell the source that the third primary owns the slot. The source would then give up the slot
+    # and delete its keys (CLUSTERMSG_TYPE_UPDATE in clusterProcessPacket).
+    [other_line] = await read_peers(fleet, other, other)
+
+    async def epoch_known() -> bool:
+        seen = await read_peers(fleet, source, source, other)
+        return any(peer.id == other.id and peer.epoch >= other_line.epoch for peer in seen)
+
+    async def slot_returned() -> bool:
+        return slot in await _common_slots(fleet, source, target)
+
+    await _send_claims(fleet, [other], source, epoch_known)
+    await send_setslot(fleet, target, [slot], "NODE", other.id)
+    try:
+        # The third primary does not claim the slot, so the source gets it back regardless of their epochs.
+        await _send_claims(fleet, [other, source], target, slot_returned)
+    except NodeFailed:
+        await send_setslot(fleet, target, [slot], "NODE", source.id)
+        raise
+
+
+async def _send_claims(
+    fleet: Asker, senders: Sequence[View], receiver: View, heard: Callable[[], Awaitable[bool]]
+) -> None:
+    """Have `senders` send their slot claims to `receiver` until `heard()` is true, or raise NodeFailed."""
+    sent_at = -inf
+
+    async def resend_if_unheard() -> bool:
+        nonlocal sent_at
+        if await heard():
+            return False
+        if now() >= sent_at + _RESEND_SECONDS:
+            sent_at = now()
+            for sender in senders:
+                await send_meet(fleet, sender, receiver)
+        return True
+
+    if await poll_while(resend_if_unheard, GOSSIP_SECONDS, _POLL_SECONDS):
+        raise node_changed_error(senders[-1], f"{receiver.name} does not hear from it")
+
+
+async def send_meet(fleet: Asker, sender: View, receiver: View) -> None:
+    """Have `sender` send a MEET to `receiver`. The MEET carries the sender's slot claims."""
+    for peer in await read_peers(fleet, sender, sender, receiver):
+        if peer.id == receiver.id:
+            # A node may list an announced hostname instead of the IP address, but MEET accepts only IPs.
+            ip = peer.ip if is_ip_address(peer.ip) else fleet.ip(receiver.name)
+            bus = [str(peer.bus_port)] if peer.bus_port else []
+            await fleet.ask(sender.name, ("CLUSTER", "MEET", ip, str(peer.port), *bus))
+
+
+async def _common_slots(fleet: Asker, source: View, target: View) -> Slots:
+    """Return the slots of `source` that `target` also lists under `source` and is not importing."""
+    lines = {peer.id: peer for peer in await read_peers(fleet, target, target, source)}
+    if source.id not in lines:
+        return Slots()
+    importing = Slots.from_numbers(slot for slot, _ in lines[target.id].importing)
+    # The workaround may also be running for another source, with this source as its third primary. In that
+    # case the target lists one of the other source's slots here, so keep only the slots that `source` owns.
+    return (lines[source.id].slots & source.me.slots) - importing

@@ -1,0 +1,157 @@
+"""Resolves keys that have two values because the source or target of a move died.
+
+Normally, the value on the slot's owner is kept, because clients see that value. The other value is saved to a
+file. The exception is an owner that took over from a dead primary without learning that the key had moved.
+Its value is outdated, so the other node's value is kept.
+"""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections import defaultdict
+from collections.abc import Callable, Container
+from functools import partial
+from shlex import quote
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.deadline import note_progress
+from clusterboot.base.slots import Slots, slot_of
+from clusterboot.core.control.replica_wait import read_replication
+from clusterboot.core.keys import node_keys
+from clusterboot.core.keys.big_keys import max_dump_bytes
+from clusterboot.core.keys.compare_values import has_same_value
+from clusterboot.core.nodes.ports import peer_port
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.core.results import SaveValue
+from clusterboot.errors import ClusterbootError, Kind, NodeFailed, Problem, Refused, refusal, warning
+from clusterboot.wire.ask import Asker, as_text
+
+# A primary's replication offset also grows by 14 with each PING to its replicas. These are the totals for
+# zero to three PINGs. Even a single write adds more, because a SELECT is sent before it.
+_PING_BYTES = (0, 14, 28, 42)
+# Max characters of a key name to show.
+_MAX_KEY_CHARS = 60
+_STATE_DIRECTORY_HINT = "set CLUSTERBOOT_STATE to a writable directory; or, "
+
+Warn = Callable[[Problem], None]
+
+
+async def outdated_keys(
+    fleet: Asker, source: str, target: str, slots: Slots, copies: Container[tuple[int, str]] = ()
+) -> dict[int, list[str]]:
+    """Return, by slot, the keys in the open `slots` that `source` still has even though they have moved.
+
+    `source` is a promoted replica whose primary died before it replicated the move. As long as `source` has
+    had no write, the values on `target` are newer. Keys in `copies` are left out: their MIGRATE got no reply,
+    so the target may have received them late, while the source still served them.
+    """
+    outdated: defaultdict[int, list[str]] = defaultdict(list)
+    if await _is_unwritten_since_promotion(fleet, source):
+        counts = await node_keys.ask_in_db(fleet, source, 0, *node_keys.count_commands(slots))
+        sizes = {slot: keys for slot, keys in zip(slots, counts, strict=True) if isinstance(keys, int)}
+        async for keys in node_keys.iter_keys(fleet, source, 0, slots, sizes):
+            at_target = await node_keys.ask_per_key(fleet, target, 0, "EXISTS", keys)
+            for key, moved in zip(keys, at_target, strict=True):
+                if moved == 1 and (0, key) not in copies:
+                    outdated[slot_of(key)].append(key)
+    return outdated
+
+
+async def _is_unwritten_since_promotion(fleet: Asker, name: str) -> bool:
+    fields = await read_replication(fleet, name)
+    promoted_at = to_int(fields.get("second_repl_offset", ""))
+    written = to_int(fields.get("master_repl_offset", "")) + 1 - promoted_at
+    return promoted_at > 0 and written in _PING_BYTES
+
+
+class ConflictingValues:
+    """Removes one of a key's two values, saves it to a file, and calls `warn` with the file's name."""
+
+    def __init__(self, fleet: Asker, save_value: SaveValue | None, warn: Warn = lambda problem: None) -> None:
+        self._fleet = fleet
+        self._save_value = save_value
+        self._warn = warn
+        self._warned = False
+
+    async def prefer_target(self, source: View, target: View, slots: Slots) -> None:
+        """Remove the values that `outdated_keys` finds on `source`, because `target` has newer ones."""
+        for keys in (await outdated_keys(self._fleet, source.name, target.name, slots)).values():
+            for key in keys:
+                if not await has_same_value(self._fleet, source, target, 0, key):
+                    await self.save_and_remove(source, target, 0, key)
+
+    async def save_and_remove(self, view: View, owner: View, database: int, key: str) -> None:
+        """Save `view`'s value of `key` to the file, and delete the key from that node.
+
+        `owner` is the slot's current or future owner. If the value cannot be saved, the key is kept and
+        Refused is raised.
+        """
+        [size] = await node_keys.ask_per_key(self._fleet, view.name, database, "MEMORY USAGE", [key])
+        if isinstance(size, int) and size > max_dump_bytes(owner):
+            raise Refused(_save_refusal(view, owner, database, key, "it is too large"))
+        async with node_keys.unwatch_on_exit(self._fleet, view.name):
+            await self._remove_watched(view, owner, database, key)
+
+    async def _remove_watched(self, view: View, owner: View, database: int, key: str) -> None:
+        ask = partial(node_keys.ask_in_db, self._fleet, view.name, database)
+        done = None
+        while done is None:  # retry if a client changed the key after WATCH
+            _, dump, ttl = await ask(("WATCH", key), ("DUMP", key), ("PTTL", key), asking=True)
+            if dump is None:
+                return  # it has expired
+            value = {
+                "dump": b64encode(as_text(dump).encode(errors="surrogateescape")).decode(),
+                "database": database,
+                "key": key,
+                "slot": slot_of(key),
+                "ttl": ttl if isinstance(ttl, int) and ttl > 0 else 0,
+                "node": view.name,
+            }
+            try:
+                if self._save_value is None:
+                    raise Refused
+                file = self._save_value(value)
+            except ClusterbootError as failed:
+                problem = _save_refusal(view, owner, database, key, str(failed), _STATE_DIRECTORY_HINT)
+                raise Refused(problem) from failed
+            if not self._warned:
+                self._warned = True
+                self._warn(_values_saved_warning(view, file))
+            try:
+                *_, done = await ask(node_keys.ASKING, ("MULTI",), ("DEL", key), ("EXEC",))
+            except NodeFailed as failed:
+                if failed.problems[0].cause is not Cause.OUT_OF_MEMORY:
+                    raise
+                # A node that is out of memory rejects commands after MULTI. But it also rejects clients'
+                # writes, so a plain DEL cannot lose one.
+                [done] = await ask(("DEL", key), asking=True)
+        note_progress()
+
+
+def _values_saved_warning(view: View, file: str) -> Problem:
+    message = "some keys had two values, or were on a node that does not own their slot. The values that "
+    message += f"clients could not see were saved to {file}, one per line."
+    restore = f"{view.kind}-cli -c -h {view.ip} -p {peer_port(view, tls=False)} -x RESTORE NEW-KEY 0"
+    line = f"sed -n 1p {quote(file)} | cut -d'\"' -f4 | base64 -d | {restore}"
+    hint = f"to restore the value on line 1 as NEW-KEY, run: {line}"
+    return warning("values-kept", message, hint=hint, kind=Kind.KEYS_AT_RISK)
+
+
+def _save_refusal(view: View, owner: View, database: int, key: str, reason: str, prefix: str = "") -> Problem:
+    slot = slot_of(key)
+    shown = key if len(key) <= _MAX_KEY_CHARS else key[:_MAX_KEY_CHARS] + "…"
+    location = f" in database {database}" if database else ""
+    select = f"'SELECT {database}', " if database else ""
+    message = f'{view.name} has a value for the key "{shown}"{location} that clients cannot see and that '
+    message += f"cannot be saved to a file: {reason.removesuffix('.')}. Slot {slot} was left as it is."
+    hint = f"{prefix}if you do not need this value, open one {view.kind}-cli session to {view.name} and run "
+    hint += f"{select}'CLUSTER SETSLOT {slot} IMPORTING {owner.id}', 'ASKING' and 'DEL {_quote_key(key)}'; "
+    hint += "then rerun the same command"
+    return refusal("key-differs", message, view.name, owner.name, hint)
+
+
+def _quote_key(key: str) -> str:
+    """Return a key quoted for redis-cli."""
+    raw = key.encode(errors="surrogateescape")
+    plain = (chr(byte) if 32 <= byte < 127 and byte not in b'"\\' else f"\\x{byte:02x}" for byte in raw)
+    return f'"{"".join(plain)}"'

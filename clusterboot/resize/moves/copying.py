@@ -1,0 +1,198 @@
+"""Moves slots by copying their keys with SETSLOT and MIGRATE, which works on any server.
+
+Slots move in batches, called "windows" (see `move`). First, SETSLOT opens the slots: it sets them to
+importing on the target and to migrating on the source. Next, MIGRATE moves their keys. Finally, the new owner
+is set on the target, which gets a new epoch, and then on the source. While a slot is open, the source replies
+ASK for keys that it no longer has. See clusterCommand in cluster.c and cluster_legacy.c.
+
+Each step must be confirmed before the next is sent. To save round trips, the queries ride along with them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import dataclass
+from itertools import chain, compress
+from typing import ClassVar
+
+from clusterboot.base.slots import Slots
+from clusterboot.core.keys.big_keys import measure_keys
+from clusterboot.core.keys.node_keys import (
+    KEYSPACE,
+    ask_in_db,
+    count_commands,
+    count_keys,
+    getkeys_commands,
+    in_database,
+    parse_keyspace,
+)
+from clusterboot.core.nodes.views import View
+from clusterboot.errors import NodeFailed, Problem, node_problem
+from clusterboot.resize.moves.conflicting_values import ConflictingValues
+from clusterboot.resize.moves.copy_pace import CopyPace
+from clusterboot.resize.moves.key_sender import KeySender, WindowState, migrate_address
+from clusterboot.resize.moves.slot_owners import Handover, claims_abandoned_imports, send_setslot
+from clusterboot.resize.moves.successors import Successors
+from clusterboot.resize.moves.target_losses import STATS, TargetLosses
+from clusterboot.wire.ask import Asker, round_trip_seconds
+from clusterboot.wire.replies import (
+    Command,
+    Reply,
+    as_strings,
+    raise_errors,
+)
+
+# Max times that a window turns out to have new keys, after all its keys were moved.
+_MAX_ROUNDS = 100
+
+ReportProgress = Callable[[Callable[[], Awaitable[int]]], AbstractAsyncContextManager[None]]
+"""Within the block, reports every second how many keys have arrived, as counted by the given function."""
+
+
+class WindowCopy:
+    """Copies one window of slots from their owner to the target."""
+
+    def __init__(self, sender: KeySender, slots: Slots) -> None:
+        self._sender, self._slots = sender, slots
+        self._fleet, self._source, self._target = sender.fleet, sender.source, sender.target
+        self._state, self._pace = sender.state, sender.pace
+        self._handover = Handover(self._fleet, self._source, self._target)
+        self._losses = TargetLosses(self._source, self._target, slots)
+
+    async def move(self) -> None:
+        """Move the slots, except any that get `stuck`. They may already be open between the two nodes.
+
+        Raises NodeFailed if a node rejects a command or does not answer. That leaves the slots open, or the
+        new owner set on only one of the two nodes. `half_moved_slots.settle_slots` finishes the move later.
+        Also raises it, after the move, if the target has evicted keys.
+        """
+        await self._check_open_slots()
+        await self._start_import()
+        await self._move_keys()
+        if done := self._slots - Slots.from_numbers(self._state.stuck):
+            await self._handover.finish(done)
+        if problem := self._losses.memory_problem:
+            raise NodeFailed(problem)
+
+    async def _check_open_slots(self) -> None:
+        """Measure the keys of slots that were already open, and add slots with too big a key to `stuck`."""
+        source, target = self._source, self._target
+        if opened := self._slots & (source.me.open_slots | target.me.open_slots):
+            keys = await count_keys(self._fleet, source, opened)
+            timeout = min(source.node_timeout, target.node_timeout)
+            for slot in keys:
+                sizes = await measure_keys(self._fleet, source, Slots.from_numbers([slot]), keys, timeout)
+                self._pace.key_bytes |= sizes.key_bytes
+                for problem in sizes.refusals:
+                    self._state.stuck[slot] = problem
+
+    async def _start_import(self) -> None:
+        """Open the slots on the target, and note in which of them it has keys. No client goes there yet."""
+        fleet, target, slots = self._fleet, self._target, self._slots
+        counting = count_commands(slots)
+        queries = [STATS, KEYSPACE, *counting]
+        replies = await send_setslot(fleet, target, slots, "IMPORTING", self._source.id, then=queries)
+        stats, keyspace, *counts = replies
+        raise_errors(target.name, *counts)
+        self._losses.update(stats)
+        self._state.prefilled.update(compress(slots, counts))
+        for database in parse_keyspace(keyspace, target).keys() - {0}:
+            counts = await ask_in_db(fleet, target.name, database, *counting)
+            self._state.prefilled.update(compress(slots, counts))
+
+    async def _move_keys(self) -> None:
+        """Open the slots on the source, and move keys until it has none left in any database."""
+        source, slots, rounds = self._source, self._slots, 0
+        # From here on, the source redirects clients to the target for keys that it does not have.
+        queries = self._listings([0])
+        replies = await send_setslot(self._fleet, source, slots, "MIGRATING", self._target.id, then=queries)
+        listed = self._parse_listings(queries, replies)
+        databases = {0, *source.databases}
+        while True:
+            for database, keys in listed.items():
+                await self._sender.send(database, keys)
+            rounds += not any(map(self._is_truncated, listed.values()))
+            queries = self._listings(databases)
+            (keyspace, *replies), [stats] = await self._handover.look([KEYSPACE, *queries], [STATS])
+            self._losses.update(stats)
+            listed = self._parse_listings(queries, replies)
+            # On Valkey, clients can start using another database at any time.
+            unlisted = parse_keyspace(keyspace, source).keys() - databases
+            if not listed and not unlisted:
+                return
+            if listed and rounds >= _MAX_ROUNDS:
+                raise NodeFailed(self._never_empty_problem(min(map(min, listed.values()))))
+            databases |= unlisted
+
+    def _listings(self, databases: Iterable[int]) -> list[Command]:
+        """Return the commands that list the next keys of each slot."""
+        slots = (slot for slot in self._slots if slot not in self._state.stuck)
+        listings = [*chain(*(getkeys_commands([slot], self._pace.keys_per_listing(slot)) for slot in slots))]
+        return [*chain(*(in_database(database, *listings) for database in databases))]
+
+    def _parse_listings(
+        self, commands: Sequence[Command], replies: Sequence[Reply]
+    ) -> dict[int, dict[int, list[str]]]:
+        """Return the keys that `_listings` has found, by database and slot."""
+        raise_errors(self._source.name, *replies)
+        listed: dict[int, dict[int, list[str]]] = {}
+        database = 0
+        for command, reply in zip(commands, replies, strict=True):
+            if command[0] == "SELECT":
+                database = int(command[1])
+            elif keys := as_strings(reply):
+                listed.setdefault(database, {})[int(command[2])] = keys
+        return listed
+
+    def _is_truncated(self, listed: Mapping[int, Sequence[str]]) -> bool:
+        return any(len(keys) >= self._pace.keys_per_listing(slot) for slot, keys in listed.items())
+
+    def _never_empty_problem(self, slot: int) -> Problem:
+        source, target = self._source.name, self._target.name
+        message = f"{source} still has keys in slot {slot} after {_MAX_ROUNDS} rounds of moving them all to "
+        message += f"{target}, because clients keep creating new ones."
+        hint = "look for clients that write to this slot in scripts or transactions, then rerun the same "
+        hint += "command"
+        return node_problem("move-failed", message, source, target, hint)
+
+
+@dataclass(frozen=True, slots=True)
+class CopyMover:
+    """Moves one source's windows by copying keys. `atomic.JobMover` has the same methods."""
+
+    fleet: Asker
+    conflicts: ConflictingValues
+    report_progress: ReportProgress
+    pace: CopyPace
+    # Slots are open while they move. If the source or target dies, the replica that replaces it needs the
+    # same importing or migrating states.
+    opens_slots: ClassVar = True
+
+    async def move(self, source: View, target: View, slots: Slots, state: WindowState) -> None:
+        """Move one window with `WindowCopy.move`."""
+        address = migrate_address(self.fleet, source, target)
+        sender = KeySender(self.fleet, source, target, address, self.pace, state, self.conflicts)
+        self.pace.round_trip = self.pace.round_trip or await round_trip_seconds(self.fleet, source.name)
+
+        async def moved_keys() -> int:
+            return state.keys
+
+        async with self.report_progress(moved_keys):
+            await WindowCopy(sender, slots).move()
+
+    async def must_wait(self, source: View, old_target: View, target: View) -> bool:
+        """Return whether a window has to stay open after a failover, until the former target is back."""
+        return target.id != old_target.id and claims_abandoned_imports(old_target)
+
+    async def confirm_move(self, members: Successors, source: View, target: View, slots: Slots) -> None:
+        """Wait until all primaries know the new owner and its replicas have the keys, and update the pace."""
+
+        async def tell_owner(name: str) -> None:
+            # Skip the source, which already knows. It may also have taken some of these slots back since,
+            # and have keys in them.
+            if name != source.name:
+                with suppress(NodeFailed):  # the next look shows whether it worked
+                    await send_setslot(self.fleet, members.current(name), slots, "NODE", target.id)
+
+        self.pace.record_lag(await members.confirm_move(target, slots, tell_owner))

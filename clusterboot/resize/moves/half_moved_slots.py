@@ -1,0 +1,336 @@
+"""Finishes open slots left by a killed run, by redis-cli, or by a failover during a move.
+
+An open slot is set to migrating on the source, or to importing on the target. A "leftover"
+is a set of keys that clients cannot reach, because the valid keys of their slots are on other nodes.
+
+Slots that another tool is still moving are left alone. Key counts cannot reveal such a tool, because clients
+change them too. Instead, we watch for slot states that change, for MIGRATE commands, and for migration jobs
+or tasks (which CLUSTER NODES does not list).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from itertools import chain
+
+from clusterboot.base.deadline import note_progress, progress_counter
+from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots
+from clusterboot.base.wording import duration
+from clusterboot.core.control.replica_wait import read_replication
+from clusterboot.core.keys.compare_values import has_same_value, small_equal_keys
+from clusterboot.core.keys.node_keys import (
+    ask_in_db,
+    ask_per_key,
+    count_keys,
+    getkeys_commands,
+    read_keyspace,
+)
+from clusterboot.core.keys.unserved_keys import count_unserved_keys
+from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
+from clusterboot.core.observe.look import look_at
+from clusterboot.core.observe.running_jobs import cancelled_job_warnings, foreign_job_refusals, running_jobs
+from clusterboot.core.plan.open_slots import (
+    Leftover,
+    disputed_slots,
+    move_state,
+    needs_settling,
+    open_slots,
+    plan_settlement,
+    was_slot_opened,
+)
+from clusterboot.core.results import PlannedMove
+from clusterboot.core.safety.ownerless_slots import ownerless_slots_problem
+from clusterboot.errors import Problem, Refused, error_from, raise_problems
+from clusterboot.events import StepDone
+from clusterboot.resize.moves.conflicting_values import Warn
+from clusterboot.resize.moves.job_kinds import cancel_jobs
+from clusterboot.resize.moves.merge import nodes_to_merge
+from clusterboot.resize.moves.move import Mover
+from clusterboot.resize.moves.slot_owners import command_calls, send_setslot, wait_for_state_ok
+from clusterboot.wire.ask import POLL_SECONDS, Asker, now
+from clusterboot.wire.replies import as_strings
+
+# Seconds to watch for slots that are still moving, and seconds between looks during that time.
+WATCH_SECONDS, _LOOK_SECONDS = 3.0, 0.5
+# Max seconds to wait for slot states that change only because gossip is still spreading.
+_MAX_WATCH_SECONDS = 15.0
+
+
+async def settle_slots(
+    fleet: Asker,
+    names: Collection[str],
+    views: Views,
+    mover: Mover,
+    unserved_keys: Mapping[str, int] | None = None,
+    served: Slots = NO_SLOTS,
+) -> bool:
+    """Finish all open slots, and rescue keys that clients cannot reach. Returns whether there was any work.
+
+    If there was, the caller has to look at the nodes again. `views` belong to the members in `names`.
+    `unserved_keys` has each node's count of unreachable keys (from `count_unserved_keys`), if known. `served`
+    has the slots that had an owner earlier in the run, which are never assigned to a node without their keys.
+
+    First waits for migration jobs, then watches for three seconds to see whether slots are still moving.
+    Raises Refused if they are, or if it is unclear which of a slot's keys are the valid ones. Raises
+    NodeFailed if a node does not answer.
+    """
+    waited = await wait_for_jobs(fleet, views, mover.warn)
+    if unserved_keys is None and not needs_settling(views):
+        unserved_keys = await count_unserved_keys(fleet, views.values())
+    if not (needs_settling(views) or unserved_keys):
+        return waited
+    views = await _watch_for_moves(fleet, names)
+    unserved_keys = await count_unserved_keys(fleet, views.values())
+    if needs_settling(views) or unserved_keys:
+        await finish_slots(fleet, views, mover, unserved_keys, served)
+    return True
+
+
+async def finish_slots(
+    fleet: Asker, views: Views, mover: Mover, unserved_keys: Mapping[str, int], served: Slots = NO_SLOTS
+) -> None:
+    """Do the work of `settle_slots`, once it is certain that no other tool is moving slots."""
+    mover.merge.nodes |= await nodes_to_merge(fleet, views, unserved_keys)
+    keys = await _count_unsettled_keys(fleet, views, unserved_keys)
+    todo = plan_settlement(views, keys, mover.merge.nodes)
+    raise_problems(todo.problems)
+    with_keys = Slots.from_numbers(chain(*keys.values()))
+    raise_problems([ownerless_slots_problem(todo.add_slots, served - with_keys)])
+    for give in todo.add_slots:
+        await _assign_slots(fleet, views, views[give.node], give.slots)
+        mover.report(StepDone(give))
+    # After its source has failed over, a target reports the cluster as down until it knows the new owner.
+    for tell in todo.set_owners:
+        await send_setslot(fleet, views[tell.node], tell.slots, "NODE", tell.owner_id)
+    if todo.add_slots:
+        # A node may have hidden keys until it owned their slots.
+        views = (await look_at(fleet, views)).all_views
+    for move in todo.moves:
+        await _reopen(fleet, views[move.node], views[move.peer], move.slots, mover)
+    await _drop_leftovers(fleet, views, todo.leftovers, mover)
+    for clear in todo.set_stable:
+        await send_setslot(fleet, views[clear.node], clear.slots, "STABLE")
+    counts = [await count_keys(fleet, views[move.node], move.slots) for move in todo.moves]
+    moves = zip(todo.moves, counts, strict=True)
+    await mover.run([PlannedMove(move, keys, "copy") for move, keys in moves], views)
+
+
+async def _reopen(fleet: Asker, source: View, target: View, slots: Slots, mover: Mover) -> None:
+    """Reopen unfinished slots on the source and the target, and remove outdated values from `source`."""
+    await wait_for_state_ok(fleet, target)
+    # A replica that has replaced the target is not importing the slots.
+    await send_setslot(fleet, target, slots, "IMPORTING", source.id)
+    stable = slots - Slots.from_numbers(slot for slot, _ in source.me.migrating)
+    await send_setslot(fleet, source, stable, "MIGRATING", target.id)
+    # Only a promoted replica has outdated values, and it has no migrating slots. A source that still has them
+    # was not a replica, so it may have newer values. Valkey 8 replicates SETSLOT, so on Valkey all slots must
+    # be checked. Migrating slots are not set again above, because SETSLOT would count as a write, and
+    # `outdated_keys` finds nothing after a write.
+    promoted = slots if source.kind == "valkey" and source.version.major >= 8 else stable
+    with suppress(Refused):  # copying will find out again that neither value can be removed
+        await mover.conflicts.prefer_target(source, target, promoted)
+
+
+async def _drop_leftovers(fleet: Asker, views: Views, leftovers: Sequence[Leftover], mover: Mover) -> None:
+    """Delete all leftovers, working on different nodes concurrently."""
+
+    async def drop_in_order(leftovers: Sequence[Leftover]) -> None:
+        for leftover in leftovers:
+            await wait_for_state_ok(fleet, views[leftover.node])
+            mover.stuck |= await drop_leftover(fleet, views, leftover, mover)
+
+    by_node = group_pairs((leftover.node, leftover) for leftover in leftovers)
+    try:
+        await asyncio.gather(*map(drop_in_order, by_node.values()))
+    finally:
+        mover.merge.report((views[name] for name in by_node), mover.warn)
+
+
+async def _assign_slots(fleet: Asker, views: Views, view: View, slots: Slots) -> None:
+    """Assign unserved slots to a node, even if it lists another owner (ADDSLOTS would reject such slots).
+
+    The slots are set to importing first, which gives the node a new epoch, so that the other nodes accept
+    its claim (clusterCommand, SETSLOT NODE in cluster_legacy.c).
+    """
+    importing = Slots.from_numbers(slot for slot, _ in view.me.importing)
+    others = (other.id for other in views.primaries if other is not view and view.line_for(other.id))
+    if other := next(others, None):
+        await send_setslot(fleet, view, slots - importing, "IMPORTING", other)
+    await send_setslot(fleet, view, slots, "NODE", view.id)
+
+
+async def _watch_for_moves(fleet: Asker, names: Collection[str]) -> Views:
+    """Watch for three seconds and return the latest views. Raises Refused if slots are moving."""
+    views = (await look_at(fleet, names)).all_views
+    before, calls = views, await _migrate_calls(fleet, views)
+    end, latest = now() + WATCH_SECONDS, now() + _MAX_WATCH_SECONDS
+    moving = open_slots(views) | disputed_slots(views)
+    while now() < end:
+        await asyncio.sleep(_LOOK_SECONDS)
+        views = (await look_at(fleet, names)).all_views
+        new_calls = await _migrate_calls(fleet, views)
+        sent = any(new_calls[name] != calls[name] for name in new_calls.keys() & calls.keys())
+        changed = move_state(views) != move_state(before)
+        if sent or was_slot_opened(before, views) or (changed and now() > latest):
+            change = f"{(moving | open_slots(views)).phrase} changed within {duration(WATCH_SECONDS)}"
+            message = f"another tool or operator is moving slots: {change}."
+            hint = "wait for the other move to finish, then rerun the same command"
+            raise Refused.of("slots-moving", message, hint=hint)
+        if changed:
+            # The last changes of a killed run may still be spreading by gossip.
+            before, calls, end = views, new_calls, now() + WATCH_SECONDS
+    return views
+
+
+async def _migrate_calls(fleet: Asker, views: Views) -> dict[str, str]:
+    """Return how many MIGRATEs each node with open slots has run, if it reports that."""
+    moving = [view.name for view in views.primaries if view.me.has_open_slots]
+    return {name: await command_calls(fleet, name, "migrate") for name in moving}
+
+
+async def _count_unsettled_keys(
+    fleet: Asker, views: Views, unserved_keys: Mapping[str, int]
+) -> dict[str, dict[int, int]]:
+    """Count the keys in open and disputed slots on all primaries, across all databases.
+
+    `unserved_keys` says how many keys each node has in slots that it does not own. If some of those keys are
+    not in open or disputed slots, all slots are counted on that node. This is a last resort: a node that
+    hides such keys reveals them only while their slot is importing, and saves nodes.conf for every SETSLOT.
+    """
+    slots = open_slots(views) | disputed_slots(views)
+
+    async def count_on(view: View) -> dict[int, int]:
+        view = replace(view, databases=await read_keyspace(fleet, view))
+        counts = await count_keys(fleet, view, slots)
+        total = sum(counts.get(slot, 0) for slot in slots - view.accessible_slots)
+        return await count_keys(fleet, view, ALL_SLOTS) if total < unserved_keys.get(view.name, 0) else counts
+
+    totals = await asyncio.gather(*map(count_on, views.primaries))
+    return {view.name: counts for view, counts in zip(views.primaries, totals, strict=True)}
+
+
+# The TYPEs of the keys that make up a RediSearch 1 index. Each node has its own, regardless of its slots.
+_INDEX_TYPES = frozenset({"ft_index0", "ft_invidx", "ft_tagidx", "numericdx", "trietype0"})
+# Max slots set to importing at one time, and max keys deleted from a slot in one batch.
+_BATCH_SLOTS, _BATCH_KEYS = 32, 100
+
+
+async def drop_leftover(fleet: Asker, views: Views, leftover: Leftover, mover: Mover) -> dict[int, Problem]:
+    """Delete the keys of `leftover`. Returns the slots in which a key has to stay, with the reason."""
+    node, valid_on = views[leftover.node], [views[name] for name in leftover.valid_on]
+    outdated = not node.me.importing and await _is_stale_replica(fleet, node, valid_on)
+    stuck: dict[int, Problem] = {}
+    # The slots have to be set to importing from some node. Avoid naming the owner, because if this run is
+    # killed, the slots would look like an unfinished move.
+    others = (view.id for view in views.primaries if view not in (node, *valid_on) and node.line_for(view.id))
+    other = next(others, valid_on[0].id)
+    remaining, note_progress = leftover.slots, progress_counter("drop", node.name, leftover.slots)
+    while remaining:
+        batch, remaining = remaining.take(_BATCH_SLOTS)
+        try:
+            # Otherwise the node would reply MOVED.
+            await send_setslot(fleet, node, batch, "IMPORTING", other)
+            for database in await read_keyspace(fleet, node):
+                stuck |= await _drop_keys(fleet, node, valid_on, database, batch, None if outdated else mover)
+        finally:
+            await send_setslot(fleet, node, batch, "STABLE")
+        note_progress()
+    return stuck
+
+
+async def _drop_keys(
+    fleet: Asker, node: View, valid_on: Sequence[View], database: int, slots: Slots, mover: Mover | None
+) -> dict[int, Problem]:
+    """Delete the keys of `slots` in one database, after `mover` has merged or saved those that differ.
+
+    Returns the slots in which a key has to stay, with the reason. RediSearch indexes are kept.
+    """
+    stuck: dict[int, Problem] = {}
+    remaining = [*slots]
+    while remaining:
+        replies = await ask_in_db(fleet, node.name, database, *getkeys_commands(remaining, _BATCH_KEYS))
+        lists = zip(remaining, replies, strict=True)
+        slots_by_key = {key: slot for slot, reply in lists for key in as_strings(reply)}
+        kinds = await ask_per_key(fleet, node.name, database, "TYPE", [*slots_by_key])
+        keys = [key for key, kind in zip(slots_by_key, kinds, strict=True) if kind not in _INDEX_TYPES]
+        if mover is not None:
+            differing = await _differing_keys(fleet, node, valid_on, database, keys)
+            merged = await mover.merge.add(node, valid_on[0], database, differing)
+            for key in (key for key in differing if not (key in merged or slots_by_key[key] in stuck)):
+                try:
+                    await mover.conflicts.save_and_remove(node, valid_on[0], database, key)
+                except Refused as refused:
+                    stuck[slots_by_key[key]] = refused.problems[0]
+        keys = [key for key in keys if slots_by_key[key] not in stuck]
+        if 1 in await ask_per_key(fleet, node.name, database, "DEL", keys):
+            note_progress()
+        full = Counter(slots_by_key[key] for key in keys)
+        remaining = [slot for slot in remaining if full[slot] >= _BATCH_KEYS]
+    return stuck
+
+
+async def _is_stale_replica(fleet: Asker, node: View, valid_on: Sequence[View]) -> bool:
+    """Return whether `node` was a replica of one of `valid_on`, and has had no writes since.
+
+    If so, the node's secondary replication ID is that primary's current one. The node's offset is also still
+    the one at which it was promoted.
+    """
+    own, *others = await asyncio.gather(*(read_replication(fleet, view.name) for view in (node, *valid_on)))
+    unchanged = to_int(own.get("master_repl_offset", "")) + 1 == to_int(own.get("second_repl_offset", ""))
+    return unchanged and own.get("master_replid2", "") in [fields.get("master_replid") for fields in others]
+
+
+async def _differing_keys(
+    fleet: Asker, node: View, valid_on: Sequence[View], database: int, keys: Sequence[str]
+) -> list[str]:
+    """Return the `keys` that are missing or have a different value on `valid_on`, the authoritative nodes."""
+    found_on: dict[str, View] = {}
+    for view in reversed(valid_on):  # the owner's values take precedence
+        replies = await ask_per_key(fleet, view.name, database, "EXISTS", keys)
+        found_on |= {key: view for key, reply in zip(keys, replies, strict=True) if reply == 1}
+    same: set[str] = set()
+    for view in valid_on:
+        shared = [key for key in keys if found_on.get(key) is view]
+        same |= await small_equal_keys(fleet, node, view, database, shared)
+    return [
+        key
+        for key in keys
+        if key not in same
+        and not (key in found_on and await has_same_value(fleet, found_on[key], node, database, key))
+    ]
+
+
+# A stuck job is canceled after _STUCK_SECONDS. A job that runs for longer than _FOREIGN_JOB_SECONDS must
+# belong to another tool, because a killed run's jobs take only a few seconds.
+_STUCK_SECONDS, _FOREIGN_JOB_SECONDS = 3.0, 20.0
+
+
+async def wait_for_jobs(fleet: Asker, views: Views, warn: Warn = lambda problem: None) -> bool:
+    """Wait until no migration job is running. The jobs of a killed run finish on their own.
+
+    Returns whether there were any jobs, in which case earlier views may show outdated owners. A stuck job is
+    canceled with a warning. Raises Refused if a job takes too long, or if a new job starts within three
+    seconds of the last one. Either means that another tool is moving slots.
+    """
+    first_ids = {job.id for job in await running_jobs(fleet, views)}
+    if not first_ids:
+        return False
+    idle_since = stuck_since = start = now()
+    while now() - idle_since <= WATCH_SECONDS:
+        if jobs := await running_jobs(fleet, views):
+            idle_since = now()
+        ids = {job.id for job in jobs}
+        if jobs and (now() - start > _FOREIGN_JOB_SECONDS or not ids <= first_ids):
+            raise error_from(foreign_job_refusals(jobs, views))
+        if ids != {job.id for job in jobs if job.stuck}:
+            stuck_since = now()  # a stuck job may only be waiting for another job that is still working
+        elif now() - stuck_since > _STUCK_SECONDS:
+            await cancel_jobs(fleet, jobs, views)
+            for problem in cancelled_job_warnings(jobs, views):
+                warn(problem)
+        await asyncio.sleep(2 * POLL_SECONDS)
+    return True

@@ -1,0 +1,180 @@
+"""A migration job (a task, in Redis terms) and its window, the batch of slots that it moves atomically."""
+
+from __future__ import annotations
+
+import asyncio
+from abc import ABC, abstractmethod
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from math import inf
+from typing import ClassVar
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.slots import NO_SLOTS, Slots, leading_slots
+from clusterboot.core.nodes.parsing import parse_nodes
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.core.observe.running_jobs import Job
+from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
+from clusterboot.wire.ask import CLUSTER_NODES, Asker, as_text, now, poll_while
+from clusterboot.wire.replies import Command, Reply, raise_errors
+
+# A job is abandoned once a node has not answered for MAX_SILENT_SECONDS. Retries are _RETRY_SECONDS apart.
+MAX_SILENT_SECONDS, _RETRY_SECONDS = 10.0, 0.1
+# After Ctrl-C, a job gets _GRACE_SECONDS to finish. It is then canceled, and gets _CANCEL_SECONDS to stop.
+_GRACE_SECONDS, _CANCEL_SECONDS = 2.0, 3.0
+
+
+class JobPace(ABC):
+    """Limits how many `slots` and `keys` one job may move.
+
+    `exclusive` means that a target imports from only one source at a time. `rest_seconds` is the pause before
+    the next job.
+    """
+
+    slots: int
+    keys: int
+    exclusive: ClassVar[bool]
+    rest_seconds = 0.0
+
+    @staticmethod
+    def average_key_bytes(source: View) -> int:
+        """Return the average size of a key on `source` in bytes, at least 100."""
+        return max(100, to_int(source.info.get("used_memory_dataset", "")) // max(source.key_count, 1))
+
+    @staticmethod
+    def ideal_seconds(blocked: float) -> float:
+        """Return how long a job should take if even the smallest job blocks its source for `blocked` seconds.
+
+        Normally this is _GRACE_SECONDS, so that a job can still finish after Ctrl-C. A source with a lot of
+        data takes long to fork, so its jobs run longer, up to 10 s, to keep forks within 5% of the time.
+        """
+        return min(10.0, max(_GRACE_SECONDS, 20 * blocked))
+
+    def next_window(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
+        """Return as many slots from the start of `remaining` as one job may move, at least one.
+
+        `served` is the number of slots that the target owns so far. Only key-by-key moves use it.
+        """
+        return leading_slots(remaining[: self.slots], keys, self.keys)
+
+    @abstractmethod
+    def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
+        """Adjust the pace after a job that took `seconds` and paused its source for `paused` seconds."""
+
+    def trial_slots(self, target: str, slots: Slots, keys: Mapping[int, int]) -> Slots:
+        """Return the `slots` that must move to `target` first, in a separate trial job. By default, none.
+
+        `keys` is the number of keys in each non-empty slot.
+        """
+        return NO_SLOTS
+
+    def record_starvation(self, slots: int) -> None:  # noqa: B027  # only Valkey jobs can starve
+        """Adjust the pace after a job with this many `slots` starved (see `Window`)."""
+
+
+class Window(ABC):
+    """A batch of slots to move from their owner, `source`, to `target`, and the job that moves them.
+
+    `starved` means that the job could not finish, because it needs a gap in the writes to its slots and
+    clients never left one.
+    """
+
+    def __init__(self, fleet: Asker, source: View, target: View, slots: Slots) -> None:
+        """Set up the window; nothing else may be moving its slots."""
+        self.fleet = fleet
+        self.source = source
+        self.target = target
+        self.slots = slots
+        self.starved = False
+
+    async def run(self) -> Job:
+        """Run one job to completion. On cancellation or failure, cancel the job unless it finishes soon.
+
+        Raises Refused if slots are open (a manual move is in progress) or belong to another job. Raises
+        NodeFailed if a node rejects the job or does not answer.
+        """
+        self.starved = False
+        try:
+            await self.start()
+            return await self.wait_for_end()
+        except NodeFailed:
+            with suppress(NodeFailed):  # the next run finds the job
+                await self.cancel()
+            raise
+        except asyncio.CancelledError:
+            with suppress(NodeFailed):
+                if not (await self.wait_for_end(now() + _GRACE_SECONDS)).ended:
+                    await self.cancel()
+                    await self.wait_for_end(now() + _CANCEL_SECONDS)
+            raise
+
+    @abstractmethod
+    async def start(self) -> None:
+        """Start the job, unless it is already running because a reply was lost or a run was killed."""
+
+    @abstractmethod
+    async def wait_for_end(self, end: float = inf) -> Job:
+        """Wait until the job has finished on both nodes, or until `end` (loop time)."""
+
+    @abstractmethod
+    async def cancel(self) -> None:
+        """Cancel this job if it is still running, without affecting other jobs."""
+
+    async def ask_once(self, node: View, *commands: Command) -> list[Reply] | NodeFailed:
+        """Return a node's replies, or the error if it may still answer. Raise it if the process has exited.
+
+        Jobs exist only in memory, so they do not survive the process.
+        """
+        try:
+            return await self.fleet.ask(node.name, *commands)
+        except NodeFailed as failed:
+            if any(problem.cause in Cause.NOT_LISTENING for problem in failed.problems):
+                raise
+            return failed
+
+    async def ask(self, node: View, command: Command) -> Reply:
+        """Query a node, retrying for a few seconds. Raises NodeFailed on an error reply or no reply."""
+        [reply] = await self.ask_all(node, command)
+        return reply
+
+    async def ask_all(self, node: View, *commands: Command) -> list[Reply]:
+        """Like `ask`, but send several commands in one request."""
+        replies: list[Reply] = []
+
+        async def try_ask() -> NodeFailed | None:
+            if isinstance(answer := await self.ask_once(node, *commands), NodeFailed):
+                return answer
+            replies.extend(answer)
+            return None
+
+        if failed := await poll_while(try_ask, MAX_SILENT_SECONDS, _RETRY_SECONDS):
+            raise failed
+        raise_errors(node.name, *replies)
+        return replies
+
+    async def infer_outcome(self) -> Job:
+        """Infer the outcome of a job that is no longer listed, by checking which node owns its slots now."""
+        peers = parse_nodes(as_text(await self.ask(self.target, CLUSTER_NODES)))
+        moved = any(peer.id == self.target.id and not self.slots - peer.slots for peer in peers)
+        ids = self.source.id, self.target.id
+        return Job("", "", True, "", *ids, "", "the job is no longer listed", ended=True, moved=moved)
+
+    def failure_problem(self, job: Job) -> Problem:
+        """Return the problem for a job that moved nothing."""
+        source, target, reason = self.source.name, self.target.name, (job.message or job.state).rstrip(".")
+        hint = f"check the logs of {source} and {target}, then rerun the same command"
+        if self.starved:
+            reason = "clients never stop writing to the keys being moved"
+            hint = f"run 'CONFIG SET slot-migration-max-failover-repl-bytes 16mb' on {source}, "
+            hint += "then rerun the same command. Afterward, set it back (the default is 0)"
+        message = f"{source} could not move {self.slots.phrase} to {target}: {reason}."
+        return node_problem("move-failed", message, source, target, hint)
+
+    def lost_writes_problem(self, job: Job) -> Problem:
+        """Return the problem for a job that failed on the source after the target took over the slots."""
+        source, target = self.source.name, self.target.name
+        message = f"{target} took over {self.slots.phrase} so late that {source} may still have accepted "
+        message += f"writes to the moved keys. Any such writes are lost: {job.message}."
+        hint = "check the load on both nodes and what clients wrote during those seconds, "
+        hint += "then rerun the same command"
+        return node_problem("writes-may-be-lost", message, source, target, hint, kind=Kind.KEYS_AT_RISK)

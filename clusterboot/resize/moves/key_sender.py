@@ -1,0 +1,313 @@
+"""Moves the keys of open slots with MIGRATE, and retries those that time out or already exist on the target.
+
+See migrateCommand in cluster.c.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from itertools import chain
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.deadline import note_progress
+from clusterboot.base.slots import slot_of
+from clusterboot.core.keys.big_keys import bulk_limit_refusal, measure_key, slow_key_refusal
+from clusterboot.core.keys.compare_values import has_same_value
+from clusterboot.core.keys.node_keys import (
+    ASKING,
+    ask_in_db,
+    batches,
+    in_database,
+    unwatch_on_exit,
+)
+from clusterboot.core.nodes.ports import dialed_port
+from clusterboot.core.nodes.versions import bus_incompatibility
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.errors import NodeFailed, Problem, Refused, node_problem
+from clusterboot.resize.moves.conflicting_values import ConflictingValues
+from clusterboot.resize.moves.copy_pace import CopyPace
+from clusterboot.wire.ask import PING, Asker, Pacing, now
+from clusterboot.wire.replies import (
+    Command,
+    Login,
+    Rejected,
+    Reply,
+    explain_reply,
+    parse_config,
+)
+
+# Max attempts for a key that times out.
+_MAX_ATTEMPTS = 5
+# A key of this size is never too big, for any timeout or proto-max-bulk-len.
+_HARMLESS_BYTES = 100_000
+# The estimate of how long a key takes can be too low. So if the key's MIGRATE has timed out, the key counts
+# as too big if its estimate exceeds 1/_SAFETY_FACTOR of the timeout.
+_SAFETY_FACTOR = 4
+# MIGRATE puts this prefix on errors that come from the target.
+_TARGET_ERROR_PREFIX = "ERR Target instance replied with error: "
+# Seconds to wait for a reply, on top of the timeouts of the MIGRATEs ahead of it.
+_REPLY_MARGIN_SECONDS = 5.0
+
+BeforeMove = Callable[[View, View], None]
+"""Is told the source and the target just before keys go from one primary to another."""
+
+
+def ignore_move(source: View, target: View) -> None:
+    """Do nothing, as the default `BeforeMove`."""
+
+
+@dataclass
+class WindowState:
+    """The state of one window, which is kept even if a failover replaces its source or target.
+
+    - `copies`: (database, key) pairs whose MIGRATE got no reply, so the target may have received them.
+    - `replaceable`: keys that may be overwritten on the target. If the target has such a key, it is either
+      one of these `copies` or equal to the source's value.
+    - `prefilled`: slots in which the target already had keys from a killed run. Clients may have written to
+      those keys since, so `copies` in these slots are not automatically `replaceable`.
+    - `unanswered`: the copies that no later MIGRATE has confirmed, in order.
+    - `keys`: the number of keys moved.
+    - `expected_keys`: the number of keys in the window before its job started.
+    - `stuck`: slots that stay open because a key is too big, or has two values and neither can be removed.
+    - `resumable`: whether the window can continue after its source or target has died.
+    """
+
+    copies: set[tuple[int, str]] = field(default_factory=set)
+    replaceable: set[tuple[int, str]] = field(default_factory=set)
+    prefilled: set[int] = field(default_factory=set)
+    unanswered: dict[tuple[int, str], None] = field(default_factory=dict)
+    keys: int = 0
+    expected_keys: int = 0
+    stuck: dict[int, Problem] = field(default_factory=dict)
+    resumable: bool = True
+
+
+def migrate_address(fleet: Asker, source: View, target: View) -> tuple[str, int]:
+    """Return the address at which `source` can reach `target` with MIGRATE.
+
+    Normally, this is the target's address in the source's CLUSTER NODES. If that address is meant for
+    clients, use the one that the target announces to other nodes, or else the one that clusterboot uses.
+    """
+    peer = source.line_for(target.id)
+    host = (peer.ip if peer else "") or target.me.ip or fleet.ip(target.name)
+    if target.shows_client_address(source.ip) or bus_incompatibility(source, target):
+        host = target.config.get("cluster-announce-ip") or fleet.ip(target.name)
+    return host, dialed_port(source, target, "cluster")
+
+
+def _is_unanswered(reply: Rejected) -> bool:
+    """Return whether a MIGRATE got no reply, or the target gave up in the middle of a value.
+
+    When it gives up, the target closes the connection (processMultibulkBuffer in networking.c). Whether the
+    source reads the error before its next write is a race.
+    """
+    return reply.startswith("IOERR") or "invalid bulk length" in reply
+
+
+@dataclass(frozen=True, slots=True)
+class KeySender:
+    """Moves keys from `source` to `target` at `address`, and records the outcome in `state` and `pace`."""
+
+    fleet: Asker
+    source: View
+    target: View
+    address: tuple[str, int]
+    pace: CopyPace
+    state: WindowState
+    conflicts: ConflictingValues
+
+    @property
+    def _node_timeout(self) -> float:
+        return min(self.source.node_timeout, self.target.node_timeout)
+
+    @property
+    def _migrate_timeout(self) -> float:
+        """The MIGRATE timeout in seconds. With a longer one, other nodes would flag the source as failed."""
+        return max(0.25, self._node_timeout / 2)
+
+    @property
+    def _reply_timeout(self) -> float:
+        return 2 * self._migrate_timeout + _REPLY_MARGIN_SECONDS
+
+    async def send(self, database: int, listed: Mapping[int, Sequence[str]]) -> None:
+        """Move the keys that are `listed` by slot, or only some if they turn out to be large."""
+        pace = self.pace
+        grown = {slot: keys for slot, keys in listed.items() if pace.may_have_grown(slot, len(keys))}
+        sizes = await self._sizes(database, [*chain(*grown.values())])
+        for slot, keys in grown.items():
+            average = sum(sizes.get(key, 0) for key in keys) / len(keys)
+            pace.key_bytes[slot] = max(average, pace.key_bytes.get(slot, 0))
+        # One MIGRATE takes only keys of the same slot.
+        todo = [
+            (batch, pace.work(slot, len(batch)))
+            for slot, keys in listed.items()
+            for batch in batches(keys[: pace.keys_per_listing(slot)], pace.keys_per_call(slot, len(keys)))
+        ]
+        while todo:
+            depth = pace.depth(max(work for _, work in todo), self._migrate_timeout)
+            calls, start = [keys for keys, _ in todo], now()
+            replies = await self._send_calls(database, calls, depth)
+            answers = zip(replies, calls, strict=False)
+            failed = [(reply, keys) for reply, keys in answers if isinstance(reply, Rejected)]
+            done, todo = todo[: len(replies)], todo[len(replies) :]
+            pace.record_copy(len(done), sum(work for _, work in done), now() - start)
+            if "OK" in replies:
+                note_progress()  # the reported total does not show it if a failed job has come further
+            self.state.keys += sum(len(keys) for keys, _ in done) - sum(len(keys) for _, keys in failed)
+            # Handle unanswered MIGRATEs first, so that their keys are recorded before another error raises.
+            for reply, keys in sorted(failed, key=lambda answer: not _is_unanswered(answer[0])):
+                self._note_error(reply, database, keys)
+            for reply, keys in failed:
+                # One of these keys was rejected or is large, or the target stalled. Retry them one by one.
+                harmless = await self._harmless_keys(database, keys) if _is_unanswered(reply) else ()
+                for key in keys:
+                    await self._migrate_key(database, key, harmless=key in harmless)
+
+    async def _send_calls(self, database: int, calls: Sequence[Sequence[str]], depth: int) -> list[Reply]:
+        """Send a MIGRATE for the first few or all of `calls`, with `depth` in flight. Return the replies."""
+        # Space the calls out, because the source serves no clients between those that arrive together.
+        pacing: Pacing | None = Pacing(1, depth, self.pace.round_trip / depth / 2 if depth > 2 else 0.0)
+        if database:
+            # An error would stop the sending, and leave the shared connection in this database.
+            calls, pacing = calls[:depth], None
+        # Every call in flight may time out, so each gets only a share of the timeout. A retry gets it all.
+        seconds = self._migrate_timeout / max(2, depth)
+        commands = [self._migrate_command(database, keys, seconds) for keys in calls]
+        try:
+            return await self._ask(database, *commands, pacing=pacing)
+        except NodeFailed as error:
+            if error.problems[0].cause is Cause.SILENT:
+                # If the source was only paused, it will still move these keys when it resumes.
+                self.state.unanswered |= {(database, key): None for keys in calls for key in keys}
+            raise
+
+    async def _harmless_keys(self, database: int, keys: Sequence[str]) -> set[str]:
+        """After a timeout, return the keys that are too small to have caused it."""
+        await self._wait_for_target()
+        return {key for key, size in (await self._sizes(database, keys)).items() if size < _HARMLESS_BYTES}
+
+    async def _sizes(self, database: int, keys: Sequence[str]) -> dict[str, int]:
+        """Return the sizes of those keys that the source still has and is willing to measure."""
+        if not keys:
+            return {}
+        commands = in_database(database, *(("MEMORY", "USAGE", key) for key in keys))
+        pairs = zip(commands, await self.fleet.ask(self.source.name, *commands), strict=True)
+        return {command[-1]: size for command, size in pairs if isinstance(size, int)}
+
+    async def _wait_for_target(self) -> None:
+        # Two PINGs: by its second reply, the target has processed everything that it had received before.
+        for _ in range(2):
+            await self.fleet.ask(self.target.name, PING, timeout=self._reply_timeout)
+
+    async def _migrate_key(self, database: int, key: str, *, harmless: bool) -> None:
+        """Move one key. A copy on the target is replaced only if this run sent it or the value is equal."""
+        waited = 0.0
+        for attempt in range(_MAX_ATTEMPTS):
+            replaces = (database, key) in self.state.replaceable
+            suspect = (database, key) in self.state.copies and (attempt or not harmless)
+            if suspect and await self._give_up_if_too_big(database, key, waited):
+                return
+            start = now()
+            command = self._migrate_command(database, [key], self._migrate_timeout, replaces)
+            [reply] = await self._ask(database, command)
+            if not isinstance(reply, Rejected):
+                # The other possible reply is NOKEY: the source no longer has the key. In that case the key
+                # stays in `unanswered`, because the target may have received it late.
+                if reply == "OK":
+                    self.state.unanswered.pop((database, key), None)
+                self.state.keys += 1
+                return
+            self._note_error(reply, database, [key], last=attempt == _MAX_ATTEMPTS - 1)
+            if _is_unanswered(reply):
+                waited = now() - start
+            elif await has_same_value(self.fleet, self.source, self.target, database, key):
+                self.state.copies.add((database, key))
+                self.state.replaceable.add((database, key))
+            else:
+                try:
+                    await self.conflicts.save_and_remove(self.target, self.source, database, key)
+                except Refused as refused:
+                    self.state.stuck[slot_of(key)] = refused.problems[0]
+                    return
+
+    async def _give_up_if_too_big(self, database: int, key: str, waited: float) -> bool:
+        """Return whether a key is too big to retry. If so, add its slot to `stuck` and delete its copy.
+
+        A key can be too big at this point if it has grown since it was measured, or if the source has slowed
+        down. `waited` is how many seconds we waited in vain for a MIGRATE of only this key. If that was the
+        whole timeout, a lower size limit applies (see `_SAFETY_FACTOR`).
+        """
+        await self._wait_for_target()
+        cost = await measure_key(self.fleet, self.source.name, database, key)
+        if cost.seconds > self._migrate_timeout / (_SAFETY_FACTOR if waited >= self._migrate_timeout else 1):
+            problem = slow_key_refusal(self.source, cost, self._node_timeout, waited, slot_open=True)
+        else:
+            [limit] = await self.fleet.ask(self.target.name, ("CONFIG", "GET", "proto-max-bulk-len"))
+            max_bytes = to_int(parse_config(limit).get("proto-max-bulk-len", ""))
+            if not 0 < max_bytes < cost.size:
+                return False
+            problem = bulk_limit_refusal(self.source, self.target, cost, max_bytes)
+        self.state.stuck[slot_of(key)] = problem
+        if (database, key) in self.state.replaceable:
+            with suppress(NodeFailed):  # if this fails, the next run compares the two values
+                await self._delete_target_copy(database, key)
+        return True
+
+    async def _delete_target_copy(self, database: int, key: str) -> None:
+        """Delete the target's copy of a key, provided that the source still has the key and so serves it.
+
+        Clients can write to the copy only once the source no longer has the key. WATCH detects such a write.
+        """
+        location, seconds = (self.fleet, self.target.name, database), self._reply_timeout
+        async with unwatch_on_exit(self.fleet, self.target.name):
+            await ask_in_db(*location, ("WATCH", key), asking=True, timeout=seconds)
+            [exists] = await self._ask(database, ("EXISTS", key))
+            delete: list[Command] = [("DEL", key)] if exists == 1 else []
+            await ask_in_db(*location, ASKING, ("MULTI",), *delete, ("EXEC",), timeout=seconds)
+        if delete:
+            self.state.copies.discard((database, key))
+            self.state.replaceable.discard((database, key))
+            self.state.unanswered.pop((database, key), None)
+
+    def _note_error(self, reply: Rejected, database: int, keys: Iterable[str], *, last: bool = False) -> None:
+        """Record the outcome of a failed MIGRATE. Raises NodeFailed unless the keys can be retried.
+
+        After IOERR, the target may have the keys, and the source still has any that were not confirmed.
+        """
+        if _is_unanswered(reply):
+            sent = [(database, key) for key in keys]
+            self.state.copies.update(sent)
+            self.state.replaceable |= {copy for copy in sent if slot_of(copy[1]) not in self.state.prefilled}
+            self.state.unanswered |= dict.fromkeys(sent)
+        if last or not ("BUSYKEY" in reply or _is_unanswered(reply)):
+            raise NodeFailed(self._migrate_problem(reply))
+
+    def _migrate_command(
+        self, database: int, keys: Sequence[str], seconds: float, replaces: bool = False
+    ) -> Command:
+        host, port = self.address
+        options = ["REPLACE"] if replaces else []
+        login = Login(self.target.name)
+        milliseconds = str(max(1, int(seconds * 1000)))
+        return ("MIGRATE", host, str(port), "", str(database), milliseconds, *options, login, "KEYS", *keys)
+
+    async def _ask(self, database: int, *commands: Command, pacing: Pacing | None = None) -> list[Reply]:
+        """Query the source in `database`. Raises NodeFailed if it rejects any command other than MIGRATE."""
+        location, seconds = (self.fleet, self.source.name, database), self._reply_timeout
+        return await ask_in_db(*location, *commands, timeout=seconds, pacing=pacing)
+
+    def _migrate_problem(self, reply: Rejected) -> Problem:
+        if reply.startswith("IOERR"):
+            (host, port), source, target = self.address, self.source.name, self.target.name
+            message = f"{source} cannot move keys to {target} at {host}:{port}: {reply}"
+            hint = f"check that {source} can reach this address and that {target} answers on it, then rerun "
+            hint += "the same command to resume"
+            return node_problem("move-failed", message, source, target, hint)
+        # The text after the prefix is the target's own reply.
+        _, from_target, answer = reply.partition(_TARGET_ERROR_PREFIX)
+        if from_target:
+            command = "SELECT" if "'select'" in answer else "RESTORE-ASKING"
+            return explain_reply(Rejected(answer, reply.user, command), self.target.name)
+        return explain_reply(reply, self.source.name)

@@ -1,0 +1,222 @@
+"""Checks all moves before the first one starts: how many keys, which method, and any reasons to refuse.
+
+This changes nothing. It only reads, and probes permissions with commands that servers reject. A dry run does
+exactly the same.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Sequence
+from itertools import chain
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.slots import Slots, union
+from clusterboot.base.wording import join_few
+from clusterboot.core.keys.big_keys import KeySizes, measure_keys
+from clusterboot.core.keys.functions import function_copy_problems
+from clusterboot.core.keys.modules import module_refusals
+from clusterboot.core.keys.node_keys import count_keys, select_rejection
+from clusterboot.core.nodes.versions import MoveMethod, move_version_refusal, non_atomic_reason
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.plan.contents import SlotUsage
+from clusterboot.core.plan.steps import MoveSlots
+from clusterboot.core.results import PlannedMove
+from clusterboot.core.safety.preflight import databases_needed, describe_databases, missing_databases
+from clusterboot.errors import NodeFailed, Problem, error_from, node_problem, refusal
+from clusterboot.resize.moves.target_memory import memory_refusals
+from clusterboot.wire.ask import Asker
+from clusterboot.wire.node_commands import acl_probes
+from clusterboot.wire.permissions import missing_permissions
+from clusterboot.wire.replies import (
+    Command,
+    Rejected,
+    acl_remedy,
+    as_list,
+    as_strings,
+    explain_reply,
+    parse_config,
+)
+
+# The commands that each method sends to the source and to the target.
+_COUNT_KEYS = "CLUSTER COUNTKEYSINSLOT"
+_PROBES = {
+    "valkey": (
+        acl_probes(_COUNT_KEYS, "CLUSTER MIGRATESLOTS", "CLUSTER GETSLOTMIGRATIONS"),
+        acl_probes(_COUNT_KEYS, "CLUSTER GETSLOTMIGRATIONS"),
+    ),
+    "redis": (
+        acl_probes(_COUNT_KEYS, "CLUSTER MIGRATION", "COMMAND INFO", "ACL CAT"),
+        acl_probes(_COUNT_KEYS, "CLUSTER MIGRATION", "COMMAND INFO"),
+    ),
+    "copy": (
+        acl_probes(_COUNT_KEYS, "CLUSTER SETSLOT", "CLUSTER GETKEYSINSLOT", "MIGRATE"),
+        acl_probes(_COUNT_KEYS, "CLUSTER SETSLOT", "RESTORE-ASKING"),
+    ),
+}
+
+# Write commands that atomic slot migration in Redis never sends to a target. The first two have no keys,
+# MIGRATE arrives as DEL, and RESTORE-ASKING is used only for copying.
+_NOT_STREAMED = frozenset({"flushall", "flushdb", "migrate", "restore-asking"})
+
+
+def _probes_for(source: View, target: View, method: MoveMethod) -> list[tuple[str, Command]]:
+    """Return (node, command) for each command that a method sends."""
+    to_source, to_target = _PROBES[source.kind if method == "atomic" else method]
+    return [(source.name, probe) for probe in to_source] + [(target.name, probe) for probe in to_target]
+
+
+# For a Valkey job, the source logs in to the target. These are the ACL permissions that its user needs, and
+# commands that test them.
+_LOGIN_RULES = ("+cluster|syncslots", "~*", "+select", "+@write")
+_LOGIN_TESTS: tuple[Command, ...] = (("CLUSTER", "SYNCSLOTS", "x"), ("SELECT", "0"), ("SET", "x", "x"))
+
+
+async def measure_moves(
+    fleet: Asker, steps: Sequence[MoveSlots], views: Views, contents: SlotUsage | None = None
+) -> tuple[PlannedMove, ...]:
+    """Return what each step would move, and how. `contents` has the contents of the slots, if known.
+
+    Raises Refused with all problems that forbid any of the steps. Raises NodeFailed instead if a node does
+    not answer or rejects a required command.
+    """
+    names = sorted({(step.node, step.peer) for step in steps})
+    pairs = [(views[source], views[target]) for source, target in names]
+    reasons = {pair: await _copy_reason(fleet, *ends, views) for pair, ends in zip(names, pairs, strict=True)}
+    moves = [(source, target, _method(reasons[source.name, target.name])) for source, target in pairs]
+    problems = [problem for move in moves if (problem := move_version_refusal(*move))]
+    denied: list[Problem] = []
+    try:
+        denied += await missing_permissions(fleet, [probe for move in moves for probe in _probes_for(*move)])
+        for source, target, method in moves:
+            if method == "atomic" and (no_login := await job_login_problem(fleet, source, target)):
+                denied.append(no_login)
+        problems += await _database_refusals(fleet, pairs, views)
+        # A source may still be a replica, which takes over before the slots move.
+        by_id = {view.id: view for view in views.values()}
+        outgoing = {name: union(step.slots for step in steps if step.node == name) for name, _ in names}
+        owners = {name: by_id.get(views[name].me.primary_id or "", views[name]) for name in outgoing}
+        counts = await asyncio.gather(*(count_keys(fleet, owners[name], outgoing[name]) for name in outgoing))
+        keys = dict(zip(outgoing, counts, strict=True))
+        measured, memory = [], contents.memory if contents is not None else {}
+        for step in steps:
+            reason = reasons[step.node, step.peer]
+            size = sum(memory.get(slot, 0) for slot in step.slots) if memory else None
+            measured.append(PlannedMove(step, keys[step.node], _method(reason), reason, size))
+        problems += memory_refusals(measured, views)
+        moving = ((owners[step.node], views[step.peer], step.slots) for step in steps)
+        problems += chain(*await asyncio.gather(*(module_refusals(fleet, *move) for move in moving)))
+        problems += await function_copy_problems(fleet, pairs)
+        timeout = min(view.node_timeout for view in views.values())
+        key_bytes: dict[int, float] = {}
+        for name in dict.fromkeys(planned.step.node for planned in measured if planned.method == "copy"):
+            sizes = await measure_keys(fleet, owners[name], outgoing[name], keys[name], timeout)
+            key_bytes |= sizes.key_bytes
+            problems += sizes.refusals
+    except NodeFailed as failed:
+        # A failed check must not hide the other checks' results. Report a missing permission only once.
+        others = (problem for problem in failed.problems if not (denied and problem.cause in Cause.FORBIDDEN))
+        raise error_from((*problems, *denied, *others)) from failed
+    if problems or denied:
+        raise error_from((*problems, *denied))
+    return tuple(move._replace(key_bytes=key_bytes) for move in measured)
+
+
+def _method(copy_reason: str) -> MoveMethod:
+    return "copy" if copy_reason else "atomic"
+
+
+async def _copy_reason(fleet: Asker, source: View, target: View, views: Views) -> str:
+    """Return why slots must be copied rather than migrated atomically, or "" if they need not be.
+
+    Besides the reasons in `non_atomic_reason`, a Redis node may forbid or lack a required command.
+    """
+    reason = non_atomic_reason(source, target, views.values())
+    if reason or source.kind == "valkey":
+        return reason
+    if denied := await missing_permissions(fleet, _probes_for(source, target, "atomic")):
+        rights = "+cluster|migration, +command|info and +acl|cat"
+        return f"{denied[0].message} All members need {rights} for atomic slot migration"
+    return await _missing_command_reason(fleet, source, target)
+
+
+async def _missing_command_reason(fleet: Asker, source: View, target: View) -> str:
+    """Return why a renamed command could make atomic slot migration in Redis lose keys, or "" if none can.
+
+    If the target lacks a command that the source sends, it only logs an error, and the key is lost. The
+    source forwards clients' writes under its own command names. A source without DEL crashes if a key expires
+    during the move.
+    """
+    # Ask the server, because each version adds write commands and uses some of them to send keys.
+    [listed] = await fleet.ask(source.name, ("ACL", "CAT", "write"))
+    if not as_strings(listed):
+        return f"{source.name} does not list its write commands, and atomic slot migration needs all of them"
+    names = sorted({"select", *as_strings(listed)} - _NOT_STREAMED)
+    for view in (source, target):
+        [reply] = await fleet.ask(view.name, ("COMMAND", "INFO", *names))
+        # Each entry starts with the command's original name, or is nil if there is no such command.
+        entries = zip(names, as_list(reply), strict=False)
+        present = {name for name, entry in entries if as_strings(entry)[:1] == [name]}
+        if missing := [name.upper().replace("|", " ") for name in names if name not in present]:
+            return f"{view.name} lacks {join_few(missing)}, which atomic slot migration needs"
+    return ""
+
+
+async def measure_copy(fleet: Asker, source: View, target: View, slots: Slots) -> KeySizes:
+    """Check whether `slots` can be copied if no job can move them. Raises NodeFailed."""
+    if problem := move_version_refusal(source, target, "copy"):
+        return KeySizes(refusals=[problem])
+    if problems := await missing_permissions(fleet, _probes_for(source, target, "copy")):
+        return KeySizes(refusals=problems)
+    problems = await module_refusals(fleet, source, target, slots)
+    timeout = min(source.node_timeout, target.node_timeout)
+    keys = await count_keys(fleet, source, slots)
+    key_bytes, too_big = await measure_keys(fleet, source, slots, keys, timeout)
+    return KeySizes(key_bytes, [*problems, *too_big])
+
+
+async def job_login_problem(fleet: Asker, source: View, target: View, failure: str = "") -> Problem | None:
+    """Return a problem if the user that `source`'s jobs log in as is known to lack permissions on `target`.
+
+    `failure` is the message of a failed job. Redis members use a shared secret instead of a user.
+    """
+    if source.kind == "redis":
+        return None
+    [login] = await fleet.ask(source.name, ("CONFIG", "GET", "masteruser"))
+    user = parse_config(login).get("masteruser") or "default"
+    if named := re.search(r"NOPERM User (\S+) has", failure):
+        user = named[1]
+    else:
+        replies = await fleet.ask(target.name, *(("ACL", "DRYRUN", user, *test) for test in _LOGIN_TESTS))
+        # The reply is OK or names the missing permission. An error means that we may not run ACL DRYRUN.
+        if all(reply == "OK" or isinstance(reply, Rejected) for reply in replies):
+            return None
+    detail = f"to migrate slots, but {source.name} logs in as that user (primaryuser)"
+    message = f"{target.name} does not allow the user {user} {detail}."
+    return node_problem("no-permission", message, target.name, source.name, **acl_remedy(user, _LOGIN_RULES))
+
+
+async def _database_refusals(fleet: Asker, pairs: Sequence[tuple[View, View]], views: Views) -> list[Problem]:
+    """Return a refusal for each target that lacks a database in which one of its sources has keys."""
+    by_last_database = sorted(pairs, key=lambda pair: pair[0].highest_database)
+    # For each target, check only the source that uses the highest database. A target that has this database
+    # has all lower ones too.
+    sources = {target.name: source for source, target in by_last_database if source.highest_database}
+    needed = databases_needed(views.values())
+    checks = (_databases(fleet, source, views[name], needed) for name, source in sources.items())
+    return [*chain(*await asyncio.gather(*checks))]
+
+
+async def _databases(fleet: Asker, source: View, target: View, needed: int) -> list[Problem]:
+    """Return a refusal if `target` lacks `source`'s last database. The hint asks for `needed` databases."""
+    database = source.highest_database
+    if (reply := await select_rejection(fleet, target.name, database)) is None:
+        return []
+    if reply.denied_or_unknown:
+        raise NodeFailed(explain_reply(reply, target.name))
+    missing = describe_databases(missing_databases([source], target))
+    message = f"{source.name} has keys in {missing}, which {target.name} does not have: {reply}"
+    hint = f"set cluster-databases to {needed} in the config file of {target.name}, "
+    hint += "run 'SHUTDOWN SAVE' on it to keep its keys, and start it again"
+    return [refusal("too-few-databases", message, source.name, target.name, hint).as_server_step()]

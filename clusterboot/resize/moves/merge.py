@@ -1,0 +1,138 @@
+"""Merges the keys that a node loaded from its disk into the cluster: the slot's owner gets those it lacks.
+
+Such a key is either a write that the cluster lost, or one that clients have deleted since. Only the
+application knows which, so a merge is announced beforehand, and a file lists the keys that it adds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Callable, Container, Iterable, Sequence
+from itertools import accumulate
+
+from clusterboot.base.deadline import progress_counter
+from clusterboot.base.slots import slot_of
+from clusterboot.base.wording import count_of
+from clusterboot.core.control.write_disks import read_persistence
+from clusterboot.core.keys.big_keys import max_dump_bytes
+from clusterboot.core.keys.node_keys import add_missing_keys, ask_in_db, ask_per_key, batches
+from clusterboot.core.nodes.replication_history import has_exchanged_meet, was_promoted
+from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.core.results import RecordAddedKeys
+from clusterboot.core.safety.held_syncs import OLD_KEYS_CAUTION
+from clusterboot.errors import ClusterbootError, Exit, Kind, Problem, Refused, warning
+from clusterboot.resize.moves.key_sender import BeforeMove, ignore_move
+from clusterboot.wire.ask import Asker
+from clusterboot.wire.replies import Command
+
+# Max keys copied to their owner in one batch, and max bytes per request on top of its first value. Requests
+# and replies count toward a node's maxmemory.
+_BATCH_KEYS, _REQUEST_BYTES = 64, 2**20
+
+
+async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -> frozenset[str]:
+    """Return the primaries whose keys in other nodes' slots came from their disks, and not from a move.
+
+    The nodes themselves show this, so that a resumed merge ends as an uninterrupted one does. `unserved`
+    names the nodes with unreachable keys.
+    """
+
+    async def has_keys_from_disk(view: View) -> bool:
+        disk = await read_persistence(fleet, view)
+        # A node that starts without nodes.conf claims the slots of its keys, and gives them up to join.
+        gave_up = disk.has_executed("cluster|delslots", "cluster|delslotsrange")
+        # Redis 6.2 reports neither subcommands nor this field, and a plain AOF leaves it at 0.
+        read_file = view.info.get("rdb_last_load_keys_loaded") != "0"
+        if view.me.slots:
+            joined = gave_up and read_file and has_exchanged_meet(view)
+        else:
+            joined = gave_up or read_file or len(view.peers) == 1
+        # With nodes.conf, it loads keys that have moved since its file was written. Before Redis 8.4, it
+        # keeps them, and sets their slots to importing. A move's target has received keys since it started.
+        stale = (read_file or disk.has_aof) and not (disk.may_have_received_keys or gave_up)
+        return joined or (stale and (bool(view.me.importing) or view.version.major >= 7))
+
+    candidates = [
+        view
+        for view in views.primaries
+        if view.key_count and not was_promoted(view)
+        if view.name in unserved or view.me.importing or not view.me.slots
+    ]
+    answers = zip(candidates, await asyncio.gather(*map(has_keys_from_disk, candidates)), strict=True)
+    return frozenset(view.name for view, merged in answers if merged)
+
+
+async def merge_warnings(fleet: Asker, views: Views, unserved: Container[str]) -> list[Problem]:
+    """Return a dry run's warning for each node that `nodes_to_merge` finds."""
+    warnings = []
+    for name in sorted(await nodes_to_merge(fleet, views, unserved)):
+        message = f"{name} has keys from its own disk, and any that the cluster lacks would be added to it. "
+        hint = "the run lists the added keys in a file, for your application to check"
+        warnings.append(warning("merge-planned", f"{message}{OLD_KEYS_CAUTION}.", name, hint=hint))
+    return warnings
+
+
+class Merge:
+    """Copies keys to their slots' owners. Only the keys of `nodes` are merged (see `nodes_to_merge`).
+
+    Other nodes' keys are not copied, because a move left them behind and the owner has had them since.
+    """
+
+    def __init__(
+        self, fleet: Asker, record_added: RecordAddedKeys | None = None, before_move: BeforeMove = ignore_move
+    ) -> None:
+        self._fleet = fleet
+        self._before_move = before_move
+        self._record_added = record_added or (lambda node_id, keys: None)
+        self._added: Counter[str] = Counter()
+        self.nodes: frozenset[str] = frozenset()
+
+    def includes(self, view: View) -> bool:
+        """Whether a node's keys are merged. Epoch 0 shows that it has not owned a slot since it joined."""
+        return view.name in self.nodes or not view.me.epoch
+
+    async def add(self, view: View, owner: View, database: int, keys: Sequence[str]) -> frozenset[str]:
+        """Copy those of a node's `keys` that `owner` lacks, and return the keys that `owner` accepted."""
+        fleet, added = self._fleet, set[str]()
+        note_progress = progress_counter("merge", view.name)
+        for batch in batches(keys if self.includes(view) else [], _BATCH_KEYS):
+            exist = await ask_per_key(fleet, owner.name, database, "EXISTS", batch)
+            sizes = await ask_per_key(fleet, view.name, database, "MEMORY USAGE", batch)
+            missing = {
+                key: size
+                for key, exists, size in zip(batch, exist, sizes, strict=True)
+                if exists != 1 and isinstance(size, int) and size <= max_dump_bytes(owner)
+            }
+            self._record_keys(view, database, missing)
+            self._before_move(view, owner)
+            requests = (total // _REQUEST_BYTES for total in accumulate(missing.values()))
+            for part in group_pairs(zip(requests, missing, strict=True)).values():
+                reading: list[Command] = [(command, key) for key in part for command in ("PTTL", "DUMP")]
+                values = await ask_in_db(fleet, view.name, database, *reading, asking=True)
+                added |= (accepted := await add_missing_keys(fleet, owner.name, database, part, values))
+                self._added[view.name] += len(accepted)
+                note_progress()
+        return frozenset(added)
+
+    def _record_keys(self, view: View, database: int, keys: Iterable[str]) -> None:
+        """List keys before they are added, so that a killed run cannot have added others. Raises Refused."""
+        lines = [{"key": key, "database": database, "slot": slot_of(key)} for key in keys]
+        try:
+            self._record_added(view.id, lines)
+        except ClusterbootError as failed:
+            hint = "a merge lists the keys that it adds, so set CLUSTERBOOT_STATE to a writable directory, "
+            hint += "then rerun the same command"
+            raise Refused(failed.problems[0].with_hint(hint)._replace(exit=Exit.REFUSED)) from failed
+
+    def report(self, views: Iterable[View], warn: Callable[[Problem], None]) -> None:
+        """Warn about the keys that this run, or a killed one, has added from these nodes."""
+        for view in filter(self.includes, views):
+            keys, file = self._added.pop(view.name, 0), self._record_added(view.id, ())
+            if keys or file:
+                message = f"recovered {count_of(keys, 'key') if keys else 'keys'} that only {view.name} had. "
+                message += "This can include writes that no other node had, but also keys that clients had "
+                message += "deleted."
+                message += f" All added keys are listed in {file}." if file else ""
+                hint = "if your application deletes keys, check whether any of them have come back"
+                warn(warning("keys-brought-back", message, view.name, hint=hint, kind=Kind.KEYS_AT_RISK))

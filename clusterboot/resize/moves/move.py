@@ -1,0 +1,332 @@
+"""Moves slots and their keys, and schedules the moves between sources and targets.
+
+Slots move in batches, called "windows". `copying.CopyMover` or `atomic.JobMover` moves each window. A source
+moves one window at a time, and starts the next once all primaries agree on the new owner and the owner's
+replicas have the new keys. When keys are copied, a target also receives only one window at a time. MIGRATE
+blocks both nodes, so two sources would only make each other and their clients wait.
+
+Progress is not stored. A run that stops early leaves completed windows and, at worst, open slots, which
+`half_moved_slots.settle_slots` finishes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter, defaultdict
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from functools import partial
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.slots import Slots, union
+from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.core.plan.steps import MoveSlots
+from clusterboot.core.results import MoveReport, PlannedMove, RecordAddedKeys, SaveValue
+from clusterboot.errors import ClusterbootError, Exit, Kind, NodeFailed, Problem, raise_problems
+from clusterboot.events import MoveProgress, Note, Reporter, StepDone, Warned
+from clusterboot.resize.moves.atomic import JobMover
+from clusterboot.resize.moves.claims import clear_stale_flags, may_lose_slots
+from clusterboot.resize.moves.conflicting_values import ConflictingValues
+from clusterboot.resize.moves.copy_pace import CopyPace, first_window
+from clusterboot.resize.moves.copying import CopyMover
+from clusterboot.resize.moves.job import JobPace
+from clusterboot.resize.moves.job_kinds import pace_for
+from clusterboot.resize.moves.key_sender import BeforeMove, WindowState, ignore_move
+from clusterboot.resize.moves.merge import Merge
+from clusterboot.resize.moves.resurrected_keys import warn_of_resurrected
+from clusterboot.resize.moves.schedule import Schedule
+from clusterboot.resize.moves.slot_owners import wait_for_agreement, wait_for_state_ok
+from clusterboot.resize.moves.successors import Successors
+from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, finish_tasks, now, poll_while
+
+# Seconds that a window in progress gets to finish when the run is stopping, before it is canceled.
+_GRACE_SECONDS = 5.0
+# Seconds between progress reports.
+_PROGRESS_SECONDS = 1.0
+# Max retries of a window that fails with CLUSTERDOWN. If another primary has died, the error clears after the
+# failover. But a slot with no owner also causes CLUSTERDOWN, so without a limit we could retry forever.
+_MAX_RETRIES = 5
+
+
+class Mover:
+    """Moves slots. `keys` and `seconds` are the totals so far.
+
+    `stuck` maps each slot that has to stay open to the reason. `before_move` is called before each window,
+    and before keys are merged.
+    """
+
+    def __init__(
+        self,
+        fleet: Asker,
+        report: Reporter,
+        save_value: SaveValue | None = None,
+        record_added: RecordAddedKeys | None = None,
+        before_move: BeforeMove = ignore_move,
+    ) -> None:
+        self._fleet = fleet
+        self._before_move = before_move
+        self.report = report
+        self.conflicts = ConflictingValues(fleet, save_value, self.warn)
+        self.merge = Merge(fleet, record_added, before_move)
+        self._received: Counter[str] = Counter()  # number of slots received, by target ID
+        self._schedule = Schedule()
+        self._first_window_locks: defaultdict[str, asyncio.Lock] = defaultdict(asyncio.Lock)  # by target
+        self._moved: set[int] = set()
+        # Windows whose move was started but not confirmed, by source and target name.
+        self._unconfirmed: dict[tuple[str, str], Slots] = {}
+        self.keys = 0
+        self.seconds = 0.0
+        self.stuck: dict[int, Problem] = {}
+        # Members that joined in this run. They cannot have stale flags from an earlier move, so they are safe
+        # from the Redis bug that `claims` works around.
+        self.joined: frozenset[str] = frozenset()
+        # Whether a primary died during a move. The replica that replaced it may have copies of moved keys.
+        self.failed_over = False
+
+    @property
+    def moved(self) -> MoveReport:
+        """The slots and keys moved so far."""
+        return MoveReport(len(self._moved), self.keys, self.seconds)
+
+    @property
+    def _stuck_slots(self) -> Slots:
+        return Slots.from_numbers(self.stuck)
+
+    async def run(self, moves: Sequence[PlannedMove], views: Views) -> None:
+        """Move all slots except the `stuck` ones. `views` has every member, by name.
+
+        If a source dies, the move continues with the replica that replaces it. On cancellation or any other
+        failure, windows in progress get a few seconds to finish. Raises NodeFailed or Refused with the
+        problems of all sources.
+        """
+        self._stopping = False
+        self._unconfirmed.clear()  # the caller has looked at the nodes since
+        self._members = Successors(self._fleet, views, self.report)
+        self._start = now() - self.seconds
+        self._all_slots = len(self._moved) + sum(len(move.step.slots) for move in moves)
+        self._all_keys = self.keys + sum(move.keys for move in moves)
+        by_source = group_pairs((move.step.node, move) for move in moves)
+        try:
+            await self._run_sources(by_source.values())
+        except (NodeFailed, asyncio.CancelledError):
+            self.count_arrived(await self._members.read_own_slots())
+            self._report_moved()
+            raise
+        for move in moves:
+            # Include the replicas, because clients also ask them where a slot is.
+            slots, target = move.step.slots - self._stuck_slots, self._members.current(move.step.peer)
+            agree = partial(wait_for_agreement, self._fleet, self._members.views, target, slots)
+            await self._retry_after_failovers(agree, target)
+
+    async def _retry_after_failovers(self, work: Callable[[], Awaitable[None]], target: View) -> None:
+        """Run `work`. If a primary dies, wait until its replica has taken over, and retry.
+
+        There is no retry if `target` dies, because the node that replaces it needs a replica of its own
+        before it gets more keys.
+        """
+        while True:
+            primaries = Views(self._members.views).primaries
+            try:
+                return await work()
+            except NodeFailed:
+                if not await self._members.wait_if_dead(view for view in primaries if view.id != target.id):
+                    raise
+                self.failed_over = True
+
+    @asynccontextmanager
+    async def idle_primary(self, first: View, others: Sequence[View]) -> AsyncIterator[View]:
+        """Wait until neither `first` nor one of the `others` is sending slots, and yield that other primary.
+
+        Within the block, both shards may get a new epoch (see `Schedule`). The source of a failed window
+        stays busy, because its target may have claimed the slots.
+        """
+
+        def is_idle(view: View) -> bool:
+            busy = {source for source, _ in self._unconfirmed}
+            return view.name not in busy and not self._schedule.is_exporting(view.name)
+
+        async def is_busy() -> bool:
+            return not (is_idle(first) and any(map(is_idle, others)))
+
+        await poll_while(is_busy, pause=FAST_POLL_SECONDS)
+        other = next(filter(is_idle, others))
+        async with self._schedule.keep_from_exporting(first.name, other.name):
+            yield other
+
+    def count_arrived(self, views: Views) -> None:
+        """Count the slots that arrived even though their window failed. `views` must be fresh."""
+        for (source, _), slots in self._unconfirmed.items():
+            # The target may have failed over since, so check every primary outside the source's shard.
+            others = (view for name, view in views.items() if not self._members.in_same_shard(name, source))
+            self._moved.update(slots & union(view.me.slots for view in others if not view.me.is_replica))
+
+    async def _run_sources(self, by_source: Iterable[Sequence[PlannedMove]]) -> None:
+        tasks = [asyncio.ensure_future(self._run_source(moves)) for moves in by_source]
+        try:
+            if tasks:
+                await asyncio.wait(tasks, return_when=asyncio.FIRST_EXCEPTION)
+        except asyncio.CancelledError:
+            self.report(Note("stopping: finishing the slot moves in progress first"))
+            raise
+        finally:
+            self._stopping = True
+            if cancelled := await finish_tasks(tasks, _GRACE_SECONDS):
+                raise cancelled
+        errors = [task.exception() for task in tasks if not task.cancelled()]
+        for error in errors:
+            if error is not None and not isinstance(error, ClusterbootError):
+                raise error
+        failures = [error for error in errors if isinstance(error, ClusterbootError)]
+        raise_problems(dict.fromkeys(problem for failure in failures for problem in failure.problems))
+
+    async def _run_source(self, moves: Sequence[PlannedMove]) -> None:
+        """Move one source's slots, one target at a time."""
+        job_pace = pace_for(self._members.current(moves[0].step.node))
+        for move in moves:
+            if not await self._run_move(move, self._window_mover(move, job_pace)):
+                return
+            self.report(StepDone(move.step))
+
+    def _window_mover(self, move: PlannedMove, job_pace: JobPace) -> CopyMover | JobMover:
+        """Return the mover for a move's windows. `job_pace` is the source's pace for migration jobs."""
+        step, shared = move.step, (self._fleet, self.conflicts, self._report_progress)
+        if move.method == "copy":
+            return CopyMover(*shared, CopyPace(move.key_bytes, move.keys_by_slot))
+        reserve_target = partial(self._schedule.reserve_target, step.peer)
+        return JobMover(*shared, job_pace, reserve_target, self._members.awaits_former_primary)
+
+    async def _run_move(self, move: PlannedMove, mover: CopyMover | JobMover) -> bool:
+        """Move slots to one target, highest number first. Returns False if the run stops before the end."""
+        step, keys, members = move.step, move.keys_by_slot, self._members
+        target = members.current(step.peer)
+        remaining: Sequence[int] = sorted(step.slots - self._stuck_slots, reverse=True)
+
+        def reserve(source: str) -> AbstractAsyncContextManager[None]:
+            # The schedule keeps using the names in the plan, even after a replica has replaced a node.
+            return self._schedule.reserve(source, step.peer, exclusive=mover.pace.exclusive)
+
+        async def clear_flags() -> None:
+            source, views = members.current(step.node), Views(members.views)
+            await clear_stale_flags(
+                self._fleet, source, target, views, lambda name: reserve(members.original(name))
+            )
+
+        async def move_window() -> None:
+            nonlocal remaining
+            async with reserve(step.node):
+                if self._stopping:
+                    return
+                served = self._slot_count(members.current(step.peer))
+                window = (
+                    mover.pace.next_window(remaining, keys, served)
+                    if served
+                    else first_window(remaining, keys)
+                )
+                await self._move_window(step, Slots.from_numbers(window), mover)
+                moved = frozenset(window)
+                remaining = [slot for slot in remaining if slot not in moved]
+
+        # A target gets its first slot before other sources may send it keys. If it died while it owned no
+        # slots, its replicas could not take over.
+        async with self._first_window_locks[step.peer]:
+            if may_lose_slots(target) and step.peer not in self.joined:
+                await self._retry_after_failovers(clear_flags, target)
+            if remaining and not self._slot_count(target):
+                await move_window()
+        while remaining and not self._stopping:
+            await move_window()
+        return not remaining
+
+    def _slot_count(self, target: View) -> int:
+        return len(target.me.slots) + self._received[target.id]
+
+    async def _move_window(self, step: MoveSlots, slots: Slots, mover: CopyMover | JobMover) -> None:
+        """Move one window, and wait until all primaries and the target's replicas have caught up.
+
+        If the source or target dies, the window is finished with the primary that replaces it, where that is
+        safe. If the target died, NodeFailed is raised afterward, because the new primary must get no more
+        keys until it has a replica.
+        """
+        state, target_lost, remaining, retries = WindowState(), None, slots, 0
+        members = self._members
+        source, target = members.current(step.node), members.current(step.peer)
+        self._unconfirmed[step.node, step.peer] = slots
+        while remaining:
+            self._before_move(source, target)
+            try:
+                await mover.move(source, target, remaining, state)
+                break
+            except NodeFailed as failed:
+                lost_writes = (problem for problem in failed.problems if problem.kind is Kind.KEYS_AT_RISK)
+                for problem in lost_writes:  # warn even if the rest of the window still succeeds
+                    self.warn(problem._replace(exit=Exit.DONE))
+                pair = None
+                if state.resumable:
+                    pair = await members.follow_failover(
+                        source, target, remaining, state.copies, reopen=mover.opens_slots
+                    )
+                if pair is None:
+                    retries += 1
+                    resumes = state.resumable and retries <= _MAX_RETRIES
+                    if resumes and await self._has_recovered(source, target, failed):
+                        continue
+                    await warn_of_resurrected(self._fleet, source, target, state, self.warn)
+                    raise
+                self.failed_over = True
+                if pair[1].name != target.name:
+                    target_lost = failed
+                if await mover.must_wait(source, target, pair[1]):
+                    raise
+                source, target = pair
+                remaining -= target.me.slots
+        await warn_of_resurrected(self._fleet, source, target, state, self.warn)
+        self.stuck |= state.stuck
+        slots -= self._stuck_slots
+        self._moved.update(slots)
+        del self._unconfirmed[step.node, step.peer]
+        self._received[target.id] += len(slots)
+        self.keys += state.keys
+        await self._retry_after_failovers(partial(mover.confirm_move, members, source, target, slots), target)
+        self.seconds = now() - self._start
+        self._report_moved()
+        if target_lost is not None:
+            raise target_lost
+
+    async def _has_recovered(self, source: View, target: View, failed: NodeFailed) -> bool:
+        """Return whether a window failed only because an uninvolved primary died, and is now replaced.
+
+        Until that failover, the dead primary's slots are unserved, so nodes reject commands for all slots.
+        """
+        if {problem.cause for problem in failed.problems} != {Cause.CLUSTER_DOWN}:
+            return False
+        pair, primaries = (source, target), Views(self._members.views).primaries
+        others = [view for view in primaries if view.id not in (source.id, target.id)]
+        self.failed_over |= await self._members.wait_if_dead(others)
+        try:
+            return all(await asyncio.gather(*(wait_for_state_ok(self._fleet, view) for view in pair)))
+        except NodeFailed:
+            return True  # one of the two has also died, which the window's next attempt handles
+
+    @asynccontextmanager
+    async def _report_progress(self, keys: Callable[[], Awaitable[int]]) -> AsyncIterator[None]:
+        """Report a window's progress every second, because a single slot can take minutes."""
+
+        async def report() -> None:
+            while True:
+                await asyncio.sleep(_PROGRESS_SECONDS)
+                with suppress(NodeFailed):
+                    self._report_moved(await keys())
+
+        reporting = asyncio.ensure_future(report())
+        try:
+            yield
+        finally:
+            reporting.cancel()
+
+    def _report_moved(self, arriving: int = 0) -> None:
+        keys, seconds = self.keys + arriving, now() - self._start
+        self.report(MoveProgress(len(self._moved), self._all_slots, keys, self._all_keys, seconds))
+
+    def warn(self, problem: Problem) -> None:
+        """Report a warning."""
+        self.report(Warned(problem))

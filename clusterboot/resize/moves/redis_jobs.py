@@ -1,0 +1,218 @@
+"""Migration tasks in Redis 8.4 and later: CLUSTER MIGRATION, sent to the target. See Redis's cluster_asm.c.
+
+The source forks a snapshot of the slots, streams later writes, and pauses all writes for a few milliseconds.
+The target then takes over all the slots in one step. A failed task changes nothing, but the target retries it
+every second until it is canceled on the target. Tasks do not appear in CLUSTER NODES. A node runs only one
+task at a time, whether as source or as target.
+
+If the target cannot store a key, it only logs the error, and the source still deletes the key at the end
+(afterErrorReply in networking.c). So every poll of the task also reads the target's counters, and the task is
+canceled as soon as they show a problem. That saves the keys, unless the task completes before the next poll.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from math import inf
+
+from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots, leading_slots
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.core.observe.running_jobs import (
+    MAX_TASK_RETRIES,
+    TASK_FAILED,
+    TASK_NOT_STARTED,
+    Job,
+    parse_tasks,
+    slots_moving_refusal,
+)
+from clusterboot.errors import NodeFailed, Refused
+from clusterboot.resize.moves.job import MAX_SILENT_SECONDS, JobPace, Window
+from clusterboot.resize.moves.target_losses import STATS_AND_MEMORY, TargetLosses
+from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, now, poll_while
+from clusterboot.wire.replies import Command, Rejected, Reply, explain_reply
+
+_MIGRATION: Command = ("CLUSTER", "MIGRATION")
+# A task that has not started after this many seconds counts as an error.
+_START_SECONDS = 10.0
+_NOT_STARTED_REASON = (
+    "the task cannot start while the target has writes paused or is deleting keys from an earlier move"
+)
+# Phrases in a target's error replies. _BUSY_ERRORS: it is already part of another move.
+# _UNKNOWN_OWNER_ERRORS: it has not learned yet which node owns a slot.
+_BUSY_ERRORS = ("in progress", "overlapping", "STABLE")
+_UNKNOWN_OWNER_ERRORS = ("no owner", "different source")
+_RETRY_SECONDS = 0.25
+
+
+async def cancel(fleet: Asker, jobs: Iterable[Job]) -> None:
+    """Cancel a task on its target, which would otherwise restart it, and then on its source.
+
+    The order matters. Canceling on the source makes it accept writes again, and those writes would be lost if
+    the target then took over the slots. So the source is canceled only if canceling on the target succeeded,
+    or if the source's task has failed, in which case it already accepts writes.
+    """
+    ended: Reply = 0
+    for job in sorted(jobs, key=lambda job: job.exports):
+        if not job.exports or ended == 1 or job.state == TASK_FAILED:
+            [ended] = await fleet.ask(job.node, (*_MIGRATION, "CANCEL", "ID", job.id))
+
+
+class TaskWindow(Window):
+    """A window of slots and the task that moves it."""
+
+    _id = ""
+
+    async def start(self) -> None:
+        """Start the task, unless it is already running."""
+        self._losses = TargetLosses(self.source, self.target, self.slots)
+        bounds = [str(end) for pair in self.slots.ranges for end in pair]
+        command = (*_MIGRATION, "IMPORT", *bounds)
+
+        async def try_start() -> NodeFailed | None:
+            if isinstance(answer := await self.ask_once(self.target, STATS_AND_MEMORY, command), NodeFailed):
+                # The task may have started anyway. If so, a second one for the same slots is rejected.
+                return answer
+            info, reply = answer
+            self._losses.update(info)
+            if not isinstance(reply, Rejected):
+                self._id = str(reply)
+                return None
+            if "already the owner" in reply or await self._read_task(self.target) is not None:
+                return None
+            if any(phrase in reply for phrase in _BUSY_ERRORS):
+                raise Refused(slots_moving_refusal(self.target.name, reply))
+            failed = NodeFailed(explain_reply(reply, self.target.name))
+            if not any(phrase in reply for phrase in _UNKNOWN_OWNER_ERRORS):
+                raise failed
+            return failed
+
+        self._id = ""
+        if failed := await poll_while(try_start, MAX_SILENT_SECONDS, _RETRY_SECONDS):
+            raise failed
+
+    async def wait_for_end(self, end: float = inf) -> Job:
+        """Wait until the task has finished on both nodes, or until `end` (loop time).
+
+        Cancels a task that keeps failing. Raises NodeFailed if the task does not start, the source has died,
+        or the target loses keys.
+        """
+        start = now()
+        start_deadline = start + _START_SECONDS
+        while True:
+            task = await self._read_task(self.target) or await self.infer_outcome()
+            if self._losses.memory_problem or self._losses.rejection_problem(moved=task.moved):
+                await self._abort(task)
+            if task.moved:
+                return await self._wait_for_source(task)
+            if task.ended or now() > end:
+                return task
+            if task.state != TASK_NOT_STARTED:
+                start_deadline = inf
+            elif now() > start_deadline:
+                raise NodeFailed(self.failure_problem(task._replace(message=_NOT_STARTED_REASON)))
+            # Give up only between attempts. After a failover, an attempt runs against the promoted replica.
+            # `cancel` does not reach that node, whose writes could then stay paused for ten seconds.
+            if task.state == TASK_FAILED and task.retries >= MAX_TASK_RETRIES:
+                await self.cancel()
+                await self._read_task(self.source)  # raises if it has died, so that no new task is started
+                if any(phrase in task.message for phrase in _BUSY_ERRORS):
+                    raise Refused(slots_moving_refusal(self.source.name, task.message))
+                return task._replace(ended=True)
+            # Poll often at first, because a short task leaves little time to cancel it.
+            await asyncio.sleep(min(FAST_POLL_SECONDS, (now() - start) / 10))
+
+    async def _abort(self, task: Job) -> None:
+        """Cancel the task if it is still running, and raise NodeFailed with what the target has lost."""
+        if not task.ended:
+            # Do not poll both nodes first, because the task may complete at any moment.
+            await cancel(self.fleet, [task, task._replace(node=self.source.name, exports=True)])
+            task = await self._read_task(self.target) or await self.infer_outcome()
+        problems = self._losses.rejection_problem(moved=task.moved), self._losses.memory_problem
+        raise NodeFailed(*filter(None, problems))
+
+    async def cancel(self) -> None:
+        """Cancel the task."""
+        tasks = []
+        for view in (self.target, self.source):
+            with suppress(NodeFailed):  # the node may have died, taking the task with it
+                tasks.append(await self._read_task(view))
+        await cancel(self.fleet, [task for task in tasks if task is not None and not task.ended])
+
+    async def _read_task(self, view: View) -> Job | None:
+        """Return the task as one node lists it. While its ID is unknown, only a running task matches.
+
+        On the source, `paused` is the duration of the fork if that was longer than the write pause.
+        """
+        selector = ("ID", self._id) if self._id else ("ALL",)
+        reply, info = await self.ask_all(view, (*_MIGRATION, "STATUS", *selector), STATS_AND_MEMORY)
+        task = next((task for task in parse_tasks(view.name, reply) if self._id or self._is_ours(task)), None)
+        if view is self.target:
+            self._losses.update(info)
+        elif task is not None:
+            fork = to_int(parse_fields(info).get("latest_fork_usec", "")) / 1_000_000
+            task = task._replace(paused=max(fork, task.paused))
+        return task
+
+    def _is_ours(self, task: Job) -> bool:
+        same = Slots.parse(task.slots.replace(" ", ",")) == self.slots
+        return same and task.target == self.target.id and not task.ended
+
+    async def _wait_for_source(self, task: Job) -> Job:
+        """Wait until the source knows that the slots have moved; return the task with `paused` filled in.
+
+        Both the write pause and the fork block the source, so `paused` is the longer of the two. After a
+        failover, the task names another node as its source, so `self.source` is not checked for lost writes.
+        """
+        at_source: Job | None = None
+
+        async def is_running_on_source() -> bool:
+            nonlocal at_source
+            at_source = await self._read_task(self.source)
+            return at_source is not None and not at_source.ended
+
+        with suppress(NodeFailed):  # the source may have died in the meantime
+            await poll_while(is_running_on_source, MAX_SILENT_SECONDS, FAST_POLL_SECONDS)
+            task = task._replace(paused=at_source.paused if at_source else 0.0)
+        if at_source is not None and not at_source.moved and task.source == self.source.id:
+            raise NodeFailed(self.lost_writes_problem(at_source))
+        return task
+
+
+class RedisPace(JobPace):
+    """Limits the size of a task, so that it takes about as long as `ideal_seconds` allows.
+
+    The write pause does not limit the size, because it lasts only a few milliseconds for any task. But every
+    task needs a fork, which blocks a source with a lot of data for longer.
+    """
+
+    exclusive = True
+    _FIRST_BYTES, _MIN_KEYS = 100_000_000, 1_000
+    # A task with at least _CANCELABLE_KEYS keys runs long enough to be canceled if the target rejects keys.
+    # A smaller one may finish too soon, so about _TRIAL_KEYS move first to test that the target accepts them.
+    _CANCELABLE_KEYS, _TRIAL_KEYS = 5_000, 30
+
+    def __init__(self, source: View) -> None:
+        """Start with the number of keys that `source` should be able to move in about a second."""
+        self.slots = SLOT_COUNT
+        self._targets: set[str] = set()  # the targets that have received keys
+        self.keys = max(self._MIN_KEYS, self._FIRST_BYTES // self.average_key_bytes(source))
+
+    def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
+        """Adjust the pace after a task that took `seconds` and blocked its source for `paused` seconds."""
+        ideal_seconds = self.ideal_seconds(paused)
+        if keys > self.keys // 2 or seconds > ideal_seconds:
+            factor = min(8.0, max(0.25, ideal_seconds / max(seconds, 0.001)))
+            self.keys = max(self._MIN_KEYS, int(self.keys * factor))
+
+    def trial_slots(self, target: str, slots: Slots, keys: Mapping[int, int]) -> Slots:
+        """Return slots with a few keys as a trial, if this is the target's first task and it is small."""
+        total = sum(keys.values())
+        if not total or target in self._targets:
+            return NO_SLOTS
+        self._targets.add(target)
+        if len(keys) == 1 or not self._TRIAL_KEYS < total < self._CANCELABLE_KEYS:
+            return NO_SLOTS
+        return Slots.from_numbers(leading_slots(sorted(keys), keys, self._TRIAL_KEYS))

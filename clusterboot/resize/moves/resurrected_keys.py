@@ -1,0 +1,73 @@
+"""Warns about keys that reached a target late, and so may have reappeared after a client deleted them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from clusterboot.base.wording import count_of, join_few
+from clusterboot.core.keys.node_keys import ask_per_key, batches
+from clusterboot.core.nodes.views import View, group_pairs
+from clusterboot.errors import Kind, NodeFailed, warning
+from clusterboot.resize.moves.conflicting_values import Warn
+from clusterboot.resize.moves.key_sender import WindowState
+from clusterboot.resize.moves.slot_owners import command_calls
+from clusterboot.wire.ask import Asker, poll_while
+
+# The target has finished storing keys once _STABLE_POLLS polls in a row show the same count. Polls are
+# _POLL_SECONDS apart, and stop after _MAX_WAIT_SECONDS.
+_STABLE_POLLS, _POLL_SECONDS, _MAX_WAIT_SECONDS = 3, 0.02, 5.0
+# Max keys in one pipeline.
+_BATCH_KEYS = 1000
+_MAX_KEY_CHARS = 60
+
+
+async def warn_of_resurrected(
+    fleet: Asker, source: View, target: View, state: WindowState, warn: Warn
+) -> None:
+    """Warn about keys whose MIGRATE got no reply (`state.unanswered`) and that exist only on the target.
+
+    A target that answers too late still stores the keys that it was sent, while the source keeps them as
+    well. If a client then deletes such a key on the source, the target's copy survives.
+
+    But a key that is only on the target may also be valid. It may have arrived in time (a multi-key MIGRATE
+    deletes the keys that were acknowledged), or a client may have recreated it. There is no way to tell, so
+    the keys are named in a warning rather than deleted. If a node does not answer, all unanswered keys are
+    named. `target` must still be importing their slots.
+    """
+    keys = tuple(state.unanswered)
+    if not keys:
+        return
+    calls: list[str] = []
+
+    async def is_receiving() -> bool:
+        """Return whether the target is still storing keys. It does a few per event loop iteration."""
+        calls.append(await command_calls(fleet, target.name, "restore-asking"))
+        return len(calls) < _STABLE_POLLS or len({*calls[-_STABLE_POLLS:]}) > 1
+
+    with suppress(NodeFailed):
+        await poll_while(is_receiving, _MAX_WAIT_SECONDS, _POLL_SECONDS)
+        keys = await _keys_only_on_target(fleet, source, target, keys)
+    if not keys:
+        return
+    names = [f'"{key[:_MAX_KEY_CHARS]}"' + (f" in database {db}" if db else "") for db, key in keys]
+    message = f"{target.name} answered too late while receiving {count_of(len(keys), 'key')} from "
+    message += f"{source.name}. If clients deleted any of these keys at that time, they may have come back: "
+    message += f"{join_few(names)}."
+    hint = "if your application deletes keys, check which of these should not exist, and delete them again"
+    warn(warning("keys-may-be-back", message, source.name, target.name, hint, kind=Kind.KEYS_AT_RISK))
+
+
+async def _keys_only_on_target(
+    fleet: Asker, source: View, target: View, keys: Sequence[tuple[int, str]]
+) -> tuple[tuple[int, str], ...]:
+    """Return the `keys` that are on the target but not on the source."""
+    moved: list[tuple[int, str]] = []
+    for database, in_database in group_pairs(keys).items():
+        for batch in batches(in_database, _BATCH_KEYS):
+            at_source = await ask_per_key(fleet, source.name, database, "EXISTS", batch, asking=False)
+            at_target = await ask_per_key(fleet, target.name, database, "EXISTS", batch)
+            answers = zip(batch, at_source, at_target, strict=True)
+            # Only a reply of 0 proves that the target lacks a key, so any other reply counts as present.
+            moved += [(database, key) for key, stays, arrived in answers if stays != 1 and arrived != 0]
+    return tuple(moved)

@@ -1,0 +1,268 @@
+"""Sets slots' owners and their states (importing or migrating) on nodes, and waits until all nodes agree.
+
+An OK reply does not mean that the keys are safe. MIGRATE deletes a key on the source as soon as the target
+has it, before any of the target's replicas do.
+
+A target must also never claim slots that the source no longer owns. The source's replica may have been
+promoted, and losing the slots would make it delete the keys that clients have written since.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from math import inf
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.deadline import progress_counter
+from clusterboot.base.slots import Slots
+from clusterboot.base.wording import duration
+from clusterboot.core.control.replica_wait import (
+    RESUME_HINT,
+    node_changed_error,
+    parse_peers,
+)
+from clusterboot.core.keys.node_keys import setslot_commands
+from clusterboot.core.nodes.parsing import parse_fields, parse_nodes
+from clusterboot.core.nodes.views import UNHEALTHY_FLAGS, Peer, View, to_int
+from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
+from clusterboot.wire import ask
+from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, ask_or_raise, now, poll_while
+from clusterboot.wire.replies import Command, Rejected, Reply, raise_errors
+
+# Members that do not list the new owner are told again every _RESEND_SECONDS, and the move fails
+# after _AGREE_SECONDS. The new owner must list itself within _RESEND_SECONDS.
+_RESEND_SECONDS, _AGREE_SECONDS = 1.0, 30.0
+# GOSSIP_SECONDS: max seconds for a node to hear from another node.
+# _TRIM_SECONDS: max seconds for Redis to delete the keys of slots that it has migrated atomically.
+GOSSIP_SECONDS, _TRIM_SECONDS = 10.0, 10.0
+_BUMP_EPOCH: Command = ("CLUSTER", "BUMPEPOCH")  # a no-op if the node already has the highest epoch
+# Max SETSLOTs per request (the node serves no clients during one), and that request's timeout in seconds.
+_MAX_SETSLOTS, _SETSLOT_SECONDS = 64, 30.0
+# On servers where each SETSLOT waits for the replicas (see `replicates_setslot`), use several connections if
+# there are at least this many commands.
+_MIN_PARALLEL_SETSLOTS = 12
+# `wait_for_state_ok` waits for twice the node timeout, plus this many seconds.
+_OK_MARGIN_SECONDS = 5.0
+
+AnnounceOwner = Callable[[str], Awaitable[None]]
+"""Tells a member about the new owner again."""
+
+
+async def wait_for_agreement(
+    fleet: Asker, names: Iterable[str], target: View, slots: Slots, tell: AnnounceOwner | None = None
+) -> None:
+    """Wait until every member in `names` reports that `target` owns all of `slots`.
+
+    `tell` is called for each member that disagrees: immediately (on servers where that is faster than
+    gossip), and then every second. It is called only while `target` itself claims the slots. Otherwise
+    `target` may have lost the slots and their keys to its replica, and must not be announced as their owner.
+
+    Raises NodeFailed if `target` disagrees for a second, if a member does not answer, or if a member still
+    disagrees after half a minute.
+    """
+    disagreeing, start = list(names), now()
+    last_told = start if replicates_setslot(target) else -inf
+
+    async def agrees(name: str) -> bool:
+        [reply] = await ask_or_raise(fleet, name, ask.CLUSTER_NODES)
+        # Parse only the target's line and the node's own line.
+        lines = as_text(reply).splitlines()
+        lines = [line for line in lines if line.startswith(target.id) or "myself" in line]
+        try:
+            peers = parse_nodes("\n".join(lines), fleet.peer_cache)
+        except ValueError:
+            return False
+        return any(peer.id == target.id and not slots - peer.slots for peer in peers)
+
+    async def ask_again() -> list[str]:
+        nonlocal disagreeing, last_told
+        answers = await asyncio.gather(*map(agrees, disagreeing))
+        disagreeing = [name for name, agreed in zip(disagreeing, answers, strict=True) if not agreed]
+        if target.name in disagreeing:
+            if now() - start > _RESEND_SECONDS:
+                message = f"{target.name} received {slots.phrase} but is no longer the owner: another node "
+                message += "has taken over."
+                raise NodeFailed.of("slots-disagree", message, node=target.name, hint=RESUME_HINT)
+        elif disagreeing and tell is not None and now() - last_told > _RESEND_SECONDS:
+            last_told = now()
+            # Gossip would tell them anyway, since the target has a new epoch, but that takes longer.
+            await asyncio.gather(*map(tell, disagreeing))
+            return await ask_again()
+        return disagreeing
+
+    if await poll_while(ask_again, _AGREE_SECONDS, FAST_POLL_SECONDS):
+        raise NodeFailed(_disagreement_problem(disagreeing[0], target, slots))
+
+
+def _disagreement_problem(name: str, target: View, slots: Slots) -> Problem:
+    message = f"{name} still does not list {target.name} as the owner of {slots.phrase}, "
+    message += f"{duration(_AGREE_SECONDS)} after the move."
+    hint = f"check the bus links of {name} with '{STATUS}', then rerun the same command"
+    return node_problem("slots-disagree", message, name, target.name, hint)
+
+
+async def command_calls(fleet: Asker, name: str, command: str) -> str:
+    """Return how often a node has run a command, in INFO's format ("calls=7"), or "" if not reported."""
+    stats = parse_fields(*await fleet.ask(name, ask.COMMAND_STATS))
+    return stats.get(f"cmdstat_{command}", "").partition(",")[0]
+
+
+def replicates_setslot(node: View) -> bool:
+    """Return whether a node delays its reply to SETSLOT until its replicas have received the command."""
+    return node.kind == "valkey" and node.version.major >= 8
+
+
+def claims_abandoned_imports(node: View) -> bool:
+    """Return whether a primary claims a slot that it is importing as soon as the source has given it up.
+
+    It takes the highest epoch for that (clusterUpdateSlotsConfigWith). A former target that comes back may
+    hear from the source before it hears of its own failover, and then wins its whole shard back. So the slots
+    stay open until it is back. Clients can use them, because its replicas were told of the import.
+    """
+    return replicates_setslot(node)
+
+
+async def send_setslot(
+    fleet: Asker,
+    node: View,
+    slots: Iterable[int],
+    *args: str,
+    retry_all: bool = False,
+    then: Sequence[Command] = (),
+) -> list[Reply]:
+    """Send `CLUSTER SETSLOT n args…` to a node for each of `slots`. Raises NodeFailed if one is rejected.
+
+    Returns the replies to the queries in `then`, which follow in the same round trip if possible.
+
+    Retries for a few seconds while Redis is still deleting the keys of atomically moved slots, or while the
+    node does not yet know that another node is a primary. With `retry_all`, retries after any rejection.
+    """
+    commands = setslot_commands(slots, *args)
+    blocks = replicates_setslot(node) and node.info.get("connected_slaves") != "0"
+    spread = blocks and len(commands) >= _MIN_PARALLEL_SETSLOTS
+    answers: list[Reply] = []
+    note_progress = progress_counter("setslot", node.name, *args)
+
+    async def try_send() -> NodeFailed | None:
+        try:
+            while batch := commands[:_MAX_SETSLOTS]:
+                queries = then if batch == commands and not spread else ()
+                send = fleet.ask_parallel if spread else fleet.ask
+                replies = await send(node.name, *batch, *queries, timeout=_SETSLOT_SECONDS)
+                raise_errors(node.name, *replies[: len(batch)])
+                answers.extend(replies[len(batch) :])
+                del commands[:_MAX_SETSLOTS]
+                note_progress()
+        except NodeFailed as failed:
+            refusals = (problem for problem in failed.problems if problem.cause is Cause.REFUSED)
+            if not any(retry_all or problem.transient for problem in refusals):
+                raise
+            return failed
+        return None
+
+    if failed := await poll_while(try_send, _TRIM_SECONDS, FAST_POLL_SECONDS):
+        raise failed
+    return answers if len(answers) == len(then) else await fleet.ask(node.name, *then)
+
+
+async def wait_for_state_ok(fleet: Asker, view: View) -> bool:
+    """Wait a few seconds for a node to serve clients, and return whether it does."""
+
+    async def is_down() -> bool:
+        return parse_fields(*await fleet.ask(view.name, ask.CLUSTER_INFO)).get("cluster_state") != "ok"
+
+    # A node may report the cluster as down for up to twice its node timeout after a slot's owner is back.
+    return not await poll_while(is_down, 2 * view.node_timeout + _OK_MARGIN_SECONDS)
+
+
+class Handover:
+    """Makes `target` the owner of slots whose keys it has received from `source`."""
+
+    def __init__(self, fleet: Asker, source: View, target: View) -> None:
+        self._fleet, self._source, self._target = fleet, source, target
+
+    async def look(
+        self, on_source: Sequence[Command] = (), on_target: Sequence[Command] = ()
+    ) -> tuple[list[Reply], list[Reply]]:
+        """Read what `finish` needs to know. Return the replies to other queries that share the round trip."""
+        from_source, from_target = await asyncio.gather(
+            self._fleet.ask(self._source.name, *on_source, ask.CLUSTER_NODES),
+            self._fleet.ask(self._target.name, *on_target, ask.CLUSTER_NODES, ask.CLUSTER_INFO),
+        )
+        self._source_nodes, (self._target_nodes, self._target_info) = from_source[-1], from_target[-2:]
+        return from_source[:-1], from_target[:-2]
+
+    async def finish(self, slots: Slots) -> None:
+        """Assign `slots` on the target, and then tell the source. This must directly follow a `look`.
+
+        Raises NodeFailed, without changing anything, if the source is no longer migrating these slots.
+        """
+        fleet, source, target = self._fleet, self._source, self._target
+
+        async def look_again() -> bool:
+            await self.look()
+            return self._is_epoch_unknown(slots)
+
+        if self._is_epoch_unknown(slots) and await poll_while(look_again, GOSSIP_SECONDS):
+            raise node_changed_error(source, f"{target.name} disagrees about its role, state or epoch")
+        # If the user may not run BUMPEPOCH, the epoch still rises with each importing slot that the target
+        # claims.
+        if await self._get_highest_epoch() and target.kind == "redis":
+            await ask_or_raise(fleet, target.name, *_claim_commands(target, slots), timeout=_SETSLOT_SECONDS)
+        else:
+            await send_setslot(fleet, target, slots, "NODE", target.id)
+        try:
+            await send_setslot(fleet, source, slots, "NODE", target.id)
+        except NodeFailed as failed:
+            # A source with no slots left may already have become the target's replica, which is fine. It then
+            # rejects SETSLOT, or in the case of Valkey 8, disconnects.
+            if failed.problems[0].kind is not Kind.SETSLOT_AT_REPLICA:
+                [sender] = await read_peers(fleet, source, source)
+                if sender.primary_id != target.id:
+                    raise
+
+    def _is_epoch_unknown(self, slots: Slots) -> bool:
+        """Return whether the target has yet to learn the source's epoch."""
+        source, target = self._source, self._target
+        migrating = {(slot, target.id) for slot in slots}
+        [sender] = parse_peers(self._source_nodes, source, source)
+        if sender.is_replica or not migrating <= set(sender.migrating):
+            raise node_changed_error(source, "it is no longer migrating these slots")
+        seen = {peer.id: peer for peer in parse_peers(self._target_nodes, target, target, source)}
+        source_line = seen.get(source.id)
+        if source_line is None or source_line.is_replica or source_line.flags & UNHEALTHY_FLAGS:
+            return True
+        # If two nodes claim a slot, the higher epoch wins. The target's new epoch is based on the highest one
+        # that it knows of, so it must know the source's. If the two have the same epoch, wait as well,
+        # because one of them gets a new epoch within moments.
+        return source_line.epoch < sender.epoch or sender.epoch == seen[target.id].epoch
+
+    async def _get_highest_epoch(self) -> bool:
+        """Return whether the target gets the highest epoch, or still has it from its last window."""
+        fields = parse_fields(self._target_info)
+        own, highest = (to_int(fields.get(f"cluster_{name}_epoch", "")) for name in ("my", "current"))
+        if 0 < own == highest:
+            return True
+        [bumped] = await self._fleet.ask(self._target.name, _BUMP_EPOCH)
+        return not isinstance(bumped, Rejected)
+
+
+def _claim_commands(target: View, slots: Slots) -> list[Command]:
+    """Return the cheapest commands that assign `slots` to the target, which already has the highest epoch.
+
+    Whenever Redis 7.0 or later claims an importing slot, it broadcasts this to all members, and each of them
+    saves its configuration. So all slots but the last are set to STABLE before they are claimed, and only the
+    last causes a broadcast. All commands go in one packet, so that the target does nothing else in between.
+    """
+    *others, last = slots
+    states = ("STABLE",), ("NODE", target.id)
+    claims = [command for slot in others for state in states for command in setslot_commands([slot], *state)]
+    return [*claims, *setslot_commands([last], "NODE", target.id)]
+
+
+async def read_peers(fleet: Asker, view: View, *nodes: View) -> list[Peer]:
+    """Run CLUSTER NODES on `view`, and return the lines for `nodes`, which must include `view`."""
+    [reply] = await fleet.ask(view.name, ask.CLUSTER_NODES)
+    return parse_peers(reply, view, *nodes)

@@ -1,0 +1,238 @@
+"""Continues a move after its source or target has died, using the replica that takes over.
+
+That replica is called the "successor". On Valkey it inherits the open slots' states (importing or migrating),
+but on Redis it does not. Until a source's successor has these states, it reports moved keys as missing and
+accepts new values for them. As a result, a key can end up with two values (see `conflicting_values`).
+
+After the source has failed over, the target also rejects all clients until it learns who owns the slots.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from itertools import compress
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.slots import Slots
+from clusterboot.core.control.replica_wait import node_changed_error, wait_for_replicas
+from clusterboot.core.keys.node_keys import setslot_commands
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.core.observe.look import look_at
+from clusterboot.errors import NodeFailed
+from clusterboot.events import Note, Reporter
+from clusterboot.resize.moves import slot_owners
+from clusterboot.resize.moves.conflicting_values import outdated_keys
+from clusterboot.resize.moves.slot_owners import AnnounceOwner, send_setslot, wait_for_agreement
+from clusterboot.wire.ask import FAST_POLL_SECONDS, INFO_REPLICATION, Asker
+from clusterboot.wire.replies import Command, Rejected
+
+# Pauses writes to a newly promoted replica until its slots are open. The timeout (in milliseconds) ends the
+# pause if clusterboot is killed. Available since Redis 6.2.
+_CLIENT_PAUSE: Command = ("CLIENT", "PAUSE", "500", "WRITE")
+_CLIENT_UNPAUSE: Command = ("CLIENT", "UNPAUSE")
+_MYID: Command = ("CLUSTER", "MYID")
+# Max seconds for asking all members for their slots when a move stops early.
+_LOOK_SECONDS = 2.0
+
+FindOutdated = Callable[[str], Awaitable[Mapping[int, Sequence[str]]]]
+"""Given a new primary's name, finds its outdated keys: those that have already moved to the target."""
+
+
+class Successors:
+    """Tracks a cluster's members during a move, and which replicas have replaced dead primaries.
+
+    `views` has the surviving members by name. It is updated whenever a dead primary is replaced.
+    """
+
+    def __init__(self, fleet: Asker, views: Views, report: Reporter) -> None:
+        self._fleet = fleet
+        self._report = report
+        self.views = dict(views)
+        self._primaries = [view.name for view in views.values() if not view.me.is_replica]
+        self._member_ids = {view.id for view in views.values()}
+        self._successors: dict[str, str] = {}
+        # Each shard's nodes at the start, under the ID of every primary that the shard has had since.
+        self._shards = group_pairs((view.me.primary_id or view.id, view) for view in views.values())
+
+    def current(self, name: str) -> View:
+        """Return the named primary, or its successor if it has been replaced."""
+        while name in self._successors:
+            name = self._successors[name]
+        return self.views[name]
+
+    def original(self, name: str) -> str:
+        """Return the original primary that `name` has replaced, or `name` if it has replaced none."""
+        return next(primary for primary in self._primaries if self.current(primary).name == name)
+
+    async def read_own_slots(self) -> Views:
+        """Return fresh views of the members that answer quickly, with only their own CLUSTER NODES lines."""
+
+        async def own_line(view: View) -> View | None:
+            with suppress(NodeFailed, TimeoutError):
+                async with asyncio.timeout(_LOOK_SECONDS):
+                    return replace(view, peers=tuple(await slot_owners.read_peers(self._fleet, view, view)))
+            return None
+
+        views = await asyncio.gather(*map(own_line, self.views.values()))
+        return Views({view.name: view for view in views if view is not None})
+
+    async def follow_failover(
+        self, source: View, target: View, slots: Slots, copies: Container[tuple[int, str]], *, reopen: bool
+    ) -> tuple[View, View] | None:
+        """Return current views of a move's source and target, or of their successors if they have died.
+
+        Returns None if neither has died, or if a dead node has no replica. Waits until the dead node is back
+        or one of its replicas takes over, so the caller must set a time limit.
+
+        If `reopen` is true, `slots` were open between the two nodes, and are reopened between the returned
+        nodes. `copies` are keys that the target may have received late, while the source still served them.
+        Raises NodeFailed if a node rejects a command, or if a different node answers at its address.
+        """
+        before = (source, target)
+        dead = await self._find_dead(before)
+        if not dead:
+            return None
+        if before[0] in dead:
+            outdated = partial(outdated_keys, self._fleet, target=target.name, slots=slots, copies=copies)
+            commands = setslot_commands(slots, "MIGRATING", target.id) if reopen else []
+            source = await self._wait_for_successor(source, *commands, outdated=outdated)
+            if before[1] not in dead:
+                target = await self._wait_until_loaded(target.name)  # it may own some of the slots by now
+                if reopen and source.id != before[0].id:
+                    # Tell the target the new owner. It rejects this until it has heard of the new primary.
+                    remaining = slots - target.me.slots
+                    await send_setslot(self._fleet, target, remaining, "NODE", source.id, retry_all=True)
+        if before[1] in dead:
+            # Reopen the slots on the target first. The other order would redirect clients in a loop.
+            commands = setslot_commands(slots, "IMPORTING", source.id) if reopen else []
+            target = await self._wait_for_successor(target, *commands)
+            if reopen:
+                remaining = slots - target.me.slots
+                await send_setslot(self._fleet, source, remaining, "MIGRATING", target.id, retry_all=True)
+        for old, new in zip(before, (source, target), strict=True):
+            self._record_successor(old, new)
+        return source, target
+
+    async def wait_if_dead(self, primaries: Iterable[View]) -> bool:
+        """Wait until any dead nodes among `primaries` have successors, and return whether there were any.
+
+        The caller must set a time limit. Returns False if a dead primary has no replica, because the other
+        primaries cannot continue in that case.
+        """
+        dead = await self._find_dead(tuple(primaries))
+        for view in dead:
+            self._record_successor(view, await self._wait_for_successor(view))
+        return bool(dead)
+
+    async def confirm_move(self, target: View, slots: Slots, tell: AnnounceOwner | None = None) -> float:
+        """Wait until all primaries know that `target` owns `slots`, and its replicas have the new keys.
+
+        Returns how many seconds the replicas took. `tell` is passed to `wait_for_agreement`.
+        """
+        views = Views(self.views)
+        primaries = [view.name for view in views.primaries]
+        replicated = asyncio.ensure_future(wait_for_replicas(self._fleet, target, views))
+        try:
+            await wait_for_agreement(self._fleet, primaries, target, slots, tell)
+            return await replicated
+        finally:
+            replicated.cancel()
+
+    async def awaits_former_primary(self, primary: View) -> bool:
+        """Return whether a node may have replaced a primary that has not come back as a replica yet."""
+        listed = {peer.id for peer in primary.peers if not (peer.myself or peer.is_replica or peer.handshake)}
+        if listed - self._member_ids:  # a dead primary under `retire` that could not be forgotten first
+            return True
+        former = [view for view in self._shards[primary.id] if view.id in listed]
+        latest = await slot_owners.read_peers(self._fleet, primary, primary, *former) if former else []
+        return any(not (peer.myself or peer.is_replica) for peer in latest)
+
+    def in_same_shard(self, name: str, other: str) -> bool:
+        """Return whether two members were in the same shard at the start."""
+        return any({name, other} <= {view.name for view in shard} for shard in self._shards.values())
+
+    def _record_successor(self, old: View, new: View) -> None:
+        self._shards[new.id] = self._shards.get(old.id, [])
+        self.views.pop(old.name, None)  # another source's window may have removed it already
+        self.views[new.name] = new
+        self._successors.pop(new.name, None)  # a replaced node may have become the primary again
+        if new.name != old.name:
+            self._successors[old.name] = new.name
+
+    async def _find_dead(self, primaries: Sequence[View]) -> list[View]:
+        """Return the dead nodes among `primaries`, or [] if any of them has no replica to succeed it."""
+        dead = [*compress(primaries, await asyncio.gather(*map(self._has_died, primaries)))]
+        if not all(len(self._shards.get(view.id, ())) > 1 for view in dead):
+            return []
+        if dead:
+            names = " and ".join(view.name for view in dead)
+            self._report(Note(f"lost {names}: waiting for a recovery or failover"))
+        return dead
+
+    async def _has_died(self, view: View) -> bool:
+        """Return whether a primary is down, has restarted or has become a replica."""
+        try:
+            fields = parse_fields(*await self._fleet.ask(view.name, ("INFO", "server"), INFO_REPLICATION))
+        except NodeFailed:
+            return True
+        return fields.get("run_id", view.run_id) != view.run_id or fields.get("role") != "master"
+
+    async def _wait_for_successor(
+        self, dead: View, *setslots: Command, outdated: FindOutdated | None = None
+    ) -> View:
+        """Wait until `dead` is back as a primary or one of its replicas is promoted, and return that view.
+
+        The `setslots` are sent to the new primary while its writes are paused. If the pause succeeded,
+        its `outdated` keys are also deleted before clients can write again.
+        """
+        shard = self._shards[dead.id]
+        waiting = [asyncio.create_task(self._wait_for_promotion(view, setslots, outdated)) for view in shard]
+        try:
+            done, _ = await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            for task in waiting:
+                task.cancel()
+            await asyncio.gather(*waiting, return_exceptions=True)
+        return await self._wait_until_loaded(next(iter(done)).result())
+
+    async def _wait_until_loaded(self, name: str) -> View:
+        """Return a node's view once it has loaded its data."""
+        while name not in (look := await look_at(self._fleet, [name])).views:
+            if look.away[name].cause is not Cause.LOADING:
+                raise NodeFailed(look.away[name])
+            await asyncio.sleep(FAST_POLL_SECONDS)
+        return look.views[name]
+
+    async def _wait_for_promotion(
+        self, view: View, setslots: Sequence[Command], outdated: FindOutdated | None
+    ) -> str:
+        """Wait until a node is a primary, then send it the `setslots` and delete its `outdated` keys.
+
+        Raises NodeFailed if another node answers at its address.
+        """
+        name, pause = view.name, [_CLIENT_PAUSE] if setslots else []
+        while True:
+            with suppress(NodeFailed):  # it may come back
+                *paused, id_, reply = await self._fleet.ask(name, *pause, _MYID, INFO_REPLICATION)
+                if isinstance(id_, str) and not isinstance(id_, Rejected) and id_ != view.id:
+                    break
+                if parse_fields(reply).get("role") == "master":
+                    if setslots:
+                        await self._fleet.ask(name, *setslots)
+                        if outdated is not None and paused == ["OK"]:
+                            await self._delete_outdated(name, outdated)
+                        await self._fleet.ask(name, _CLIENT_UNPAUSE)
+                    return name
+            await asyncio.sleep(FAST_POLL_SECONDS)
+        raise node_changed_error(view, "another node answers at its address")
+
+    async def _delete_outdated(self, name: str, outdated: FindOutdated) -> None:
+        with suppress(NodeFailed):  # the target may have died too
+            for keys in (await outdated(name)).values():
+                # The pause also blocks our own writes, so lift it for the DEL.
+                await self._fleet.ask(name, _CLIENT_UNPAUSE, ("DEL", *keys), _CLIENT_PAUSE)

@@ -1,0 +1,80 @@
+"""Detects whether the target of a move is losing keys, by watching the counters in its INFO stats."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from clusterboot.base.slots import Slots
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.nodes.views import View, to_int
+from clusterboot.errors import Problem, node_problem
+from clusterboot.wire.replies import Command, Reply
+
+STATS: Command = ("INFO", "stats")
+# Redis 7.0 and later accept both sections in one command.
+STATS_AND_MEMORY: Command = (*STATS, "memory")
+# The first counts error replies to move sources, primaries and replicas, but not to ordinary clients
+# (afterErrorReply in networking.c).
+_ERRORS, _EVICTED = "unexpected_error_replies", "evicted_keys"
+
+
+class TargetLosses:
+    """Counts the commands that `target` has rejected and the keys it has evicted since the first INFO."""
+
+    def __init__(self, source: View, target: View, slots: Slots) -> None:
+        self._source = source
+        self._target = target
+        self._slots = slots
+        self._last: dict[str, int] = {}
+        self._rejected = 0
+        self._evicted = 0
+        self._full = False
+
+    def update(self, info: Reply) -> None:
+        """Update the counts from an INFO reply."""
+        fields = defaultdict(str, parse_fields(info))
+        now = {name: to_int(fields[name]) for name in (_ERRORS, _EVICTED)}
+        last, self._last = self._last or now, now
+        # CONFIG RESETSTAT resets the counters to 0.
+        delta = {name: count - last[name] if count >= last[name] else count for name, count in now.items()}
+        self._rejected += delta[_ERRORS]
+        self._evicted += delta[_EVICTED]
+        used = to_int(fields["used_memory"]) - to_int(fields["mem_not_counted_for_evict"])
+        self._full |= 0 < to_int(fields["maxmemory"]) < used
+
+    @property
+    def memory_problem(self) -> Problem | None:
+        """The problem to report if the target has filled up, although it was expected to have enough room.
+
+        A Redis task ignores the target's maxmemory, so the target evicts keys afterward. If the source has
+        also evicted keys, the cluster is used as a cache in which eviction is normal, and this is None.
+        """
+        if not (self._full or self._evicted) or to_int(self._source.info.get(_EVICTED, "")):
+            return None
+        source, target = self._source.name, self._target.name
+        evicted = f" and evicted {self._evicted:,} of its keys" if self._evicted else ""
+        during = f"while receiving {self._slots.phrase} from {source}"
+        message = f"{target} reached its maxmemory{evicted} {during}. No more slots will be moved."
+        hint = f"raise maxmemory on {target} or give it fewer slots ('weight' in the topology)"
+        hint += ", then rerun the same command"
+        return node_problem("too-little-memory", message, target, source, hint)
+
+    def rejection_problem(self, *, moved: bool) -> Problem | None:
+        """Return the problem for a target that rejected some of the commands from a Redis task.
+
+        The source never learns of these errors. If the task has completed (`moved`), the source has deleted
+        its copies of the keys, so the rejected keys are lost.
+        """
+        if not self._rejected:
+            return None
+        source, target = self._source.name, self._target.name
+        message = f"{target} rejected {self._rejected:,} of the commands that moved {self._slots.phrase} from"
+        hint = f"search the log of {target} for CRITICAL to find the error, and fix its cause"
+        if moved:
+            message += f" {source}. The keys are lost because {source} has already deleted them."
+            hint += f". The last RDB file of {source} may contain the keys: copy it before {source} "
+            hint += "saves again"
+        else:
+            message += f" {source}. The move was canceled in time, so {source} still has all its keys."
+            hint += ", then rerun the same command"
+        return node_problem("keys-refused", message, target, source, hint)

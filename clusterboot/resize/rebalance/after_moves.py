@@ -1,0 +1,117 @@
+"""Brings the files of sources and targets up to date once all slots have moved."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+
+from clusterboot.base.causes import Cause
+from clusterboot.core.control.write_disks import persist, read_persistence
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.nodes.data_files import REWRITE_AOF, SAVE, Persistence, has_aof_move_bug
+from clusterboot.core.nodes.replication_history import AOF_PREAMBLE
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.observe.running_jobs import LIST_JOBS, job_fields
+from clusterboot.core.plan.keepers import serving_nodes
+from clusterboot.core.up.pending_saves import PendingSaves
+from clusterboot.core.up.run import Run, poll_goal
+from clusterboot.errors import NodeFailed
+from clusterboot.events import Note
+from clusterboot.wire.ask import Asker, now
+from clusterboot.wire.replies import Rejected
+
+# If the update takes longer than this many seconds, the next stage needs a new look.
+_MAX_LOOK_AGE_SECONDS = 0.5
+
+
+class DiskUpdate:
+    """The work of updating the nodes' files. It is `due` at the start of a run, and again after any move.
+
+    If the run has moved no keys, this only completes the work of a killed run.
+    """
+
+    def __init__(self, run: Run, saves: PendingSaves) -> None:
+        self._run = run
+        self._saves = saves
+        self._had_keys: set[str] = set()
+        self.due = True
+
+    @property
+    def _has_moved(self) -> bool:
+        return bool(self._run.rebalance.moved.slots) or self._run.rebalance.repaired
+
+    def note_keys(self, views: Views) -> None:
+        """Remember the nodes that have keys, to tell later which ones this run has drained."""
+        self._had_keys |= {name for name, view in views.items() if view.key_count}
+
+    async def __call__(self, goal: Goal) -> Goal:
+        """Update the files, and return the next goal. If a node is lost, wait for it and stay due."""
+        run, views = self._run, goal.views
+        start = now()
+        try:
+            stale = await self._stale_drained_nodes(views)
+            # The targets of this run have saved. A killed run may have had others.
+            others = serving_nodes(views) if stale else await self._earlier_targets(views)
+            if work := self._saves.work_for(others, views):
+                return await work(goal)
+            await self._rewrite_wrong_aofs(views)
+            for disk in stale:
+                run.warn(await persist(run.fleet, disk, [SAVE]))
+        except NodeFailed as failed:
+            if failed.problems[0].cause not in Cause.MAY_CLEAR:
+                raise
+            return await poll_goal(run)
+        self.due = False
+        return await poll_goal(run) if now() - start > _MAX_LOOK_AGE_SECONDS else goal
+
+    async def _read(self, nodes: Iterable[View]) -> Sequence[Persistence]:
+        return await asyncio.gather(*(read_persistence(self._run.fleet, view) for view in nodes))
+
+    async def _stale_drained_nodes(self, views: Views) -> list[Persistence]:
+        """Return the nodes without slots whose dump.rdb still has the keys that they gave up."""
+        drained = await self._read(view for view in views.values() if not views.primary_of(view).me.slots)
+        senders = {disk.view.name for disk in drained if disk.may_have_sent_keys}
+
+        def is_stale(disk: Persistence) -> bool:
+            if disk.view.key_count or disk.has_aof:
+                return False
+            if disk.view.name in self._had_keys:
+                return True
+            # No field shows that a SAVE came after an atomic move, but a rerun must not save again and again.
+            unsaved = disk.has_unsaved_writes or "cmdstat_save" not in disk.info
+            return views.primary_of(disk.view).name in senders and disk.has_stale_rdb and unsaved
+
+        return [*filter(is_stale, drained)]
+
+    async def _earlier_targets(self, views: Views) -> set[str]:
+        """Return the shards that may have unsaved keys from a run which this one has resumed."""
+        if not self._has_moved:
+            return set()
+        sources = self._saves.sources
+        disks = await self._read(view for view in views.primaries if view.name not in sources)
+        targets = (disk.view for disk in disks if disk.may_have_received_keys and disk.has_unsaved_writes)
+        return {name for view in targets for name in views.shard_of(view)} & serving_nodes(views)
+
+    async def _rewrite_wrong_aofs(self, views: Views) -> None:
+        """Rewrite the AOFs that may have wrong copies of moved keys.
+
+        Nodes fork one at a time, because they may share a host's memory.
+        """
+        run = self._run
+        for view in filter(has_aof_move_bug, views.only(serving_nodes(views)).values()):
+            disk = await read_persistence(run.fleet, view)
+            # Nodes do not report when they last rewrote their AOF, only whether they were ever told to.
+            due = self._has_moved or not disk.has_executed("bgrewriteaof")
+            if due and await _has_wrong_aof(run.fleet, disk):
+                run.report(Note(f"rewriting the AOF of {view.name}"))
+                run.warn(await persist(run.fleet, disk, [REWRITE_AOF], run.report))
+
+
+async def _has_wrong_aof(fleet: Asker, disk: Persistence) -> bool:
+    """Return whether a node that `has_aof_move_bug` has received slots in the way that it gets wrong."""
+    if disk.view.kind == "redis":
+        return disk.has_executed("restore-asking")
+    if disk.config.get(AOF_PREAMBLE) == "yes" or not disk.has_executed("cluster|syncslots"):
+        return False
+    [jobs] = await fleet.ask(disk.view.name, LIST_JOBS)
+    return isinstance(jobs, Rejected) or any(job["operation"] == "IMPORT" for job in job_fields(jobs))

@@ -1,0 +1,139 @@
+"""Measures the contents of all slots, once per run, to decide which slots to move."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Sequence
+from itertools import chain
+
+from clusterboot.base.command_lines import config_set_lines
+from clusterboot.base.deadline import note_progress
+from clusterboot.base.slots import Slots
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.nodes.borrowed import SLOT_STATS, has_cpu_stats, with_cpu_stats
+from clusterboot.core.nodes.views import View, group_pairs
+from clusterboot.core.plan.contents import SlotUsage, oversized_slots, stats_on_value
+from clusterboot.core.up.run import Run, poll_goal
+from clusterboot.errors import Kind, NodeFailed, Problem, Refused, refusal, warning
+from clusterboot.events import Note
+from clusterboot.resize.rebalance.slot_survey import describe_top_key, measure_load, read_contents
+
+# Seconds for which load is measured, and seconds between countdown messages.
+_LOAD_SECONDS, _COUNTDOWN_SECONDS = 60, 5
+# Max oversized slots to warn about, each with one of its keys.
+_MAX_WARNINGS = 3
+_LABELS = {"keys": "all keys", "memory": "the memory", "load": "the load"}
+
+
+async def measure_slots(run: Run, goal: Goal) -> Goal:
+    """Measure all slots, and return the goal with the resulting moves. Raises Refused or NodeFailed.
+
+    A dry run does not turn on load counting (CPU time per slot). If counting is needed but off, a dry run
+    only warns that the moves are unknown.
+    """
+    balance = run.topology.balance
+    if balance == "load" and run.dry_run and (nodes := _nodes_not_counting(_owners(goal))):
+        run.warn([_load_unknown_warning(nodes)])
+        return goal
+    run.report(Note("measuring the contents of the slots"))
+    contents = await read_contents(run.fleet, _owners(goal), balance)
+    if balance == "load":
+        contents = contents._replace(load=await _measure_load(run, goal))
+    run.rebalance.contents = contents
+    goal = await poll_goal(run)
+    note_progress()  # this happens once per run, and the next checks may list the same keys again
+    run.warn(await _oversized_warnings(run, goal, contents))
+    return goal
+
+
+async def _measure_load(run: Run, goal: Goal) -> dict[int, int]:
+    """Return the load of each slot.
+
+    The measurement is repeated if a node restarts or takes over during it, because that node has counted only
+    part of the load.
+    """
+    retry_note = ""
+    while True:
+        before = _ownership(goal)
+        try:
+            load = await _count_load(run, _owners(goal), retry_note)
+        except (NodeFailed, Refused):
+            goal = await poll_goal(run)
+            if before == _ownership(goal):
+                raise
+        else:
+            goal = await poll_goal(run)
+            if before == _ownership(goal):
+                return load
+        retry_note = " again after a restart or failover"
+
+
+def _owners(goal: Goal) -> list[View]:
+    return [view for view in goal.views.primaries if view.me.slots]
+
+
+def _ownership(goal: Goal) -> set[tuple[str, Slots]]:
+    """Return each owner's run ID and slots. A restart or failover changes the result."""
+    return {(view.run_id, view.me.slots) for view in _owners(goal)}
+
+
+def _nodes_not_counting(owners: Iterable[View]) -> list[View]:
+    """Return the nodes that do not count load per slot."""
+    return [view for view in owners if not has_cpu_stats(view.config)]
+
+
+async def _count_load(run: Run, owners: Sequence[View], retry_note: str) -> dict[int, int]:
+    """Return each slot's load over one minute. Where load counting is off, turn it on for that time."""
+    by_value = group_pairs((stats_on_value(view), view.name) for view in _nodes_not_counting(owners))
+    for value, names in by_value.items():
+        await run.boost.borrow(names, slot_stats=value)
+
+    async def wait() -> None:
+        for seconds_left in range(_LOAD_SECONDS, 0, -_COUNTDOWN_SECONDS):
+            run.report(Note(f"measuring slot load{retry_note}: {seconds_left} s left"))
+            # Only the first measurement and one repeat count, or a node that keeps crashing would keep the
+            # run from ever timing out. The countdown is negated, because only rising numbers are progress.
+            note_progress(-seconds_left, key=("load", retry_note))
+            await asyncio.sleep(min(seconds_left, _COUNTDOWN_SECONDS))
+
+    load = await measure_load(run.fleet, owners, wait)
+    await run.boost.revert_borrowed(chain(*by_value.values()))
+    if not load:
+        message = f"there is no load to balance: the nodes counted none for any slot in {_LOAD_SECONDS} s."
+        hint = "retry while clients are active, or set 'balance: memory' in the topology file. "
+        hint += "Lua scripts count only if they start with '#!lua'"
+        raise Refused(refusal("no-load", message, hint=hint))
+    return load
+
+
+def _load_unknown_warning(nodes: Sequence[View]) -> Problem:
+    message = "cannot tell which slots would move: the nodes do not count load, and a dry run changes no "
+    message += "settings."
+    hint = "without --dry-run, load is measured for a minute before any slot moves. To preview the moves, "
+    hint += "turn on counting, then repeat the dry run:"
+    values = {
+        view.name: with_cpu_stats(view.config.get(SLOT_STATS, ""), stats_on_value(view)) for view in nodes
+    }
+    lines = config_set_lines({name: {SLOT_STATS: value} for name, value in values.items()})
+    restore = config_set_lines({view.name: {SLOT_STATS: view.config.get(SLOT_STATS, "no")} for view in nodes})
+    shown = (*lines, "afterward, restore the setting:", *restore)
+    problem = warning("load-unknown", message, nodes[0].name, kind=Kind.LOAD_UNKNOWN)
+    return problem.with_hint(hint, commands=lines, extra_lines=shown)
+
+
+async def _oversized_warnings(run: Run, goal: Goal, contents: SlotUsage) -> list[Problem]:
+    """Warn about slots that are each larger than any primary's share, because no move can balance them."""
+    nodes = run.topology.without_leaving.nodes
+    weights = [node.weight for node in nodes if goal.target.places[node.name].role == "primary"]
+    share, warnings = 100 * max(weights) / sum(weights), []
+    for slot in oversized_slots(weights, contents)[:_MAX_WARNINGS]:
+        owner = next((view for view in _owners(goal) if slot in view.me.slots), None)
+        if owner is None:
+            continue  # the owner has just failed
+        key = await describe_top_key(run.fleet, owner, slot, contents, read_only=run.dry_run)
+        part = 100 * contents.sizes[slot] / sum(contents.sizes.values())
+        message = f"slot {slot} on {owner.name} alone accounts for {part:.0f}% of {_LABELS[contents.by]}, "
+        message += f"but a primary's share is {share:.0f}%, so moving slots cannot help{key and f'; {key}'}."
+        hint = "split this key, rename the keys in this slot, or spread them over several hash tags"
+        warnings.append(warning("slot-too-big", message, owner.name, hint=hint))
+    return warnings

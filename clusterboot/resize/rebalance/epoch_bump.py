@@ -1,0 +1,54 @@
+"""Resolves slot disputes (`nodes/disputes`) by running CLUSTER BUMPEPOCH on the owner.
+
+In a dispute, some nodes do not accept a slot's owner because its epoch is too low. The new epoch applies to
+every slot that the owner claims, and a node that loses a slot deletes its keys. So the epoch is bumped only
+if no slots are moving, and no other node claims the owner's slots or has keys in them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.slots import Slots, union
+from clusterboot.core.control.act import Actor
+from clusterboot.core.keys.node_keys import count_keys
+from clusterboot.core.nodes.disputes import find_disputes
+from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.core.observe.look import look_at
+from clusterboot.core.plan.open_slots import move_state
+from clusterboot.core.plan.steps import BumpEpoch
+from clusterboot.errors import NodeFailed
+from clusterboot.resize.rebalance.role_changes import send_or_fail
+from clusterboot.wire.ask import Asker
+
+_RECHECK_SECONDS = 0.3
+
+
+async def resolve_disputes(fleet: Asker, actor: Actor, names: Collection[str]) -> None:
+    """Give each disputed owner the highest epoch. Raises NodeFailed if that could cost another node keys."""
+    before = (await look_at(fleet, names)).all_views
+    if not find_disputes(before):
+        return
+    await asyncio.sleep(_RECHECK_SECONDS)
+    views = (await look_at(fleet, names)).all_views
+    if move_state(views) != move_state(before):
+        return
+    lasting = (dispute for dispute in find_disputes(views) if dispute in find_disputes(before))
+    for owner, slots in group_pairs((dispute.owner, dispute.slots) for dispute in lasting).items():
+        await _check_claims(fleet, views[owner], union(slots), views)
+        await send_or_fail(actor, [BumpEpoch(owner, union(slots))], views)
+
+
+async def _check_claims(fleet: Asker, owner: View, disputed: Slots, views: Views) -> None:
+    """Raise NodeFailed if a node in another shard claims, or has keys in, any of `owner`'s slots."""
+    for other in (view for view in views.values() if owner.id not in (view.id, view.me.primary_id)):
+        # There is no way to count the keys that a replica hides.
+        countable = other.key_count and not (other.me.is_replica and other.hides_unowned_keys)
+        with_keys = await count_keys(fleet, other, owner.me.slots) if countable else {}
+        if at_risk := Slots.from_numbers(with_keys) | (other.me.slots & owner.me.slots):
+            message = f"{owner.name} needs a higher config epoch for {disputed.phrase}, but that would also "
+            message += f"apply to {at_risk.phrase}, which {other.name} claims or has keys in."
+            hint = f"check {other.name} with '{STATUS}', then rerun the same command"
+            raise NodeFailed.of("slots-disputed", message, node=owner.name, hint=hint)

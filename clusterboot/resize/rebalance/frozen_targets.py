@@ -1,0 +1,119 @@
+"""Keeps a move's target that has frozen from taking its shard back from the replica that has replaced it.
+
+A move raises its target's epoch, and that command can wait in the socket of a frozen server. If a replica is
+elected in that time, the server gets the same epoch when it resumes, and wins if its ID is lower. The replica
+then syncs from it, and drops all writes since the election. A server that crashes just after the command
+comes back with that epoch too.
+
+So an elected replica's epoch is raised by two. CLUSTER BUMPEPOCH does nothing on a node that has the highest
+epoch, so another primary goes first.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+
+from clusterboot.core.control.replica_wait import read_replication
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.up.run import Run
+from clusterboot.errors import NodeFailed, raise_problems
+from clusterboot.resize.moves.claims import send_meet
+from clusterboot.resize.moves.move import Mover
+from clusterboot.resize.moves.slot_owners import GOSSIP_SECONDS
+from clusterboot.resize.rebalance.undone_failovers import Candidate, lost_writes_problem, low_epoch_warning
+from clusterboot.wire.ask import CLUSTER_INFO, ask_or_raise, poll_while
+
+# Seconds between two looks at a target's replica. An election takes longer.
+_WATCH_SECONDS = 0.25
+# Max seconds for raising an epoch. The other primaries may all be waiting for a reply from the target, for up
+# to 30 s. The user has to hear of a failure before the run times out.
+_PROTECT_SECONDS = 35.0
+
+
+class FrozenTargets:
+    """Watches the replicas of the targets, from their first move until all nodes have answered again."""
+
+    def __init__(self, run: Run, mover: Mover) -> None:
+        self._run = run
+        self._mover = mover
+        self._candidates: dict[str, Candidate] = {}
+        self._watchers: dict[str, asyncio.Task[None]] = {}
+        run.exit_stack.callback(self._stop_watching)
+
+    def watch(self, target: View) -> None:
+        """Start watching the replicas of a node that is about to receive slots."""
+        views = self._run.views
+        for name, replica in views.items():
+            if replica.me.primary_id == target.id and name not in self._watchers:
+                self._candidates[name] = Candidate(replica, target)
+                self._watchers[name] = asyncio.create_task(self._protect_if_elected(replica, target, views))
+
+    def check(self, views: Views) -> None:
+        """Stop watching after a look at all nodes. Raises NodeFailed if a target has taken its shard back."""
+        self._stop_watching()
+        raise_problems(lost_writes_problem(candidate, views) for candidate in self._candidates.values())
+        # Equal epochs may not be resolved yet, so a target stays suspect until it has stepped down.
+        primaries = {view.name for view in views.primaries}
+        candidates = self._candidates.items()
+        self._candidates = {
+            name: candidate for name, candidate in candidates if candidate.primary.name in primaries
+        }
+
+    def _stop_watching(self) -> None:
+        for task in self._watchers.values():
+            task.cancel()
+        self._watchers.clear()
+
+    async def _protect_if_elected(self, replica: View, target: View, views: Views) -> None:
+        async def is_waiting() -> bool:
+            return not await self._is_primary(replica)
+
+        await asyncio.sleep(_WATCH_SECONDS)
+        await poll_while(is_waiting, pause=_WATCH_SECONDS)
+        self._candidates[replica.name] = Candidate(replica, target, elected=True)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_PROTECT_SECONDS):
+                if await self._protect(replica, target, views):
+                    return
+        self._run.warn([low_epoch_warning(replica.name, target.name)])
+
+    async def _protect(self, elected: View, target: View, views: Views) -> bool:
+        """Raise the epoch of `elected` with the help of another primary. Returns whether that worked."""
+        others = [view for view in views.primaries if view.id != target.id]
+        while others:
+            async with self._mover.idle_primary(target, others) as other:
+                with suppress(NodeFailed):
+                    if await self._raise_epoch_twice(elected, other):
+                        return True
+            others.remove(other)
+        return False
+
+    async def _is_primary(self, view: View) -> bool:
+        try:
+            return (await read_replication(self._run.fleet, view.name)).get("role") == "master"
+        except NodeFailed:
+            return False
+
+    async def _raise_epoch_twice(self, elected: View, other: View) -> bool:
+        """Raise the epoch of `other`, and then that of `elected`. Returns whether that has worked."""
+        for ahead, behind in ((elected, other), (other, elected)):
+            epoch = await self._read_epoch(ahead, "cluster_my_epoch")
+            if await poll_while(partial(self._tell_epoch, ahead, behind, epoch), GOSSIP_SECONDS):
+                return False
+            if not await self._is_primary(behind):
+                return False
+            await ask_or_raise(self._run.fleet, behind.name, ("CLUSTER", "BUMPEPOCH"))
+        return True
+
+    async def _tell_epoch(self, sender: View, receiver: View, epoch: int) -> bool:
+        """Return whether `receiver` has yet to hear of an epoch, and if so, have `sender` tell it."""
+        if await self._read_epoch(receiver, "cluster_current_epoch") >= epoch:
+            return False
+        await send_meet(self._run.fleet, sender, receiver)
+        return True
+
+    async def _read_epoch(self, view: View, field: str) -> int:
+        return to_int(parse_fields(*await self._run.fleet.ask(view.name, CLUSTER_INFO)).get(field, ""))

@@ -1,0 +1,24 @@
+"""Checks the nodes that are about to get slots for what the application needs from them."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from clusterboot.core.nodes.leftover_settings import barred_promotion_warning
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.plan.placement import declared_primaries
+from clusterboot.core.plan.steps import Detach, Failover, Step
+from clusterboot.core.up.run import Run
+from clusterboot.resize.handover import check_users, index_warnings
+
+
+async def check_new_owners(run: Run, steps: Sequence[Step], views: Views) -> None:
+    """Raise an error if `steps` would lock clients out, and warn about lesser harm. Changes nothing."""
+    if not run.request.take_over:  # a missing user must not hold up the recovery from a lost node
+        acted = bool(run.actor.done)
+        await check_users(run.fleet, run.topology, views, steps, run.warn, acted=acted)
+    run.warn(await index_warnings(run.fleet, views, steps))
+    barred = run.topology.barred - declared_primaries(run.topology)
+    promoted = (step.node for step in steps if isinstance(step, Failover | Detach) and step.node in barred)
+    hint = "to promote another node instead, give it 'role: primary' in the topology"
+    run.warn(barred_promotion_warning(name).with_hint(hint) for name in promoted)

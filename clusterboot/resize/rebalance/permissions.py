@@ -1,0 +1,71 @@
+"""The commands that each member's ACL user needs for a rebalance, checked before the first change.
+
+All members need the same permissions, because any member may replace another in a failover. docs/acl.md
+has the ACL rules. Each command is tested with a "probe", a harmless form of the command that a server in any
+state either rejects or runs without changing anything.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import chain
+
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.goal.stages import balances_by_contents
+from clusterboot.core.nodes.borrowed import has_cpu_stats
+from clusterboot.core.nodes.versions import non_atomic_reason
+from clusterboot.core.plan.open_slots import needs_settling
+from clusterboot.core.plan.steps import Detach, Failover, MoveSlots, Replicate
+from clusterboot.core.up.run import Run
+from clusterboot.wire.node_commands import acl_probes
+from clusterboot.wire.replies import Command
+
+_FAILOVER = acl_probes("CLUSTER FAILOVER", "CLUSTER REPLICATE")
+_LEAVE = acl_probes("CLUSTER FORGET", "CLUSTER RESET", "CLUSTER MYID")
+_JOIN = acl_probes("CLUSTER MEET")
+_COUNT_KEYS = acl_probes("CLUSTER COUNTKEYSINSLOT")  # for keys that clients cannot reach
+_COPY_FUNCTIONS = acl_probes("FUNCTION LIST", "FUNCTION LOAD")
+_MEASURE_SLOTS = acl_probes("CLUSTER GETKEYSINSLOT", "MEMORY USAGE", "SCAN")
+_MEASURE_LOAD = acl_probes("CLUSTER SLOT-STATS", "CONFIG SET")
+_RUN_JOBS = acl_probes("CLUSTER MIGRATESLOTS", "CLUSTER GETSLOTMIGRATIONS")
+_COPY_KEYS = acl_probes(
+    *("CLUSTER SETSLOT", "CLUSTER GETKEYSINSLOT", "MIGRATE"),
+    *("SELECT", "RESTORE-ASKING"),  # MIGRATE sends these two to the target
+    # For keys with conflicting values, and in case a source or target dies.
+    *("CLIENT PAUSE", "DEL", "WATCH", "MULTI", "EXEC", "ASKING"),
+    *("TYPE", "EXISTS", "PTTL", "DUMP", "STRLEN", "LLEN", "ZCARD", "HLEN", "GETRANGE", "LRANGE", "ZRANGE"),
+    *("HSCAN", "HGET", "SSCAN", "SISMEMBER", "SCARD", "MEMORY USAGE", "SCAN"),
+)
+
+
+def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tuple[str, Command]]:
+    """Yield (node, probe) for each command needed. `unserved` means that clients cannot reach some keys."""
+    stages, views = goal.stages, goal.views
+    kinds = {type(step) for stage in stages for step in stage}
+    detaches = [step for stage in stages for step in stage if isinstance(step, Detach)]
+    measured = balances_by_contents(run.topology, views)
+    # Keys in open slots and unreachable keys are always copied, even if the servers can migrate atomically.
+    copies = needs_settling(views) or unserved
+    # If replicas change primaries in the last stage, slots may have to move afterward.
+    replicates_last = bool(stages) and isinstance(stages[-1][0], Replicate)
+    moves = measured or copies or replicates_last or MoveSlots in kinds
+    # Redis needs no job permissions: if the user may not start migration tasks, slots are copied instead.
+    valkeys = (view for view in views.values() if view.kind == "valkey")
+    job_nodes = {view.name for view in valkeys if not non_atomic_reason(view, view)}
+    common = (
+        ((("INFO",),), any(view.me.is_replica for view in views.values())),
+        (_COUNT_KEYS, any(view.key_count for view in views.values())),
+        (_FAILOVER, measured or kinds & {Failover, Replicate, Detach}),
+        (_LEAVE, run.members.leaving.leavers or any(step.changes_id for step in detaches)),
+        (_JOIN, not all(step.stays_member for step in detaches)),
+        (_COPY_FUNCTIONS, moves),
+        (_MEASURE_SLOTS, measured),
+        (_COPY_KEYS, copies or (moves and job_nodes != views.keys())),
+        ((("SELECT", "x"),), any(view.databases.keys() - {0} for view in views.values())),
+    )
+    by_load = measured and run.topology.balance == "load"
+    for name, view in views.items():
+        starts_counting = by_load and not has_cpu_stats(view.config)
+        own = (_RUN_JOBS, moves and name in job_nodes), (_MEASURE_LOAD, starts_counting)
+        commands = chain(*(commands for commands, needed in (*common, *own) if needed))
+        yield from ((name, command) for command in commands)

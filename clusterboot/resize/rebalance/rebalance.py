@@ -1,0 +1,456 @@
+"""Runs the stages of `--rebalance`. Each stage starts on a Ready cluster and ends with a new look.
+
+If a stage stops early because a node was lost, the next look finds whatever is left to do.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Container, Iterable, Mapping, Sequence
+from contextlib import suppress
+from itertools import chain
+
+from clusterboot.base.slots import union
+from clusterboot.base.wording import count_of
+from clusterboot.core.control.on_disk import failed_save_refusals
+from clusterboot.core.control.write_disks import wait_for_aof
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.goal.forecast import apply_steps
+from clusterboot.core.goal.stages import balances_by_contents
+from clusterboot.core.keys.functions import copy_functions
+from clusterboot.core.keys.unserved_keys import count_unserved_keys
+from clusterboot.core.nodes.memory import without_keys
+from clusterboot.core.nodes.replication_history import was_promoted
+from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.core.observe.running_jobs import foreign_job_refusals, running_jobs
+from clusterboot.core.plan import open_slots
+from clusterboot.core.plan.contents import SlotUsage
+from clusterboot.core.plan.steps import (
+    AddSlots,
+    Detach,
+    Failover,
+    Forget,
+    MoveSlots,
+    Replicate,
+    Reset,
+    Step,
+    TakeOver,
+    connected_groups,
+)
+from clusterboot.core.results import StopReport
+from clusterboot.core.safety import preflight
+from clusterboot.core.safety.preflight import away_node_ids, know_only_members
+from clusterboot.core.up.first_goal import first_goal
+from clusterboot.core.up.pending_saves import PendingSaves
+from clusterboot.core.up.run import (
+    NoRebalance,
+    Run,
+    Work,
+    accept_goal,
+    forecast_for,
+    goal_for,
+    look_again,
+    poll_goal,
+)
+from clusterboot.errors import (
+    ClusterbootError,
+    Kind,
+    NodeFailed,
+    Problem,
+    Refused,
+    error_from,
+    raise_problems,
+)
+from clusterboot.events import Event, Note, Phase, StepDone, Warned
+from clusterboot.resize.moves.atomic import sources_slowed_by_job_log
+from clusterboot.resize.moves.half_moved_slots import settle_slots
+from clusterboot.resize.moves.measure import measure_moves
+from clusterboot.resize.moves.merge import merge_warnings
+from clusterboot.resize.moves.move import Mover
+from clusterboot.resize.moves.slot_owners import claims_abandoned_imports, wait_for_agreement
+from clusterboot.resize.rebalance.after_moves import DiskUpdate
+from clusterboot.resize.rebalance.balance import measure_slots
+from clusterboot.resize.rebalance.detach import detach, was_interrupted
+from clusterboot.resize.rebalance.epoch_bump import resolve_disputes
+from clusterboot.resize.rebalance.frozen_targets import FrozenTargets
+from clusterboot.resize.rebalance.new_owners import check_new_owners
+from clusterboot.resize.rebalance.permissions import needed_permissions
+from clusterboot.resize.rebalance.remaining_work import describe_stage, slot_count, unfinished_problem
+from clusterboot.resize.rebalance.retire import retire
+from clusterboot.resize.rebalance.role_changes import fail_over, move_replicas, needs_sync_first
+from clusterboot.resize.rebalance.stop_servers import RetiredServers
+from clusterboot.resize.rebalance.take_over import TakeoverStage
+from clusterboot.wire.replies import Command
+
+# Seconds to let new nodes meet the existing ones before `_count_unserved_later` starts counting keys. After
+# the MEETs, a new primary has to wait for its node timeout anyway.
+_MEET_SECONDS = 0.35
+# Max stages that may fail because a node was lost partway through.
+_MAX_FAILED_STAGES = 5
+_FIXABLE_KINDS = {Kind.NEEDS_REBALANCE, Kind.KEYS_UNSERVED}
+_SETSLOT_KINDS = {Kind.SETSLOT_REFUSED, Kind.SETSLOT_AT_REPLICA}
+
+
+class Rebalance(NoRebalance):
+    """The stages of one run on a live cluster."""
+
+    has_stages = True
+
+    def __init__(self, run: Run) -> None:
+        """Start with no stages done."""
+        super().__init__(run)
+        self._takeover_stage = TakeoverStage(run) if run.request.take_over else None
+        self._begun = False
+        request = run.request
+        self._mover = Mover(
+            run.fleet, self._report, request.save_value, request.record_added, self._before_move
+        )
+        self._failed_stages = 0
+        self._saves = PendingSaves(run)
+        self._disk_update = DiskUpdate(run, self._saves)
+        self._frozen_targets = FrozenTargets(run, self._mover)
+        self._retired_servers = RetiredServers(run)
+        # Both have each node's count of keys that clients cannot reach. `_unserved` is set if the keys were
+        # counted at the first look. `_unserved_task` is set while they are counted in the background.
+        self._unserved: Mapping[str, int] | None = None
+        self._unserved_task: asyncio.Future[Mapping[str, int]] | None = None
+
+    def _report(self, event: Event) -> None:
+        if isinstance(event, StepDone):
+            self._run.actor.done.append(event)
+        if isinstance(event, Warned):
+            self._run.warn((event.problem,))
+            return
+        self.moved = self._mover.moved
+        self._run.report(event)
+
+    def _before_move(self, source: View, target: View) -> None:
+        self._saves.note_move(source, target)
+        self._frozen_targets.watch(target)
+
+    def suggest(self, warnings: Iterable[Problem]) -> None:
+        """Report nothing, because the user has already asked for --rebalance."""
+
+    def unfixed(self, warnings: Iterable[Problem]) -> Iterable[Problem]:
+        """Return the warnings that no stage fixes. A dry run fixes none."""
+        return (problem for problem in warnings if self._run.dry_run or problem.kind not in _FIXABLE_KINDS)
+
+    def gets_slots_back(self, view: View, unserved_keys: Mapping[str, int]) -> bool:
+        """Return whether a node is known to have keys in slots that it does not own."""
+        return view.name in unserved_keys or bool(view.me.importing)
+
+    async def take_over_goal(self) -> Goal | None:
+        """Return the goal in which replicas replace lost nodes, or None if no takeover is needed."""
+        # This happens only once. Afterward, the lost nodes are left out of the topology.
+        return await self._takeover_stage.goal() if self._takeover_stage and not self.gone else None
+
+    async def _take_over(self, goal: Goal) -> Goal:
+        """Replace lost primaries with their replicas, and start over with the remaining members."""
+        assert self._takeover_stage is not None, "only TakingOver produces this goal"
+        await self._takeover_stage.promote_replicas(_takeover_steps(goal))
+        self._run.deadline.note_progress()
+        return await first_goal(self._run)
+
+    def has_work(self, goal: Goal) -> bool:
+        """Return whether there is anything to do besides joining nodes."""
+        moving = any(view.in_atomic_move for view in goal.views.values())
+        unmeasured = balances_by_contents(self._run.topology, goal.views) and self.contents is None
+        unsettled = self._unserved or open_slots.needs_settling(goal.views)
+        return bool(goal.full_plan.steps or unsettled or moving or unmeasured)
+
+    def before_forming(self, goal: Goal) -> Work | None:
+        """Return the work to do before the cluster is formed: a takeover, or `begin`.
+
+        Nodes that have keys but are not members yet join before `begin`, so that `begin` can examine their
+        keys. If a killed run was detaching a replica, that step is finished before any node joins.
+        """
+        self._frozen_targets.check(goal.views)
+        self._disk_update.note_keys(goal.views)
+        self._retired_servers.check_command()
+        if _takeover_steps(goal):
+            return self._take_over
+        if self._begun and any(was_interrupted(step, goal.views) for step in _detach_steps(*goal.stages[:1])):
+            return self._run_stage
+        if not self._begun and self.has_work(goal):
+            loaded = open_slots.lone_nodes_with_keys(goal.views)
+            self._mover.merge.nodes |= loaded
+            if not (loaded or needs_sync_first(goal)):
+                return self.begin
+        # Forming turns drained primaries into replicas, and their syncs overwrite their files.
+        return self._saves.work_before(goal.plan.steps, goal.views)
+
+    async def count_unserved(self, goal: Goal) -> Mapping[str, int]:
+        """Count the keys that clients cannot reach, by node.
+
+        If new nodes are about to join and no slots have to be assigned, a real run skips this, and `begin`
+        counts in the background instead.
+        """
+        adding = any(isinstance(step, AddSlots) for step in goal.plan.steps)
+        if self._run.dry_run or adding or not goal.plan.meets:
+            loaded = (view for view in goal.views.primaries if not view.copy_of)
+            self._unserved = await count_unserved_keys(self._run.fleet, loaded)
+        return self._unserved or {}
+
+    async def other_run_refusals(self, goal: Goal) -> list[Problem]:
+        """Return refusals if other tools are currently moving slots.
+
+        Only a dry run needs this. In a real run, `begin` detects other tools.
+        """
+        run, views = self._run, goal.views
+        if not (run.dry_run and self.has_work(goal) and (jobs := await running_jobs(run.fleet, views))):
+            return []
+        return foreign_job_refusals(jobs, views)
+
+    def permission_probes(self, goal: Goal) -> Iterable[tuple[str, Command]]:
+        """Return a harmless form of each command that the members' ACL users must be allowed to run."""
+        unserved = bool(self._unserved)
+        return needed_permissions(self._run, goal, unserved=unserved) if self.has_work(goal) else ()
+
+    async def measure(self, goal: Goal) -> Goal:
+        """Work out which slots move and how, and return the updated goal. Raises if a move is not allowed."""
+        run = self._run
+        self._retired_servers.check_command()
+        if _takeover_steps(goal):
+            return goal  # the next stages are not known yet
+        if run.dry_run:
+            run.warn(await merge_warnings(run.fleet, goal.views, self._unserved or ()))
+        if self.contents is None and run.topology.balance != "slots":
+            if balances_by_contents(run.topology, goal.views):
+                goal = await measure_slots(run, goal)
+            else:
+                # This run balances by slot count, even if clients start writing.
+                self.contents = SlotUsage(run.topology.balance, {})
+        if moves := _move_steps(chain(*goal.stages)):
+            receiving = _receiving_nodes(moves, goal, run.topology.leaving)
+            raise_problems(await failed_save_refusals(run.fleet, receiving))
+            emptied = {step.node: without_keys(goal.views[step.node]) for step in _detach_steps(*goal.stages)}
+            views = goal.views.with_views(emptied)
+            self.planned_moves = await measure_moves(run.fleet, moves, views, self.contents)
+        if goal.stages:
+            await check_new_owners(run, forecast_for(run, goal).steps, goal.views)
+        return goal
+
+    async def finish_half_moved(self) -> None:
+        """Finish open slots even though some members are unreachable, if that is possible without them.
+
+        If a source dies during a move, clients cannot reach the keys that have already moved until their
+        slots are finished. Does nothing unless the reachable members form one cluster and know no unlisted
+        nodes.
+        """
+        run, views, own = self._run, self._run.views, self._run.members.listed
+        if run.dry_run:
+            return
+        away = {*own.names} - views.keys()
+        present = own._replace(nodes=tuple(node for node in own.nodes if node.name in views))
+        ids = away_node_ids(own, views, away, run.fleet.ip)
+        one_cluster = len(connected_groups(views, connected=False)) == 1 and know_only_members(views, ids)
+        is_open = any(view.me.has_open_slots for view in views.primaries)
+        successors = (view for view in views.primaries if view.me.importing and was_promoted(view))
+        if any(map(claims_abandoned_imports, successors)):
+            return  # the former target may be among the unreachable members
+        if one_cluster and is_open and not preflight.node_refusals(present, views, ids.values()):
+            with suppress(ClusterbootError):  # the run should report the unreachable members instead
+                await run.acquire_lock(views)
+                await settle_slots(run.fleet, views, views, self._mover)
+
+    async def begin(self, goal: Goal) -> Goal:
+        """Lock out other rebalances, finish what a killed run left behind, and return the updated goal.
+
+        Raises Refused if another tool is moving slots, or if a slot cannot be moved.
+        """
+        run, self._begun = self._run, True
+        waited = await run.acquire_lock(goal.views)
+        # Another run may have changed the cluster since the first look, so look again. If nodes have to join
+        # and we did not wait for the lock, the look that follows the join is enough.
+        if waited or not goal.plan.steps:
+            goal = await poll_goal(run)
+        goal = await self.measure(goal)
+        run.boost.adopt_lowered(goal.views)
+        unserved_keys = None if waited else self._unserved
+        if unserved_keys is None:
+            self._unserved_task = asyncio.ensure_future(self._count_unserved_later(goal.views))
+            run.exit_stack.callback(self._unserved_task.cancel)
+        goal = await self._settle(goal, unserved_keys or {})
+        self._mover.joined = frozenset(name for name, view in goal.views.items() if len(view.peers) == 1)
+        return goal
+
+    async def _count_unserved_later(self, views: Views) -> Mapping[str, int]:
+        """Count the keys that clients cannot reach, using the time that a new primary has to wait anyway."""
+        await asyncio.sleep(_MEET_SECONDS)
+        return await count_unserved_keys(self._run.fleet, views.values())
+
+    async def _settle(self, goal: Goal, unserved_keys: Mapping[str, int] | None = None) -> Goal:
+        """Finish open slots. `unserved_keys` has the counts of keys that clients cannot reach, if known."""
+        run = self._run
+        self._frozen_targets.check(goal.views)
+        if slots := open_slots.half_moved_slots(goal.views):
+            opened = count_of(len(slots), "open slot")
+            run.report(Note(f"found {opened}: checking whether another tool is moving slots"))
+        if any(view.in_atomic_move for view in goal.views.values()):
+            run.report(Note("slots are moving: waiting for the move to finish"))
+        if unserved_keys:
+            run.report(Note("clients cannot reach some keys: checking whether another tool is moving slots"))
+        self._mover.joined = frozenset()
+        if await settle_slots(run.fleet, run.names, goal.views, self._mover, unserved_keys, run.served):
+            await resolve_disputes(run.fleet, run.actor, run.names)
+            self.planned_moves, self.repaired, self._disk_update.due = (), True, True
+            return await poll_goal(run)
+        return goal
+
+    def next_stage(self, goal: Goal) -> Work | None:
+        """Return the work that runs the next stage of `goal`, or None after the last stage.
+
+        Raises Refused if slots had to stay open because a key is too big, or has two values and neither can
+        be removed.
+        """
+        stuck = self._mover.stuck
+        first = goal.stages[0] if goal.stages else ()
+        if stuck and all(isinstance(step, MoveSlots) and stuck.keys() >= {*step.slots} for step in first):
+            raise error_from(dict.fromkeys(stuck.values()))
+        self._saves.check_targets(goal.views)
+        if not _move_steps(chain(*goal.stages)):
+            if work := self._saves.work_after_moves(goal.views):
+                return work
+            if self._disk_update.due:
+                return self._disk_update
+        if goal.stages:
+            return self._saves.work_before(first, goal.views) or self._run_stage
+        return self._retired_servers.next_work()
+
+    async def warn_of_unsaved(self) -> None:
+        """Warn about moved keys that are not on disk when the run stops early."""
+        await self._saves.warn_of_unsaved()
+
+    def stops(self) -> StopReport:
+        """Return the state of the retired nodes' servers."""
+        return self._retired_servers.report()
+
+    async def _run_stage(self, goal: Goal) -> Goal:
+        """Run the next stage of `goal`, and return the goal after a new look at all nodes.
+
+        If a node is lost partway through, waits for it and finishes the open slots. If a step fails and the
+        new look shows no change that would explain it, raises that step's NodeFailed. Also raises any
+        refusals from the new look.
+        """
+        run, stage = self._run, goal.stages[0]
+        if self._unserved_task is not None:
+            task, self._unserved_task = self._unserved_task, None
+            unserved_keys = None
+            with suppress(NodeFailed):  # `settle_slots` asks again
+                unserved_keys = await task
+            if unserved_keys != {}:
+                return await self._settle(goal, unserved_keys)
+        run.report(Phase("retire" if isinstance(stage[0], Forget | Reset) else "move", describe_stage(stage)))
+        before, moved = _identities(goal.views), self._mover.moved.slots
+        try:
+            try:
+                await self._run_steps(stage, goal.views)
+            finally:
+                moved = self._mover.moved.slots - moved
+                self.unfinished = unfinished_problem(goal.stages, moved)
+                self.all_moved = len(goal.stages) == 1 and slot_count(stage) == moved > 0
+        except Refused as refused:
+            # The cause may be that another tool has started moving slots.
+            jobs: list[Problem] = []
+            with suppress(NodeFailed):  # a primary that has died must not hide the refusal
+                jobs = foreign_job_refusals(await running_jobs(run.fleet, goal.views), goal.views)
+            raise error_from(jobs or [*self._mover.stuck.values()] or refused.problems) from refused
+        except NodeFailed as failed:
+            views = await look_again(run)
+            self._mover.count_arrived(views)
+            self._frozen_targets.check(views)
+            self._failed_stages += 1
+            # SETSLOT is rejected if another tool is moving, or has moved, the same slots.
+            setslots = _SETSLOT_KINDS & {problem.kind for problem in failed.problems}
+            changed = await running_jobs(run.fleet, views) or _identities(views) != before or setslots
+            if not changed or self._failed_stages > _MAX_FAILED_STAGES:
+                raise failed from failed.__cause__
+            return await self._settle(accept_goal(run, goal_for(run, views)))
+        goal = await poll_goal(run)
+        self.unfinished = None
+        # A failover may have left keys on a node that does not own their slots.
+        unsettled = self._mover.failed_over or open_slots.slotless_nodes_with_keys(goal.views)
+        return await self._settle(goal) if unsettled else goal
+
+    async def _run_steps(self, stage: Sequence[Step], views: Views) -> None:
+        run, first = self._run, stage[0]
+        await check_new_owners(run, stage, views)  # again, because earlier stages may have taken hours
+        if isinstance(first, Failover):
+            await fail_over(run.fleet, run.actor, first, views, self._report_waiting)
+        elif isinstance(first, Detach):
+            self.new_ids |= {step.node for step in _detach_steps(stage) if step.changes_id}
+            await detach(run.fleet, run.actor, _detach_steps(stage), views, run.warn, run.report)
+        elif isinstance(first, Replicate):
+            steps = _replicate_steps(stage)
+            for step in steps:
+                self._saves.note_received(step.node)
+            progress, boosted = run.deadline.note_progress, run.request.boost and run.topology.boost
+            await move_replicas(run.fleet, run.actor, run.boost, steps, views, progress, skip_delay=boosted)
+        elif isinstance(first, MoveSlots):
+            await self._move(_move_steps(stage), views)
+        else:
+            names = await retire(run, self._retired_servers, stage)
+            self.retired += tuple(name for name in names if name not in self.retired)
+
+    def _report_waiting(self, reason: str) -> None:
+        self._run.report(Note(reason))
+        self._run.deadline.note_progress()
+
+    async def _move(self, steps: list[MoveSlots], views: Views) -> None:
+        run, self._disk_update.due = self._run, True
+        # Reuse the result of `measure` from just before the first stage, if it has the same steps.
+        moves, self.planned_moves = self.planned_moves, ()
+        if [move.step for move in moves] != steps:
+            # This may repeat the first check. That counts as progress once, and again after slots have moved.
+            run.deadline.note_progress(self._mover.moved.slots, key="measure")
+            moves = await measure_moves(run.fleet, steps, views, self.contents)
+        for source, target in dict.fromkeys((step.node, step.peer) for step in steps):
+            await wait_for_aof(run.fleet, views[target], run.report)  # the source's AOF drops each moved key
+            await copy_functions(run.fleet, views[source], views[target])
+        # A primary that loses its last slot would start replicating the node that got that slot, and so would
+        # its replicas. To prevent that, turn off replica migration on these nodes during the move.
+        outgoing = group_pairs((step.node, step.slots) for step in steps)
+        emptied = [name for name, slots in outgoing.items() if not views[name].me.slots - union(slots)]
+        ids = {views[name].id for name in emptied}
+        pinned = [*emptied, *(name for name, view in views.items() if view.me.primary_id in ids)]
+        await run.boost.borrow(pinned, migration=True)
+        if run.request.boost and run.topology.boost:
+            # Shorten the job logs. They are reverted only once the cluster is Ready, because a source may die
+            # and its replica finish the move.
+            await run.boost.borrow(sources_slowed_by_job_log(moves, views), job_log=True)
+        await self._mover.run(moves, views)
+        # Turn replica migration back on only once these nodes know the new owners. A replica that learned of
+        # the last slot's move afterward would still start replicating the target.
+        for step in steps:
+            if step.node in emptied:
+                await wait_for_agreement(run.fleet, pinned, views[step.peer], step.slots)
+        await run.boost.revert_borrowed(pinned)
+
+
+def _identities(views: Views) -> dict[str, object]:
+    """Return each node's process, primary and ID. A change shows a restart, a failover or a moved replica."""
+    return {name: (view.run_id, view.me.primary_id, view.id) for name, view in views.items()}
+
+
+def _receiving_nodes(moves: Iterable[MoveSlots], goal: Goal, leaving: Container[str]) -> list[View]:
+    """Return the targets of `moves`, and the replicas that they have in the end."""
+    targets = {step.peer for step in moves}
+    places = apply_steps(goal.target.places, chain(*goal.stages))
+    names = (name for name, place in places.items() if (place.primary or name) in targets)
+    return [goal.views[name] for name in names if name not in leaving]
+
+
+def _takeover_steps(goal: Goal) -> list[TakeOver]:
+    return [step for step in goal.plan.steps if isinstance(step, TakeOver)]
+
+
+def _move_steps(steps: Iterable[Step]) -> list[MoveSlots]:
+    return [step for step in steps if isinstance(step, MoveSlots)]
+
+
+def _replicate_steps(*stages: Iterable[Step]) -> list[Replicate]:
+    return [step for step in chain(*stages) if isinstance(step, Replicate)]
+
+
+def _detach_steps(*stages: Iterable[Step]) -> list[Detach]:
+    return [step for step in chain(*stages) if isinstance(step, Detach)]

@@ -1,0 +1,43 @@
+"""Describes what the stages of `--rebalance` have left to do, for progress lines and errors."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from clusterboot.base.wording import join_few
+from clusterboot.core.diagnosis.reasons import not_rebalanced_problem
+from clusterboot.core.plan.steps import Detach, Failover, Forget, MoveSlots, Replicate, Reset, Step
+from clusterboot.errors import Problem
+
+
+def describe_stage(stage: Sequence[Step], moved: int = 0) -> str:
+    """Describe what a stage has left to do. `moved` is the number of its slots that have already moved."""
+    first = stage[0]
+    nodes = (step.peer if isinstance(step, Forget | MoveSlots) else step.node for step in stage)
+    names = join_few(list(dict.fromkeys(nodes)))
+    if isinstance(first, MoveSlots):
+        slots = slot_count(stage) - moved
+        amount = f"{slots:,} slot{'s' if slots > 1 else ''}"
+        return f"{amount} to {names}" if slots else f"confirm the move to {names}"
+    if isinstance(first, Failover):
+        return f"{first.node} takes over from {first.peer}"
+    if isinstance(first, Replicate):
+        return f"replica {first.node} to {first.primary}"
+    if isinstance(first, Detach):
+        return f"{names} from replica to primary"
+    return names
+
+
+def unfinished_problem(stages: Sequence[Sequence[Step]], moved: int = 0) -> Problem:
+    """Return the problem that lists the remaining work. The first stage has already moved `moved` slots."""
+    stages_left = [
+        ("retire " if isinstance(stage[0], Forget | Reset) else "")
+        + describe_stage(stage, 0 if at else moved)
+        for at, stage in enumerate(stages)
+    ]
+    return not_rebalanced_problem(", ".join(stages_left))
+
+
+def slot_count(stage: Iterable[Step]) -> int:
+    """Return how many slots a stage moves."""
+    return sum(len(step.slots) for step in stage if isinstance(step, MoveSlots))

@@ -1,0 +1,244 @@
+"""Removes retiring members: all nodes forget them, they are reset, and polling confirms that they are gone.
+
+The order matters. A node that is only forgotten rejoins as long as it is running. On Valkey 9.1 that happens
+within a second, because it meets every node that has no link to it (valkey#2788). A node that is reset first
+stays listed on the nodes that knew it. So all nodes forget all retiring IDs together. CLUSTER FORGET bans an
+ID for 60 s, and the resets follow within that time. The resets are HARD, which gives each node a new ID.
+
+A single loop does this: look, forget the IDs that are still listed, and reset the nodes that are still in a
+cluster. The same loop finishes a killed run's work, and removes a node that rejoined because another node
+was paused.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
+
+from clusterboot.base.wording import count_of, duration, join_few
+from clusterboot.core.control import write_disks
+from clusterboot.core.control.act import Actor
+from clusterboot.core.keys.key_copies import nodes_losing_keys
+from clusterboot.core.nodes.data_files import Persistence
+from clusterboot.core.nodes.saves import is_saving
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.observe.look import Look, look_at
+from clusterboot.core.plan.steps import Forget, Reset, Step
+from clusterboot.core.safety.leaving import Leaver
+from clusterboot.core.safety.rescue import merged_cluster_problems
+from clusterboot.core.up.run import Run
+from clusterboot.errors import NodeFailed, Problem, Refused, refusal
+from clusterboot.resize.rebalance.stop_servers import RetiredServers
+from clusterboot.resize.redirects import wait_until_unused
+from clusterboot.wire.ask import FAST_POLL_SECONDS, POLL_SECONDS, Asker, now
+from clusterboot.wire.replies import Command, Reply
+
+# If the cluster has Valkey nodes, a removal is done only after no node has listed the removed nodes for this
+# many seconds, because they could rejoin (see above).
+_QUIET_SECONDS = 1.0
+# A retiring node counts as unused once it has redirected no client for _IDLE_SECONDS. If its server is not
+# stopped, a client that stays behind keeps failing, so the wait is longer. Clients get _MAX_DRAIN_SECONDS to
+# leave: redis-py refreshes its slot map only on every fifth MOVED.
+_IDLE_SECONDS, _IDLE_SECONDS_WITHOUT_STOP, _MAX_DRAIN_SECONDS = 3.0, 5.0, 10.0
+# Max seconds for removing all retiring nodes. This fits within the 60 s ban.
+_RETIRE_SECONDS = 50.0
+# A retiring primary's replicas are reset first. The primary's own reset waits at most this many seconds.
+_REPLICA_RESET_SECONDS = 0.5
+# Makes a retiring node's remaining clients reconnect elsewhere. After the reset they would get CLUSTERDOWN.
+_KILL_CLIENTS: Command = ("CLIENT", "KILL", "TYPE", "normal")
+_MYID: Command = ("CLUSTER", "MYID")
+
+
+async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tuple[str, ...]:
+    """Make all members forget the retiring nodes of `steps`, reset and stop them, and return their names.
+
+    A retiring node whose ID has changed was reset by an earlier run, so only its old ID is forgotten.
+
+    Raises Refused, without changing anything, if a retiring node still has slots or keys, has replicas that
+    are not retiring, or is in another cluster. Raises NodeFailed if a node does not answer, rejects a
+    command, or keeps rejoining.
+    """
+    fleet, actor = run.fleet, run.actor
+    leavers, staying = _split_members(run, steps)
+    look = await _look_and_check(fleet, staying, leavers)
+    names = {leaver.id: leaver.name for leaver in leavers}
+    running = _running_leavers(leavers)
+    ids = {leaver.name: leaver.id for leaver in running if look.views[leaver.name].id == leaver.id}
+    saving = [view for view in look.views.only(ids).values() if is_saving(view.info)]
+    await asyncio.gather(*(write_disks.wait_for_saves(fleet, view, run.report) for view in saving))
+    idle = _IDLE_SECONDS if run.request.stop else _IDLE_SECONDS_WITHOUT_STOP
+    # Waiting for clients must not use up a short --timeout.
+    limit = min(_MAX_DRAIN_SECONDS + idle, run.deadline.remaining() / 2)
+    waited = await wait_until_unused(fleet, ids, quiet_seconds=idle, max_seconds=limit, report=run.report)
+    if waited or saving:
+        # A retiring replica may have been promoted during the wait, so check again.
+        look = await _look_and_check(fleet, staying, leavers)
+    quiet_seconds = _QUIET_SECONDS if any(view.kind == "valkey" for view in look.views.values()) else 0.0
+    start = quiet_since = now()
+    disks: dict[str, Persistence] = {}
+    while True:
+        reason = next((problem.message for problem in look.away.values()), None)
+        reason = reason or _remaining_link(staying, ids, names, look.views)
+        if reason is None and disks:
+            # Clients fail until these servers stop, so this does not wait for the quiet time.
+            await servers.empty_and_stop(disks)
+            ids = {name: ids[name] for name in ids if name not in run.members.away}
+            disks, start = {}, now()
+        elif reason is None:
+            if now() - quiet_since >= quiet_seconds:
+                break
+            await asyncio.sleep(POLL_SECONDS)
+        else:
+            if now() - start >= _RETIRE_SECONDS:
+                elapsed = duration(_RETIRE_SECONDS)
+                message = f"{reason.removesuffix('.')}, {elapsed} after all nodes were told to forget the "
+                message += "retiring nodes."
+                hint = "stop the retiring node's server, then rerun the same command"
+                raise NodeFailed.of("not-gone", message, hint=hint)
+            views = look.views
+            await _forget(actor, views, staying, ids, names)
+            members = {name: ids[name] for name in ids if name in views and not _is_alone(views[name])}
+            new_ids = await _reset(fleet, actor, members, views, disks)
+            ids |= new_ids
+            names |= {new_id: name for name, new_id in new_ids.items()}
+            quiet_since = now()
+            await asyncio.sleep(FAST_POLL_SECONDS if new_ids else POLL_SECONDS)
+        look = await look_at(fleet, (*staying, *ids))
+    return tuple(leaver.name for leaver in leavers)
+
+
+def _split_members(run: Run, steps: Iterable[Step]) -> tuple[list[Leaver], list[str]]:
+    """Return the members that `steps` remove, and the names of the others, which may retire later."""
+    ids = {step.id for step in steps if isinstance(step, Forget | Reset)}
+    leavers = [leaver for leaver in run.members.leaving.leavers if leaver.id in ids]
+    leavers.sort(key=lambda leaver: leaver.node is None)
+    names = {leaver.name for leaver in leavers}
+    return leavers, [name for name in run.names if name not in names]
+
+
+async def _look_and_check(fleet: Asker, staying: Sequence[str], leavers: Sequence[Leaver]) -> Look:
+    """Look at all members. Raises as `retire` does if a member does not answer or must not be removed."""
+    look = await look_at(fleet, (*staying, *(leaver.name for leaver in _running_leavers(leavers))))
+    if problems := _removal_refusals(staying, leavers, look.all_views):
+        raise Refused(*problems)
+    # A replica that has just come from another cluster may have the last copy of that cluster's keys.
+    own = look.views.only(staying)
+    loaded = [view for view in look.views.values() if view.me.is_replica and view.key_count]
+    unsynced = look.views.only({view.name for view in loaded if not view.in_sync} - own.keys())
+    losing = await nodes_losing_keys(fleet, own, unsynced) if unsynced else ()
+    if unsynced and (problems := [*merged_cluster_problems(own, unsynced, losing)]):
+        raise Refused(*problems)
+    return look
+
+
+def _removal_refusals(staying: Sequence[str], leavers: Sequence[Leaver], views: Views) -> list[Problem]:
+    """Return every reason why these nodes must not be removed."""
+    problems = []
+    for leaver in leavers:
+        name, node_id = leaver.name, leaver.id
+        lines = views.lines_about(node_id).items()
+        if owners := [member for member, line in lines if line.slots or line.has_open_slots]:
+            message = f"cannot remove {name}: it still has slots, according to {join_few(owners)}."
+            hint = "rerun the same command, which moves the remaining slots first"
+            problems.append(refusal("still-has-slots", message, node=name, hint=hint))
+        if replicas := [other for other in staying if views[other].me.primary_id == node_id]:
+            message = f"cannot remove {name}: it is still the primary of {join_few(replicas)}."
+            hint = "rerun the same command, which moves its replicas to another primary first"
+            problems.append(refusal("still-followed", message, node=name, hint=hint))
+    members = {views[name].id for name in staying}
+    for leaver in _running_leavers(leavers):
+        name, view = leaver.name, views[leaver.name]
+        if view.id != leaver.id or _is_alone(view):
+            continue
+        if view.key_count and not view.me.is_replica:
+            message = (
+                f"cannot remove {name}: it has no slots, but still has {count_of(view.key_count, 'key')}."
+            )
+            hint = "inspect these keys, which clients cannot reach; if you do not need them, run FLUSHALL on "
+            hint += "that node"
+            problems.append(refusal("has-keys", message, node=name, hint=hint))
+        if members.isdisjoint(peer.id for peer in view.peers):
+            message = f"{name} is not a member of this cluster: it knows none of the remaining nodes."
+            problems.append(refusal("not-a-member", message, node=name, hint="remove it from 'retire'"))
+    return problems
+
+
+def _running_leavers(leavers: Sequence[Leaver]) -> list[Leaver]:
+    return [leaver for leaver in leavers if leaver.node is not None]
+
+
+def _is_alone(view: View) -> bool:
+    return len(view.peers) == 1 and not view.me.slots
+
+
+def _remaining_link(
+    staying: Sequence[str], leaving: Mapping[str, str], names: Mapping[str, str], views: Views
+) -> str | None:
+    """Describe how a retiring node is still connected to the cluster, or return None if none is."""
+    for member in staying:
+        for peer in views[member].peers:
+            if peer.id in names:
+                return f"{member} still lists {names[peer.id]}"
+            if peer.handshake:
+                return f"{member} still has a handshake in progress with {peer.address}"
+    return next((f"{name} still knows other nodes" for name in leaving if not _is_alone(views[name])), None)
+
+
+async def _forget(
+    actor: Actor, views: Views, staying: Sequence[str], leaving: Iterable[str], names: Mapping[str, str]
+) -> None:
+    """Make every node forget the retiring IDs. Raises NodeFailed if that fails on a remaining member."""
+    steps = [
+        Forget(name, peer, node_id)
+        for name in (*staying, *leaving)
+        for node_id, peer in names.items()
+        # A node cannot forget itself or its own primary. If its primary is retiring, so is the node.
+        if name in views
+        and views[name].line_for(node_id) is not None
+        and node_id not in (views[name].id, views[name].me.primary_id)
+    ]
+    await actor.send(steps, views)
+    if failures := dict.fromkeys(actor.unreachable[name] for name in staying if name in actor.unreachable):
+        raise NodeFailed(*failures)
+
+
+async def _reset(
+    fleet: Asker, actor: Actor, ids: Mapping[str, str], views: Views, disks: dict[str, Persistence]
+) -> dict[str, str]:
+    """Reset the nodes in `ids` (IDs by name), and return the new IDs of those that were reset.
+
+    Replicas go first. A node that does not answer is retried after the next look. Raises NodeFailed if a node
+    rejects the reset. `disks` gets each node's state from before its first reset.
+    """
+    new_ids: dict[str, str] = {}
+
+    async def reset(name: str) -> None:
+        disk = None
+        with suppress(NodeFailed):
+            disk = await write_disks.read_persistence(fleet, views[name])
+        # Check the ID, because another server may have taken this address since the look.
+        if disk and await _ask_or_none(fleet, name, _MYID) == ids[name]:
+            disk = disks.setdefault(name, disk)
+            # Disconnect the clients, and delete the functions, because clusterboot would refuse to add a node
+            # with old functions to a cluster. If the user may not run these commands, the functions stay, and
+            # clients have to notice the reset on their own.
+            await _ask_or_none(fleet, name, _KILL_CLIENTS, write_disks.FLUSH_FUNCTIONS)
+            await actor.send([Reset(name, ids[name])], views, then=write_disks.commands_after_reset(disk))
+            new_id = await _ask_or_none(fleet, name, _MYID)
+            if new_id not in (None, ids[name]):
+                new_ids[name] = str(new_id)
+
+    replicas = [name for name in ids if views[name].me.primary_id in ids.values()]
+    if resetting := [asyncio.ensure_future(reset(name)) for name in replicas]:
+        await asyncio.wait(resetting, timeout=_REPLICA_RESET_SECONDS)
+    await asyncio.gather(*resetting, *(reset(name) for name in ids if name not in replicas))
+    return new_ids
+
+
+async def _ask_or_none(fleet: Asker, name: str, *commands: Command) -> Reply:
+    """Return a node's first reply, or None if it does not answer, which the next look handles."""
+    try:
+        return (await fleet.ask(name, *commands))[0]
+    except NodeFailed:
+        return None

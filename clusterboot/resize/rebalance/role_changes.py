@@ -1,0 +1,373 @@
+"""Fails over to replicas, and moves replicas to other shards, on a live cluster.
+
+Both steps wait for replication. A replica that is in sync takes over within milliseconds, without losing a
+write. A replica that has changed shards keeps the old shard's data until its sync is done, so its elections
+and stale reads are turned off until then (`Boost.borrow`). An OK reply does not mean that the change has
+happened, so a step is done only when all nodes agree.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.wording import duration
+from clusterboot.core.control.act import Actor
+from clusterboot.core.control.boost import Boost, Helper
+from clusterboot.core.control.grace import revert_on_failure
+from clusterboot.core.control.replica_wait import read_replication, role_changed_error
+from clusterboot.core.control.write_disks import wait_for_aof
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.nodes.borrowed import DEFAULTS, SYNC_DELAY
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.nodes.replication_history import is_in_sync_with
+from clusterboot.core.nodes.saves import save_progress
+from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
+from clusterboot.core.nodes.waiting_replicas import rejects_reads
+from clusterboot.core.observe.look import look_at
+from clusterboot.core.plan.open_slots import needs_settling
+from clusterboot.core.plan.steps import CommandStep, Failover, MoveSlots, Replicate
+from clusterboot.errors import NodeFailed
+from clusterboot.events import Event, Note
+from clusterboot.resize.redirects import reconnect_delay
+from clusterboot.wire import ask
+from clusterboot.wire.ask import POLL_SECONDS, Asker, as_text, now, poll_while
+from clusterboot.wire.replies import Command, Rejected
+
+# Max seconds that a sync may go without progress. A busy primary needs a long time for its snapshot.
+_STALL_SECONDS = 60.0
+# The INFO fields that grow on a replica during a sync.
+_SYNC_COUNTERS = ("master_sync_read_bytes", "loading_loaded_bytes")
+# Max bytes that a replica may lag when it is asked to take over. Clients are paused until it catches up.
+_MAX_LAG_BYTES = 1_000_000
+_LAG_SECONDS = 10.0
+# Max seconds for a node to learn of its new primary.
+_SEND_SECONDS = 10.0
+# Max seconds for a restarted replica to ask for its sync.
+_RECONNECT_SECONDS = 5.0
+_FAILOVER_ATTEMPTS = 2
+
+OnProgress = Callable[[], object]
+
+
+async def fail_over(
+    fleet: Asker, actor: Actor, step: Failover, views: Views, report_waiting: Callable[[str], None]
+) -> None:
+    """Make a replica take over from its primary, and return once all nodes in `views` agree.
+
+    The replica must be in sync, and FORCE and TAKEOVER are never used. The caller has saved it
+    (`control/on_disk`). While it is too early for the failover, `report_waiting` is called with the reason.
+    Raises NodeFailed if the replica is not in sync, rejects the command, or has not taken over after two
+    attempts.
+    """
+    seconds, reason = await _failover_delay(fleet, step, views[step.node])
+    end = now() + seconds
+    while now() < end:
+        report_waiting(f"waiting {duration(seconds)} {reason}")
+        await asyncio.sleep(1.0)
+    for _ in range(_FAILOVER_ATTEMPTS):
+        await _wait_until_fit(fleet, step, views[step.node], report_waiting)
+        if await actor.send([step], views):
+            raise NodeFailed(actor.rejections[step])
+        if step.node in actor.unreachable:
+            raise NodeFailed(actor.unreachable[step.node])
+        if not await poll_while(lambda: _is_replica(fleet, step.node), _failover_timeout(views[step.node])):
+            timeout = max(view.node_timeout for view in views.values())
+            # Roles spread through pings, and a node pings every other node within half the node timeout.
+            seconds = 2 * timeout + _STALL_SECONDS
+            return await _wait_or_fail(lambda: _disagreement(fleet, views, step), step, seconds)
+    tries = f"{_FAILOVER_ATTEMPTS} attempts of {duration(_failover_timeout(views[step.node]))}"
+    message = f"{step.node} did not take over from {step.peer} in {tries}: the servers aborted the failover."
+    hint = f"{_retry_hint(views[step.node], 'shard')}. If it fails again, check both nodes' logs and "
+    hint += "bus ports"
+    raise NodeFailed.of("failover-dropped", message, node=step.node, hint=hint)
+
+
+async def _wait_until_fit(
+    fleet: Asker, step: Failover, replica: View, report_waiting: Callable[[str], None]
+) -> None:
+    """Wait until a replica has nearly all writes, and a complete AOF. It may have synced since it saved."""
+
+    def report(event: Event) -> None:
+        if isinstance(event, Note):
+            report_waiting(event.text)
+
+    await _wait_or_fail(lambda: _lag_reason(fleet, step), step, _LAG_SECONDS)
+    if await wait_for_aof(fleet, replica, report):
+        await _wait_or_fail(lambda: _lag_reason(fleet, step), step, _LAG_SECONDS)
+
+
+def _retry_hint(replica: View, scope: str) -> str:
+    again = f"rerun the same command in {duration(_election_interval(replica))}"
+    return f"{again}, the minimum time between two elections for the same {scope}"
+
+
+def _election_interval(view: View) -> float:
+    """Return the minimum number of seconds between a replica's elections (clusterHandleSlaveFailover)."""
+    return max(4 * view.node_timeout, 4.0)
+
+
+async def _failover_delay(fleet: Asker, step: Failover, replica: View) -> tuple[float, str]:
+    """Return how many seconds a failover has to wait, and what for."""
+    link_age = await _link_age(fleet, step.node)
+    election = 0.0 if link_age is None else await _election_delay(fleet, replica, link_age)
+    # The uptime would include loading, when the server still rejects clients. The link comes up after that.
+    clients = await reconnect_delay(fleet, step.peer, link_age or 0)
+    if election >= clients:
+        return election, f"until {step.node} can be elected again"
+    return clients, f"for clients to connect to {step.node}"
+
+
+async def _link_age(fleet: Asker, name: str) -> int | None:
+    """Return a lower bound on the age of a replica's link to its primary, in seconds, or None if unknown."""
+    [link] = await fleet.ask(name, ("CLIENT", "LIST", "TYPE", "master"))
+    age = re.search(r" age=(\d+) ", as_text(link))
+    # The age is the difference of two whole seconds, so it can be up to a second too high.
+    return max(0, int(age[1]) - 1) if age else None
+
+
+async def _election_delay(fleet: Asker, view: View, link_age: int) -> float:
+    """Return the seconds until a replica can be elected again, or 0.
+
+    Until then, Redis does not start another election. It either aborts the failover, after blocking clients'
+    writes, or wins with the old votes, which the other nodes do not accept.
+
+    Redis does not report when a node's last election was, so the age of its replication link is used instead.
+    Winning made the node a primary, so the link to its current primary must be newer than that election.
+
+    Valkey 8.1 needs no delay. Valkey 8.0 does, because its primaries do not vote again that soon
+    (clusterSendFailoverAuthIfNeeded).
+    """
+    if view.kind == "valkey" and view.version >= (8, 1):
+        return 0.0
+    [state] = await fleet.ask(view.name, ask.CLUSTER_INFO)
+    if "cluster_stats_messages_auth-req_sent" not in parse_fields(state):
+        return 0.0
+    return max(0.0, _election_interval(view) - link_age)
+
+
+async def _wait_or_fail(check: Callable[[], Awaitable[str | None]], step: Failover, seconds: float) -> None:
+    """Poll `check` until it returns None. After `seconds`, raise NodeFailed with the last reason."""
+    if reason := await poll_while(check, seconds):
+        message = f"gave up waiting after {duration(seconds)}: {reason}."
+        hint = f"check the logs of {step.node} and {step.peer}, then rerun the same command"
+        raise NodeFailed.of("failover-incomplete", message, node=step.node, hint=hint)
+
+
+async def _lag_reason(fleet: Asker, step: Failover) -> str | None:
+    """Return why a replica is not ready to take over, or None if it is."""
+    names = step.node, step.peer
+    replica, primary = await asyncio.gather(*(read_replication(fleet, name) for name in names))
+    if not is_in_sync_with(replica, primary):  # it would otherwise take over whichever shard it is in by now
+        return f"{step.node} is not in sync with {step.peer}"
+    lag = to_int(primary.get("master_repl_offset", "")) - to_int(replica.get("slave_repl_offset", ""))
+    return f"{step.node} is {lag} bytes behind {step.peer}" if lag > _MAX_LAG_BYTES else None
+
+
+def _failover_timeout(view: View) -> float:
+    """Return the seconds after which a replica has silently aborted a manual failover.
+
+    That is 5 s (CLUSTER_MF_TIMEOUT, configurable since Valkey 8.1), plus 1 s for the server to notice.
+    """
+    return (to_int(view.config.get("cluster-manual-failover-timeout", "")) or 5000) / 1000 + 1
+
+
+async def _is_replica(fleet: Asker, name: str) -> bool:
+    return (await read_replication(fleet, name)).get("role") != "master"
+
+
+async def _disagreement(fleet: Asker, views: Views, step: Failover) -> str | None:
+    """Return None once all nodes see the failover and the old primary is in sync, or else the reason."""
+    new_id, old_id = views[step.node].id, views[step.peer].id
+    look = await look_at(fleet, views)
+    if look.away:
+        return next(iter(look.away.values())).message.removesuffix(".")
+    if look.views[step.node].me.is_replica:
+        # The replica won with the votes from an earlier election, which `_election_delay` could not detect.
+        message = f"{step.node} took over from {step.peer} without a new vote, so the other nodes gave the "
+        message += "slots back."
+        hint = _retry_hint(views[step.node], "replica")
+        raise NodeFailed.of("failover-undone", message, node=step.node, hint=hint)
+    for name, view in look.views.items():
+        new, old = view.line_for(new_id), view.line_for(old_id)
+        if new is None or old is None or new.is_replica or old.primary_id != new_id or old.slots:
+            return f"{name} does not yet know that {step.node} took over from {step.peer}"
+    if not look.views[step.peer].in_sync:
+        return f"{step.peer} is not in sync with {step.node}, its new primary"
+    return None
+
+
+async def move_replicas(
+    fleet: Asker,
+    actor: Actor,
+    boost: Boost,
+    steps: Sequence[Replicate],
+    views: Views,
+    progress: OnProgress,
+    *,
+    skip_delay: bool = False,
+) -> None:
+    """Move replicas of live shards, or drained primaries, to other primaries, one primary at a time.
+
+    Each primary's new replicas must have its data before the next primary gets any. Until a replica has that
+    data, it rejects reads and its elections are turned off. `skip_delay` shortens that time, and is only for
+    a Ready cluster. Nodes that could change shards on their own stay pinned until the caller reverts them.
+
+    `progress` is called whenever more data has arrived. Raises NodeFailed if a node rejects the command or a
+    sync makes no progress.
+    """
+    migrants, moved = _possible_migrants(steps, views), set[str]()
+    await boost.borrow(migrants, migration=True)
+    for primary, group in group_pairs((step.primary, step) for step in steps).items():
+        names = [step.node for step in group]
+        moved.update(names)
+        # A drained primary takes its remaining replicas along.
+        ids = {views[name].id for name in names}
+        followers = [name for name, view in views.items() if view.me.primary_id in ids and name not in moved]
+        await boost.borrow([*names, *followers], elections=True, stale_reads=True)
+        # Several replicas need the delay to share one snapshot.
+        if (
+            skip_delay
+            and len(names + followers) == 1
+            and views[primary].config.get(SYNC_DELAY) == DEFAULTS[SYNC_DELAY]
+        ):
+            # The second setting keeps the mark valid if the user changes the delay to put syncs on hold.
+            await boost.borrow([primary], sync_delay=True, migration=True)
+        await send_or_fail(actor, group, views)
+        await asyncio.gather(*(_wait_for_sync(fleet, step, views[primary], progress) for step in group))
+        await boost.revert_borrowed([*names, primary])
+        await boost.borrow([name for name in names if name in migrants], migration=True)
+
+
+def _possible_migrants(steps: Sequence[Replicate], views: Views) -> list[str]:
+    """Return the replicas that the servers might move to a primary whose own replicas all leave.
+
+    Only a shard with several replicas gives one up (clusterHandleSlaveMigration).
+    """
+    moving, targets = {step.node for step in steps}, {views[step.primary].id for step in steps}
+    shards = group_pairs((view.me.primary_id, name) for name, view in views.items() if view.me.is_replica)
+    if not any(
+        view.me.slots and view.id in shards and moving >= {*shards[view.id]} for view in views.values()
+    ):
+        return []
+    crowded = {name for id_, names in shards.items() if len(names) > 1 or id_ in targets for name in names}
+    return [name for name, view in views.items() if view.config and name in crowded | moving]
+
+
+def needs_sync_first(goal: Goal) -> bool:
+    """Whether a move cannot be checked yet, because one of its nodes is a replica that answers MASTERDOWN."""
+    moves = (step for stage in goal.stages for step in stage if isinstance(step, MoveSlots))
+    views = (goal.views[name] for step in moves for name in (step.node, step.peer))
+    return any(map(rejects_reads, views)) and not needs_settling(goal.views)
+
+
+async def send_or_fail(
+    actor: Actor,
+    steps: Sequence[CommandStep],
+    views: Views,
+    seconds: float = _SEND_SECONDS,
+    then: Sequence[Command] = (),
+) -> None:
+    """Send steps, retrying temporary rejections for `seconds`. Raises NodeFailed if any step fails.
+
+    For `then`, see `Actor.send`.
+    """
+    refused: set[CommandStep] = {*steps}
+
+    async def send() -> set[CommandStep]:
+        nonlocal refused
+        refused = await actor.send([step for step in steps if step in refused], views, then=then)
+        return refused
+
+    await poll_while(send, seconds)
+    problems = [actor.rejections[step] for step in refused]
+    problems += [actor.unreachable[step.node] for step in steps if step.node in actor.unreachable]
+    if problems:
+        raise NodeFailed(*problems)
+
+
+async def _wait_for_sync(fleet: Asker, step: Replicate, primary: View, progress: OnProgress) -> None:
+    """Wait until a replica has its new primary's data, for as long as the sync makes progress.
+
+    Raises NodeFailed if it stalls, or if a failover or the servers' own replica migration has overtaken it.
+    """
+    # Allow for repl-diskless-sync-delay, the time that a primary waits for more replicas before a full sync.
+    deadline = Deadline(_STALL_SECONDS + to_int(primary.config.get(SYNC_DELAY, "")), bounded=False)
+    while True:
+        reason, stage, counters = await _sync_state(fleet, step, primary)
+        if reason is None:
+            return
+        if stage == "elsewhere":
+            raise role_changed_error(step.node, f"a replica of {step.primary}")
+        if deadline.note_progress(*counters, key=stage):
+            progress()
+        if deadline.expired:
+            message = f"{step.node} cannot sync with {step.primary}: {reason}, and there has been no "
+            message += f"progress for {duration(deadline.seconds)}."
+            hint = f"run '{STATUS}' to look for the cause and fix it, then rerun the same command"
+            raise NodeFailed.of("replica-out-of-sync", message, node=step.node, hint=hint)
+        await asyncio.sleep(POLL_SECONDS)
+
+
+async def wait_for_resync(fleet: Asker, replica: View, views: Views, helper: Helper | None = None) -> None:
+    """Wait while a restarted replica syncs from its unchanged primary. `views` are from before the restart.
+
+    Until then, the replica has keys that clients have deleted, which a look could take for the primary's
+    loss. If the primary changes or the sync stalls, this returns, so that the next look finds out why.
+    The replica rejects reads while this waits, because it may have restarted empty or from an old file.
+    """
+    primary = views.get(views.name_by_id.get(replica.me.primary_id or "", ""))
+    if primary is None or not replica.key_count:
+        return
+    step = Replicate(replica.name, primary.name)
+    delay = min(to_int(primary.config.get(SYNC_DELAY, "5")), _STALL_SECONDS)
+    deadline = Deadline(delay + _RECONNECT_SECONDS, bounded=False)
+
+    async def is_syncing() -> bool:
+        reason, stage, counters = await _sync_state(fleet, step, primary)
+        deadline.note_progress(*counters, key=stage)
+        history = (await read_replication(fleet, primary.name)).get("master_replid")
+        unchanged = stage != "elsewhere" and history == primary.info.get("master_replid")
+        return reason is not None and unchanged and not deadline.expired
+
+    async def same_error(error: BaseException) -> BaseException:
+        return error
+
+    boost = Boost(fleet, [replica.name], helper)
+    async with revert_on_failure(boost, same_error):
+        with suppress(NodeFailed):
+            if await is_syncing():
+                await boost.borrow([replica.name], stale_reads=True)
+                await poll_while(is_syncing)
+        with suppress(NodeFailed):  # the caller's `up` finds the mark
+            # If the replica has not synced, the next look has to read its keys.
+            await boost.revert_borrowed([replica.name], after_sync=False)
+    boost.stop_idle_helper()
+
+
+async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str | None, str, list[int]]:
+    """Return why a sync is not done (None if it is), its stage, and the counters that show its progress."""
+    try:
+        # Ask the replica first, so that an earlier save is never mistaken for the save of a started sync.
+        link, load, nodes = await fleet.ask(
+            step.node, ask.INFO_REPLICATION, ask.INFO_PERSISTENCE, ask.CLUSTER_NODES
+        )
+        [saving] = await fleet.ask(step.primary, ask.INFO_PERSISTENCE)
+    except NodeFailed as failed:
+        return failed.problems[0].message.removesuffix("."), "no answer", [0]
+    fields = parse_fields(link, load)
+    own_lines = (line.split(" ") for line in as_text(nodes).splitlines() if "myself" in line)
+    if any(line[3:4] != [primary.id] for line in own_lines):
+        return f"it does not follow {step.primary}", "elsewhere", [0]
+    if fields.get("master_link_status") == "up" and not isinstance(nodes, Rejected):
+        return None, "done", []
+    # A replica gets no data while its primary saves, so the save counts as progress too. Until the sync has
+    # started, that is another save, which the sync has to wait for.
+    stage = "started" if fields.get("master_sync_in_progress") == "1" else "waiting"
+    saved = save_progress(primary, parse_fields(saving))
+    received = [to_int(fields.get(key, "")) for key in _SYNC_COUNTERS]
+    return "the replication link is not up", stage, [*saved, *received]

@@ -1,0 +1,213 @@
+"""Empties the disks of retired nodes, and stops their servers with the user's command.
+
+A reset server answers CLUSTERDOWN, and many clients look for another node only once it is gone. Its disk has
+to be empty first, or it would claim the slots of its old keys at its next start.
+
+A reset changes a node's ID. So a later run recognizes a retired server by its address under `retire`, and by
+having no keys, slots or peers, although it has had peers since it started.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping, Sequence
+from math import inf
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.wording import duration, join_few
+from clusterboot.core.control.write_disks import persist, read_persistence
+from clusterboot.core.goal.examine import Goal
+from clusterboot.core.nodes.data_files import Persistence
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.nodes.views import View, group_pairs
+from clusterboot.core.observe.look import end_of_waiting, look_at
+from clusterboot.core.results import StopReport
+from clusterboot.core.safety.leaving import addressed_entries, shared_command_refusals
+from clusterboot.core.up.request import StopCommand
+from clusterboot.core.up.run import Run, Work, poll_goal
+from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, warning
+from clusterboot.events import Note, Phase
+from clusterboot.topology import Node
+from clusterboot.wire.ask import POLL_SECONDS, Asker, now
+
+# Max seconds for a server to exit after its command, which may only have sent a signal.
+_EXIT_SECONDS = 10.0
+# A server has to stay down this long. By default, systemd and Docker restart one after 0.1 s.
+_DOWN_SECONDS = 2.0
+_RESTARTED = "was started again"
+
+
+class RetiredServers:
+    """The servers that this run or an earlier one has reset."""
+
+    def __init__(self, run: Run) -> None:
+        self._run, self._command = run, run.request.stop
+        self._nodes = {node.name: node for node in addressed_entries(run.request.topology)}
+        self._handled: dict[str, str] = {}  # how to refer to each server, by name
+        self._stopped: set[str] = set()
+        self._occupied: set[str] = set()
+        self._problems: list[Problem] = []
+
+    def report(self) -> StopReport:
+        """Return which servers were stopped, which still run, and for which the command is due."""
+        labels = {name: name for name in self._run.members.leaving.empty} | self._handled
+        running = tuple(label for name, label in labels.items() if name not in self._stopped)
+        due = (name for group in self._groups() for name in group)
+        lines = {name: self._command.shown(self._nodes[name]) for name in due if self._command}
+        return StopReport(tuple(name for name in self._nodes if name in self._stopped), running, lines)
+
+    def check_command(self) -> None:
+        """Refuse a command that would stop a member, and warn about the servers that it has to spare."""
+        run = self._run
+        if self._command is None:
+            return
+
+        def resolved(nodes: Iterable[Node]) -> list[Node]:
+            # The topology may have two names for one machine.
+            return [node._replace(host=run.fleet.ip(node.name)) for node in nodes]
+
+        retiring = resolved(self._nodes[name] for group in self._groups() for name in group)
+        raise_problems(
+            shared_command_refusals(self._command.argv, retiring, resolved(run.members.listed.nodes))
+        )
+        run.warn(_occupied_warning(name) for name in run.members.leaving.occupied if name in self._nodes)
+
+    def next_work(self) -> Work | None:
+        """Return the work that stops the servers an earlier run has left. Raises if any stop has failed."""
+        raise_problems(self._problems)
+        return self._resume if self._groups() else None
+
+    async def _resume(self, goal: Goal) -> Goal:
+        await self._run.acquire_lock(goal.views)
+        self._run.report(Phase("retire", "stop the retired servers"))
+        await self.empty_and_stop({})
+        return await poll_goal(self._run)
+
+    def _groups(self) -> list[list[str]]:
+        """Return the servers that the command has yet to stop, grouped by their command line."""
+        if self._command is None:
+            return []
+        leaving = self._run.members.leaving
+        self._occupied.update(leaving.occupied)  # later looks skip a server that did not answer
+        ours = {*leaving.empty, *self._handled, *(leaver.name for leaver in leaving.leavers if leaver.node)}
+        by_line = group_pairs((tuple(self._command.argv(node)), name) for name, node in self._nodes.items())
+        safe = (names for names in by_line.values() if self._occupied.isdisjoint(names))
+        groups = ([name for name in names if name in ours and name not in self._stopped] for names in safe)
+        return [group for group in groups if group]
+
+    async def empty_and_stop(self, disks: Mapping[str, Persistence]) -> None:
+        """Empty the disks, and stop each server as soon as it can be. `disks` are from before the resets.
+
+        A failed stop holds up neither the other servers nor the removal. `next_work` raises it afterward.
+        """
+        run, groups = self._run, self._groups()
+        due = {name: name for group in groups for name in group}
+        leavers = (leaver for leaver in run.members.leaving.leavers if leaver.name in disks)
+        addresses = {leaver.name: leaver.node.address for leaver in leavers if leaver.node}
+        self._handled |= {name: name if name in self._nodes else addresses[name] for name in disks} | due
+        others = (
+            persist(run.fleet, disk, disk.commands_after_reset)
+            for name, disk in disks.items()
+            if name not in due
+        )
+        for warnings in await asyncio.gather(*others):
+            run.warn(warnings)
+        if self._command:
+            # Later looks would wait for these servers to come back.
+            run.members = run.members._replace(away=run.members.away.union(due))
+            for problems in await asyncio.gather(
+                *(self._stop(self._command, names, disks) for names in groups)
+            ):
+                self._problems += problems
+            run.deadline.note_progress()
+
+    async def _stop(
+        self, command: StopCommand, names: Sequence[str], disks: Mapping[str, Persistence]
+    ) -> Sequence[Problem]:
+        """Empty and stop the servers that share a command line, and return what went wrong."""
+        run = self._run
+        unwritten = await asyncio.gather(*(_empty_disk(run.fleet, name, disks.get(name)) for name in names))
+        if any(unwritten):
+            return [problem for problem in unwritten if problem]
+        look = await look_at(run.fleet, names)
+        if in_use := [name for name in names if name in look.away or not look.views.only([name]).fresh]:
+            return [_in_use_problem(name) for name in in_use]
+        run.report(Note(f"running the stop command for {join_few(names)}"))
+        run.deadline.note_progress()
+        seconds = end_of_waiting(inf, run.deadline.end) - now()
+        status = await command.run(command.argv(self._nodes[names[0]]), seconds)
+        run.deadline.note_progress()
+        until = end_of_waiting(_EXIT_SECONDS if status == 0 else 0, run.deadline.end)
+        states = await asyncio.gather(
+            *(_why_not_stopped(run.fleet, look.views[name], until) for name in names)
+        )
+        by_name = dict(zip(names, states, strict=True))
+        self._stopped |= {name for name in names if by_name[name] is None}
+        return [
+            _stop_problem(name, state, status, seconds)
+            for name, state in by_name.items()
+            if state or status != 0
+        ]
+
+
+async def _empty_disk(fleet: Asker, name: str, disk: Persistence | None) -> Problem | None:
+    """Empty a server's files, or return why that failed. There is no `disk` if an earlier run reset it."""
+    try:
+        if disk:
+            problems = await persist(fleet, disk, disk.commands_after_reset)
+        elif (views := (await look_at(fleet, [name])).all_views).fresh:
+            disk = await read_persistence(fleet, views[name])
+            problems = await persist(fleet, disk, disk.commands_after_earlier_reset)
+        else:
+            return _in_use_problem(name)
+    except NodeFailed as failed:
+        problems = failed.problems
+    if (problem := next(iter(problems), None)) is None:
+        return None
+    problem = problem._replace(message=f"{problem.message} Its stop command was not run.", exit=Exit.NODE)
+    # A rerun could not tell that somebody else has written the files.
+    return problem.with_remarks("then stop it yourself" if problem.kind is Kind.KEYS_AT_RISK else "")
+
+
+async def _why_not_stopped(fleet: Asker, before: View, until: float) -> str | None:
+    """Wait for a server to exit by `until` and to stay down. Return its state if it does not."""
+    down_since = inf
+    while now() - down_since < _DOWN_SECONDS:
+        try:
+            fields = parse_fields(*await fleet.ask(before.name, ("INFO", "server")))
+            if fields.get("run_id", before.run_id) != before.run_id:
+                return _RESTARTED
+            down = False
+        except NodeFailed as failed:
+            down = failed.problems[0].cause in Cause.UNREACHABLE
+        if not down and now() >= until:
+            return "is still running"
+        down_since = min(down_since, now()) if down else inf
+        await asyncio.sleep(POLL_SECONDS)
+    return None
+
+
+def _stop_problem(name: str, state: str | None, status: int | None, seconds: float) -> Problem:
+    outcome = f"failed with exit status {status}" if status else "succeeded"
+    fix = "fix the command (see its output)" if status else "make the command stop its service or container"
+    if status is None:
+        outcome, fix = f"timed out after {duration(seconds)}", "fix the command or raise --timeout"
+    link = "and" if state and status != 0 else "but"
+    message = f"the stop command for {name} {outcome}, {link} the server {state or 'has stopped'}."
+    hint = f"stop the server now, because its clients get CLUSTERDOWN. Or {fix}, and rerun"
+    if state == _RESTARTED:  # a rerun would take it for another server
+        hint = "stop its service or container now, because its clients get CLUSTERDOWN"
+    elif state is None:
+        hint = "see the command's output, and finish any other work of it by hand"
+    return node_problem("stop-failed", message, name, hint=hint)
+
+
+def _in_use_problem(name: str) -> Problem:
+    message = f"{name} was not stopped, because it no longer answers as an empty server without peers."
+    return node_problem("stop-failed", message, name, hint="rerun the same command")
+
+
+def _occupied_warning(name: str) -> Problem:
+    message = f"the stop command does not run for {name}: the server there may not be the retired one."
+    hint = "if it is the retired server, stop it yourself. Then delete its entry under 'retire'"
+    return warning("stop-skipped", message, name, hint=hint)

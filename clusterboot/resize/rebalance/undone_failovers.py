@@ -1,0 +1,49 @@
+"""Detects that a primary has taken its shard back from an elected replica. Pure.
+
+`rebalance/frozen_targets` explains how that happens, and prevents it where it can.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from clusterboot.core.nodes.replication_history import VOTES, was_demoted, was_promoted
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.errors import Kind, Problem, node_problem, warning
+
+
+class Candidate(NamedTuple):
+    """A replica and its primary before a move. `elected` means that a poll has seen it take over."""
+
+    replica: View
+    primary: View
+    elected: bool = False
+
+
+def lost_writes_problem(candidate: Candidate, views: Views) -> Problem | None:
+    """Return a problem if the replica took over, but is back under a primary that never synced from it."""
+    replica = views.get(candidate.replica.name)
+    primary = views.get(candidate.primary.name)
+    if replica is None or primary is None or primary.me.is_replica or replica.me.primary_id != primary.id:
+        return None
+    has_stepped_down = was_promoted(primary) and was_demoted(candidate.primary, primary)
+    if has_stepped_down or not (candidate.elected or _has_won_election(candidate.replica, replica)):
+        return None
+    message = f"writes to this shard are lost: {replica.name} had replaced {primary.name}, "
+    message += "which then came back with its older keys and took the shard again."
+    hint = f"see in the log of {replica.name} when it was the primary. Repeat the writes and deletions "
+    hint += "of that time, then rerun the same command"
+    return node_problem("writes-lost", message, primary.name, replica.name, hint, kind=Kind.KEYS_AT_RISK)
+
+
+def _has_won_election(before: View, after: View) -> bool:
+    """Return whether most primaries have voted for a replica between two views of it."""
+    votes = to_int(after.cluster.get(VOTES, "")) - to_int(before.cluster.get(VOTES, ""))
+    return votes > to_int(before.cluster.get("cluster_size", "")) // 2
+
+
+def low_epoch_warning(elected: str, former: str) -> Problem:
+    """Return the warning for an elected replica whose epoch could not be raised."""
+    message = f"{former} could take its shard back from {elected}, whose epoch could not be raised."
+    hint = f"if {former} is frozen, kill it instead of resuming it"
+    return warning("epoch-not-raised", message, former, elected, hint, kind=Kind.KEYS_AT_RISK)

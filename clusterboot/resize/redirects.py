@@ -1,0 +1,102 @@
+"""Gives clients time to follow slots to their new owners.
+
+A client learns the new owner from MOVED. Once the old owner is reset or stopped, it gets an error instead.
+It also gets an error if the new owner has just restarted and the client has not reconnected to it yet.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Mapping
+
+from clusterboot.base.wording import duration, join_few
+from clusterboot.core.application.users import is_data_command, is_from_application
+from clusterboot.core.nodes.parsing import parse_fields
+from clusterboot.core.nodes.views import to_int
+from clusterboot.errors import NodeFailed
+from clusterboot.events import Note, Reporter
+from clusterboot.wire.ask import COMMAND_STATS, POLL_SECONDS, Asker, as_text, now
+from clusterboot.wire.node_commands import is_own_command
+from clusterboot.wire.replies import Command, Rejected, Reply
+
+_ERRORSTATS: Command = ("INFO", "errorstats")  # since 6.2
+# Only an application opens more connections than this, and listing them would block the node.
+_MAX_LISTED_CLIENTS = 1000
+# Clients back off while a node is down or loading. GLIDE pauses for up to 3.8 s between attempts, and fails
+# the calls that are redirected to that node in the meantime.
+_RECONNECT_SECONDS = 5.0
+
+Usage = Mapping[str, Mapping[str, str]]
+"""By node, the statistics of the commands that only applications send."""
+
+
+async def read_usage(fleet: Asker, names: Iterable[str]) -> Usage:
+    """Return the nodes' usage so far. A change reveals clients that connect for each request."""
+
+    def counts(field: str) -> bool:
+        command = field.removeprefix("cmdstat_")
+        return is_data_command(command) and not is_own_command(command.upper())
+
+    async def read(name: str) -> tuple[str, dict[str, str]]:
+        fields = parse_fields(await _ask_or_none(fleet, name, COMMAND_STATS))
+        return name, {field: value for field, value in fields.items() if counts(field)}
+
+    return dict(await asyncio.gather(*map(read, names)))
+
+
+async def wait_until_unused(
+    fleet: Asker,
+    names: Iterable[str],
+    *,
+    quiet_seconds: float,
+    max_seconds: float,
+    earlier: Usage | None = None,
+    report: Reporter = lambda event: None,
+) -> bool:
+    """Wait until these nodes have redirected no client for `quiet_seconds`; return whether they had clients.
+
+    There is no wait unless a client is connected, is being redirected, or has used a node since `earlier`.
+    """
+    names, start = tuple(names), now()
+
+    async def redirections() -> list[str]:
+        replies = await asyncio.gather(*(_ask_or_none(fleet, name, _ERRORSTATS) for name in names))
+        return [parse_fields(reply).get("errorstat_MOVED", "") for reply in replies]
+
+    counts = await redirections()
+    if not any(await asyncio.gather(*(_may_have_clients(fleet, name) for name in names))):
+        await asyncio.sleep(2 * POLL_SECONDS)
+        used = earlier and await read_usage(fleet, names) != {name: earlier[name] for name in names}
+        if not used and await redirections() == counts:
+            return False
+    report(Note(f"waiting up to {duration(max_seconds)} for clients to leave {join_few(names)}"))
+    since = start
+    while now() < min(since + quiet_seconds, start + max_seconds):
+        await asyncio.sleep(POLL_SECONDS)
+        if (latest := await redirections()) != counts:
+            counts, since = latest, now()
+    return True
+
+
+async def reconnect_delay(fleet: Asker, primary: str, back_seconds: float) -> float:
+    """Return how long a primary's clients may need to reach a replica that came back `back_seconds` ago."""
+    seconds = _RECONNECT_SECONDS - back_seconds
+    return seconds if seconds > 0 and await _may_have_clients(fleet, primary) else 0.0
+
+
+async def _may_have_clients(fleet: Asker, name: str) -> bool:
+    """Return whether an application is connected to a node, or True if the node does not say."""
+    fields = parse_fields(await _ask_or_none(fleet, name, ("INFO", "clients")))
+    if to_int(fields.get("connected_clients", "")) > _MAX_LISTED_CLIENTS:
+        return True
+    reply = await _ask_or_none(fleet, name, ("CLIENT", "LIST"))
+    if reply is None or isinstance(reply, Rejected):
+        return True
+    return any(map(is_from_application, as_text(reply).splitlines()))
+
+
+async def _ask_or_none(fleet: Asker, name: str, command: Command) -> Reply:
+    try:
+        return (await fleet.ask(name, command))[0]
+    except NodeFailed:
+        return None

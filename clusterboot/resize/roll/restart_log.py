@@ -1,0 +1,66 @@
+"""Records what each restart changes on its node."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from clusterboot.core.application.users import parse_users
+from clusterboot.core.nodes.borrowed import original_settings
+from clusterboot.core.nodes.views import View
+from clusterboot.core.observe.setups import ACL_LIST
+from clusterboot.errors import Problem, raise_problems
+from clusterboot.events import Note, Reporter, Warnings
+from clusterboot.resize.handover import users_in_use
+from clusterboot.resize.roll import restarts
+from clusterboot.resize.roll.restarts import Setup
+from clusterboot.wire.ask import Asker
+from clusterboot.wire.replies import as_strings, parse_config
+
+
+class RestartLog:
+    """The restarts of one run. `changes` is as in `RollResult`. The methods raise NodeFailed."""
+
+    def __init__(self, fleet: Asker, report: Reporter) -> None:
+        self._fleet, self._report = fleet, report
+        self.changes: list[tuple[str, str]] = []
+        self.warnings = Warnings(report)
+        self._losses: dict[str, Problem] = {}  # only the first node's warning about each loss
+        self._own_users: set[str] = set()
+        self._unchecked: tuple[Setup, Setup] | None = None
+
+    async def before(self, view: View) -> Setup:
+        """Return the setup of a node that is about to restart."""
+        setup = await self._read(view)
+        # Clients that only read from this replica show up nowhere else once it has restarted.
+        in_use = await users_in_use(self._fleet, {view.name: setup.users}, lambda notes: None, 0.0)
+        self._own_users = in_use[view.name]
+        if view.me.is_replica:  # after a failover, its primary will log in to it as this user
+            self._own_users.add(view.config.get("masteruser", ""))
+        return setup
+
+    async def after(self, before: Setup, view: View) -> None:
+        """Report what has changed on a node that is back."""
+        after = await self._read(view)
+        for change in restarts.describe_changes(before, after):
+            self.changes.append((view.name, change))
+            self._report(Note(f"changed on {view.name}: {change}"))
+        self._unchecked = before, after
+
+    async def check_losses(self, members: Iterable[str]) -> None:
+        """Raise NodeFailed if the last restart lost a user that clients are using; warn of other losses."""
+        if self._unchecked is None:
+            return
+        (before, after), self._unchecked = self._unchecked, None
+        lost = restarts.lost_users(before, after)
+        in_use = await users_in_use(
+            self._fleet, dict.fromkeys(members, lost) if lost else {}, self.warnings.add
+        )
+        needed = sorted(lost.keys() & self._own_users.union(*in_use.values()))
+        unused = [user for user in lost if user not in needed]
+        self._losses = restarts.loss_warnings(before, after, unused) | self._losses
+        self.warnings.add(self._losses.values())
+        raise_problems(restarts.lost_user_problem(before.view.name, user, lost[user]) for user in needed)
+
+    async def _read(self, view: View) -> Setup:
+        users, config = await self._fleet.ask(view.name, ACL_LIST, ("CONFIG", "GET", "*"))
+        return Setup(view, original_settings(parse_config(config)), parse_users(as_strings(users)))

@@ -1,0 +1,196 @@
+"""Decides the order in which the nodes of a live cluster are restarted, one at a time. Pure.
+
+    each shard: its replicas → a failover → the former primary
+
+If a primary has no replica, its slots are first moved to the other primaries. Each step is chosen from a new
+look, so resuming a killed run needs no special handling. A node is done if it has started since a given time.
+If no time is given, a node is done if it runs the newest version while some other node runs an older one.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from itertools import chain
+
+from clusterboot.base.addresses import BUS_PROTECTED_MODE
+from clusterboot.base.command_lines import UP, call_line, call_lines
+from clusterboot.base.slots import NO_SLOTS
+from clusterboot.base.wording import join_few
+from clusterboot.core.nodes.leftover_settings import barred_promotion_warning, is_barred
+from clusterboot.core.nodes.masterauth import masterauth_refusals
+from clusterboot.core.nodes.versions import needs_unprotected_bus
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.plan.steps import Failover, Restart
+from clusterboot.errors import Problem, refusal
+from clusterboot.topology import Node, Role, Topology
+
+Step = Restart | Failover
+
+
+def restarted_nodes(
+    views: Views, since: float | None, now: float, named: Collection[str] = ()
+) -> frozenset[str]:
+    """Return the nodes that need no restart, because they run the newest version and started after `since`.
+
+    If `named` is not empty, only those nodes are considered. Without `since`, the version alone decides, but
+    the result is empty if nodes were named or all run the same version. `since` and `now` are Unix times.
+    """
+    versions = {name: _version(views[name]) for name in named or views}
+    newest = max(versions.values())
+    if since is None and (named or len({*versions.values()}) == 1):
+        return frozenset()
+    upgraded = (name for name, version in versions.items() if version == newest)
+    return frozenset(name for name in upgraded if since is None or 0 <= views[name].uptime <= now - since)
+
+
+def _version(view: View) -> tuple[bool, tuple[int, ...]]:
+    # Upgrades go from Redis to Valkey, never the other way.
+    return view.kind == "valkey", view.version
+
+
+def upgrade_note(view: View) -> str:
+    """Return a note on the setting that a node needs if its restart installs a newer server, or "" for none.
+
+    The node's current value of BUS_PROTECTED_MODE is ignored, because older versions that have the setting
+    use a different default.
+    """
+    if view.kind == "valkey" or needs_unprotected_bus(view) or view.config.get("tls-cluster") == "yes":
+        return ""
+    return f"if you are upgrading to Redis 8.12 or later, the config file needs '{BUS_PROTECTED_MODE} no'"
+
+
+def plan_restarts(topology: Topology, views: Views, done: Collection[str]) -> tuple[Step, ...]:
+    """Return all remaining steps, in order. The nodes in `done` need no restart.
+
+    A partly finished shard comes first. Shards without replicas come next, because their keys have to move to
+    other primaries, and those must not run an older version than the node that sends the keys.
+    """
+    positions = {node.name: index for index, node in enumerate(topology.nodes)}
+    shards: dict[str, list[str]] = {view.name: [] for view in views.primaries}
+    for name, view in views.items():
+        if view.me.is_replica:
+            shards.setdefault(views.name_by_id.get(view.me.primary_id or "", name), []).append(name)
+
+    def order(primary: str) -> tuple[bool, bool, int]:
+        replicas = shards[primary]
+        return primary not in done, bool(replicas), min(positions[name] for name in (primary, *replicas))
+
+    primaries = sorted(shards, key=order)
+    steps = (_shard_steps(name, shards[name], views, done, topology.barred) for name in primaries)
+    return tuple(chain(*steps))
+
+
+def _shard_steps(
+    primary: str, replicas: list[str], views: Views, done: Collection[str], barred: Collection[str]
+) -> Iterator[Step]:
+    yield from (Restart(name) for name in replicas if name not in done)
+    if primary in done or views[primary].me.is_replica:
+        return
+    has_slots = bool(views[primary].me.slots)
+    if has_slots and replicas:
+        yield Failover(_successor(replicas, views, done, barred), primary)
+    yield Restart(primary, emptied=has_slots and not replicas)
+
+
+def _successor(replicas: list[str], views: Views, done: Collection[str], barred: Collection[str]) -> str:
+    """Return the replica to promote: one with the oldest version and, among those, one that is not barred.
+
+    An older replica cannot sync with a newer primary, unless only the patch level differs. A replica that has
+    yet to restart counts as the newest, since the restart may upgrade it. `barred` is from the start of
+    the run, because a restart drops a bar that was set at runtime.
+    """
+    newest = max(_version(views[name]) for name in replicas)
+
+    def rank(name: str) -> tuple[object, ...]:
+        is_valkey, version = _version(views[name]) if name in done else newest
+        return is_valkey, version[:2], name in barred or is_barred(views[name]), version
+
+    return min(replicas, key=rank)
+
+
+def barred_warnings(steps: Iterable[Step], views: Views) -> Iterator[Problem]:
+    """Yield a warning for each barred replica that replaces a primary that is not barred."""
+    for step in steps:
+        if isinstance(step, Failover) and is_barred(views[step.node]) and not is_barred(views[step.peer]):
+            commands = (call_line([step.peer], "CLUSTER FAILOVER"),)
+            hint = "to hand the slots back once 'roll' has finished, run:"
+            yield barred_promotion_warning(step.node).with_hint(hint, commands=commands)
+
+
+def describe_step(step: Step) -> str:
+    """Return a description of a step."""
+    if isinstance(step, Failover):
+        return f"{step.node} takes over from {step.peer}"
+    return f"move all slots off {step.node}, then restart it" if step.emptied else f"restart {step.node}"
+
+
+def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> Topology:
+    """Return a topology with the current roles, in which the primary `name` has no slots.
+
+    If `name` is None, all primaries get the slots from the topology file again.
+    """
+    replicas = {replica for replica, view in views.items() if view.me.is_replica}
+    # If the topology assigns slots to a node that is currently a replica, distribute all slots evenly.
+    as_written = name is None and not any(node.slots and node.name in replicas for node in topology.nodes)
+    nodes = []
+    for node in topology.nodes:
+        role: Role = "replica" if node.name in replicas else "primary"
+        primary = views.name_by_id.get(views[node.name].me.primary_id or "")
+        slots = NO_SLOTS if node.name == name else node.slots if as_written and role == "primary" else None
+        nodes.append(node._replace(role=role, replica_of=primary, slots=slots))
+    # Unset `primaries`, or reaching that number could change the nodes' roles.
+    return topology._replace(nodes=tuple(nodes), primaries=None)
+
+
+def with_current_slots(topology: Topology, views: Views) -> Topology:
+    """Return a topology with the current roles and slots."""
+    nodes = (
+        node if node.role == "replica" else node._replace(slots=views[node.name].me.slots)
+        for node in with_emptied_primary(topology, views, None).nodes
+    )
+    return topology._replace(nodes=tuple(nodes), balance="slots")
+
+
+def restart_refusals(
+    steps: Collection[Step], views: Views, needed: Mapping[str, int], nodes: Iterable[Node] = ()
+) -> Iterator[Problem]:
+    """Yield a refusal wherever `steps` would keep clients from reading or writing keys.
+
+    `needed` holds the number of replicas that each node needs to accept writes (min-replicas-to-write).
+    `nodes` are the topology's nodes, which say where each password comes from.
+    """
+    primary_ids = {name: view.me.primary_id or view.id for name, view in views.items()}
+    replicas = Counter(view.me.primary_id for view in views.values() if view.me.is_replica)
+    shards = {primary_ids[step.node] for step in steps}
+    affected = {name: least for name, least in needed.items() if primary_ids[name] in shards}
+    if blocked := [name for name, least in affected.items() if 0 < replicas[primary_ids[name]] <= least]:
+        yield _writes_refusal(blocked, views)
+    after_failover = {step.peer: step.node for step in steps if isinstance(step, Failover)}
+    yield from masterauth_refusals(after_failover, views, nodes)
+    for step in steps:
+        if isinstance(step, Restart) and step.emptied and len(views.primaries) == 1:
+            yield refusal(
+                "no-replica",
+                f"{step.node} has no replica and no other primary can take its slots, so clients would get "
+                "errors while it restarts.",
+                step.node,
+                hint=f"add a replica to the topology and run '{UP}', then run this command again",
+            )
+
+
+def _writes_refusal(blocked: Sequence[str], views: Views) -> Problem:
+    """Return the refusal for min-replicas-to-write, with the lines that turn it off and restore it."""
+    names, setting = join_few(blocked), "min-replicas-to-write"
+    message = f"{names} would reject writes while a replica restarts, because of min-replicas-to-write."
+    problem = refusal("writes-would-stop", message, blocked[0])
+    # A restarted replica has the value from its config file again, and is then promoted.
+    hint = f"for these restarts only, set {setting} to 0, both in any config file that sets it and at runtime"
+    if not all(setting in views[name].config for name in blocked):  # CONFIG is denied, so `call` would fail
+        return problem.with_hint(f"{hint}. Note its value first, and restore it afterward")
+    everywhere = len(blocked) == len(views)
+    lower = call_lines({name: [f"CONFIG SET {setting} 0"] for name in blocked}, all_nodes=everywhere)
+    originals = {name: [f"CONFIG SET {setting} {to_int(views[name].config[setting])}"] for name in blocked}
+    restore = call_lines(originals, all_nodes=everywhere)
+    lines = (*lower, "rerun 'roll'. Afterward, restore the config files and run:", *restore)
+    return problem.with_hint(f"{hint}:", commands=lower, extra_lines=lines)

@@ -1,0 +1,117 @@
+"""Compares a node before and after its restart, which drops whatever was set only at runtime. Pure."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+from clusterboot.base.command_lines import call_line
+from clusterboot.base.passwords import may_be_secret
+from clusterboot.base.wording import join_few
+from clusterboot.core.application.settings import persistence_of, show_value
+from clusterboot.core.application.users import Users, locked_out, name_users
+from clusterboot.core.nodes.views import View
+from clusterboot.errors import Problem, node_problem, warning
+
+# CONFIG GET lists many settings under two names. These replacements lead from the alias to the usual name.
+_ALIASES = {"slave": "replica", "ziplist": "listpack", "primary": "master", "_": "-"}
+_ALIASES["lua-time-limit"] = "busy-reply-threshold"
+_ROLE_SETTINGS = ("replicaof", "slaveof")
+_WIDEST_RULES = {"+": "+@all", "~": "~*", "%": "~*", "&": "&*"}
+_ACL_LIST = call_line((), "ACL LIST")
+
+
+class Setup(NamedTuple):
+    """All of a node's settings and users. Each is empty if the node does not show it."""
+
+    view: View
+    settings: Mapping[str, str]
+    users: Users
+
+    def __repr__(self) -> str:  # the settings include passwords
+        return f"Setup({self.view.name})"
+
+
+def describe_changes(before: Setup, after: Setup) -> list[str]:
+    """Return a phrase for each user and setting that has changed, without any secret."""
+    return [*_user_changes(before, after), *_setting_changes(before.settings, after.settings)]
+
+
+def _same_version(before: Setup, after: Setup) -> bool:
+    return (before.view.kind, before.view.version) == (after.view.kind, after.view.version)
+
+
+def _user_changes(before: Setup, after: Setup) -> Iterator[str]:
+    for name in sorted({*before.users, *after.users}) if before.users and after.users else ():
+        old, new = before.users.get(name), after.users.get(name)
+        if old is None or new is None:
+            yield f"user {name}: {'added' if new else 'gone'}"
+            continue
+        if old.enabled != new.enabled:
+            yield f"user {name}: {'enabled' if new.enabled else 'disabled'}"
+        if old.passwords != new.passwords:
+            yield f"user {name}: passwords changed"
+        if old.rules != new.rules and _same_version(before, after):
+            yield f"user {name}: rules may differ"
+
+
+def _setting_changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[str]:
+    # A setting that only one of two versions has is no change.
+    changed = {name for name in before.keys() & after.keys() if before[name] != after[name]}
+    for name in sorted(changed.difference(_ROLE_SETTINGS)):
+        usual_name = re.sub("|".join(_ALIASES), lambda match: _ALIASES[match[0]], name)
+        if usual_name != name and usual_name in before and usual_name in after:
+            continue
+        # A name with a dot belongs to a module, which may keep any kind of secret there.
+        if may_be_secret(name) or re.search(r"\.|secret|token|seed", name):
+            yield f"{name}: changed"
+        else:
+            yield f"{name}: {show_value(before[name])} → {show_value(after[name])}"
+
+
+def lost_users(before: Setup, after: Setup) -> dict[str, str]:
+    """Return the users who can no longer log in, as `locked_out` does."""
+    return locked_out(before.users, after.users) if after.users else {}
+
+
+def lost_user_problem(node: str, user: str, fault: str) -> Problem:
+    """Return the reason to restart no more nodes. `fault` is from `lost_users`."""
+    message = f"since its restart, {node} {fault} the user {user}, which clients are using."
+    hint = f"copy the user's line from '{_ACL_LIST}' into the config file or aclfile of every node, and "
+    hint += f"restart {node} again"
+    return node_problem("user-lost", message, node, hint=hint)
+
+
+def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
+    """Yield the passwords and rules that the remaining users have lost. Clients may or may not need them."""
+    # Each version prints the rules for commands in its own way.
+    signs = "~%&+" if _same_version(before, after) else "~%&"
+    for name in sorted((before.users.keys() & after.users.keys()) - lost_users(before, after).keys()):
+        old, new = before.users[name], after.users[name]
+        if old.enabled and old.passwords - new.passwords:
+            yield f"a password of the user {name}"
+        kept = new.grants(signs)
+        lost = sorted(rule for rule in old.grants(signs) - kept if _WIDEST_RULES[rule[0]] not in kept)
+        if old.enabled and lost:
+            yield f"{join_few(lost)} from the rules of the user {name}"
+
+
+def loss_warnings(before: Setup, after: Setup, users: Sequence[str]) -> dict[str, Problem]:
+    """Return warnings about the changes that are rarely intended, by what was lost. `users` were lost."""
+    node, losses = before.view.name, dict.fromkeys(_partial_losses(before, after), "ACL SETUSER")
+    if users:
+        losses[f"the login of {name_users(users)}"] = "ACL SETUSER"
+    old, new = persistence_of(before.settings), persistence_of(after.settings)
+    if old and after.settings and new not in (old, "appendonly"):
+        losses["its AOF (appendonly)" if old == "appendonly" else "its save points (save)"] = "CONFIG SET"
+    return {
+        loss: warning(
+            "lost-at-restart",
+            f"{node} lost {loss} when it restarted, and the next nodes probably will too.",
+            node,
+            hint=f"if this is unintended, press Ctrl-C. Restore it with {command} on the restarted nodes, "
+            "and only then add it to all config files",
+        )
+        for loss, command in losses.items()
+    }

@@ -1,0 +1,400 @@
+"""An overview of `roll`, which restarts the nodes of a live cluster one at a time.
+
+    look       the cluster must be Ready, and no other run may be active
+    save       keys that a node holds in slots that it does not serve, because a restart would delete them
+    step       fail over once the replica has its keys on disk, or restart a node with the user's command;
+               a former primary first redirects clients
+    wait       until the server is a new process and has loaded its data, the cluster is Ready again, and the
+               node's AOF is complete
+    compare    the node's users and settings with those from before its restart
+
+After each step, `roll` polls the nodes again, and stops if anything seems wrong. `roll/restart_order` chooses
+the next step. `roll` calls `up` to wait for Ready, and to move the slots off a primary that has no replica.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Collection, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from clusterboot import errors
+from clusterboot.base.command_lines import REBALANCE, UP
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.slots import ALL_SLOTS
+from clusterboot.base.wording import count_of, inflect, join_few
+from clusterboot.core.control.act import Actor
+from clusterboot.core.control.boost import Helper
+from clusterboot.core.control.grace import on_early_exit
+from clusterboot.core.control.lock import Lock, cluster_lock, find_other_run
+from clusterboot.core.control.on_disk import Saver
+from clusterboot.core.control.write_disks import persist, read_persistence, wait_for_aof
+from clusterboot.core.diagnosis.verdict import Verdict
+from clusterboot.core.keys.unserved_keys import count_unserved_keys, unserved_warnings
+from clusterboot.core.nodes.data_files import REWRITE_AOF
+from clusterboot.core.nodes.replication_history import started_without_aof
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.observe.look import look_at, restarted_since
+from clusterboot.core.plan.steps import Failover, Restart
+from clusterboot.core.results import RecordAddedKeys, RollResult, SaveValue, UpResult
+from clusterboot.core.up import up
+from clusterboot.core.up.run import NoRebalance
+from clusterboot.errors import Exit, Kind, NodeFailed, Refused, raise_problems
+from clusterboot.events import Event, MoveProgress, Note, Phase, Reporter, Warned, Warnings
+from clusterboot.resize.handover import check_users
+from clusterboot.resize.rebalance.rebalance import Rebalance
+from clusterboot.resize.rebalance.role_changes import fail_over, wait_for_resync
+from clusterboot.resize.redirects import Usage, read_usage, wait_until_unused
+from clusterboot.resize.roll import restart_order
+from clusterboot.resize.roll.restart_log import RestartLog
+from clusterboot.resize.roll.restart_order import upgrade_note
+from clusterboot.resize.roll.restarted_node import failed_command_problem, restart_problems, wait_until_back
+from clusterboot.topology import Node, Topology
+from clusterboot.wire.ask import Asker, now
+from clusterboot.wire.permissions import missing_permissions
+
+_QUICK_LOOK_SECONDS = 2.0
+# A former primary restarts once it has redirected no client for _QUIET_SECONDS, or after the maximum.
+_QUIET_SECONDS, _MAX_REDIRECT_SECONDS = 5.0, 10.0
+
+
+@dataclass(frozen=True)
+class RollRequest:
+    """The input for a run of `roll`.
+
+    `restart` runs the user's command for a node and returns its exit status. The file descriptors passed to
+    it stay open as long as the command runs, even if this run is killed.
+
+    `seconds` is how long any wait may last without progress. Nodes that started after `since` count as done.
+    `time` returns the current time. Both use Unix timestamps. If `nodes` is not empty, only those restart.
+
+    `helper` is a separate process that reverts settings if this process is killed while slots are moving.
+    `save_value` and `record_added` are as for `up`. `lock` is set once this run has the cluster lock.
+    """
+
+    topology: Topology
+    fleet: Asker
+    report: Reporter
+    restart: Callable[[Node, Sequence[int]], Awaitable[int]]
+    seconds: float
+    time: Callable[[], float]
+    since: float | None = None
+    nodes: tuple[str, ...] = ()
+    dry_run: bool = False
+    helper: Helper | None = None
+    save_value: SaveValue | None = None
+    record_added: RecordAddedKeys | None = None
+    lock: Lock | None = None
+
+
+async def roll(request: RollRequest) -> RollResult:
+    """Restart all nodes that are not done yet, and return what was done.
+
+    Raises Refused before the first step unless the cluster is Ready and can do without each node in turn. If
+    anything seems wrong later, raises NodeFailed or OutOfTime before touching another node. The error's
+    `partial_result` holds the completed steps.
+    """
+    result = RollResult(request.topology, (), (), (), dry_run=request.dry_run)
+    start, log = now(), RestartLog(request.fleet, request.report)
+
+    def finish(so_far: RollResult) -> RollResult:
+        warnings = tuple(dict.fromkeys((*log.warnings, *so_far.warnings)))
+        return so_far._replace(seconds=now() - start, changes=tuple(log.changes), warnings=warnings)
+
+    def record(step: Restart | Failover) -> None:
+        nonlocal result
+        result = result._replace(steps=(*result.steps, step))
+
+    def add_outcome(error: errors.ClusterbootError) -> None:
+        unfinished = error.partial_result
+        so_far = _with_up_result(result, unfinished) if isinstance(unfinished, UpResult) else result
+        error.partial_result = finish(so_far)
+
+    with on_early_exit(add_outcome):
+        first = await _first_look(request, log)
+        request = replace(request, topology=request.topology._replace(barred=first.topology.barred))
+        result = _with_up_result(result, first)
+        views = await _current_views(request)
+        finished = restart_order.restarted_nodes(views, request.since, request.time(), request.nodes)
+        names = request.topology.names
+        skipped = finished | {*names}.difference(request.nodes or names)
+        result = result._replace(left=tuple(name for name in names if name in skipped))
+        steps = restart_order.plan_restarts(request.topology, views, skipped)
+        usage = await read_usage(request.fleet, (view.name for view in views.primaries if view.me.slots))
+        await _check_steps(request, steps, views, log)
+        result = await _save_unserved(request, result, views, dry_run=True)
+        if request.dry_run:
+            _report_forecast(request, steps, views, log)
+            return finish(result._replace(steps=steps))
+        async with cluster_lock(request.fleet, views, Warnings(request.report).add) as lock:
+            request = replace(request, lock=lock)
+            # Another run may have made changes since the first look, and may have been killed.
+            result = _with_up_result(result, await _wait_until_ready(request))
+            result = await _save_unserved(request, result, await _current_views(request))
+            views = await _current_views(request)
+            while steps := restart_order.plan_restarts(request.topology, views, skipped | finished):
+                step = steps[0]
+                request.report(Phase("roll", restart_order.describe_step(step)))
+                if isinstance(step, Failover):
+                    usage = await _fail_over(request, step, views, log, usage)
+                    record(step)
+                else:
+                    drained, views = await _drain(request, step, views, usage)
+                    up_result = await _run_restart(drained, step, views, finished, log, record)
+                    result, finished = _with_up_result(result, up_result), finished | {step.node}
+                await log.check_losses(names)
+                views = await _current_views(request)
+            if any(isinstance(step, Restart) and step.emptied for step in result.steps):
+                result = _with_up_result(result, await _move_slots_back(request, views))
+    return finish(result)
+
+
+async def _first_look(request: RollRequest, log: RestartLog) -> UpResult:
+    request.report(Phase("look", count_of(len(request.topology.nodes), "node")))
+    await _refuse_other_run(request)
+    first = await _wait_until_ready(request)
+    log.warnings.add(problem for problem in first.warnings if problem.kind is Kind.NOT_PERMITTED)
+    return first
+
+
+async def _move_slots_back(request: RollRequest, views: Views) -> UpResult:
+    request.report(Phase("move", "move slots back to match the topology"))
+    topology = restart_order.with_emptied_primary(request.topology, views, None)
+    return await _up(request, topology, rebalance=True)
+
+
+def _report_forecast(
+    request: RollRequest, steps: Sequence[Restart | Failover], views: Views, log: RestartLog
+) -> None:
+    restarted = (views[step.node] for step in steps if isinstance(step, Restart))
+    if needed := next(filter(None, map(upgrade_note, restarted)), None):
+        request.report(Note(needed))
+    log.warnings.add(restart_order.barred_warnings(steps, views))
+
+
+def _with_up_result(result: RollResult, up_result: UpResult) -> RollResult:
+    """Return the result with the nodes and warnings from `up`, keeping earlier warnings about keys."""
+    lasting = [problem for problem in result.warnings if problem.kind is Kind.KEYS_AT_RISK]
+    # `roll` caused the failovers itself.
+    warnings = [problem for problem in up_result.warnings if problem.kind is not Kind.FAILOVER]
+    # A primary that `roll` empties gets its slots back.
+    warnings = [problem for problem in warnings if problem not in up_result.given_up]
+    warnings += [reason._replace(exit=Exit.DONE) for reason in up_result.verdict.reasons]
+    return result._replace(nodes=up_result.nodes, warnings=tuple(dict.fromkeys((*lasting, *warnings))))
+
+
+async def _save_unserved(
+    request: RollRequest, result: RollResult, views: Views, *, dry_run: bool = False
+) -> RollResult:
+    """Save any keys that a node holds in slots it does not serve, because newer servers drop them at startup.
+
+    The keys move to their slot's owner, or to a file. No served slot moves. Raises NodeFailed if a node does
+    not report whether it has such keys, and Refused if some of them could not be saved.
+    """
+    if not await count_unserved_keys(request.fleet, views.values()):
+        return result
+    topology = restart_order.with_current_slots(request.topology, views)
+    up_result = await _up(request, topology, rebalance=True, dry_run=dry_run)
+    if not dry_run:
+        views = await _current_views(request)
+        unserved = await count_unserved_keys(request.fleet, views.values())
+        raise_problems(problem._replace(exit=Exit.REFUSED) for problem in unserved_warnings(views, unserved))
+    return _with_up_result(result, up_result)
+
+
+def _can_roll(verdict: Verdict) -> bool:
+    """Return whether the cluster is Ready, apart from nodes whose memory is full.
+
+    Restarting such a node does no harm, and the restart may be meant to give it more memory.
+    """
+    return verdict.ready or {reason.kind for reason in verdict.reasons} == {Kind.MEMORY_FULL}
+
+
+async def _check_steps(
+    request: RollRequest, steps: Sequence[Restart | Failover], views: Views, log: RestartLog
+) -> None:
+    """Raise an error if anything forbids `steps`. Changes nothing."""
+    # If CONFIG is denied, min-replicas-to-write is unknown. INFO reports the number of good replicas only if
+    # that setting is in use, so assume that all of those replicas are required.
+    needed = {
+        name: to_int(view.config.get("min-replicas-to-write", view.info.get("min_slaves_good_slaves", "")))
+        for name, view in views.items()
+    }
+    problems = list(restart_order.restart_refusals(steps, views, needed, request.topology.nodes))
+    failovers = ((step.node, ("CLUSTER", "FAILOVER")) for step in steps if isinstance(step, Failover))
+    # INFO is needed to tell a restarted process from the old one.
+    problems += await missing_permissions(request.fleet, failovers, ((name, ("INFO",)) for name in views))
+    raise_problems(problems)
+    # A replica that restarts before it takes over may come back with other users.
+    restarting = {step.node for step in steps if isinstance(step, Restart)}
+    certain = [step for step in steps if step.node not in restarting]
+    await check_users(request.fleet, request.topology, views, certain, log.warnings.add, acted=False)
+    if first := next((step for step in steps if isinstance(step, Restart) and step.emptied), None):
+        topology = restart_order.with_emptied_primary(request.topology, views, first.node)
+        await _up(request, topology, rebalance=True, dry_run=True)
+
+
+async def _fail_over(
+    request: RollRequest, step: Failover, views: Views, log: RestartLog, usage: Usage
+) -> Usage:
+    """Fail over, and return `usage` with an entry for the former primary."""
+    saver = Saver(request.fleet, request.report, log.warnings.add)
+    if disks := await saver.read_disks([views[step.node]]):
+        await saver.save(disks, views)
+    if step.peer not in usage:  # it has become a primary since the run began
+        usage = {**usage, **await read_usage(request.fleet, [step.peer])}
+    await check_users(request.fleet, request.topology, views, [step], log.warnings.add, acted=True)
+    log.warnings.add(restart_order.barred_warnings([step], views))
+    actor = Actor(request.fleet, lambda event: None)
+    await fail_over(request.fleet, actor, step, views, lambda why: request.report(Note(why)))
+    return usage
+
+
+async def _drain(
+    request: RollRequest, step: Restart, views: Views, usage: Usage
+) -> tuple[RollRequest, Views]:
+    """Move slots and clients off a node, and return the request and the views for its restart.
+
+    `usage` has the nodes that clients may still take for primaries.
+    """
+    # The others have the keys during the restart. The node itself would refuse to shut down while it writes
+    # the AOF after a full sync.
+    await _wait_for_aofs(request, views.only(views.shard_of(views[step.node])))
+    if step.emptied:
+        # Read this again, because slots that the node has imported since count as usage.
+        usage = await read_usage(request.fleet, [step.node])
+        # This topology is also used after the restart. If the file calls for fewer primaries, `up` with the
+        # file's topology would turn the empty node into a replica.
+        topology = restart_order.with_emptied_primary(request.topology, views, step.node)
+        request = replace(request, topology=topology)
+        await _up(request, topology, rebalance=True)
+    if step.node in usage and await wait_until_unused(
+        request.fleet,
+        [step.node],
+        quiet_seconds=_QUIET_SECONDS,
+        max_seconds=_MAX_REDIRECT_SECONDS,
+        earlier=usage,
+        report=request.report,
+    ):
+        # If the new primary has failed during the wait, this node may have the last copy of its keys.
+        await _up(request, request.topology)
+        views = await _current_views(request)
+    return request, views
+
+
+async def _run_restart(
+    request: RollRequest,
+    step: Restart,
+    views: Views,
+    finished: Collection[str],
+    log: RestartLog,
+    record: Callable[[Restart], None],
+) -> UpResult:
+    """Restart a node, `record` that once it is back, and return the cluster's state once it is Ready.
+
+    The node must come back with its old ID, and with the version of `finished`.
+    """
+    before = views[step.node]
+    setup = await log.before(before)
+    await _restart(request, before)
+    record(step)
+    restarted = (await look_at(request.fleet, [step.node])).all_views[step.node]
+    if concern := next(restart_problems(before, restarted, [views[other] for other in finished]), None):
+        raise NodeFailed(concern)
+    await log.after(setup, restarted)
+    await wait_for_resync(request.fleet, views[step.node], views, request.helper)
+    up_result = await _up(request, request.topology)
+    latest = await _current_views(request)
+    if others := restarted_since(views, latest).keys() - {step.node}:
+        message = f"{join_few(sorted(others))} {inflect('was', others)} restarted along with {step.node}."
+        hint = "if the command restarts more than one server, include {port} in it. "
+        hint += "Otherwise check the server logs for a crash"
+        raise NodeFailed.of("restarted-too", message, node=step.node, hint=hint)
+    await _wait_for_aofs(request, latest.only([step.node]))
+    if started_without_aof(restarted) and not restarted.me.is_replica:
+        # No full sync rewrites its new AOF. Once it owns slots, it would seem to have lost its keys.
+        disk = await read_persistence(request.fleet, restarted)
+        log.warnings.add(await persist(request.fleet, disk, [REWRITE_AOF]))
+    return up_result
+
+
+async def _wait_for_aofs(request: RollRequest, views: Views) -> None:
+    for view in views.values():
+        await wait_for_aof(request.fleet, view, request.report)
+
+
+async def _refuse_other_run(request: RollRequest) -> None:
+    """Name another active run before its open slots or its stopped node are reported as the problem."""
+    look = await look_at(request.fleet, request.topology.names, until=now() + _QUICK_LOOK_SECONDS)
+    with suppress(NodeFailed):  # the next look reports the node, and a real run still has to take the lock
+        if other_run := await find_other_run(request.fleet, look.views):
+            raise Refused(other_run)
+
+
+async def _wait_until_ready(request: RollRequest) -> UpResult:
+    """Wait until the cluster is Ready, which it may not be if an earlier run was killed.
+
+    Raises Refused if the cluster does not match the topology, so that `up` has to run first.
+    """
+    preview = await _up(request, request.topology, dry_run=True)
+    moving = any(problem.kind is Kind.NEEDS_REBALANCE for problem in preview.warnings)
+    if preview.plan.steps or moving:
+        message = "the cluster does not match the topology, so no node will be restarted until it does."
+        hint = f"run '{REBALANCE if moving else UP}' first"
+        raise Refused.of("not-as-written", message, hint=hint)
+    if request.dry_run:
+        if not _can_roll(preview.verdict):
+            raise errors.error_from(preview.verdict.reasons)
+        return preview
+    # `had_work` includes settings that a killed run has left lowered.
+    needs_up = preview.had_work or not _can_roll(preview.verdict)
+    return await _up(request, request.topology) if needs_up else preview
+
+
+async def _up(
+    request: RollRequest, topology: Topology, *, rebalance: bool = False, dry_run: bool = False
+) -> UpResult:
+    """Run `up`, which waits for unreachable nodes until the cluster is Ready."""
+
+    def report(event: Event) -> None:
+        warned = isinstance(event, Warned) and event.problem.kind is Kind.KEYS_AT_RISK
+        if warned or isinstance(event, Note | MoveProgress):
+            request.report(event)
+
+    up_request = up.UpRequest(
+        topology,
+        request.fleet,
+        report,
+        Deadline(request.seconds, bounded=False),
+        wait=0.0 if request.dry_run else request.seconds,
+        boost=False,
+        helper=request.helper,
+        save_value=request.save_value,
+        record_added=request.record_added,
+        lock=request.lock,
+        served=ALL_SLOTS,  # or the first look would have refused
+    )
+    stages = Rebalance if rebalance else NoRebalance
+    if dry_run:
+        return await up.dry_run(up_request, stages)
+    return await up.up(up_request, stages)
+
+
+async def _current_views(request: RollRequest) -> Views:
+    return (await look_at(request.fleet, request.topology.names)).all_views
+
+
+async def _restart(request: RollRequest, before: View) -> None:
+    """Restart a node, unless it owns slots, and wait until it is back."""
+    name = before.name
+    if request.lock is not None:
+        await request.lock.renew()
+    if (await look_at(request.fleet, [name])).all_views[name].me.slots:
+        message = f"{name} was not restarted because it owns slots again after a failover."
+        raise Refused.of("serves-again", message, node=name, hint="find out why its primary failed")
+    [node] = (node for node in request.topology.nodes if node.name == name)
+    # The command keeps running if this run is killed. It keeps the lock's connections open, so that no other
+    # run can give the node slots while it restarts.
+    if status := await request.restart(node, request.lock.descriptors() if request.lock is not None else ()):
+        raise NodeFailed(await failed_command_problem(request.fleet, before, status))
+    await wait_until_back(request.fleet, before, request.seconds, request.report)

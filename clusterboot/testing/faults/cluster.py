@@ -1,0 +1,180 @@
+"""A test cluster during one fault: looks at the servers that are running, and waits for them to agree."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager, nullcontext, suppress
+from math import inf
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import HEAL
+from clusterboot.base.passwords import mask_node
+from clusterboot.base.wording import join_few
+from clusterboot.core.control.boost import Boost
+from clusterboot.core.control.grace import revert_on_failure
+from clusterboot.core.nodes.parsing import parse_nodes
+from clusterboot.core.nodes.views import Peer, Views
+from clusterboot.core.observe.look import Look, look_with
+from clusterboot.core.observe.survey import survey
+from clusterboot.errors import NodeFailed, Problem, Refused, usage_error
+from clusterboot.local.own_servers import OwnServer
+from clusterboot.resize.moves.claims import send_meet
+from clusterboot.testing.faults import shards
+from clusterboot.topology import Topology
+from clusterboot.wire.ask import Asker, ask_all, now, poll_while
+
+POLL_SECONDS = 0.01
+# Seconds between two MEETs for one pair of nodes. A node sends it on its next tick, within 0.1 s.
+_MEET_SECONDS = 0.25
+_WORKING = "it was waiting for a node's reply"
+
+FindReason = Callable[[Views], str | None]
+OnAway = Callable[[Problem], Awaitable[None]]
+
+
+class LocalCluster:
+    """The nodes of a cluster whose servers clusterboot has started.
+
+    `waiting_for` is the reason for the current wait, and explains a timeout. `changed` is set once a fault
+    has touched a server.
+    """
+
+    def __init__(self, topology: Topology, fleet: Asker, servers: Mapping[str, OwnServer]) -> None:
+        self.topology, self.fleet, self.servers = topology, fleet, servers
+        self.waiting_for = _WORKING
+        self.changed = False
+        self.warnings: list[Problem] = []
+        self._met_at: dict[tuple[str, str], float] = {}
+
+    def find_server(self, word: str) -> OwnServer:
+        """Return the server with this name or address. Raises UsageError if there is none."""
+        for node in self.topology.nodes:
+            if word in (node.name, node.address, *self.servers[node.name].addresses):
+                return self.servers[node.name]
+        hint = f"use one of its nodes: {join_few(self.topology.names)}"
+        raise usage_error(f"this cluster has no node {mask_node(word)}.", hint)
+
+    def names_in(self, *states: str) -> list[str]:
+        """Return the names of the servers that are in one of these states."""
+        return [name for name, server in self.servers.items() if server.state in states]
+
+    def saved_line(self, name: str) -> Peer | None:
+        """Return a server's own line in its nodes.conf, which shows its last role if it is not running."""
+        with suppress(ValueError):
+            return next(peer for peer in parse_nodes(self.servers[name].cluster_config) if peer.myself)
+        return None
+
+    def owner_name(self, views: Views, slot: int) -> str:
+        """Return the name of a slot's primary, even if it is not running. Raises Refused if there is none."""
+        lines = {name: view.me for name, view in views.items()}
+        lines |= {
+            name: line for name in self.servers.keys() - views.keys() if (line := self.saved_line(name))
+        }
+        claims = [line for line in (*views.lines, *lines.values()) if slot in line.slots]
+        owner = max(claims, key=lambda line: line.epoch, default=None)
+        for name, line in lines.items():
+            if owner and line.id == owner.id:
+                return name
+        raise impossible(f"no node of this cluster owns slot {slot}.")
+
+    async def look(self, names: Iterable[str] | None = None) -> Look:
+        """Poll the servers in `names`, by default all that are running."""
+        names = self.names_in("running") if names is None else names
+        return await look_with(names, lambda name: survey(self.fleet, name, nullcontext()))
+
+    async def wait(self, find_reason: Callable[[], Awaitable[str | None]]) -> None:
+        """Poll until `find_reason` returns None. The caller sets the time limit."""
+
+        async def keep_waiting() -> bool:
+            reason = await find_reason()
+            self.waiting_for = reason or _WORKING
+            return reason is not None
+
+        await poll_while(keep_waiting, pause=POLL_SECONDS)
+
+    async def settle(
+        self, find_reason: FindReason = shards.unsettled_reason, on_away: OnAway | None = None
+    ) -> Views:
+        """Wait until all running servers answer and `find_reason` returns None, and return their views.
+
+        `on_away` gets the problem of each server that does not answer. Raises NodeFailed if such a problem
+        does not clear on its own.
+        """
+        views = Views()
+
+        async def check() -> str | None:
+            nonlocal views
+            views, away, _ = await self.look()
+            if lasting := [problem for problem in away.values() if problem.cause not in Cause.MAY_CLEAR]:
+                raise NodeFailed(*lasting)
+            if on_away:
+                await asyncio.gather(*map(on_away, away.values()))
+            if away:
+                return next(iter(away.values())).message.removesuffix(".")
+            if reason := find_reason(views):
+                await self._spread_news(shards.stale_lines(views))
+                for name, command in shards.corrections(views):
+                    with suppress(NodeFailed):  # the next look shows whether it has worked
+                        await self.fleet.ask(name, command)
+            return reason
+
+        await self.wait(check)
+        return views
+
+    async def settle_for_clients(self) -> Views:
+        """Like `settle`, but also wait until CLUSTER SLOTS lists every replica that is in sync.
+
+        A node omits a replica whose offset was 0 in its last ping, as it is during a full sync.
+        """
+
+        async def find_omission() -> str | None:
+            replies, _ = await ask_all(views, lambda name: self.fleet.ask(name, ("CLUSTER", "SLOTS")))
+            omitted = [
+                shards.Stale(views[name], replica)
+                for name, [reply] in replies.items()
+                for replica in shards.listable_replicas(views)
+                if isinstance(reply, list) and replica.id not in repr(reply)
+            ]
+            await self._spread_news(omitted)
+            return next((f"{lister.name} does not list {replica.name}" for lister, replica in omitted), None)
+
+        while True:
+            views = await self.settle()
+            if (reason := await find_omission()) is None:
+                return views
+            self.waiting_for = reason
+
+    async def _spread_news(self, stale: Iterable[shards.Stale]) -> None:
+        """Have nodes send their state to the peers that have outdated lines, instead of at the next ping.
+
+        Pings can be 7.5 s apart. A MEET carries the same header, also to a node that is already known.
+        """
+        for lister, subject in stale:
+            line, pair = lister.line_for(subject.id), (lister.name, subject.name)
+            # If their link is down, they exchange pings as soon as it is back.
+            if line and line.healthy and now() >= self._met_at.get(pair, -inf) + _MEET_SECONDS:
+                self._met_at[pair] = now()
+                with suppress(NodeFailed):  # the next look shows it
+                    await send_meet(self.fleet, subject, lister)
+
+    @asynccontextmanager
+    async def quick_syncs(self) -> AsyncIterator[Callable[[], Awaitable[None]]]:
+        """Turn off the 5 s wait before a full sync. Yield a function that does so for restarted servers."""
+        boost = Boost(self.fleet, self.servers)
+
+        async def borrow() -> None:
+            await ask_all(self.names_in("running"), lambda name: boost.borrow([name], sync_delay=True))
+
+        async def same_error(error: BaseException) -> BaseException:
+            return error
+
+        async with revert_on_failure(boost, same_error):
+            await borrow()
+            yield borrow
+            await boost.revert_borrowed(self.names_in("running"), after_sync=False)
+
+
+def impossible(message: str, hint: str = f"heal the cluster first: '{HEAL}'") -> Refused:
+    """Return the error for a fault that cannot be applied to the cluster as it is."""
+    return Refused.of("fault-impossible", message, hint=hint)

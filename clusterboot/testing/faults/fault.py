@@ -1,0 +1,150 @@
+"""Breaks a test cluster on purpose, or heals it. Each fault returns once its effect is complete."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import STATUS
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.slots import slot_of
+from clusterboot.base.wording import duration, os_error_text
+from clusterboot.core.goal.examine import examine
+from clusterboot.core.nodes.borrowed import lowered_nodes
+from clusterboot.core.nodes.memory import is_full
+from clusterboot.core.nodes.views import Views
+from clusterboot.core.plan.open_slots import half_moved_slots
+from clusterboot.core.results import FaultResult
+from clusterboot.core.up.up import UpRequest, up
+from clusterboot.errors import ClusterbootError, Interrupted, OutOfTime, UsageError, not_ready, raise_problems
+from clusterboot.local.own_servers import FaultLock, OwnServer, own_servers
+from clusterboot.testing.faults import outages, roles, slots
+from clusterboot.testing.faults.cluster import LocalCluster
+from clusterboot.topology import Credential, Topology
+from clusterboot.wire.ask import Asker, ask_all
+
+
+class Fault(NamedTuple):
+    """A `verb` of `FAULTS`, and the key or node that it applies to. `to` is the target of a move."""
+
+    verb: str
+    subject: str = ""
+    to: str | None = None
+
+
+# Applies a fault, and returns the name of the node that it is about, if there is one.
+_Apply = Callable[[LocalCluster, Fault, Deadline], Awaitable[str | None]]
+
+
+def _on_server(work: Callable[[LocalCluster, OwnServer], Awaitable[None]]) -> _Apply:
+    async def apply(cluster: LocalCluster, fault: Fault, _: Deadline) -> str:
+        await work(cluster, server := cluster.find_server(fault.subject))
+        return server.name
+
+    return apply
+
+
+async def _heal(cluster: LocalCluster, _: Fault, deadline: Deadline) -> None:
+    """Bring back every server, close all open slots, and return once the cluster is Ready."""
+    fleet, servers = cluster.fleet, cluster.servers
+    paused, stopped = ([servers[name] for name in cluster.names_in(state)] for state in ("paused", "stopped"))
+    for server in stopped:
+        server.check_ports()
+    look = await cluster.look()
+    for name, problem in look.away.items():
+        if problem.cause is Cause.BUSY:
+            await fleet.ask(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL"))
+    await ask_all(look.views, lambda name: fleet.ask(name, roles.UNPAUSE))
+    for name in look.views:
+        servers[name].note_saved(None)  # in case the test has resumed it with a signal
+    views = look.views
+    if paused or stopped or look.away:
+        await outages.revive(cluster, paused=paused, stopped=stopped)
+        views = await cluster.settle()
+    # A failover in the middle of a move leaves keys on a node that does not know of the move.
+    if half_moved_slots(views) or cluster.changed:
+        await slots.close_open_slots(cluster, views)
+        views = await cluster.settle()
+    if not _is_ready(cluster.topology, views):
+        # The test has changed the cluster with commands of its own, or a fault was killed.
+        cluster.changed, cluster.waiting_for = True, "the cluster is not Ready"
+        request = UpRequest(cluster.topology, fleet, lambda _: None, Deadline(deadline.remaining() - 1))
+        raise_problems((await up(request)).verdict.reasons)
+
+
+def _is_ready(topology: Topology, views: Views) -> bool:
+    """Return whether `up` would find nothing to do. Unlike `status`, this does not count keys."""
+    goal = examine(topology, views)
+    unfinished = goal.refusals or goal.plan.steps or lowered_nodes(views)
+    return not unfinished and goal.judge.verdict(views).ready and not any(map(is_full, views.values()))
+
+
+FAULTS: Mapping[str, _Apply] = {
+    "primary-of": lambda cluster, fault, _: roles.primary_of(cluster, slot_of(fault.subject)),
+    "failover": lambda cluster, fault, _: roles.failover(cluster, slot_of(fault.subject)),
+    "move": lambda cluster, fault, _: slots.move(cluster, slot_of(fault.subject), fault.to),
+    "half-move": lambda cluster, fault, _: slots.half_move(cluster, fault.subject, fault.to),
+    "kill": _on_server(outages.kill),
+    "restart": _on_server(outages.restart),
+    "pause": _on_server(outages.pause),
+    "resume": _on_server(outages.resume),
+    "heal": _heal,
+}
+
+
+async def apply_fault(
+    fault: Fault,
+    file: Path,
+    topology: Topology,
+    credentials: Mapping[str, Credential],
+    fleet: Asker,
+    deadline: Deadline,
+) -> FaultResult:
+    """Apply a fault to the cluster of a topology `file`, once no other fault is being applied.
+
+    Raises Refused unless clusterboot has started all of its servers, or if the fault is not possible. Raises
+    UsageError for an unknown node, NodeFailed if a server cannot start, and OutOfTime at the deadline.
+    """
+    cluster = LocalCluster(topology, fleet, own_servers(file, topology, credentials))
+
+    async def is_locked() -> str | None:
+        return None if lock.try_acquire() else "another fault is still being applied"
+
+    with _explain_errors(cluster, fault, deadline), closing(FaultLock(cluster.servers)) as lock:
+        async with deadline.enforced():
+            await cluster.wait(is_locked)
+            # The last fault may have restarted a server.
+            cluster.servers = own_servers(file, topology, credentials)
+            name = await FAULTS[fault.verb](cluster, fault, deadline)
+    return _result(cluster, fault, name, deadline)
+
+
+@contextmanager
+def _explain_errors(cluster: LocalCluster, fault: Fault, deadline: Deadline) -> Iterator[None]:
+    """Turn a timeout or a failed file operation into an error. Each error gets the result so far."""
+    try:
+        try:
+            yield
+        except (TimeoutError, Interrupted) as error:
+            # If settings could not be reverted, a timeout arrives as Interrupted, with that problem.
+            if isinstance(error, Interrupted) and not deadline.expired:
+                raise
+            limit = duration(deadline.seconds)
+            message = f"'{fault.verb}' did not finish within {limit}: {cluster.waiting_for}."
+            hint = "allow more time with --timeout, or see what is wrong:"
+            late = not_ready("out-of-time", message, hint=hint, commands=(STATUS,))
+            raise OutOfTime(late, *getattr(error, "problems", ())) from None
+        except OSError as error:
+            message = f"the servers' directory cannot be used: {os_error_text(error)}."
+            raise UsageError.of("state-folder", message, hint="free up space, then retry") from None
+    except ClusterbootError as error:
+        error.partial_result = _result(cluster, fault, None, deadline)
+        raise
+
+
+def _result(cluster: LocalCluster, fault: Fault, name: str | None, deadline: Deadline) -> FaultResult:
+    address = next((node.address for node in cluster.topology.nodes if node.name == name), None)
+    return FaultResult(fault.verb, name, address, cluster.changed, deadline.elapsed, tuple(cluster.warnings))

@@ -1,0 +1,290 @@
+"""Kills, pauses, restarts and resumes servers, without losing a write that a server has acknowledged.
+
+Clients see a crash or a hang. But first the server stops taking writes, lets its replicas catch up, and saves
+its keys. So a test's outcome does not depend on timing, and a primary without a replica comes back complete.
+
+A server that has died in another way may come back empty. It starts only after a replica has replaced it,
+because the replica would otherwise copy the empty primary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import partial
+
+from clusterboot.base.causes import Cause
+from clusterboot.core.control.replica_wait import wait_for_replicas
+from clusterboot.core.nodes.views import Views, to_int
+from clusterboot.errors import NodeFailed, Problem, warning
+from clusterboot.local.own_servers import OwnServer, Saved
+from clusterboot.local.server import is_listening, unsaved_problem
+from clusterboot.testing.faults import shards
+from clusterboot.testing.faults.cluster import POLL_SECONDS, LocalCluster, impossible
+from clusterboot.testing.faults.roles import PAUSE_WRITES, UNPAUSE, take_over
+from clusterboot.wire.ask import ask_all, ask_or_raise, poll_while
+from clusterboot.wire.replies import Reply
+
+# Max seconds for a server to answer before it counts as stuck.
+_ANSWER_SECONDS = 2.0
+_SAVE_SECONDS = 30.0
+
+
+async def kill(cluster: LocalCluster, server: OwnServer) -> None:
+    """Kill a server, and return once its port is closed."""
+    if server.state == "stopped":
+        return
+    await _stop(cluster, server, signal.SIGKILL)
+    await _wait_for_exit(cluster, server)
+
+
+async def _wait_for_exit(cluster: LocalCluster, server: OwnServer) -> None:
+    endpoint = server.server.endpoint
+
+    async def is_alive() -> str | None:
+        has_exited = server.state == "stopped" and not is_listening(*endpoint)
+        return None if has_exited else f"{server.name} has not exited"
+
+    await cluster.wait(is_alive)
+
+
+async def pause(cluster: LocalCluster, server: OwnServer) -> None:
+    """Suspend a server's process. Its connections stay open, and get no replies."""
+    if server.state == "stopped":
+        raise impossible(f"{server.name} is stopped, so it cannot be paused.", "restart it first")
+    await _stop(cluster, server, signal.SIGSTOP)
+
+    async def is_running() -> str | None:
+        return f"{server.name} is still running" if server.state == "running" else None
+
+    await cluster.wait(is_running)
+
+
+async def _stop(cluster: LocalCluster, server: OwnServer, signum: int) -> None:
+    """Save a running server's keys, and send it the signal. Raises NodeFailed if a kill would lose them."""
+    try:
+        if server.state == "running":
+            server.note_saved(None)
+            loss = None
+            with _unless_stuck():
+                loss = await _save_keys(cluster, server)
+            if loss and signum == signal.SIGKILL:
+                raise NodeFailed(loss)
+    except BaseException:
+        await _unpause(cluster, [server.name])
+        raise
+    cluster.changed = True
+    server.signal(signum)
+
+
+@contextmanager
+def _unless_stuck() -> Iterator[None]:
+    """Skip the rest of the block if a server is busy or silent, so that a stuck server can be stopped."""
+    try:
+        yield
+    except TimeoutError:
+        pass
+    except NodeFailed as error:
+        if any(problem.cause not in Cause.MAY_CLEAR for problem in error.problems):
+            raise
+
+
+async def _save_keys(cluster: LocalCluster, server: OwnServer) -> Problem | None:
+    """Pause a server's writes and save its keys. Return a problem if they now exist only in its memory."""
+    fleet, name, has_copy = cluster.fleet, server.name, False
+    async with asyncio.timeout(_ANSWER_SECONDS):
+        # Even a replica, because it may be promoted at any moment.
+        await ask_or_raise(fleet, name, PAUSE_WRITES)
+    [view] = (await cluster.look([name])).all_views.values()
+    with suppress(NodeFailed, TimeoutError):
+        async with asyncio.timeout(_ANSWER_SECONDS):
+            views = (await cluster.look()).views
+        if not view.me.is_replica:
+            await wait_for_replicas(fleet, view, views)
+        synced = (other.me.primary_id for other in views.values() if other.in_sync)
+        has_copy = view.me.primary_id in views.name_by_id or view.id in synced
+    reply: Reply = None
+
+    async def is_busy() -> bool:
+        nonlocal reply
+        [reply] = await fleet.ask(name, ("SAVE",), timeout=_SAVE_SECONDS)
+        return "in progress" in str(reply)
+
+    await poll_while(is_busy, _SAVE_SECONDS, POLL_SECONDS)
+    if reply == "OK":
+        history, offset = (view.info.get(field, "0") for field in ("master_replid", "master_repl_offset"))
+        server.note_saved(Saved(history, to_int(offset)))
+    if server.saved_offset is not None or has_copy or not view.key_count or server.server.keeps_data:
+        return None
+    hint = f"free up space in {server.directory}, or allow SAVE; to lose the keys, kill the process yourself"
+    return unsaved_problem(name, "saving failed and no replica has them, so it was not killed", hint)
+
+
+async def _unpause(cluster: LocalCluster, names: Collection[str]) -> None:
+    await ask_all(names, lambda name: cluster.fleet.ask(name, UNPAUSE))
+
+
+async def resume(cluster: LocalCluster, server: OwnServer) -> None:
+    """Let a paused server continue, and return once it has rejoined."""
+    if server.state == "stopped":
+        raise impossible(f"{server.name} is stopped, so it cannot be resumed.", "restart it instead")
+    if server.saved_offset is not None:
+        _check_shard(cluster, server, (await cluster.look()).views)
+    await revive(cluster, paused=[server])
+
+
+async def restart(cluster: LocalCluster, server: OwnServer) -> None:
+    """Start a server, after killing it if necessary, and return once it has rejoined."""
+    if server.state == "running":
+        await kill(cluster, server)
+    if server.state == "stopped":
+        server.check_ports()
+    _check_shard(cluster, server, (await cluster.look()).views)
+    await kill(cluster, server)
+    await revive(cluster, stopped=[server])
+
+
+def _check_shard(cluster: LocalCluster, server: OwnServer, views: Views) -> None:
+    """Raise Refused if starting a primary would lose keys that another server, which is down, may have."""
+    if (own := cluster.saved_line(server.name)) is None:
+        return
+    for name in cluster.names_in("paused", "stopped"):
+        other, line = cluster.servers[name], cluster.saved_line(name)
+        if line is None or other is server:
+            continue
+        has_keys = other.state == "paused" or other.has_keys_on_disk
+        if line.primary_id == own.id and has_keys and server.saved_offset is None:
+            message = f"{server.name} stopped without saving, and its replica {name}, which is "
+            raise impossible(f"{message}{other.state}, would lose its keys by copying it.")
+        # Without a running node to tell it of its successor, it would serve its old keys.
+        if shards.replaces(line, own) and not shards.knows_claim(views, line):
+            raise impossible(
+                f"{server.name} has older keys than {name}, which replaced it and is {other.state}."
+            )
+
+
+async def revive(
+    cluster: LocalCluster, *, paused: Sequence[OwnServer] = (), stopped: Sequence[OwnServer] = ()
+) -> None:
+    """Resume the `paused` servers and start the `stopped` ones, and return once all have rejoined."""
+    try:
+        async with cluster.quick_syncs() as include_new_servers:
+            if paused:
+                stopped = [*stopped, *await _resume(cluster, paused)]
+                await include_new_servers()
+            lines = {server.name: cluster.saved_line(server.name) for server in stopped}
+            unsaved = {server.name for server in stopped if server.saved_offset is None}
+            for names in shards.start_order(lines, unsaved):
+                await _start(cluster, [cluster.servers[name] for name in names], include_new_servers)
+            await cluster.settle_for_clients()
+    finally:
+        # Only now, because a server may answer and then exit, for example on a full disk.
+        for server in stopped:
+            if server.state == "running":
+                server.note_saved(None)
+    for server in (*paused, *stopped):
+        if server.state == "running":
+            server.discard_old_keys()
+
+
+async def _resume(cluster: LocalCluster, servers: Sequence[OwnServer]) -> list[OwnServer]:
+    """Resume servers. Return those that had to be killed instead, and must be started.
+
+    A restarted server gets only current news, and cannot be elected until it has synced. Besides,
+    Redis 8.10 can loop forever on the bus messages that queued up while another shard failed over twice.
+    """
+    views = (await cluster.look()).views
+    killed = [server for server in servers if _is_outdated(cluster, server, views)]
+    for server in killed:
+        await kill(cluster, server)
+
+    async def kill_if_hung(problem: Problem) -> None:
+        # Its writes are still paused, so its saved keys are current.
+        server = cluster.servers[problem.node or ""]
+        if problem.cause is Cause.SILENT and server in servers and server.saved_offset is not None:
+            server.signal(signal.SIGKILL)
+            await _wait_for_exit(cluster, server)
+            killed.append(server)
+
+    lines = {server.name: cluster.saved_line(server.name) for server in servers if server not in killed}
+    try:
+        for names in shards.start_order(lines, ()):
+            for server in (cluster.servers[name] for name in names):
+                cluster.changed |= server.state == "paused"
+                server.signal(signal.SIGCONT)
+            # A replaced primary must learn of that before it takes the writes that have queued up.
+            await cluster.settle(shards.disagreement, on_away=kill_if_hung)
+    finally:
+        running = [server for server in servers if server.state == "running"]
+        for server in running:
+            server.note_saved(None)
+        await _unpause(cluster, [server.name for server in running])
+    return killed
+
+
+def _is_outdated(cluster: LocalCluster, server: OwnServer, views: Views) -> bool:
+    """Return whether a paused server has missed too much to resume safely."""
+    own, saved = cluster.saved_line(server.name), server.saved
+    if own is None or saved is None or server.state != "paused":
+        return False
+    # After two failovers it would first follow the wrong node, which Redis 8 then takes for a primary.
+    successors = (view for view in views.primaries if shards.replaces(view.me, own))
+    if any(view.info.get("master_replid2") != saved.history for view in successors):
+        return True
+    # If it lacks writes that only a server that is down has, it must not serve clients or be elected.
+    for name in cluster.names_in("paused", "stopped"):
+        line, offset = cluster.saved_line(name), cluster.servers[name].saved_offset
+        if line is None or offset is None or shards.was_replaced(views, line):
+            continue
+        if shards.replaces(line, own) or (line.id == own.primary_id and offset > saved.offset):
+            return True
+    return False
+
+
+async def _start(
+    cluster: LocalCluster, servers: Sequence[OwnServer], then: Callable[[], Awaitable[None]]
+) -> None:
+    """Start servers, after replacing those that are still primaries wherever a replica has their keys."""
+    views = await cluster.settle(shards.disagreement)
+    for server in servers:
+        if await _replace(cluster, server, views):
+            # Each takeover needs the epoch of the last one.
+            views = await cluster.settle(partial(_unreplaced_reason, cluster, server))
+    cluster.changed = True
+    for server in servers:
+        server.start()
+
+    async def is_starting() -> str | None:
+        silent = [server.name for server in servers if server.is_starting()]
+        return f"{silent[0]} does not answer" if silent else None
+
+    await cluster.wait(is_starting)
+    await then()
+
+
+async def _replace(cluster: LocalCluster, server: OwnServer, views: Views) -> bool:
+    """Promote a replica of a stopped server, if that is needed or saves time. Return whether it was."""
+    line = cluster.saved_line(server.name)
+    if line is None or not line.slots or shards.was_replaced(views, line):
+        return False
+    # Only the primary knows of its half-moved slots. Without any, a takeover is quicker, because a server
+    # that starts as a primary rejects commands for 2 s.
+    if line.has_open_slots and server.saved_offset is not None:
+        return False
+    if replica := shards.successor(views, line.id, server.saved_offset, has_files=server.has_keys_on_disk):
+        await take_over(cluster, replica)
+    if not (server.has_all_keys_on_disk or (replica and shards.has_followed(replica))):
+        source = f"its replica {replica.name}" if replica else "its last snapshot" * server.has_keys_on_disk
+        outcome = f"{source} may have old values and deleted keys" if source else "no replica had them"
+        message = f"{server.name} had stopped without saving its keys, and {outcome}."
+        hint = "stop a server with the fault 'kill', which saves its keys first"
+        cluster.warnings.append(warning("started-without-keys", message, server.name, hint=hint))
+    return replica is not None
+
+
+def _unreplaced_reason(cluster: LocalCluster, server: OwnServer, views: Views) -> str | None:
+    line = cluster.saved_line(server.name)
+    followers = shards.replicas_of(views, line.id) if line else []
+    return f"{followers[0].name} still follows {server.name}" if followers else shards.disagreement(views)

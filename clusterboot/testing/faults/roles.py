@@ -1,0 +1,105 @@
+"""Fails over on demand, and finds a key's primary.
+
+`up --rebalance` and `roll` let the nodes vote. Most servers allow a replica only one election in four node
+timeouts, which is a minute by default. So a fault uses TAKEOVER, which needs no votes, and makes it safe the
+way that a manual failover does: the primary pauses writes until the replica has them all.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from clusterboot.core.control.replica_wait import read_replication, wait_for_replicas
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.errors import NodeFailed
+from clusterboot.resize.moves.slot_owners import replicates_setslot
+from clusterboot.testing.faults import shards
+from clusterboot.testing.faults.cluster import LocalCluster, impossible
+from clusterboot.wire.ask import ask_or_raise
+from clusterboot.wire.replies import Command
+
+# A day, because a test may keep a server paused for any time. `resume` and `heal` end the pause.
+PAUSE_WRITES: Command = ("CLIENT", "PAUSE", "86400000", "WRITE")
+UNPAUSE: Command = ("CLIENT", "UNPAUSE")
+# The pause ends on its own if a failover is cut short. It outlasts the default node timeout, after which an
+# isolated primary rejects writes.
+_PAUSE_BRIEFLY: Command = ("CLIENT", "PAUSE", "20000", "WRITE")
+
+
+async def primary_of(cluster: LocalCluster, slot: int) -> str:
+    """Return the name of a slot's primary. If it is down and a replica will replace it, wait for that."""
+
+    def find_reason(views: Views) -> str | None:
+        owner = cluster.owner_name(views, slot)
+        if owner in views:
+            return shards.unserved_reason(views)
+        line = cluster.saved_line(owner)
+        return (
+            f"no replica has replaced {owner}" if line and shards.will_be_replaced(views, line.id) else None
+        )
+
+    return cluster.owner_name(await cluster.settle(find_reason), slot)
+
+
+async def failover(cluster: LocalCluster, slot: int) -> str:
+    """Make a replica take over a slot's shard, and return its name once all nodes agree."""
+    views = await cluster.settle()
+    owner = cluster.owner_name(views, slot)
+    replica = _choose_replica(cluster, views, owner)
+    async with cluster.quick_syncs():
+        if owner in views:
+            await _hand_over(cluster, views, owner, replica)
+        else:
+            await take_over(cluster, replica)
+        return cluster.owner_name(await cluster.settle_for_clients(), slot)
+
+
+def _choose_replica(cluster: LocalCluster, views: Views, owner: str) -> View:
+    """Return the replica that can replace a primary without losing keys. Raises Refused if there is none."""
+    line = views[owner].me if owner in views else cluster.saved_line(owner)
+    assert line is not None, "its line has shown that it owns the slot"
+    replicas = shards.replicas_of(views, line.id)
+    if not replicas:
+        if cluster.names_in("paused", "stopped"):
+            raise impossible(f"{owner} has no running replica that could take over.")
+        hint = "start the cluster with at least one replica per primary"
+        raise impossible(f"{owner} has no replica that could take over.", hint)
+    if line.has_open_slots and not replicates_setslot(replicas[0]):
+        message = f"{owner} has a half-moved slot, which its replica does not know of, so keys could be lost."
+        raise impossible(message)
+    server = cluster.servers[owner]
+    if owner in views:
+        return replicas[0]
+    if replica := shards.successor(views, line.id, server.saved_offset, has_files=server.has_keys_on_disk):
+        return replica
+    raise impossible(f"{owner} is {server.state}, and no running replica has its latest keys.")
+
+
+async def take_over(cluster: LocalCluster, replica: View) -> None:
+    """Make a replica the primary of its shard, unless the nodes have just elected it."""
+    cluster.changed = True
+    try:
+        await ask_or_raise(cluster.fleet, replica.name, ("CLUSTER", "FAILOVER", "TAKEOVER"))
+    except NodeFailed:
+        if (await read_replication(cluster.fleet, replica.name)).get("role") != "master":
+            raise
+
+
+async def _is_still_primary(cluster: LocalCluster, name: str) -> str | None:
+    role = (await read_replication(cluster.fleet, name)).get("role")
+    return f"{name} does not know that its replica has taken over" if role == "master" else None
+
+
+async def _hand_over(cluster: LocalCluster, views: Views, primary: str, replica: View) -> None:
+    """Hold back a primary's writes until its replica has taken over. Its clients then get MOVED."""
+    try:
+        await ask_or_raise(cluster.fleet, primary, _PAUSE_BRIEFLY)
+        await wait_for_replicas(cluster.fleet, views[primary], views)
+    except BaseException:
+        with suppress(NodeFailed):
+            await cluster.fleet.ask(primary, UNPAUSE)
+        raise
+    # From here on, an error leaves the pause to expire: a replaced primary would lose the writes it takes.
+    await take_over(cluster, replica)
+    await cluster.wait(lambda: _is_still_primary(cluster, primary))
+    await cluster.fleet.ask(primary, UNPAUSE)

@@ -1,0 +1,157 @@
+"""Decides whether a test cluster has settled after a fault, and which server has a shard's keys. Pure.
+
+`views` always has only the servers that are running. The others may be stopped or paused on purpose.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Container, Iterator, Mapping
+from itertools import product
+from typing import NamedTuple
+
+from clusterboot.base.slots import ALL_SLOTS
+from clusterboot.core.nodes.borrowed import NO_FAILOVER
+from clusterboot.core.nodes.views import Peer, View, Views, group_pairs, to_int
+
+
+class Stale(NamedTuple):
+    """`lister` has an outdated line for `subject`."""
+
+    lister: View
+    subject: View
+
+
+def stale_lines(views: Views) -> Iterator[Stale]:
+    """Yield each node that does not list another as it is: with its role, its slots and its epoch."""
+    for lister in views.values():
+        for line in lister.peers:
+            if subject := views.get(views.name_by_id.get(line.id, "")):
+                # A replica lists its primary's epoch for itself.
+                same_epoch = line.is_replica or line.epoch == subject.me.epoch
+                if not (line.healthy and line.assignment == subject.me.assignment and same_epoch):
+                    yield Stale(lister, subject)
+
+
+def corrections(views: Views) -> Iterator[tuple[str, tuple[str, ...]]]:
+    """Yield a node's name and a command, for each thing that the node would never learn from gossip."""
+    owners = {view.id: view for view in views.primaries if view.me.slots}
+    for view in views.values():
+        # Redis ignores claims on a slot that it is importing, even those of the source's successor.
+        for (slot, _), owner in product(view.me.importing, owners.values()):
+            line = view.line_for(owner.id)
+            if slot in owner.me.slots and line and not line.is_replica and slot not in line.slots:
+                yield view.name, ("CLUSTER", "SETSLOT", str(slot), "NODE", owner.id)
+        # A replica may keep following its primary after that has become a replica itself.
+        followed = views.get(views.name_by_id.get(view.me.primary_id or "", ""))
+        if followed and (owner_id := followed.me.primary_id or "") in owners:
+            yield view.name, ("CLUSTER", "REPLICATE", owner_id)
+
+
+def disagreement(views: Views) -> str | None:
+    """Return why the nodes do not agree yet on who serves what, or None."""
+    for lister, subject in stale_lines(views):
+        line = lister.line_for(subject.id)
+        if line and "fail" in line.flags:
+            return f"{lister.name} still flags {subject.name} as failed"
+        return f"{lister.name} has not heard from {subject.name}"
+    for view in views.values():
+        if (primary := view.line_for(view.me.primary_id or "")) and primary.is_replica:
+            return f"{view.name} still follows a former primary"
+    return None
+
+
+def unserved_reason(views: Views) -> str | None:
+    """Return why clients could still fail to reach a primary that is running, or None."""
+    down = (view for view in views.values() if views.served_slots == ALL_SLOTS and not view.state_ok)
+    return disagreement(views) or next(
+        (f"{view.name} reports that the cluster is down" for view in down), None
+    )
+
+
+def unsettled_reason(views: Views) -> str | None:
+    """Return what is left of the last fault, apart from servers that are down, or None."""
+    if reason := unserved_reason(views):
+        return reason
+    for view in views.values():
+        if any(peer.handshake for peer in view.peers):
+            return f"{view.name} is in a handshake"
+        if view.me.primary_id in views.name_by_id and not view.in_sync:
+            return f"{view.name} is not in sync with its primary"
+    return None
+
+
+def replaces(line: Peer, primary: Peer) -> bool:
+    """Return whether a node has a later claim on a primary's slots."""
+    return bool(line.slots & primary.slots) and line.epoch > primary.epoch
+
+
+def was_replaced(views: Views, primary: Peer) -> bool:
+    """Return whether a running node has taken over from a primary that is down."""
+    return any(replaces(view.me, primary) for view in views.primaries)
+
+
+def knows_claim(views: Views, primary: Peer) -> bool:
+    """Return whether a running node knows the latest epoch of a primary that is down."""
+    return any(line.id == primary.id and line.slots and line.epoch >= primary.epoch for line in views.lines)
+
+
+def start_order(lines: Mapping[str, Peer | None], unsaved: Container[str]) -> list[list[str]]:
+    """Return the groups in which servers come back, given their own last lines. Each settles before the next.
+
+    An `unsaved` primary comes last, because the replica that has its keys may be among the others. A former
+    primary comes after its successor. Otherwise it would tell Redis 8 to make that node a primary again, even
+    if it has been replaced too.
+    """
+
+    def rank(name: str) -> tuple[bool, int]:
+        if (own := lines[name]) is None or not own.slots:
+            return False, 0
+        return name in unsaved, sum(replaces(line, own) for line in lines.values() if line)
+
+    groups = group_pairs((rank(name), name) for name in lines)
+    return [groups[key] for key in sorted(groups)]
+
+
+def replicas_of(views: Views, primary_id: str) -> list[View]:
+    """Return a primary's running replicas, the one with the most data first."""
+    replicas = (view for view in views.values() if view.me.primary_id == primary_id)
+    return sorted(replicas, key=lambda view: (-view.repl_offset, -view.key_count))
+
+
+def listable_replicas(views: Views) -> list[View]:
+    """Return the replicas that clients should find in CLUSTER SLOTS (isReplicaAvailable)."""
+    owners = {view.id for view in views.primaries if view.me.slots}
+    return [view for view in views.values() if view.me.primary_id in owners and view.repl_offset > 0]
+
+
+def has_followed(replica: View) -> bool:
+    """Return whether a replica has been in sync since it started. If not, its keys may be of any age."""
+    down = replica.info.get("master_link_down_since_seconds", "0")
+    # For a link that was never up, Redis 6.2 reports the seconds since 1970, and later versions -1.
+    return down.isdigit() and to_int(down) <= replica.uptime + 1
+
+
+def will_be_replaced(views: Views, primary_id: str) -> bool:
+    """Return whether the nodes will elect a replica in place of a primary that is down."""
+    voters = sum(bool(view.me.slots) for view in views.primaries)
+    has_majority = 2 * voters > len({line.id for line in views.lines if line.slots})
+    replicas = replicas_of(views, primary_id)
+    return has_majority and any(
+        has_followed(view) and view.config.get(NO_FAILOVER) != "yes" for view in replicas
+    )
+
+
+def successor(views: Views, primary_id: str, saved_offset: int | None, *, has_files: bool) -> View | None:
+    """Return the replica that has the latest keys of a primary that is down, or None if no replica has.
+
+    `saved_offset` is set if a fault has saved all of the primary's keys. `has_files` says whether the primary
+    would start with any keys at all.
+    """
+    for replica in replicas_of(views, primary_id):
+        if saved_offset is not None:
+            is_latest = has_followed(replica) and replica.repl_offset >= saved_offset
+        else:
+            is_latest = has_followed(replica) or (replica.key_count > 0 and not has_files)
+        if is_latest:
+            return replica
+    return None

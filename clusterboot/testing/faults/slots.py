@@ -1,0 +1,91 @@
+"""Moves one slot, so that clients get MOVED, or leaves it half moved, so that they get ASK."""
+
+from __future__ import annotations
+
+from clusterboot.base.slots import Slots, slot_of
+from clusterboot.core.control.replica_wait import wait_for_replicas
+from clusterboot.core.keys.node_keys import count_keys
+from clusterboot.core.keys.unserved_keys import count_unserved_keys
+from clusterboot.core.nodes.views import View, Views
+from clusterboot.core.plan.steps import MoveSlots
+from clusterboot.core.results import PlannedMove
+from clusterboot.disk.kept_values import KeptValues
+from clusterboot.errors import raise_problems
+from clusterboot.events import Event, Warned
+from clusterboot.resize.moves.copy_pace import CopyPace
+from clusterboot.resize.moves.half_moved_slots import finish_slots
+from clusterboot.resize.moves.key_sender import KeySender, WindowState, migrate_address
+from clusterboot.resize.moves.move import Mover
+from clusterboot.resize.moves.slot_owners import send_setslot
+from clusterboot.testing.faults.cluster import LocalCluster, impossible
+
+
+async def move(cluster: LocalCluster, slot: int, to: str | None) -> str:
+    """Move a slot with its keys, or finish its move, and return the new primary once all nodes agree."""
+    views, source, target = await _plan_move(cluster, slot, to)
+    slots, mover = Slots.from_numbers([slot]), _new_mover(cluster)
+    keys = await count_keys(cluster.fleet, source, slots)
+    cluster.changed = True
+    await mover.run([PlannedMove(MoveSlots(source.name, target.name, slots), keys, "copy")], views)
+    raise_problems(mover.stuck.values())
+    await cluster.settle()
+    return target.name
+
+
+async def half_move(cluster: LocalCluster, key: str, to: str | None) -> str:
+    """Open a key's slot on two primaries, move only that key, and return the target."""
+    fleet, slot, state = cluster.fleet, slot_of(key), WindowState()
+    views, source, target = await _plan_move(cluster, slot, to)
+    cluster.changed = True
+    await send_setslot(fleet, target, [slot], "IMPORTING", source.id)
+    await send_setslot(fleet, source, [slot], "MIGRATING", target.id)
+    address, conflicts = migrate_address(fleet, source, target), _new_mover(cluster).conflicts
+    await KeySender(fleet, source, target, address, CopyPace({}, {}), state, conflicts).send(0, {slot: [key]})
+    raise_problems(state.stuck.values())
+    for view in (target, source):
+        await wait_for_replicas(fleet, view, views)
+    return target.name
+
+
+async def close_open_slots(cluster: LocalCluster, views: Views) -> None:
+    """Finish every move that is half done, even if its source or target has failed over."""
+    mover = _new_mover(cluster)
+    cluster.changed = True
+    await finish_slots(cluster.fleet, views, mover, await count_unserved_keys(cluster.fleet, views.values()))
+    raise_problems(mover.stuck.values())
+
+
+async def _plan_move(cluster: LocalCluster, slot: int, to: str | None) -> tuple[Views, View, View]:
+    """Return the views, and the source and target of a slot's move. Raises Refused if it cannot move."""
+    wanted = None if to is None else cluster.find_server(to).name
+    # A server that misses the move could claim the slot again, or follow the wrong primary.
+    if down := cluster.names_in("paused", "stopped"):
+        raise impossible(
+            f"slots move only while all servers run, and {down[0]} is {cluster.servers[down[0]].state}."
+        )
+    views = await cluster.settle()
+    source = views[cluster.owner_name(views, slot)]
+    others = [view for view in views.primaries if view is not source]
+    importing = [view for view in others if slot in dict(view.me.importing)]
+    if [view.id for view in importing] != [to_id for number, to_id in source.me.migrating if number == slot]:
+        raise impossible(f"slot {slot} is half moved, and its source or target has failed over since.")
+    if not others:
+        hint = "start the cluster with at least two primaries"
+        raise impossible(f"slot {slot} cannot move, because {source.name} is the only primary.", hint)
+    if len(source.me.slots) == 1:
+        raise impossible(f"slot {slot} is the last slot of {source.name}.", "move another slot to it first")
+    # By default, prefer a primary with slots, because the replicas of one without cannot take over.
+    targets = importing or sorted(others, key=lambda view: not view.me.slots)
+    if target := next((view for view in targets if wanted in (None, view.name)), None):
+        return views, source, target
+    why = f"it is half moved to {targets[0].name}" if importing else "that node is a replica"
+    why = "that node already owns it" if wanted == source.name else why
+    raise impossible(f"slot {slot} cannot move to {wanted}, because {why}.", f"move it to {targets[0].name}")
+
+
+def _new_mover(cluster: LocalCluster) -> Mover:
+    def report(event: Event) -> None:
+        if isinstance(event, Warned):
+            cluster.warnings.append(event.problem)
+
+    return Mover(cluster.fleet, report, KeptValues().save)

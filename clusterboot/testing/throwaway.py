@@ -1,0 +1,342 @@
+"""A throwaway cluster: servers on free ports, under a guardian that stops them when this process exits.
+
+    with ThrowawayCluster(topology, binary, settings) as cluster:  # the servers are starting
+        cluster.wait(timeout=60)                                   # they answer
+        await cluster.form(timeout=60)                             # they form a cluster that is Ready
+        print(cluster.url)
+
+The servers are started before the slow Python imports, which saves time. A node reports cluster_state:fail
+for its first two seconds (CLUSTER_WRITABLE_DELAY), and the imports run during that delay.
+
+The cluster's shape comes from a number of primaries and replicas, or from a topology file. A file provides
+names, roles, slots, replicas, zones and `servers`, and the layout is the one that 'clusterboot plan' shows.
+The file's addresses are replaced with free loopback ports. Its `bus_port`, `announce`, `auth` and `tls` keys
+are dropped. The cluster gets a topology file of its own, which all commands accept.
+"""
+
+from __future__ import annotations
+
+import os
+import random
+from collections.abc import Collection, Iterable, Sequence
+from contextlib import ExitStack
+from dataclasses import KW_ONLY, dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from clusterboot.base.addresses import BUS_OFFSET
+from clusterboot.base.deadline import Deadline
+from clusterboot.base.passwords import LOGIN_SETTINGS, mask_password
+from clusterboot.base.wording import count_of, os_error_text
+from clusterboot.errors import Kind, NodeFailed, Problem, UsageError, error_from, raise_problems, usage_error
+from clusterboot.local.certificates import Certificates, create_certificates
+from clusterboot.local.guardian_client import GuardianClient
+from clusterboot.local.launch import exited_problem, read_log, wait_for_servers, with_unprotected_bus
+from clusterboot.local.server import (
+    LOG,
+    Server,
+    bind_error,
+    check_ports,
+    check_supported,
+    directory_name,
+    is_answering,
+)
+from clusterboot.local.settings import Setting, merge_settings
+from clusterboot.topology import MAX_NODES, RESERVED_SETTINGS, Auth, Node, Tls, Topology
+
+if TYPE_CHECKING:
+    from clusterboot.core.results import UpResult
+    from clusterboot.local.binary import Binary
+    from clusterboot.wire.traffic import OnExchange
+
+HOST = "127.0.0.1"
+# Client ports. Each bus port is the client port + 10000. Both stay clear of other services, which use ports
+# below 10000, and of outgoing connections, which use ports from 32768 up.
+PORTS = range(10000, 22001)
+_FIRST_PORTS = range(1, 65536 - BUS_OFFSET)
+# These settings are not allowed, because clusterboot and the replicas could no longer log in.
+_AUTH_SETTINGS = (*LOGIN_SETTINGS, "masteruser", "aclfile")
+_ANNOUNCE_SETTINGS = ("cluster-announce-ip", "cluster-announce-hostname")
+# Retries per server, because a port can be taken between our check and the server's bind.
+_MAX_RETRIES = 5
+
+
+def new_topology(primaries: int, replicas: int) -> Topology:
+    """Return a topology on placeholder ports with `replicas` per primary. Raises UsageError if invalid."""
+    total = primaries * (1 + replicas)
+    if primaries < 1 or replicas < 0 or total > MAX_NODES:
+        shape = f"{count_of(primaries, 'primary', 'primaries')} with {count_of(replicas, 'replica')} each"
+        hint = "use at least one primary, and zero or more replicas"
+        raise usage_error(f"cannot form a cluster of 1 to {MAX_NODES} nodes from {shape}.", hint)
+    nodes = (Node(f"{HOST}:{port}", HOST, port) for port in PORTS[:total])
+    return Topology(tuple(nodes), replicas=replicas)
+
+
+def topology_on_ports(topology: Topology, ports: Sequence[int]) -> Topology:
+    """Return the topology with roles and slots assigned, and with its nodes on `ports`, in order.
+
+    A node that is named after its address gets its new address as its name.
+    """
+    from clusterboot.core.plan.placement import place_nodes
+
+    pairs = list(zip(topology.nodes, ports, strict=True))
+    names = {node.name: f"{HOST}:{port}" if node.name == node.address else node.name for node, port in pairs}
+    places = place_nodes(topology).places if topology.slots != "none" else {}
+    nodes = []
+    for node, port in pairs:
+        moved = Node(names[node.name], HOST, port, zone=node.zone, weight=node.weight)
+        if place := places.get(node.name):
+            slots = place.slots if place.role == "primary" else None
+            moved = moved._replace(role=place.role, replica_of=names.get(place.primary or ""), slots=slots)
+        nodes.append(moved)
+    hub = names.get(topology.hub or "")
+    return topology._replace(nodes=tuple(nodes), hub=hub, tls=None, retire=(), warnings=())
+
+
+def free_ports(count: int, taken: Collection[int] = ()) -> list[int]:
+    """Return `count` free client ports that also have a free bus port and are not in `taken`.
+
+    The ports are random, so that concurrent runs rarely collide. Raises NodeFailed if there are too few.
+    """
+    used = {*taken, *(port + BUS_OFFSET for port in taken)}
+    free: list[int] = []
+    for port in random.sample(PORTS, len(PORTS)):
+        pair = {port, port + BUS_OFFSET}
+        if used.isdisjoint(pair) and not any(bind_error(HOST, number) for number in pair):
+            free.append(port)
+            used |= pair
+        if len(free) == count:
+            return free
+    message = f"{HOST} has only {len(free)} of the {count} free ports needed in {PORTS[0]}-{PORTS[-1]}."
+    raise NodeFailed.of("no-free-ports", message, hint="free up ports in that range, or run fewer nodes")
+
+
+def parse_settings(lines: Iterable[str], option: str = "--set") -> list[Setting]:
+    """Return the settings in the "name=value" `lines` of an `option`. Raises UsageError if one is invalid."""
+    pairs = [line.partition("=") for line in lines]
+    raise_problems(
+        usage_error(
+            f"{option} expects NAME=VALUE, not {mask_password(name + equals + value)!r}.",
+            "use a form such as maxmemory=64mb",
+        ).problems[0]
+        for name, equals, value in pairs
+        if not (equals and name.strip())
+    )
+    return [(name, value) for name, _, value in pairs]
+
+
+def server_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) -> tuple[Setting, ...]:
+    """Return the `defaults` with the user's `overrides`. Raises UsageError if a setting is not allowed."""
+    settings = merge_settings(defaults, ((name.strip().lower(), value.strip()) for name, value in overrides))
+    problems: list[Problem] = []
+
+    def refuse(message: str, hint: str = "remove this setting") -> None:
+        problems.extend(usage_error(message, hint).problems)
+
+    for name, value in settings:
+        if name in RESERVED_SETTINGS:
+            refuse(f"{name} is set by clusterboot, because {RESERVED_SETTINGS[name]}.")
+        elif name in _AUTH_SETTINGS or (name == "user" and value.partition(" ")[0].strip("\"'") == "default"):
+            what = "the user default" if name == "user" else name
+            hint = (
+                "remove it; the auth option sets a random password, and the setting 'user' adds other users"
+            )
+            refuse(f"{what} cannot be set, because clusterboot and the replicas have to log in.", hint)
+    raise_problems(problems)
+    return settings
+
+
+@dataclass(eq=False, repr=False)  # the settings may contain a passphrase
+class ThrowawayCluster:
+    """A context manager that starts a throwaway cluster's servers, and removes everything on exit.
+
+    Entering it raises UsageError for unusable settings, and NodeFailed if there are no free ports.
+    """
+
+    topology: Topology  # provides the cluster's shape, not its addresses
+    binary: Binary
+    settings: tuple[Setting, ...] = ()  # for all servers
+    _: KW_ONLY
+    tls: bool = False
+    auth: bool = False
+    first_port: int | None = None  # of consecutive ports; None means any free ports
+    runs_command: bool = False  # whether a user's command will run against it
+    result: UpResult | None = None
+    password: str | None = None
+    _servers: list[Server] = field(default_factory=list)
+
+    def __enter__(self) -> ThrowawayCluster:
+        self._deadline = Deadline()
+        self.password = os.urandom(16).hex() if self.auth else None
+        ports = self._choose_ports()
+        try:
+            self.guardian = GuardianClient(self.binary.path, runs_command=self.runs_command)
+            with ExitStack() as on_error:
+                on_error.callback(self.guardian.close)
+                self._start_servers(ports)
+                on_error.pop_all()
+        except OSError as error:
+            message = f"the servers' directory cannot be used: {os_error_text(error)}."
+            hint = "set TMPDIR to a writable directory that has free space"
+            raise UsageError.of("state-folder", message, hint=hint) from None
+        return self
+
+    def _start_servers(self, ports: Sequence[int]) -> None:
+        self._servers = [*map(self._new_server, ports)]
+        check_supported(self.binary, self._servers)
+        if self.first_port is not None:
+            check_ports(self._servers)
+        if self.tls:
+            hosts = [value for name, value in self.settings if name in _ANNOUNCE_SETTINGS and value]
+            create_certificates(self._certificates, hosts, self.guardian.directory)
+        for index, server in enumerate(self._servers):
+            self._start(index, server)
+
+    def __exit__(self, *exc: object) -> None:
+        self.guardian.close()
+
+    @property
+    def addresses(self) -> tuple[str, ...]:
+        """`host:port` for every node, in topology order."""
+        return tuple(f"{HOST}:{server.port}" for server in self._servers)
+
+    @property
+    def file(self) -> Path:
+        """The cluster's topology file, which exists once the cluster is formed."""
+        return self.guardian.directory / "topology.yaml"
+
+    @property
+    def url(self) -> str:
+        """The URL of the first primary, or of the first node until the cluster is formed."""
+        rows = self.result.nodes if self.result is not None else ()
+        first = next((row.address for row in rows if row.role == "primary"), self.addresses[0])
+        # With an empty username, redis-cli fails to log in.
+        login = f"default:{self.password}@" if self.password else ""
+        return f"{'rediss' if self.tls else 'redis'}://{login}{first}"
+
+    @property
+    def environment(self) -> dict[str, str]:
+        """The environment variables that tell a program how to reach the cluster."""
+        variables = dict.fromkeys(("CLUSTERBOOT_NODES", "REDIS_CLUSTER_NODES"), ",".join(self.addresses))
+        variables |= dict.fromkeys(("CLUSTERBOOT_URL", "REDIS_URL"), self.url)
+        variables["CLUSTERBOOT_TOPOLOGY"] = str(self.file)
+        if self.password:
+            variables["CLUSTERBOOT_PASSWORD"] = self.password
+        if self.tls:
+            names = ("CLUSTERBOOT_TLS_CA", "CLUSTERBOOT_TLS_CERT", "CLUSTERBOOT_TLS_KEY")
+            variables |= zip(names, map(str, self._certificates), strict=True)
+        return variables
+
+    @property
+    def _certificates(self) -> Certificates:
+        return Certificates.inside(self.guardian.directory)
+
+    def wait(self, timeout: float) -> None:
+        """Wait until every server answers. A server whose random port was taken restarts on another port.
+
+        Raises NodeFailed if a server dies, and OutOfTime `timeout` seconds after the servers were started.
+        """
+        retries = _MAX_RETRIES * len(self._servers) if self.first_port is None else 0
+
+        def check(server: Server) -> Server | None:
+            nonlocal retries
+            self.guardian.poll()
+            index = self._servers.index(server)
+            try:
+                if self._is_answering(index):
+                    return None
+            except NodeFailed as error:
+                retries -= 1
+                if error.problems[0].kind is not Kind.PORT_TAKEN or retries < 0:
+                    raise
+                self._start_on_another_port(index)
+            return self._servers[index]
+
+        self._deadline.seconds = timeout
+        wait_for_servers(self._servers, check, self._deadline)
+
+    def _is_answering(self, index: int) -> bool:
+        """Return whether a server answers. Restart it if it exited for lack of `BUS_PROTECTED_MODE`."""
+        server = self._servers[index]
+        if server.port not in self.guardian.server_exits:
+            return is_answering(server)
+        if changed := with_unprotected_bus(server):
+            self._start(index, changed)
+            return False
+        raise error_from([exited_problem(server, self.guardian.server_exits[server.port])])
+
+    async def form(self, timeout: float, on_exchange: OnExchange | None = None) -> UpResult:
+        """Form the cluster and return once it is Ready. Call `wait` first.
+
+        `timeout` counts from when the servers started. `on_exchange` is called for each command to a node.
+        Raises the same errors as `up/up`.
+        """
+        from clusterboot.core.up.up import UpRequest, up
+        from clusterboot.wire.client import Fleet
+
+        topology = self._write_topology()
+        fleet = Fleet(topology, lambda node: (None, self.password), on_exchange=on_exchange)
+        try:
+            # `up` needs no helper process to revert lowered settings. If this process is killed, the
+            # guardian stops the servers anyway.
+            self._deadline.seconds = timeout
+            request = UpRequest(
+                topology, fleet, lambda _: None, self._deadline, boost=topology.boost, local=True
+            )
+            self.result = await up(request)
+        finally:
+            await fleet.close()
+        return self.result
+
+    def copy_logs(self, directory: Path) -> None:
+        """Copy the servers' logs to `directory`, one file per node and without passwords. Raises OSError."""
+        directory.mkdir(parents=True, exist_ok=True)
+        for node, server in zip(self.topology.nodes, self._servers, strict=True):
+            named = node.name != node.address
+            # CI artifact names cannot contain ":". Using "+" is safe, because no node name contains it.
+            name = node.name.replace(":", "+") if named else directory_name(server.host, server.port)
+            if (server.directory / LOG).exists():
+                (directory / f"{name}.log").write_text(read_log(server, 0), encoding="utf-8")
+
+    def _write_topology(self) -> Topology:
+        """Write the cluster's topology file, and return its topology."""
+        from clusterboot.disk.topology_file import write
+        from clusterboot.topology.writer import throwaway_yaml
+
+        topology = topology_on_ports(self.topology, [server.port for server in self._servers])
+        auth = Auth(password_file=self.guardian.directory / "password") if self.password else None
+        if auth and auth.password_file:
+            write(auth.password_file, f"{self.password}\n", replace=False)
+            auth.password_file.chmod(0o600)
+        nodes = tuple(node._replace(auth=auth) for node in topology.nodes)
+        topology = topology._replace(nodes=nodes, tls=Tls(*self._certificates) if self.tls else None)
+        write(self.file, throwaway_yaml(topology, auth), replace=False)
+        return topology
+
+    def _choose_ports(self) -> Sequence[int]:
+        count, first = len(self.topology.nodes), self.first_port
+        if first is None:
+            return free_ports(count)
+        if first not in _FIRST_PORTS or first + count - 1 not in _FIRST_PORTS:
+            message = f"{count_of(count, 'node')} cannot start at port {first}: each also needs the port "
+            message += f"{BUS_OFFSET} higher, for the cluster bus."
+            raise usage_error(message, f"use a first port from 1 to {_FIRST_PORTS.stop - count}")
+        return range(first, first + count)
+
+    def _new_server(self, port: int) -> Server:
+        directory = self.guardian.directory / str(port)
+        # A node learns its address from its peers, so a single node would give clients an empty host.
+        defaults = dict.fromkeys(self.binary.optional_settings & {"cluster-announce-ip"}, HOST)
+        defaults |= self._certificates.settings if self.tls else ()
+        settings = merge_settings(defaults.items(), self.settings)
+        return Server(f"{HOST}:{port}", HOST, port, directory, None, settings, self.password, self.tls)
+
+    def _start(self, index: int, server: Server) -> None:
+        self._servers[index] = server
+        server.write_config()
+        self.guardian.send("start", server.port)
+
+    def _start_on_another_port(self, index: int) -> None:
+        self.guardian.send("stop", self._servers[index].port)
+        taken = [server.port for server in self._servers]
+        self._start(index, self._new_server(free_ports(1, taken)[0]))

@@ -1,1 +1,0 @@
-"""Throwaway clusters, which run on free ports and leave nothing behind when the command exits."""

@@ -1,0 +1,201 @@
+"""Blocked bus ports are distinguished from wrongly announced addresses.
+
+tests/network shows that real servers report these views, at their original timeout, after a has met the rest.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from dataclasses import replace
+from typing import Any, Literal
+
+import pytest
+
+from clusterboot.base.addresses import Endpoint
+from clusterboot.core.diagnosis.bus import BusView, Evidence
+from clusterboot.core.nodes.views import Peer, Views
+from tests.core.diagnosis.broken_meshes import (
+    NAMES,
+    NO_LINK,
+    A,
+    B,
+    C,
+    D,
+    compare,
+    diagnosed,
+    missing_all,
+    relist,
+    views,
+)
+
+ALONE = dict.fromkeys("acd", "")
+
+
+def without_b(**lists: Mapping[str, str]) -> Views:
+    """Node a is in a handshake with b, which c and d do not list."""
+    return views(4, **{"a": {"b": "handshake"}, "b": ALONE, "c": {"b": ""}, "d": {"b": ""}, **lists})
+
+
+def relisted(nodes: Views, concerned: Callable[[Peer], bool], **changes: object) -> Views:
+    """All views with `changes` applied to the matching lines."""
+    return Views({name: relist(view, concerned, **changes) for name, view in nodes.items()})
+
+
+def shaking(peer: Peer) -> bool:
+    return peer.handshake
+
+
+def test_a_bus_port_that_only_the_node_itself_knows_is_reported() -> None:
+    nodes = without_b()
+    nodes["a"] = relist(nodes["a"], shaking, bus_port=17999)
+    evidence = Evidence(links={"a": {Endpoint("10.0.0.2", 17999): False}})
+    compare("a bus port that only the node knows", diagnosed(nodes, evidence, [("a", "b")]))
+
+
+@pytest.mark.parametrize("outcome", ["open", "silent"])
+def test_a_node_that_reaches_none_of_the_others(outcome: Literal["open", "silent"]) -> None:
+    nodes = views(4, a=missing_all("a", 4, "handshake"), **{name: missing_all(name, 4) for name in "bcd"})
+    evidence = Evidence(links=NO_LINK, ports=dict.fromkeys((B, C, D), outcome))
+    name = f"a hub that reaches no node, from here {outcome}"
+    compare(name, diagnosed(nodes, evidence, [("a", name) for name in "bcd"]))
+
+
+def test_an_announced_address_that_cannot_be_reached_is_reported() -> None:
+    nodes = without_b()
+    nodes["b"] = replace(nodes["b"], ip="10.0.0.9", config={"cluster-announce-ip": "10.0.0.2"})
+    evidence = Evidence(links=NO_LINK, ports={B: "silent"})
+    compare("an announced address that leads nowhere", diagnosed(nodes, evidence, [("a", "b")]))
+
+
+def test_the_address_for_clients_does_not_matter_between_nodes() -> None:
+    nodes = views(3, a={"b": "fail?"}, c={"b": "fail?"})
+    expected = diagnosed(nodes)
+    nodes = relisted(nodes, lambda peer: peer.id[-1] == "2", ip="203.0.113.2")
+    nodes["b"] = replace(nodes["b"], config={"cluster-announce-client-ipv4": "203.0.113.2"})
+    assert diagnosed(nodes) == expected
+    assert "on its bus port 10.0.0.2:16379" in expected[0][1]
+
+
+def with_config(nodes: Views, **of_b: str) -> Views:
+    """The nodes announce no address, except for what `of_b` sets on b."""
+    config = {"cluster-announce-ip": "", "cluster-announce-bus-port": "0"}
+    nodes = Views(
+        {
+            name: replace(view, config=config, info={**view.info, "tcp_port": "6379"})
+            for name, view in nodes.items()
+        }
+    )
+    announced = {f"cluster-announce-{key.replace('_', '-')}": value for key, value in of_b.items()}
+    nodes["b"] = replace(nodes["b"], config=config | announced)
+    return nodes
+
+
+def tried(host: str, port: int = 6379) -> dict[str, set[Endpoint]]:
+    """Node b has had a handshake with this address."""
+    return {"b": {Endpoint(host, port)}}
+
+
+@pytest.mark.parametrize(
+    ("handshakes", "port", "code", "words"),
+    [
+        (tried("10.9.0.1"), "open", "announce-ip-missing", "a connects to b from 10.9.0.1. Because"),
+        (tried("10.0.0.2"), "open", "announce-ip-missing", "a connects to b from 10.0.0.2. Because"),
+        (tried("10.0.0.1"), "open", "bus-unreachable", "most likely there is a firewall or a missing route"),
+        (
+            tried("10.0.0.3"),
+            "open",
+            "bus-unreachable",
+            "from an address other than 10.0.0.1, or there is a firewall",
+        ),
+        (tried("10.9.0.1", 7000), "open", "bus-unreachable", "or there is a firewall between the nodes"),
+        ({}, "open", "bus-unreachable", "from an address other than 10.0.0.1, or there is a firewall"),
+        ({}, "silent", "bus-unreachable", "most likely a firewall is dropping packets"),
+    ],
+    ids=["elsewhere", "itself", "the right one", "another node", "another port", "unknown", "silent"],
+)
+def test_the_source_of_a_handshake_tells_a_missing_announcement_from_a_firewall(
+    handshakes: dict[str, set[Endpoint]], port: Any, code: str, words: str
+) -> None:
+    nodes = with_config(views(3, b=missing_all("b", 3), c={"b": ""}))
+    (problem,) = diagnosed(nodes, Evidence(ports={A: port}, handshakes=handshakes), met=[("a", "c")])
+    assert problem[0] == code
+    assert words in problem[1]
+
+
+def test_a_node_with_an_announced_address_is_not_told_to_announce_one() -> None:
+    nodes = with_config(views(3, b=missing_all("b", 3), c={"b": ""}))
+    nodes["a"] = replace(nodes["a"], config={"cluster-announce-ip": "10.0.0.1"})
+    (problem,) = diagnosed(nodes, Evidence(ports={A: "open"}, handshakes=tried("10.9.0.1")))
+    assert problem[0] == "bus-unreachable"
+    assert "a firewall or a missing route" in problem[1]
+
+
+def test_a_missing_connection_takes_fewer_than_two_lookups(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A cluster of 1,000 nodes may lack 50,000 connections."""
+    lookups: list[str] = []
+    endpoint = BusView.bus_endpoint
+    monkeypatch.setattr(
+        BusView, "bus_endpoint", lambda bus, name: lookups.append(name) or endpoint(bus, name)
+    )
+    nodes = with_config(views(12, **{name: missing_all(name, 12, "fail?") for name in NAMES}))
+    diagnosed(nodes)
+    connections = 12 * 11
+    assert len(lookups) < 2 * connections
+
+
+@pytest.mark.parametrize(
+    ("ports", "announces", "code"),
+    [
+        ({B: "open", ("10.0.0.2", 29999): "refused"}, {}, "announced-bus-port"),
+        ({B: "open", ("10.0.0.2", 29999): "silent"}, {}, "announced-bus-port"),
+        ({B: "silent", ("10.0.0.2", 29999): "silent"}, {}, "bus-unreachable"),
+        ({B: "open", ("10.0.0.2", 29999): "open"}, {}, "bus-unreachable"),
+        ({B: "open", ("10.0.0.2", 29999): "silent"}, {"port": "30001"}, "bus-unreachable"),
+    ],
+    ids=["nothing there", "no answer there", "all blocked", "only the nodes are blocked", "NAT"],
+)
+def test_a_wrong_announced_bus_port_is_distinguished_from_a_blocked_one(
+    ports: dict[Endpoint, Any], announces: dict[str, str], code: str
+) -> None:
+    nodes = with_config(views(2, a={"b": "fail?"}), bus_port="29999", **announces)
+    announced = {"bus_port": 29999, "port": int(announces.get("port", "6379"))}
+    nodes = relisted(nodes, lambda peer: peer.ip == "10.0.0.2", **announced)
+    [problem] = diagnosed(nodes, Evidence(ports=ports))
+    assert problem[0] == code
+
+
+@pytest.mark.parametrize(("inside", "code"), [("6380", "announce-port-missing"), ("0", "bus-unreachable")])
+def test_a_published_port_that_is_not_announced_is_reported(inside: str, code: str) -> None:
+    """The exception is a node that does not report which port it listens on."""
+    nodes = with_config(views(2, a={"b": "handshake"}, b=missing_all("b", 2)))
+    nodes["b"] = relist(nodes["b"], lambda _: True, port=6380, bus_port=16380)
+    nodes["b"] = replace(nodes["b"], info={**nodes["b"].info, "tcp_port": inside})
+    nodes["a"] = relist(nodes["a"], shaking, port=6380, bus_port=16380)
+    (problem,) = diagnosed(nodes)
+    assert problem[0] == code
+
+
+HEARD = {"stats_messages_ping_received": "9", "stats_messages_pong_sent": "9"}
+
+
+@pytest.mark.parametrize(
+    ("cluster", "met", "words"),
+    [
+        ({"current_epoch": "6", "my_epoch": "1"}, [], "CLUSTER RESET was run."),
+        ({"current_epoch": "3", "my_epoch": "3"}, [], "bus-outgoing-blocked"),
+        ({"current_epoch": "6", "my_epoch": "1"}, [("a", "b")], "bus-outgoing-blocked"),
+        ({"current_epoch": "6", "my_epoch": "1", **HEARD}, [], "nodes.conf listed no other node at startup."),
+        (HEARD, [], "nodes.conf listed no other node at startup."),
+        # The node was told to meet other nodes but cannot reach them.
+        ({"stats_messages_meet_received": "1", **HEARD}, [], "bus-outgoing-blocked"),
+        ({"stats_messages_meet_sent": "1", **HEARD}, [], "bus-outgoing-blocked"),
+    ],
+)
+def test_a_node_that_has_forgotten_its_cluster_is_distinguished_from_a_blocked_one(
+    cluster: dict[str, str], met: list[tuple[str, str]], words: str
+) -> None:
+    nodes = views(3, b=missing_all("b", 3))
+    nodes["b"] = replace(nodes["b"], cluster={f"cluster_{field}": value for field, value in cluster.items()})
+    [(code, message)] = diagnosed(nodes, met=met)
+    assert words in (code, message.partition(", because ")[2].partition(" The other nodes")[0])
+    assert (code == "node-reset") == words.endswith(".")

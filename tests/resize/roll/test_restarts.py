@@ -1,0 +1,111 @@
+"""What `roll` says about a restart, and which replicas get promoted."""
+
+from __future__ import annotations
+
+from itertools import chain
+from types import SimpleNamespace
+
+import pytest
+
+from clusterboot.core.application.users import parse_users
+from clusterboot.core.goal.adopt import adopt_cluster
+from clusterboot.core.nodes import borrowed
+from clusterboot.core.plan.steps import Failover
+from clusterboot.errors import NodeFailed
+from clusterboot.resize.roll.restart_log import RestartLog
+from clusterboot.resize.roll.restart_order import barred_warnings, plan_restarts
+from clusterboot.resize.roll.restarts import Setup, describe_changes, loss_warnings
+from tests.core.application.clusters import SIX, configured, messages, six
+from tests.models.scripted import DEFAULT_SETTINGS
+
+BARRED = {borrowed.NO_FAILOVER: "yes"}
+TWO_SHARDS = "a:0-8191 b:8192-16383 c>a d>a e>b f>b"
+
+
+def test_each_change_is_named_once_and_without_secrets():
+    names = ["slave-priority", "replica-priority", "masterauth", "primaryauth", "ldap.bind", "replicaof"]
+    before = Setup(six()["a"], dict.fromkeys(names, "1"), parse_users(["user app on #a1", "user old on"]))
+    after = Setup(six()["a"], dict.fromkeys([*names, "new"], ""), parse_users(["user app off #b2 +get"]))
+    assert describe_changes(before, after) == [
+        *(
+            "user app: disabled",
+            "user app: passwords changed",
+            "user app: rules may differ",
+            "user old: gone",
+        ),
+        *("ldap.bind: changed", "masterauth: changed", 'replica-priority: 1 → ""'),
+    ]
+    assert describe_changes(before, after._replace(settings={}, users={})) == []
+
+
+@pytest.mark.parametrize(
+    ("now", "losses"),
+    [
+        ("#a1 ~x &* +get", ["d lost a password of the user app"]),
+        ("#a1 #b2 ~x resetchannels +get", ["d lost &* from the rules of the user app"]),
+        ("#a1 #b2 #c3 ~* &* +@all", []),
+    ],
+)
+def test_a_lost_password_or_rule_gets_a_warning(now, losses):
+    users = (parse_users([f"user app on {rules}"]) for rules in ("#a1 #b2 ~x &* +get", now))
+    warnings = loss_warnings(*(Setup(six()["d"], {}, defined) for defined in users), ())
+    assert [text.partition(" when")[0] for text in messages(warnings.values())] == losses
+
+
+async def restart_replicas(in_use_on):
+    restarted = set()
+
+    async def ask(name, *commands):
+        if commands == (("CLIENT", "LIST"),):
+            return ["cmd=get user=app" if name in {*in_use_on} - restarted else ""]
+        if name in restarted:
+            return [["user default on nopass"], ["appendonly", "no"]]
+        return [["user default on nopass", "user app on #a1"], ["appendonly", "yes"]]
+
+    log, views = RestartLog(SimpleNamespace(ask=ask), lambda event: None), six()
+    for name in "de":
+        setup = await log.before(views[name])
+        restarted.add(name)
+        await log.after(setup, views[name])
+        await log.check_losses(views)
+    return log
+
+
+@pytest.mark.parametrize("in_use_on", "adc")
+async def test_losing_a_user_that_is_in_use_anywhere_stops_the_roll(in_use_on):
+    with pytest.raises(NodeFailed, match="since its restart, d lacks the user app, which clients are using"):
+        await restart_replicas(in_use_on)
+
+
+async def test_other_losses_get_one_warning_each():
+    log = await restart_replicas("")
+    rest = "when it restarted, and the next nodes probably will too."
+    losses = ["the login of the user app", "its AOF (appendonly)"]
+    assert messages(log.warnings) == [f"d lost {loss} {rest}" for loss in losses]
+    assert len(log.changes) == 4
+
+
+@pytest.mark.parametrize(
+    ("settings", "promoted", "warned"),
+    [
+        ({"c": BARRED}, "d", False),
+        ({"d": BARRED}, "c", False),
+        ({"cd": BARRED}, "c", True),
+        ({"acd": BARRED}, "c", False),
+        ({"c": borrowed.lowered_values(DEFAULT_SETTINGS, 15000)}, "c", False),
+    ],
+)
+def test_roll_promotes_a_barred_replica_only_for_lack_of_another(settings, promoted, warned):
+    views = configured(six(TWO_SHARDS), **settings)
+    steps = plan_restarts(SIX, views, "bef")
+    assert Failover(promoted, "a") in steps
+    commands = [problem.commands for problem in barred_warnings(steps, views)]
+    assert commands == [("clusterboot call TOPOLOGY --node a -- CLUSTER FAILOVER",)] * warned
+
+
+@pytest.mark.parametrize("change", [{"primaries": 2, "leaving": frozenset("a")}, {"primaries": 3}])
+@pytest.mark.parametrize("eligible", "cd")
+def test_a_rebalance_promotes_the_replica_that_is_not_barred(change, eligible):
+    top = SIX._replace(barred=frozenset("cdef") - {eligible}, **change)
+    steps = chain(*adopt_cluster(top, six(TWO_SHARDS), rebalance=True).stages)
+    assert [step.node for step in steps if step.kind in ("failover", "detach")] == [eligible]

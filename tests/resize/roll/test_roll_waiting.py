@@ -1,0 +1,130 @@
+"""How long `roll` waits for a restarting server, and how it tells the user to continue."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, MagicMock, Mock
+
+import pytest
+
+from clusterboot.cli.commands import roll as command
+from clusterboot.core.nodes.parsing import parse_nodes
+from clusterboot.core.nodes.views import View
+from clusterboot.core.plan.steps import Restart
+from clusterboot.core.results import RollResult
+from clusterboot.errors import Exit, Interrupted, NodeFailed, Problem, UsageError
+from clusterboot.events import Event, Note
+from clusterboot.render.words import format_advice
+from clusterboot.resize.roll import roll
+from clusterboot.resize.roll.restarted_node import failed_command_problem, wait_until_back
+from clusterboot.wire.replies import Command, Reply
+from tests.models import virtual_clock
+from tests.models.world import topology
+
+BEFORE = View("a", "192.0.2.1", parse_nodes(f"{1:040x} 192.0.2.1:6379@16379 myself,master - 0 0 1 connected"))
+
+
+class Restarting:
+    """A server with one problem after another, each for 40 seconds, and then another process."""
+
+    def __init__(self, *codes: str) -> None:
+        self.codes = codes
+
+    async def ask(self, name: str, *commands: Command, **options: object) -> list[Reply]:
+        place = int((asyncio.get_running_loop().time() - 1000) / 40)
+        if place < len(self.codes):
+            raise NodeFailed(Problem(self.codes[place], "It fails.", node=name, exit=Exit.NODE))
+        return ["run_id:new", "loading:0"]
+
+
+def wait_for(*codes: str) -> list[Event]:
+    events: list[Event] = []
+    virtual_clock.run(wait_until_back(Restarting(*codes), BEFORE, 60, events.append))
+    return events
+
+
+def test_another_problem_than_before_is_progress() -> None:
+    events = wait_for("name-not-resolved", "connection-refused", "connection-lost")
+    assert events == [Note("waiting until a is back")]
+
+
+def test_the_same_problem_again_is_none() -> None:
+    with pytest.raises(NodeFailed):
+        wait_for("connection-refused", "connection-lost", "connection-refused", "connection-lost")
+
+
+@pytest.mark.parametrize(
+    ("remedy", "shown"),
+    [
+        ({}, "continue with:\nresume"),
+        ({"hint": "start it"}, "start it; then continue with:\nresume"),
+        ({"hint": "hold the copy:", "commands": ("save keys",)}, "hold the copy:\nsave keys"),
+        ({"hint": "run:", "remarks": ("it is safe",), "commands": ("save",)}, "run; it is safe\nsave"),
+        ({"hint": "allow it:", "extra_lines": ("ACL SETUSER",)}, "allow it:\nACL SETUSER"),
+    ],
+)
+def test_the_command_that_continues_never_comes_between_a_hint_and_its_lines(remedy, shown):
+    failed = NodeFailed(Problem("fails", "It fails.", exit=Exit.NODE, **remedy))
+    failed.partial_result = RollResult(topology("a"), (), (), ())
+    shell = SimpleNamespace(fail=lambda name, problems, document: format_advice(problems[0]))
+    assert command._fail(shell, failed, SimpleNamespace(begun=True, resume_command="resume")) == shown
+
+
+@pytest.mark.parametrize(
+    ("replies", "state"),
+    [
+        (["connection-lost", "connection-refused"], "and the node is down"),
+        (["connect-timeout"], "and the node does not answer"),
+        (["connection-lost", "run_id:new"], "but the node has restarted"),
+        (["run_id:"], "and the node has not restarted"),
+    ],
+)
+def test_a_failed_command_says_what_became_of_the_node(replies: list[str], state: str) -> None:
+    remaining = iter(replies)
+
+    async def ask(name: str, *commands: Command) -> list[Reply]:
+        if (reply := next(remaining)).startswith("run_id"):
+            return [reply]
+        raise NodeFailed.of(reply, "It fails.")
+
+    problem = virtual_clock.run(failed_command_problem(SimpleNamespace(ask=ask), BEFORE, 7))
+    assert problem.message == f"the command for a failed with exit status 7, {state}."
+    assert problem.advice.startswith("1. start it") == ("restarted" not in state)
+
+
+@pytest.mark.parametrize(
+    ("words", "hint"),
+    [("{prot}", "did you mean {port}?"), ("{HOST}", "did you mean {host}?"), ("{ip}", "use {host}, ")],
+)
+def test_a_wrong_placeholder_is_named(words: str, hint: str) -> None:
+    with pytest.raises(UsageError, match="is not a placeholder") as raised:
+        command._restart_commands(["echo", words], (), topology("a", "b"))
+    assert raised.value.problems[0].advice.startswith(hint)
+
+
+def test_the_commands_own_braces_are_kept() -> None:
+    own = "${PORT} -I{PORT} { name } {print} {{.Name}} {{Name}} {}"
+    assert (
+        command._restart_commands(["echo", "{name}", own], (), topology("a", "b"))["a"] == f"echo a '{own}'"
+    )
+
+
+def test_the_cluster_must_still_be_ready_after_the_wait_for_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(roll, "wait_until_unused", AsyncMock(return_value=True))
+    monkeypatch.setattr(roll, "_up", AsyncMock(side_effect=NodeFailed.of("connection-lost", "It fails.")))
+    monkeypatch.setattr(roll, "_current_views", AsyncMock())
+    monkeypatch.setattr(roll, "_wait_for_aofs", AsyncMock())
+    with pytest.raises(NodeFailed):
+        virtual_clock.run(roll._drain(Mock(), Restart("a"), MagicMock(), {"a": {}}))
+
+
+def test_a_node_counts_as_restarted_as_soon_as_it_is_back(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(roll, "_restart", AsyncMock())
+    monkeypatch.setattr(roll, "look_at", AsyncMock(side_effect=Interrupted()))
+    steps: list[Restart] = []
+    with pytest.raises(Interrupted):
+        virtual_clock.run(
+            roll._run_restart(Mock(), Restart("a"), {"a": BEFORE}, (), AsyncMock(), steps.append)
+        )
+    assert steps == [Restart("a")]
