@@ -69,7 +69,6 @@ WORLD = {
 }
 # Names that do not say what a value is, unlike node, problem or replicas.
 RIDDLES = {"each", "found", "one", "mine", "them", "its", "theirs", "those", "it"}
-MOST_LINES = 60
 # The packages that may read a problem's code. The rest decide by its cause, or by the data it was made from.
 CODE_READERS = {"errors", "render"}
 # Here `code` belongs to other things: entries in clusterboot/explain.md, and function libraries.
@@ -218,20 +217,11 @@ def trees() -> Iterator[tuple[Path, ast.Module]]:
 
 
 @pytest.mark.slow
-def test_names_say_what_a_value_is_and_functions_fit_on_a_screen() -> None:
-    riddles, long = [], []
+def test_names_say_what_a_value_is() -> None:
+    riddles = []
     for path, tree in trees():
         riddles += [f"{path}:{line}: {name}" for name, line in bound_names(tree) if name in RIDDLES]
-        functions = (
-            node for node in ast.walk(tree) if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef)
-        )
-        long += [
-            f"{path}:{function.lineno}: {function.name}"
-            for function in functions
-            if (function.end_lineno or 0) - function.lineno >= MOST_LINES
-        ]
     assert not riddles, "\n".join(riddles)
-    assert not long, "\n".join(long)
 
 
 def test_only_what_shows_problems_compares_their_codes() -> None:

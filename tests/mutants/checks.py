@@ -38,7 +38,7 @@ def test_with_all_rules_in_place_the_tests_pass(copied: Path) -> None:
 def test_without_the_rule_a_test_fails(rule: Rule, copied: Path) -> None:
     module = copied / "clusterboot" / f"{rule.module}.py"
     source = module.read_text()
-    assert source.count(rule.text) == 1, "the code has changed: update rules.txt"
+    assert source.count(rule.text) == 1, "the code has changed: update tests/mutants/rules"
     module.write_text(source.replace(rule.text, rule.without))
     try:
         ended = tree.pytest(copied, rule.tests, seconds=_SECONDS)
@@ -46,4 +46,4 @@ def test_without_the_rule_a_test_fails(rule: Rule, copied: Path) -> None:
         module.write_text(source)
     assert ended.returncode == 1, ended.stdout + ended.stderr
     assert " failed" in ended.stdout, "a test has to fail, not to break"
-    assert not _STALE_NAME.search(ended.stdout), f"update the + lines in rules.txt: {ended.stdout}"
+    assert not _STALE_NAME.search(ended.stdout), f"update the + lines in tests/mutants/rules: {ended.stdout}"

@@ -1,4 +1,12 @@
-"""The rules that keep users safe (rules.txt): the code that enforces each rule, and the code without it."""
+"""The rules that keep users safe, from one file for each package in rules/.
+
+    the rule | module | its tests
+    -the lines that enforce it
+    +what is there without it
+
+Each rule is taken out in turn, and a test that needs no server has to fail then. Its text must occur exactly
+once in the module, so the list stays true when the code changes.
+"""
 
 from __future__ import annotations
 
@@ -24,5 +32,5 @@ def _read(block: str) -> Rule:
     return Rule(name, module, text, without, tuple(f"tests/{test}" for test in tests.split()))
 
 
-_COMMENT, *_BLOCKS = Path(__file__).with_name("rules.txt").read_text().strip("\n").split("\n\n")
-RULES = tuple(map(_read, _BLOCKS))
+_FILES = sorted(Path(__file__).with_name("rules").glob("*.txt"))
+RULES = tuple(_read(block) for file in _FILES for block in file.read_text().strip("\n").split("\n\n"))
