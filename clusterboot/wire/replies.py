@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from itertools import chain
 from typing import Self, TypeAlias
 
 from clusterboot.base.causes import Cause
@@ -170,7 +169,8 @@ class Rejected(str):
     def __new__(cls, text: str, user: str = "default", command: str = "") -> Self:
         """Take the text, the user and the command, such as "CLUSTER MEET"."""
         rejected = super().__new__(cls, text)
-        rejected.user, rejected.command = user, command
+        rejected.user = user
+        rejected.command = command
         return rejected
 
     @property
@@ -181,12 +181,16 @@ class Rejected(str):
     @property
     def needs_login(self) -> bool:
         """Whether the node requires a password."""
-        return re.match(_KNOWN_ERRORS["auth-required"][0], self) is not None
+        return self._is_known_error("auth-required")
 
     @property
     def wrong_login(self) -> bool:
         """Whether the node rejected the username or password."""
-        return re.match(_KNOWN_ERRORS["wrong-password"][0], self) is not None
+        return self._is_known_error("wrong-password")
+
+    def _is_known_error(self, code: str) -> bool:
+        pattern, _message, _hint = _KNOWN_ERRORS[code]
+        return re.match(pattern, self) is not None
 
     @property
     def transient(self) -> bool:
@@ -225,13 +229,18 @@ def as_strings(reply: Reply) -> list[str]:
 
 def parse_config(*replies: Reply) -> dict[str, str]:
     """Return the settings in replies to CONFIG GET."""
-    pairs = (zip(texts[::2], texts[1::2], strict=False) for texts in map(as_strings, replies))
-    return dict(chain.from_iterable(pairs))
+    settings: dict[str, str] = {}
+    for reply in replies:
+        texts = as_strings(reply)  # names and values alternate
+        settings.update(zip(texts[::2], texts[1::2], strict=False))
+    return settings
 
 
 def with_command(command: Command, reply: Reply) -> Reply:
     """Return the reply, with the rejected command attached if it is an error."""
-    return Rejected(reply, reply.user, command_name(command)) if isinstance(reply, Rejected) else reply
+    if isinstance(reply, Rejected):
+        return Rejected(reply, user=reply.user, command=command_name(command))
+    return reply
 
 
 def explain_reply(reply: Rejected, node: str) -> Problem:
@@ -239,17 +248,22 @@ def explain_reply(reply: Rejected, node: str) -> Problem:
     if reply.denied:
         return permission_problem(node, [reply])
     shown = sanitize_error(reply)
-    shown = shown if len(shown) <= MAX_SHOWN_LENGTH else shown[:MAX_SHOWN_LENGTH] + "…"
-    for code, (pattern, message, hint) in _KNOWN_ERRORS.items():
+    if len(shown) > MAX_SHOWN_LENGTH:
+        shown = shown[:MAX_SHOWN_LENGTH] + "…"
+    for code, (pattern, message_template, hint_template) in _KNOWN_ERRORS.items():
         if re.match(pattern, reply):
-            message = message.format(node=node, command=reply.command, text=shown)
-            kill = re.search(r"\w+ KILL", reply)
-            or_kill = _KILL_HINT.format(kill[0]) if kill else ""
-            lines = _EXTRA_LINES.get(code, ())
-            return node_problem(code, message, node, hint=hint.format(or_kill=or_kill), extra_lines=lines)
+            message = message_template.format(node=node, command=reply.command, text=shown)
+            kill_command = re.search(r"\w+ KILL", reply)
+            or_kill = _KILL_HINT.format(kill_command[0]) if kill_command else ""
+            hint = hint_template.format(or_kill=or_kill)
+            return node_problem(code, message, node, hint=hint, extra_lines=_EXTRA_LINES.get(code, ()))
+    if reply.command != "CLUSTER SETSLOT":
+        kind = Kind.OTHER
+    elif "SETSLOT only with" in reply:
+        kind = Kind.SETSLOT_AT_REPLICA
+    else:
+        kind = Kind.SETSLOT_REFUSED
     hint = "fix this on the node, then rerun the same command to resume"
-    setslot = Kind.SETSLOT_AT_REPLICA if "SETSLOT only with" in reply else Kind.SETSLOT_REFUSED
-    kind = setslot if reply.command == "CLUSTER SETSLOT" else Kind.OTHER
     message = f"{node} refused {reply.command}: {shown}"
     lasting = Lasting.TRANSIENT if reply.retryable else Lasting.MAY_CLEAR
     return node_problem("refused", message, node, hint=hint, kind=kind, lasting=lasting)
@@ -258,7 +272,9 @@ def explain_reply(reply: Rejected, node: str) -> Problem:
 def raise_errors(node: str, *replies: object, ignore: str = "") -> None:
     """Raise NodeFailed for the first error among `replies` that does not match the pattern `ignore`."""
     for reply in replies:
-        if isinstance(reply, Rejected) and not (ignore and re.search(ignore, reply)):
+        if not isinstance(reply, Rejected):
+            continue
+        if not ignore or not re.search(ignore, reply):
             raise NodeFailed(explain_reply(reply, node))
 
 
@@ -269,23 +285,39 @@ def sanitize_error(text: str) -> str:
 
 def permission_problem(node: str, refused: Sequence[Rejected], rules: Iterable[str] = ()) -> Problem:
     """Return the problem for denied commands. Its hint grants the missing ACL rules, or `rules` if given."""
-    commands = dict.fromkeys(reply.command for reply in refused if not reply.denied_data)
-    lacks = [f"run {join_few(list(commands))}"] if commands else []
-    lacks += dict.fromkeys(f"access all {reply.denied_data}s" for reply in refused if reply.denied_data)
+    commands = _without_repeats(reply.command for reply in refused if not reply.denied_data)
+    kinds_of_data = _without_repeats(reply.denied_data for reply in refused if reply.denied_data)
+    actions = []
+    if commands:
+        actions.append(f"run {join_few(commands)}")
+    for kind in kinds_of_data:
+        actions.append(f"access all {kind}s")
     user = refused[0].user
-    message = f"{node} does not allow the user {user} to {' or to '.join(lacks)}."
-    return node_problem("no-permission", message, node, **acl_remedy(user, rules or missing_rules(refused)))
+    message = f"{node} does not allow the user {user} to {' or to '.join(actions)}."
+    remedy = acl_remedy(user, rules or missing_rules(refused))
+    return node_problem("no-permission", message, node, **remedy)
 
 
 def missing_rules(refused: Iterable[Rejected]) -> list[str]:
     """Return the ACL rules that allow what was refused."""
-    rules = (_ACCESS_RULES.get(reply.denied_data) or acl_rules_for(reply.command) for reply in refused)
-    return list(dict.fromkeys(chain.from_iterable(rules)))
+    rules: list[str] = []
+    for reply in refused:
+        if reply.denied_data:
+            rules += _ACCESS_RULES[reply.denied_data]
+        else:
+            rules += acl_rules_for(reply.command)
+    return _without_repeats(rules)
+
+
+def _without_repeats(words: Iterable[str]) -> list[str]:
+    """Return each word once. Unlike a set, a dict keeps the order."""
+    return list(dict.fromkeys(words))
 
 
 def acl_remedy(user: str, rules: Iterable[str]) -> Remedy:
     """Return the remedy that grants `rules` to a user, quoted to work in both a shell and redis-cli."""
-    line = " ".join(["ACL SETUSER", *map(_quote, (user, *rules))])
+    arguments = [_quote(word) for word in (user, *rules)]
+    line = "ACL SETUSER " + " ".join(arguments)
     hint = "run this as an administrator on each node that lacks the permission:"
     return {"hint": hint, "extra_lines": (line,)}
 
@@ -293,7 +325,9 @@ def acl_remedy(user: str, rules: Iterable[str]) -> Remedy:
 def _quote(word: str) -> str:
     if re.fullmatch(r"[\w+@=:.,/-]+", word):
         return word
-    return '"' + re.sub(r'(["\\$`])', r"\\\1", word) + '"'
+    # Inside double quotes, these four characters still need a backslash: " \ $ `
+    escaped = re.sub(r'(["\\$`])', r"\\\1", word)
+    return f'"{escaped}"'
 
 
 def loading_problem(node: str) -> Problem:
