@@ -7,7 +7,7 @@ here do not apply to fresh nodes, or while a node does not answer. With `slots: 
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 
 from clusterboot.base.command_lines import REBALANCE, TAKEOVER, call_line, config_set_lines
@@ -15,7 +15,7 @@ from clusterboot.base.slots import NO_SLOTS, union
 from clusterboot.base.wording import count_of, join_few, join_words, with_verb
 from clusterboot.core.goal.primaries import more_primaries_hint, primaries_key_text
 from clusterboot.core.goal.situation import Situation
-from clusterboot.core.nodes.views import group_pairs, to_int
+from clusterboot.core.nodes.views import to_int
 from clusterboot.core.plan.contents import no_stats_refusal, stats_on_value
 from clusterboot.core.plan.placement import declared_primaries
 from clusterboot.core.plan.steps import connected_groups
@@ -30,14 +30,19 @@ def topology_refusals(situation: Situation) -> tuple[tuple[Problem, ...], frozen
     A failover can briefly trigger that subset, because nodes are not read at the same moment and may stall.
     """
     rules = _MEET_RULES if situation.topology.slots == "none" else _RULES
-    problems = {rule: tuple(rule(situation)) for rule in rules}
-    unconfirmed = frozenset(problem for rule in _RULES_TO_CONFIRM for problem in problems.get(rule, ()))
-    return tuple(problem for of_rule in problems.values() for problem in of_rule), unconfirmed
+    problems: list[Problem] = []
+    unconfirmed: set[Problem] = set()
+    for rule in rules:
+        for problem in rule(situation):
+            problems.append(problem)
+            if rule in _RULES_TO_CONFIRM:
+                unconfirmed.add(problem)
+    return tuple(problems), frozenset(unconfirmed)
 
 
 def _separate_clusters(situation: Situation) -> Iterator[Problem]:
-    topology, views, fresh = situation.topology, situation.views, situation.fresh
-    yield from join_refusals(topology, views, fresh, rebalance=situation.rebalance)
+    topology = situation.topology
+    yield from join_refusals(topology, situation.views, situation.fresh, rebalance=situation.rebalance)
 
 
 def _outranked_owners(situation: Situation) -> Iterator[Problem]:
@@ -46,22 +51,32 @@ def _outranked_owners(situation: Situation) -> Iterator[Problem]:
 
 
 def _fenced_source(situation: Situation) -> Iterator[Problem]:
-    if names := [name for name, view in situation.views.items() if is_fenced(view)]:
-        yield fenced_problem(names)
+    fenced = [name for name, view in situation.views.items() if is_fenced(view)]
+    if fenced:
+        yield fenced_problem(fenced)
 
 
 def _orphaned_replicas(situation: Situation) -> Iterator[Problem]:
     """Refuse replicas without a primary. If they replicate each other, promoting one of them is enough."""
-    views, orphans = situation.views, situation.orphans
-    if orphans:
-        name = max(orphans, key=lambda name: views[name].key_count)
-        primary, keys = orphans[name], views[name].key_count
-        message = f"{name} is a replica but has no known primary."
-        if primary:
-            message = f"{name} replicates {primary}, but no node in that chain is a primary."
-        hint = f"{'promote' if keys else 'reset'} {name}, which has {count_of(keys, 'key')}:"
-        commands = (call_line([name], TAKEOVER if keys else "CLUSTER RESET HARD"), REBALANCE)
-        yield refusal("replica-without-primary", message, name, primary, hint, commands=commands)
+    views = situation.views
+    orphans = situation.orphans
+    if not orphans:
+        return
+    name = max(orphans, key=lambda orphan: views[orphan].key_count)
+    primary = orphans[name]
+    message = f"{name} is a replica but has no known primary."
+    if primary:
+        message = f"{name} replicates {primary}, but no node in that chain is a primary."
+    key_count = views[name].key_count
+    if key_count:
+        action = "promote"
+        command = TAKEOVER
+    else:
+        action = "reset"
+        command = "CLUSTER RESET HARD"
+    hint = f"{action} {name}, which has {count_of(key_count, 'key')}:"
+    commands = (call_line([name], command), REBALANCE)
+    yield refusal("replica-without-primary", message, name, primary, hint, commands=commands)
 
 
 def _importing_replicas(situation: Situation) -> Iterator[Problem]:
@@ -91,22 +106,26 @@ def _busy_slots(situation: Situation) -> Iterator[Problem]:
     moving = union(view.me.open_slots for view in views.values())
     for name, view in views.items():
         missing = situation.target.places[name].slots - view.me.slots
-        for peer in view.peers if missing else ():
+        if not missing:
+            continue
+        for peer in view.peers:
             owner = views.name_by_id.get(peer.id)
             if peer.myself or owner is None:
                 continue  # preflight refuses nodes outside the topology
-            if busy := (peer.slots & missing) - views[owner].me.slots - moving:
-                reporters = [other for other, line in views.lines_about(peer.id).items() if line.slots & busy]
-                hint = f"clear them with CLUSTER DELSLOTS on {join_words(reporters)}, then retry"
-                # Suggest the former owner only if it does not list the slots under another node. If it does,
-                # it also rejects them as busy.
-                if not any(line.slots & busy for line in views[owner].peers):
-                    hint = f"assign them to {owner} again with CLUSTER ADDSLOTS, or {hint}"
-                message = (
-                    f"{name} should own {busy.phrase}, but would reject them as busy. It still lists them "
-                    f"under {owner}, which no longer owns them (compare CLUSTER NODES on both)."
-                )
-                yield refusal("slots-held", message, name, owner, hint)
+            busy = (peer.slots & missing) - views[owner].me.slots - moving
+            if not busy:
+                continue
+            reporters = [other for other, line in views.lines_about(peer.id).items() if line.slots & busy]
+            hint = f"clear them with CLUSTER DELSLOTS on {join_words(reporters)}, then retry"
+            # Suggest the former owner only if it does not list the slots under another node. If it does,
+            # it also rejects them as busy.
+            if not any(line.slots & busy for line in views[owner].peers):
+                hint = f"assign them to {owner} again with CLUSTER ADDSLOTS, or {hint}"
+            message = (
+                f"{name} should own {busy.phrase}, but would reject them as busy. It still lists them "
+                f"under {owner}, which no longer owns them (compare CLUSTER NODES on both)."
+            )
+            yield refusal("slots-held", message, name, owner, hint)
 
 
 def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
@@ -131,13 +150,16 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
 
 def _load_not_tracked(situation: Situation) -> Iterator[Problem]:
     if situation.rebalance and situation.topology.balance == "load" and not situation.measured:
-        owners = (view for view in situation.views.primaries if view.me.slots)
-        yield from (no_stats_refusal(view) for view in owners if not stats_on_value(view))
+        for view in situation.views.primaries:
+            if view.me.slots and not stats_on_value(view):
+                yield no_stats_refusal(view)
 
 
 def _unpromotable_replicas(situation: Situation) -> Iterator[Problem]:
     """Refuse replicas that the topology lists as primaries if there is no primary that they can replace."""
-    declared = declared_primaries(situation.topology.without_leaving) if situation.rebalance else ()
+    if not situation.rebalance:
+        return
+    declared = declared_primaries(situation.topology.without_leaving)
     for name in situation.final.placement.primary_of:
         if name in declared and name in situation.current:
             primary = situation.current[name].primary
@@ -152,14 +174,18 @@ def _unpromotable_replicas(situation: Situation) -> Iterator[Problem]:
 
 def _failing_members(situation: Situation) -> Iterator[Problem]:
     views = situation.views
-    # Members that have lost each other's addresses flag each other until the run's MEETs, which come first.
-    if not situation.stages or len(connected_groups(views)) > len(connected_groups(views, connected=False)):
+    if not situation.stages:
         return
-    lines = (
-        (view.name, peer) for view in views.values() for peer in view.peers if peer.id in views.name_by_id
-    )
-    failing = ((views.name_by_id[peer.id], name) for name, peer in lines if peer.flags & {"fail", "fail?"})
-    for name, reporters in group_pairs(failing).items():
+    # Members that have lost each other's addresses flag each other until the run's MEETs, which come first.
+    if len(connected_groups(views)) > len(connected_groups(views, connected=False)):
+        return
+    reporters_of: defaultdict[str, list[str]] = defaultdict(list)
+    for view in views.values():
+        for peer in view.peers:
+            if peer.id in views.name_by_id and peer.flags & {"fail", "fail?"}:
+                failing = views.name_by_id[peer.id]
+                reporters_of[failing].append(view.name)
+    for name, reporters in reporters_of.items():
         report = with_verb(reporters, "reports")
         message = f"{report} {name} as failing. Nothing is moved while a member may be down."
         hint = "wait until it recovers, or list it under 'retire' if it is gone, then rerun the same command"
@@ -167,7 +193,8 @@ def _failing_members(situation: Situation) -> Iterator[Problem]:
 
 
 def _too_many_leave(situation: Situation) -> Iterator[Problem]:
-    topology, drained = situation.topology, situation.final.drained
+    topology = situation.topology
+    drained = situation.final.drained
     owners = [name for name, place in situation.current.items() if place.slots]
     leaving = [name for name in owners if name in topology.leaving | drained]
     excess = len(leaving) - len(owners) // 2
@@ -178,7 +205,8 @@ def _too_many_leave(situation: Situation) -> Iterator[Problem]:
     key = primaries_key_text(topology.without_leaving, situation.after_run.places)
     hint = f"set {key} to drain them in stages"
     if drained <= topology.leaving:
-        verb, later = "leave", join_words(leaving[-excess:])
+        verb = "leave"
+        later = join_words(leaving[-excess:])
         hint = f"use two runs, and in the first, list {later} under 'nodes' instead of 'retire'; or {hint}"
     serving = count_of(len(owners), "primary that serves", "primaries that serve")
     message = f"{join_few(leaving)} would {verb}. That is more than half of the {serving} slots."
@@ -186,16 +214,18 @@ def _too_many_leave(situation: Situation) -> Iterator[Problem]:
 
 
 def _too_few_replicas_left(situation: Situation) -> Iterator[Problem]:
-    topology, placement = situation.topology, situation.final.placement
+    topology = situation.topology
+    placement = situation.final.placement
     replicas = Counter(placement.primary_of.values())
     primaries = [name for name, place in placement.places.items() if place.role == "primary"]
     lacking = [name for name in primaries if replicas[name] < topology.replicas]
     if situation.stages and topology.leaving and lacking:
         details = [f"{name} would have {replicas[name] or 'none'} of {topology.replicas}" for name in lacking]
+        shard_size = 1 + topology.replicas
         hint = "add nodes, or lower 'replicas' in the topology"
         if topology.primaries:
             hint = "add nodes, or lower 'primaries' or 'replicas' in the topology"
-        elif len(placement.places) >= 3 * (1 + topology.replicas):
+        elif len(placement.places) >= 3 * shard_size:  # a failover needs three primaries
             hint = f"set 'role: replica' on one of the remaining primaries; or {hint}"
         message = f"without the retiring nodes, there would be too few replicas: {join_few(details)}."
         yield refusal("retire-too-few-left", message, lacking[0], hint=hint)
@@ -203,34 +233,51 @@ def _too_few_replicas_left(situation: Situation) -> Iterator[Problem]:
 
 def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
     """Refuse stages that would leave a slot owner with fewer replicas than its min-replicas-to-write."""
-    final, current, views = situation.final, situation.current, situation.views
-    at_end = Counter(final.placement.primary_of.values())
-    # Replicas are promoted first, and only then do other replicas join their former shards.
-    staying = Counter(place.primary for name, place in current.items() if name not in final.promoted)
-    remaining = {current[name].primary: staying[current[name].primary] for name in final.promoted}
-    fewest = {
-        node.name: min(at_end[node.name], remaining.get(node.name, at_end[node.name]))
-        for node in situation.topology.without_leaving.nodes
-        if situation.stages and node.slots != NO_SLOTS and final.placement.places[node.name].role == "primary"
-    }
+    if not situation.stages:
+        return
+    views = situation.views
+    at_end = Counter(situation.final.placement.primary_of.values())
+    fewest = _fewest_replicas(situation, at_end)
     needed = {name: to_int(view.config.get("min-replicas-to-write", "")) for name, view in views.items()}
     # A primary that already rejects writes is reported as a reason why the cluster is not Ready.
-    if blocked := [name for name in fewest if fewest[name] < needed[name] and not views[name].lacks_replicas]:
-        least = min(fewest[name] for name in blocked)
-        # Include replicas, because any of them may be promoted.
-        stricter = [name for name in views if needed[name] > least]
-        message = f"{join_few(blocked)} would drop below min-replicas-to-write and reject all writes."
-        step = "if every write has to reach a replica, add nodes to the topology instead, and stop here"
-        hint, when = f"lower min-replicas-to-write to {least} for this run:", "afterward"
-        if any(at_end[name] < needed[name] for name in blocked):
-            hint = f"lower min-replicas-to-write to {least}, and make the same change in the config files"
-            when = "only after you have added enough replicas"
-        lines = (call_line(stricter, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE)
-        members = (name for name in stricter if name not in situation.topology.leaving)
-        restore = config_set_lines({name: {"min-replicas-to-write": needed[name]} for name in members})
-        shown = (*lines, f"{when}, restore the setting:", *restore)
-        problem = refusal("writes-would-stop", message, blocked[0])
-        yield problem.with_hint(hint, server_steps=step, commands=lines, extra_lines=shown)
+    blocked = [name for name in fewest if fewest[name] < needed[name] and not views[name].lacks_replicas]
+    if not blocked:
+        return
+    least = min(fewest[name] for name in blocked)
+    # Include replicas, because any of them may be promoted.
+    stricter = [name for name in views if needed[name] > least]
+    message = f"{join_few(blocked)} would drop below min-replicas-to-write and reject all writes."
+    step = "if every write has to reach a replica, add nodes to the topology instead, and stop here"
+    if any(at_end[name] < needed[name] for name in blocked):
+        hint = f"lower min-replicas-to-write to {least}, and make the same change in the config files"
+        when = "only after you have added enough replicas"
+    else:
+        hint = f"lower min-replicas-to-write to {least} for this run:"
+        when = "afterward"
+    commands = (call_line(stricter, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE)
+    staying = [name for name in stricter if name not in situation.topology.leaving]
+    original_settings = {name: {"min-replicas-to-write": needed[name]} for name in staying}
+    extra_lines = (*commands, f"{when}, restore the setting:", *config_set_lines(original_settings))
+    problem = refusal("writes-would-stop", message, blocked[0])
+    yield problem.with_hint(hint, server_steps=step, commands=commands, extra_lines=extra_lines)
+
+
+def _fewest_replicas(situation: Situation, at_end: Counter[str]) -> dict[str, int]:
+    """Return the fewest replicas that each final slot owner has, midway through the stages or `at_end`."""
+    final = situation.final
+    current = situation.current
+    # Replicas are promoted first, and only then do other replicas join their former shards.
+    midway = Counter(place.primary for name, place in current.items() if name not in final.promoted)
+    losing_replicas = {current[name].primary for name in final.promoted}
+    fewest: dict[str, int] = {}
+    for node in situation.topology.without_leaving.nodes:
+        name = node.name
+        if node.slots != NO_SLOTS and final.placement.places[name].role == "primary":
+            if name in losing_replicas:
+                fewest[name] = min(at_end[name], midway[name])
+            else:
+                fewest[name] = at_end[name]
+    return fewest
 
 
 Rule = Callable[[Situation], Iterator[Problem]]

@@ -11,7 +11,7 @@ from clusterboot.base.slots import union
 from clusterboot.core.goal.stages import balances_by_contents, final_target, next_target, plan_stages
 from clusterboot.core.nodes.lost_primaries import successor_of
 from clusterboot.core.nodes.versions import mixed_formats
-from clusterboot.core.nodes.views import Views
+from clusterboot.core.nodes.views import Peer, View, Views
 from clusterboot.core.plan.contents import SlotUsage
 from clusterboot.core.plan.placement import Place, Placement, Places, place_nodes
 from clusterboot.core.plan.steps import Step
@@ -39,7 +39,10 @@ class Situation:
         rebalance: bool = False,
     ) -> None:
         """Compare the topology with a view of every node; `contents` describes all slots, if known."""
-        self.topology, self.views, self.contents, self.rebalance = topology, views, contents, rebalance
+        self.topology = topology
+        self.views = views
+        self.contents = contents
+        self.rebalance = rebalance
         self.formats = mixed_formats(views)
         self.current, self.orphans = current_places(topology, views)
         self.final = final_target(topology, self.current, self.formats, rebalance=rebalance)
@@ -71,7 +74,7 @@ class Situation:
     def mid_failover(self) -> bool:
         """Whether two nodes own the same slot, because a former primary does not yet know it was replaced."""
         owned = [place.slots for place in self.current.values()]
-        return sum(map(len, owned)) > len(union(owned))
+        return sum(len(slots) for slots in owned) > len(union(owned))
 
 
 def _keep_primaries_with_keys(target: Placement, views: Views) -> Placement:
@@ -90,32 +93,50 @@ def current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], 
     """
     replicas = (view for view in views.values() if view.me.is_replica)
     primary_of = {view.name: views.name_by_id.get(view.me.primary_id or "") for view in replicas}
-    places = {view.name: Place("primary", None, view.me.slots) for view in views.primaries if view.me.slots}
+    places = {view.name: Place("primary", slots=view.me.slots) for view in views.primaries if view.me.slots}
     for name, slots in nodes_from_backups(views).values():
-        places[name] = Place("primary", None, places[name].slots | (slots - views.served_slots))
+        restored = slots - views.served_slots
+        places[name] = Place("primary", slots=places[name].slots | restored)
     orphans: dict[str, str | None] = {}
     for name, primary in primary_of.items():
         # A replica of a replica must end up replicating the primary at the top of the chain.
         root = root_primary(name, primary_of)
-        gone = views[root].line_for(views[root].me.primary_id or "") if root in primary_of else None
         if root not in primary_of:
             if name in topology.leaving and not views[root].me.slots and root not in topology.leaving:
                 continue  # this replica is retiring, so its empty primary is free to take another place
             places[name] = Place("replica", root)
             places.setdefault(root, Place("primary"))
-        elif gone and (unserved := gone.slots - views.served_slots):
-            # The primary is gone, so a replica should take over. It may have the last copy of the keys.
-            chosen = (successor_of(gone.id, views) or views[root]).name
-            places[name] = Place("primary", None, unserved) if chosen == name else Place("replica", chosen)
-        elif primary_of[root] is not None or views[name].line_for(views[name].me.primary_id or "") is None:
+            continue
+        # The chain ends at a replica: either its primary has no view, or the chain is a loop.
+        gone = _line_of_primary(views[root])
+        if gone is not None:
+            unserved = gone.slots - views.served_slots
+            if unserved:
+                # The primary is gone, so a replica should take over. It may have the last copy of the keys.
+                successor = successor_of(gone.id, views) or views[root]
+                if successor.name == name:
+                    places[name] = Place("primary", slots=unserved)
+                else:
+                    places[name] = Place("replica", successor.name)
+                continue
+        is_loop = primary_of[root] is not None
+        if is_loop or _line_of_primary(views[name]) is None:
             orphans[name] = primary
     return places, orphans
+
+
+def _line_of_primary(replica: View) -> Peer | None:
+    """Return a replica's CLUSTER NODES line for its primary, or None if it does not know its primary."""
+    return replica.line_for(replica.me.primary_id or "")
 
 
 def root_primary(name: str, primaries: Mapping[str, str | None]) -> str:
     """Return the primary at the top of a replica chain; `primaries` maps each replica to its primary."""
     visited = {name}
-    while (primary := primaries.get(name)) is not None and primary not in visited:
+    root = name
+    while True:
+        primary = primaries.get(root)
+        if primary is None or primary in visited:
+            return root
         visited.add(primary)
-        name = primary
-    return name
+        root = primary
