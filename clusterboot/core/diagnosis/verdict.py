@@ -89,27 +89,41 @@ def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[st
     in `UNRESPONSIVE`, which means that the node is silent or not listening.
     """
     served = union(view.me.slots for view in views.values() if view.state_ok)
-    if not views or (served and any(name in views for health in nodes.values() for name in health.unseen)):
+    if not views:
+        return None
+    if served and _some_view_is_unseen(views, nodes):
         return None
     for view in views.values():
-        if view.lacks_replicas or is_full(view) or not (view.writable or view.me.is_replica):
+        rejects_writes = not view.writable and not view.me.is_replica
+        if view.lacks_replicas or is_full(view) or rejects_writes:
             return None  # only reads succeed
     for peer in views.lines:
         dead = "fail" in peer.flags or (away.get(peer.id) and not peer.healthy)
         if peer.slots and peer.id not in views.name_by_id and not dead:
             return None
     listed = {peer.id for peer in views.lines}
-    unknown = any(node_id not in listed and not unresponsive for node_id, unresponsive in away.items())
-    return None if unknown else served
+    for node_id, unresponsive in away.items():
+        if node_id not in listed and not unresponsive:
+            return None
+    return served
+
+
+def _some_view_is_unseen(views: Views, nodes: Mapping[str, NodeHealth]) -> bool:
+    """Whether any node fails to see a node that has a view."""
+    return any(name in views for health in nodes.values() for name in health.unseen)
 
 
 def served_suffix(served: Slots | None) -> str:
     """Return the end of a headline, such as ", all slots served" or ", 5 slots not served". "" if unknown."""
     if served is None:
         return ""
+    if not served:
+        return ", no slots served"
     missing = SLOT_COUNT - len(served)
-    partly = f"{missing:,} slot{'' if missing == 1 else 's'} not served"
-    return f", {'all slots served' if not missing else partly if served else 'no slots served'}"
+    if not missing:
+        return ", all slots served"
+    noun = "slot" if missing == 1 else "slots"
+    return f", {missing:,} {noun} not served"
 
 
 class _PeerCheck(NamedTuple):
@@ -148,14 +162,16 @@ class Judge:
         self._gone = gone
         # Keyed by the id() of each `Peer`. The `_PeerCheck` keeps the `Peer` alive, so no id() is reused.
         self._lines: dict[int, _PeerCheck] = {}
-        self._latest: dict[str, tuple[tuple[Peer, ...], NodeHealth]] = {}
+        # By node name: the lines that were compared last, and the result.
+        self._latest_peers: dict[str, tuple[Peer, ...]] = {}
+        self._latest_health: dict[str, NodeHealth] = {}
 
     def health(self, view: View) -> NodeHealth:
         """Return what is wrong with one node, based only on its own view."""
-        peers, health = self._latest.get(view.name, ((), None))
-        if health is None or peers is not view.peers:
-            health = self._compare(view)
-            self._latest[view.name] = (view.peers, health)
+        if self._latest_peers.get(view.name) is not view.peers:
+            self._latest_health[view.name] = self._compare(view)
+            self._latest_peers[view.name] = view.peers
+        health = self._latest_health[view.name]
         if self.mesh_only:
             return health
         serves = view.state_ok and view.writable and not view.lacks_replicas
@@ -173,12 +189,17 @@ class Judge:
         for peer in peers:
             line = lines.get(id(peer))
             if line is None:
-                line = lines[id(peer)] = self._compare_line(peer)
+                line = self._compare_line(peer)
+                lines[id(peer)] = line
             if not line.fine:
                 wrong.append(line)
         if not wrong and len(peers) == len(self.ids):
             return NodeHealth()
-        seen = {line.name for peer in peers if (line := lines[id(peer)]).seen}
+        seen: set[str | None] = set()
+        for peer in peers:
+            line = lines[id(peer)]
+            if line.seen:
+                seen.add(line.name)
         stale = {line.name for line in wrong if not line.agrees}
         unknown = [line.peer for line in wrong if line.name is None]
         return NodeHealth(
@@ -192,20 +213,25 @@ class Judge:
     def _compare_line(self, peer: Peer) -> _PeerCheck:
         name = self.names.get(peer.id)
         if name is None:
-            return _PeerCheck(peer, None, seen=False, agrees=False, fine=False)
+            return _PeerCheck(peer, name=None, seen=False, agrees=False, fine=False)
         place = self.target.places[name]
-        agrees = self.mesh_only or (
-            peer.is_replica == (place.role == "replica")
-            and (place.primary is None or peer.primary_id == self.ids.get(place.primary))
-            and peer.slots == place.slots
-        )
-        return _PeerCheck(peer, name, peer.healthy, agrees, fine=peer.healthy and agrees)
+        if self.mesh_only:
+            agrees = True
+        else:
+            should_be_replica = place.role == "replica"
+            same_primary = place.primary is None or peer.primary_id == self.ids.get(place.primary)
+            agrees = peer.is_replica == should_be_replica and same_primary and peer.slots == place.slots
+        return _PeerCheck(peer, name, seen=peer.healthy, agrees=agrees, fine=peer.healthy and agrees)
 
     def verdict(self, views: Views, away: Collection[str] = ()) -> Verdict:
         """Return the verdict on `views`, without reasons. `away` holds the nodes that did not answer."""
         nodes = {name: self.health(view) for name, view in views.items() if name in self.ids}
         others = len(self.ids) - 1
-        links = sum(others - len(node.unseen) + (name in node.unseen) for name, node in nodes.items())
+        links = 0
+        for name, health in nodes.items():
+            unseen_others = set(health.unseen) - {name}
+            links += others - len(unseen_others)
         mesh = not away and len(nodes) == len(self.ids) and all(node.meshed for node in nodes.values())
         ready = mesh and all(health.ready for health in nodes.values())
-        return Verdict(ready, mesh, nodes, links, len(self.ids) * others, views.served_slots)
+        total_links = len(self.ids) * others
+        return Verdict(ready, mesh, nodes, links, total_links, covered=views.served_slots)

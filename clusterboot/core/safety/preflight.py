@@ -28,15 +28,17 @@ from clusterboot.topology import Node, Topology
 
 def node_refusals(topology: Topology, views: Views, away: Iterable[str] = ()) -> tuple[Problem, ...]:
     """Return every problem with the nodes themselves; `away` has the IDs of nodes that did not answer."""
-    return (
-        *_duplicate_servers(views),
-        *_duplicate_ids(views),
-        *(unlisted_refusals(views, away, has_retire=bool(topology.retire)) if views.outside_lines else ()),
-        *_unsupported_bus_ports(topology, views),
-        *(bus_version_problems(views) if views.mixed_versions else ()),
-        *addressing.address_contradictions(topology, views),
-        *addressing.unusable_announcements(topology, views),
-    )
+    problems: list[Problem] = []
+    problems.extend(_duplicate_servers(views))
+    problems.extend(_duplicate_ids(views))
+    if views.outside_lines:
+        problems.extend(unlisted_refusals(views, away, has_retire=bool(topology.retire)))
+    problems.extend(_unsupported_bus_ports(topology, views))
+    if views.mixed_versions:
+        problems.extend(bus_version_problems(views))
+    problems.extend(addressing.address_contradictions(topology, views))
+    problems.extend(addressing.unusable_announcements(topology, views))
+    return tuple(problems)
 
 
 def _database_counts(views: Views) -> dict[str, int]:
@@ -51,23 +53,32 @@ def databases_needed(views: Iterable[View]) -> int:
     A lower value could require another restart, because clients may write to a database that is still empty.
     For a node that rejects CONFIG, the highest database that has keys determines the value.
     """
-    counts = (
-        max(to_int(view.config.get("cluster-databases", "")), view.highest_database + 1) for view in views
-    )
-    return max(counts, default=1)
+    needed = 1
+    for view in views:
+        configured = to_int(view.config.get("cluster-databases", ""))
+        needed = max(needed, configured, view.highest_database + 1)
+    return needed
 
 
 def missing_databases(sources: Iterable[View], target: View) -> list[int]:
     """Return the databases in which `sources` have keys and that `target` lacks, given that it lacks one."""
-    used = sorted({number for view in sources for number, keys in view.databases.items() if keys})
+    with_keys: set[int] = set()
+    for view in sources:
+        with_keys.update(number for number, keys in view.databases.items() if keys)
+    used = sorted(with_keys)
     count = to_int(target.config.get("cluster-databases", "1"))
+    missing = [number for number in used if number >= count]
+    if target.config and missing:
+        return missing
     # If CONFIG is refused, only the highest database is certain to be missing.
-    return [number for number in used if target.config and number >= count] or used[-1:]
+    return used[-1:]
 
 
 def describe_databases(numbers: Sequence[int]) -> str:
     """Return "database 2" or "databases 2 and 5"."""
-    return f"{'database' if len(numbers) == 1 else 'databases'} {join_words([*map(str, numbers)])}"
+    noun = "database" if len(numbers) == 1 else "databases"
+    words = [str(number) for number in numbers]
+    return f"{noun} {join_words(words)}"
 
 
 def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
@@ -77,26 +88,32 @@ def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[P
     link as up. `primary_of` has the current and planned replicas. If a planned replica lacks the database,
     all primaries without slots that lack it are named too, because they may receive such keys later.
     """
-    last, owner = max(((view.highest_database, name) for name, view in views.items()), default=(0, ""))
+    highest_databases = [(view.highest_database, name) for name, view in views.items()]
+    last, owner = max(highest_databases, default=(0, ""))
     lacking = [name for name, databases in _database_counts(views).items() if databases <= last]
     replicas = [name for name in lacking if views[name].me.is_replica]
     slotless = [name for name in lacking if not (views[name].me.is_replica or views[name].me.slots)]
     if not any(name in primary_of for name in slotless):
         slotless = []
     spare = [name for name in replicas if _primary_has_its_keys(views[name], views)]
+    last_copies = [name for name in replicas if name not in spare]
     setting = f"set 'cluster-databases {databases_needed(views.values())}' in the config file"
     emptying = "run 'SHUTDOWN SAVE', move dump.rdb and appendonlydir to another directory"
     keeping = (
         "change nothing yet: the data may be the last copy, because the primary does not answer or has fewer "
         f"keys. Recover the primary first, then {RERUN_STATUS}"
     )
-    for group, step in (
+    groups_and_steps = (
         (slotless, f"{setting}, and start the server again"),
         (spare, f"{setting}, {emptying}, and start the server again"),
-        ([name for name in replicas if name not in spare], keeping),
-    ):
-        missing = ((tuple(missing_databases(views.values(), views[name])), name) for name in group)
-        for numbers, names in group_pairs(missing).items():
+        (last_copies, keeping),
+    )
+    for group, step in groups_and_steps:
+        names_by_missing: dict[tuple[int, ...], list[str]] = defaultdict(list)
+        for name in group:
+            missing = missing_databases(views.values(), views[name])
+            names_by_missing[tuple(missing)].append(name)
+        for numbers, names in names_by_missing.items():
             message = (
                 f"{with_verb(names, 'lacks')} {describe_databases(numbers)}, in which the cluster has keys. "
                 "A replica mixes such keys into another database."
@@ -121,10 +138,13 @@ def node_warnings(
     `primary_of` maps each current or planned replica to its primary. `nodes` tell hints where to find the
     passwords.
     """
-    yield from masterauth_warnings(primary_of, views, nodes) if _has_requirepass(views) else ()
-    yield from () if views.fresh else hold_warnings(views)
+    if _has_requirepass(views):
+        yield from masterauth_warnings(primary_of, views, nodes)
+    if not views.fresh:
+        yield from hold_warnings(views)
     yield from _mixed_major_versions(views)
-    yield from bus_version_problems(views, members=True) if views.mixed_versions else ()
+    if views.mixed_versions:
+        yield from bus_version_problems(views, members=True)
     yield from _info_refused(views)
     yield from _modules_differ(views)
     yield from _databases_differ(views)
@@ -152,7 +172,8 @@ def _info_refused(views: Views) -> Iterator[Problem]:
 
 def _modules_differ(views: Views) -> Iterator[Problem]:
     modules_of = {name: view.modules for name, view in views.items() if not view.hides_info}
-    for module in sorted(set().union(*modules_of.values())):
+    all_modules = {module for modules in modules_of.values() for module in modules}
+    for module in sorted(all_modules):
         versions = {name: modules[module] for name, modules in modules_of.items() if module in modules}
         newest = max(versions.values())
         if older := [name for name, version in versions.items() if version < newest]:
@@ -238,7 +259,8 @@ def stale_slot_warnings(stale: Mapping[str, Slots]) -> Iterator[Problem]:
             "replica takes over, it can redirect clients to the wrong node."
         )
         hint = f"run '{REBALANCE}' to clear this state"
-        yield warning("slots-open", message, next(iter(stale)), hint=hint, kind=Kind.NEEDS_REBALANCE)
+        first_replica = next(iter(stale))
+        yield warning("slots-open", message, first_replica, hint=hint, kind=Kind.NEEDS_REBALANCE)
 
 
 # A node that is listed twice also makes the cluster look not Ready. Only the cause is reported.
@@ -247,7 +269,8 @@ _clone_refusal = partial(refusal, urgency=Urgency.CLONE, hides=frozenset({Exit.N
 
 def _duplicate_servers(views: Views) -> Iterator[Problem]:
     """Refuse one process listed at two addresses; a server gets a new random run_id at every start."""
-    for run_id, names in group_pairs((view.run_id, name) for name, view in views.items()).items():
+    names_by_run_id = group_pairs((view.run_id, name) for name, view in views.items())
+    for run_id, names in names_by_run_id.items():
         if run_id and len(names) > 1:
             message = f"{join_few(names)} are the same server: one process answers at all of these addresses."
             hint = "list each server only once; if there is a load balancer, use the servers' own addresses"
@@ -255,16 +278,19 @@ def _duplicate_servers(views: Views) -> Iterator[Problem]:
 
 
 def _duplicate_ids(views: Views) -> Iterator[Problem]:
-    for node_id, names in group_pairs((view.id, name) for name, view in views.items()).items():
-        # Keep one name per process, if its run_id is known: `same-server` covers a process listed twice.
-        processes = list({views[name].run_id or name: name for name in reversed(names)}.values())[::-1]
+    names_by_id = group_pairs((view.id, name) for name, view in views.items())
+    for node_id, names in names_by_id.items():
+        # `same-server` covers a process that is listed twice.
+        processes = _one_name_per_process(names, views)
         if len(processes) > 1:
             # The original is the server that has been running longer, or has more keys. The address that
             # other nodes list proves nothing, because they use the latest address that they saw for an ID.
             original = max(processes, key=lambda name: (views[name].uptime, views[name].key_count))
             copies = [name for name in processes if name != original]
-            has_keys = any(views[name].key_count for name in copies)
-            step = start_empty_hint(copies) if has_keys else f"run CLUSTER RESET HARD on {join_words(copies)}"
+            if any(views[name].key_count for name in copies):
+                step = start_empty_hint(copies)
+            else:
+                step = f"run CLUSTER RESET HARD on {join_words(copies)}"
             message = (
                 f"{join_few(processes)} have the same node ID {node_id}. This can happen when nodes.conf "
                 "or a whole data directory is copied."
@@ -273,11 +299,22 @@ def _duplicate_ids(views: Views) -> Iterator[Problem]:
             yield _clone_refusal("same-id", message, processes[0], processes[1], hint, server_steps=step)
 
 
+def _one_name_per_process(names: Sequence[str], views: Views) -> list[str]:
+    """Return the first name of each process. A node whose run_id is unknown counts as its own process."""
+    name_by_process: dict[str, str] = {}
+    for name in reversed(names):  # backward, so that an earlier name replaces a later one
+        process = views[name].run_id or name
+        name_by_process[process] = name
+    return list(reversed(name_by_process.values()))
+
+
 def _unsupported_bus_ports(topology: Topology, views: Views) -> Iterator[Problem]:
     """Refuse a non-default bus port before Redis 4.0, whose CLUSTER MEET does not accept a bus port."""
     for node in topology.nodes:
         view = views.get(node.name)
-        if view and node.bus_port and node.bus_port != node.port + BUS_OFFSET and 0 < view.version.major < 4:
+        if view is None or not node.bus_port:
+            continue
+        if node.bus_port != node.port + BUS_OFFSET and 0 < view.version.major < 4:
             server = f"{node.name} runs {view.kind} {view.version}"
             message = f"{server}, in which the bus port is always port + 10000."
             hint = "remove bus_port from the topology, or upgrade the server to 4.0 or later"
@@ -288,11 +325,13 @@ def replication_refusals(
     primary_of: Mapping[str, str], views: Views, nodes: Iterable[Node] = ()
 ) -> tuple[Problem, ...]:
     """Return the problems that prevent replication: missing masterauth, versions or too few databases."""
-    return (
-        *(masterauth_refusals(primary_of, views, nodes) if _has_requirepass(views) else ()),
-        *(replica_version_refusals(primary_of, views) if views.mixed_versions else ()),
-        *database_refusals(primary_of, views),
-    )
+    problems: list[Problem] = []
+    if _has_requirepass(views):
+        problems.extend(masterauth_refusals(primary_of, views, nodes))
+    if views.mixed_versions:
+        problems.extend(replica_version_refusals(primary_of, views))
+    problems.extend(database_refusals(primary_of, views))
+    return tuple(problems)
 
 
 def _has_requirepass(views: Views) -> bool:
@@ -304,7 +343,10 @@ def loopback_refusals(topology: Topology, meets: Iterable[Meet], views: Views) -
 
     A node that learns of 127.0.0.1 through gossip assumes that this means its own host.
     """
-    hosts = {node.name: addressing.meet_address(node, views[node.name])[0] for node in topology.nodes}
+    hosts: dict[str, str] = {}
+    for node in topology.nodes:
+        host, _port = addressing.meet_address(node, views[node.name])
+        hosts[node.name] = host
     remote = next((name for name, host in hosts.items() if not is_loopback_address(host)), None)
     hint = "list it at an address that all nodes can reach, or set cluster-announce-ip and 'announce' for it"
     problems = []
@@ -330,12 +372,16 @@ def away_node_ids(
     for node in topology.nodes:
         if node.name in away:
             addresses = addressing.possible_addresses(node, ip_of(node.name))
-            node_id = next(filter(None, map(id_at.get, addresses)), None)
-            ids[node.name] = node_id or UnknownId(f"?{node.name}")  # no real ID looks like this
+            listed_ids = [id_at[address] for address in addresses if address in id_at]
+            if listed_ids:
+                ids[node.name] = listed_ids[0]
+            else:
+                ids[node.name] = UnknownId(f"?{node.name}")  # no real ID looks like this
     unmatched = {peer.id for peer in lines} - set(ids.values())
     unknown = [name for name, node_id in ids.items() if isinstance(node_id, UnknownId)]
     linked = any(peer.connected for peer in lines if peer.id in unmatched)
-    if len(unmatched) == len(unknown) == 1 and not (linked or topology.retire):
+    one_pair_left = len(unmatched) == 1 and len(unknown) == 1
+    if one_pair_left and not linked and not topology.retire:
         ids[unknown[0]] = unmatched.pop()
     return ids
 
@@ -346,8 +392,10 @@ def know_only_members(views: Views, ids: Mapping[str, str]) -> bool:
     `ids` has the IDs of the nodes that are away, as returned by `away_node_ids`.
     """
     others = [peer for peer in _outside_lines(views) if peer.id not in ids.values()]
-    unknown = sum(isinstance(node_id, UnknownId) for node_id in ids.values())
-    return len({peer.id for peer in others}) <= unknown and not any(peer.connected for peer in others)
+    other_ids = {peer.id for peer in others}
+    # Each node whose ID is unknown can account for one disconnected ID.
+    unknown_count = sum(isinstance(node_id, UnknownId) for node_id in ids.values())
+    return len(other_ids) <= unknown_count and not any(peer.connected for peer in others)
 
 
 def _outside_lines(views: Views) -> list[Peer]:
