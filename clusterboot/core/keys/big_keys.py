@@ -34,12 +34,17 @@ MAX_SECONDS_PER_BYTE = _SECONDS_PER_BYTE + 1e-6 / 24
 # To find out how slow or busy a source is, we time MEMORY USAGE while it samples _SAMPLES members, and take
 # the best of _TIMINGS tries. An idle machine needs up to _SECONDS_PER_SAMPLE per member. A source that takes
 # longer will also take longer for MIGRATE.
-_SAMPLES, _SECONDS_PER_SAMPLE, _TIMINGS = 100_000, 0.2e-6, 3
+_SAMPLES = 100_000
+_SECONDS_PER_SAMPLE = 0.2e-6
+_TIMINGS = 3
 # Below these sizes, the bytes of a key, or of all keys together, make no difference to the pace of a copy.
-_SMALL_KEY_BYTES, _TINY_DATASET_BYTES = 256, 4_000_000
+_SMALL_KEY_BYTES = 256
+_TINY_DATASET_BYTES = 4_000_000
 # The sizes of so many keys are read in one request: few if the node is near, so that its clients hardly wait,
 # and otherwise as many as take about one round trip.
-_MIN_BATCH_KEYS, _MAX_BATCH_KEYS, _SECONDS_PER_SIZE = 500, 8000, 3e-6
+_MIN_BATCH_KEYS = 500
+_MAX_BATCH_KEYS = 8000
+_SECONDS_PER_SIZE = 3e-6
 
 
 class KeyCost(NamedTuple):
@@ -48,7 +53,7 @@ class KeyCost(NamedTuple):
     key: str
     size: int = 0
     members: int = 0
-    seconds_per_member: float = 0.0  # seconds
+    seconds_per_member: float = 0.0
     slowness: float = 1.0  # how many times slower the source is than an idle machine
 
     @property
@@ -74,17 +79,21 @@ async def measure_key(fleet: Asker, name: str, database: int, key: str) -> KeyCo
         return now() - start
 
     size, kind = await ask_in_db(fleet, name, database, ("MEMORY", "USAGE", key), ("TYPE", key))
-    if not isinstance(size, int) or as_text(kind) not in _MEMBER_COSTS:
-        return KeyCost(key, size if isinstance(size, int) else 0)
-    count_command, per_member = _MEMBER_COSTS[as_text(kind)]
+    if not isinstance(size, int):
+        return KeyCost(key)
+    if as_text(kind) not in _MEMBER_COSTS:
+        return KeyCost(key, size)
+    count_command, seconds_per_member = _MEMBER_COSTS[as_text(kind)]
     [members] = await ask_in_db(fleet, name, database, (count_command, key))
-    if not isinstance(members, int) or members < _SAMPLES:
-        return KeyCost(key, size, members if isinstance(members, int) else 0, per_member)
+    if not isinstance(members, int):
+        members = 0
+    if members < _SAMPLES:
+        return KeyCost(key, size, members, seconds_per_member)
     sampling = ("MEMORY", "USAGE", key, "SAMPLES", str(_SAMPLES))
     round_trip = min([await time_command("TYPE", key) for _ in range(_TIMINGS)])
     seconds_sampling = min([await time_command(*sampling) for _ in range(_TIMINGS)]) - round_trip
     slowness = max(1.0, seconds_sampling / _SAMPLES / _SECONDS_PER_SAMPLE)
-    return KeyCost(key, size, members, per_member, slowness)
+    return KeyCost(key, size, members, seconds_per_member, slowness)
 
 
 class KeySizes(NamedTuple):
@@ -106,7 +115,8 @@ async def measure_keys(
     if not keys or dataset < min(safe_bytes, _TINY_DATASET_BYTES):
         return KeySizes()
     totals: Counter[int] = Counter()
-    biggest, note_progress = KeyCost(""), progress_counter("measure", source.name, slots)
+    biggest = KeyCost(key="")
+    note_progress = progress_counter("measure", source.name, slots)
     try:
         for database in used_databases(source):
             async for batch in iter_key_sizes(fleet, source.name, database, slots, keys, _SMALL_KEY_BYTES):
@@ -120,18 +130,22 @@ async def measure_keys(
         if dataset >= safe_bytes or failed.problems[0].cause not in Cause.FORBIDDEN | Cause.CLUSTER_DOWN:
             raise
         # No key of so small a dataset can be too big, and the pace can do with an estimate.
-        return KeySizes(dict.fromkeys(keys, dataset / source.key_count))
+        average_bytes = dataset / source.key_count
+        return KeySizes(key_bytes=dict.fromkeys(keys, average_bytes))
     key_bytes = {slot: total / keys.get(slot, 1) for slot, total in totals.items()}
-    too_slow = biggest.seconds > node_timeout / 2
-    return KeySizes(key_bytes, [slow_key_refusal(source, biggest, node_timeout)] if too_slow else [])
+    refusals = []
+    if biggest.seconds > node_timeout / 2:
+        refusals.append(slow_key_refusal(source, biggest, node_timeout))
+    return KeySizes(key_bytes, refusals)
 
 
 async def iter_key_sizes(
     fleet: Asker, name: str, database: int, slots: Slots, keys: Mapping[int, int], min_bytes: int = 0
 ) -> AsyncIterator[list[tuple[str, int]]]:
     """Yield batches of the keys in `slots` of one database that have `min_bytes`, with their sizes."""
-    batch_keys = _MIN_BATCH_KEYS + int(await round_trip_seconds(fleet, name) / _SECONDS_PER_SIZE)
-    async for batch in iter_keys(fleet, name, database, slots, keys, min(batch_keys, _MAX_BATCH_KEYS)):
+    round_trip = await round_trip_seconds(fleet, name)
+    batch_keys = min(_MIN_BATCH_KEYS + int(round_trip / _SECONDS_PER_SIZE), _MAX_BATCH_KEYS)
+    async for batch in iter_keys(fleet, name, database, slots, keys, batch_keys):
         sizes = await ask_per_key(fleet, name, database, "MEMORY USAGE", batch, asking=False)
         # None means that the key has just been deleted.
         pairs = zip(batch, sizes, strict=True)

@@ -39,26 +39,31 @@ async def with_replica_diffs(fleet: Asker, views: Views, until: float) -> Views:
 
     async def compare_shard(source: View, replicas: list[View]) -> list[View]:
         budget = _TIME_SHARE * (until - now())
-        end = now() + (budget if has_syncs_on_hold(source) else min(_QUICK_COMPARE_SECONDS, budget))
+        if not has_syncs_on_hold(source):
+            budget = min(_QUICK_COMPARE_SECONDS, budget)
+        end = now() + budget
         best = newest_replica(replicas)
 
         async def compare(replica: View) -> View:
             difference = await _compare(fleet, replica, source, end)
             covered = replica is best or bytes_ahead_of_replica(replica, best) <= 0
-            covered = covered or (await _compare(fleet, replica, best, end)).harmless
+            if not covered:
+                difference_to_best = await _compare(fleet, replica, best, end)
+                covered = difference_to_best.harmless
             return replace(replica, difference=difference._replace(covered_by_newest=covered))
 
         # Compare one replica at a time, because all comparisons query the same source and newest replica.
         return [await compare(replica) for replica in replicas]
 
-    shards = [
-        compare_shard(views[name], suspects)
-        for name, replicas in waiting_replicas(views).items()
-        if (suspects := [replica for replica in replicas if may_be_newer(replica, views[name])])
-    ]
-    if not shards:
+    comparisons = []
+    for name, replicas in waiting_replicas(views).items():
+        suspects = [replica for replica in replicas if may_be_newer(replica, views[name])]
+        if suspects:
+            comparisons.append(compare_shard(views[name], suspects))
+    if not comparisons:
         return views
-    return views.with_views({view.name: view for shard in await asyncio.gather(*shards) for view in shard})
+    shards = await asyncio.gather(*comparisons)
+    return views.with_views({view.name: view for shard in shards for view in shard})
 
 
 async def _compare(fleet: Asker, replica: View, other: View, end: float) -> KeyDifference:
@@ -72,7 +77,7 @@ async def _compare(fleet: Asker, replica: View, other: View, end: float) -> KeyD
             async with asyncio.timeout_at(end):
                 await comparison.run()
     except NodeFailed as failed:
-        [problem, *_] = failed.problems
+        problem = failed.problems[0]
         down = problem.cause is Cause.CLUSTER_DOWN
         return comparison.result._replace(error=problem.message, cluster_down=down)
     return comparison.result
@@ -82,11 +87,15 @@ class _Comparison:
     """One comparison. `result` is always up to date, because time may run out at any moment."""
 
     def __init__(self, fleet: Asker, replica: View, other: View) -> None:
-        self._fleet, self._replica, self._other = fleet, replica, other
+        self._fleet = fleet
+        self._replica = replica
+        self._other = other
         self.result = KeyDifference()
 
     async def run(self) -> None:
-        fleet, replica, other = self._fleet, self._replica, self._other
+        fleet = self._fleet
+        replica = self._replica
+        other = self._other
         primary = replica.line_for(replica.me.primary_id or "")
         # Keys in other slots do not count, because the replica may have just come from another shard.
         slots = primary.slots if primary else Slots()
@@ -105,16 +114,22 @@ class _Comparison:
         self.result = self.result._replace(source_only=max(0, others), complete=True)
 
     async def _compare_batch(self, database: int, keys: list[str]) -> None:
-        fleet, replica, other = self._fleet, self._replica, self._other
+        fleet = self._fleet
+        replica = self._replica
+        other = self._other
         # A replica keeps expired keys until its primary deletes them, but reports that they do not exist.
         on_replica = await ask_per_key(fleet, replica.name, database, "EXISTS", keys)
         on_other = await ask_per_key(fleet, other.name, database, "EXISTS", keys)
-        replies = zip(keys, on_replica, on_other, strict=True)
-        other_has = {key: reply == 1 for key, exists, reply in replies if exists == 1}
+        other_has = {}
+        for key, replica_reply, other_reply in zip(keys, on_replica, on_other, strict=True):
+            if replica_reply == 1:
+                other_has[key] = other_reply == 1
         shared = [key for key, exists in other_has.items() if exists]
         same = await small_equal_keys(fleet, replica, other, database, shared)
-        suspects = [key for key in shared if key not in same]
-        changed = [key for key in suspects if not await has_same_value(fleet, replica, other, database, key)]
+        changed = []
+        for key in shared:
+            if key not in same and not await has_same_value(fleet, replica, other, database, key):
+                changed.append(key)
         self.result = self.result._replace(
             compared=self.result.compared + len(other_has),
             missing=self.result.missing + len(other_has) - len(shared),

@@ -1,26 +1,32 @@
-"""Compares a key's value on the source and the target of a move."""
+"""Compares a key's value on two nodes of a cluster, by the rules of `differences`.
+
+The answer decides whether a copy is deleted, so a value that cannot be compared counts as different.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import Any
 
 from clusterboot.base.deadline import progress_counter
-from clusterboot.core.keys.node_keys import ask_in_db, ask_per_key, scan
+from clusterboot.core.keys import differences
+from clusterboot.core.keys.differences import Key, Words
+from clusterboot.core.keys.node_keys import ask_in_db, ask_per_key
 from clusterboot.core.nodes.views import View
-from clusterboot.wire.ask import Asker, as_text
-from clusterboot.wire.replies import Command, Reply
+from clusterboot.wire.ask import Asker
+from clusterboot.wire.replies import Rejected, Reply
+from clusterboot.wire.resp import KEEP_BYTES
 
-# Max bytes and elements compared per request. This limits reply size and how long other clients wait.
-_MAX_BYTES, _MAX_ELEMENTS = 2**20, 5000
 # Max size in bytes, as estimated by MEMORY USAGE, of a value that is compared through DUMP.
 _MAX_DUMP_BYTES = 4 * 2**20
 # Max size in bytes of a value that is compared in a batch with other values.
 _SMALL_BYTES = 4096
-_LENGTH_COMMANDS = {"string": "STRLEN", "list": "LLEN", "zset": "ZCARD", "hash": "HLEN", "set": "SCARD"}
-# The command that reads a range of a value, and its options.
-_RANGE_COMMANDS = {"string": "GETRANGE", "list": "LRANGE", "zset": "ZRANGE WITHSCORES"}
+# A client has changed the key meanwhile, or the server or the ACL user lacks the command that reads it.
+_UNREADABLE = "^(WRONGTYPE|NOGROUP|NOPERM|ERR) "
+# The results of a check that mean that both copies are equal, or that at most one is left.
+_NO_CONFLICT = ("", differences.ONLY_IN_SOURCE, differences.ONLY_IN_TARGET)
 
 
 async def small_equal_keys(
@@ -31,23 +37,37 @@ async def small_equal_keys(
     Other keys may also be identical; use `has_same_value` to find out.
     """
 
-    async def ask_both(command: str, keys: Sequence[str]) -> dict[str, tuple[Reply, ...]]:
-        queries = (ask_per_key(fleet, view.name, database, command, keys) for view in (source, target))
-        return dict(zip(keys, zip(*await asyncio.gather(*queries), strict=True), strict=True))
+    async def ask_both(command: str, keys: Sequence[str]) -> tuple[list[Reply], list[Reply]]:
+        return await asyncio.gather(
+            ask_per_key(fleet, source.name, database, command, keys),
+            ask_per_key(fleet, target.name, database, command, keys),
+        )
 
-    sizes = await ask_both("MEMORY USAGE", keys)
-    small = [key for key in keys if all(type(size) is int and size <= _SMALL_BYTES for size in sizes[key])]
-    dumps = await ask_both("DUMP", small)
-    return frozenset(key for key in small if dumps[key][0] is not None and _are_equal(dumps[key]))
+    source_sizes, target_sizes = await ask_both("MEMORY USAGE", keys)
+    small = []
+    for key, source_size, target_size in zip(keys, source_sizes, target_sizes, strict=True):
+        if _is_small(source_size) and _is_small(target_size):
+            small.append(key)
+    source_dumps, target_dumps = await ask_both("DUMP", small)
+    equal = []
+    for key, source_dump, target_dump in zip(small, source_dumps, target_dumps, strict=True):
+        if source_dump is not None and differences.same_dump(_as_bytes(source_dump), _as_bytes(target_dump)):
+            equal.append(key)
+    return frozenset(equal)
+
+
+def _is_small(size: Reply) -> bool:
+    return isinstance(size, int) and size <= _SMALL_BYTES
 
 
 async def has_same_value(fleet: Asker, source: View, target: View, database: int, key: str) -> bool:
     """Return whether `key` has the same value on both nodes, or is now missing on either. TTLs may differ.
 
-    Values that cannot be compared count as different: streams, arrays and module values above 4 MB. Each
-    piece that is compared counts as progress. Raises NodeFailed if a node rejects a command.
+    Arrays and module values above 4 MB cannot be compared. Each piece that is compared counts as progress.
+    Raises NodeFailed if a node does not answer for the key.
     """
-    return await _Comparison(fleet, source.name, target.name, database, key).is_equal()
+    comparison = _Comparison(fleet, source=source.name, target=target.name, database=database, key=key)
+    return await comparison.is_equal()
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,52 +81,61 @@ class _Comparison:
     key: str
 
     async def is_equal(self) -> bool:
-        note_progress = progress_counter("compare", self.source, self.target, self.database, self.key)
-        kind, other_kind = (as_text(reply) or "none" for reply in await self._ask_both("TYPE"))
-        note_progress()
-        if "none" in (kind, other_kind):
+        name = self.key.encode(errors=KEEP_BYTES)
+        kinds = await self._ask_both((b"TYPE", name))
+        if None in kinds or b"none" in kinds:
             return True
-        if kind != other_kind:
-            return False
-        sizes = [size for size in await self._ask_both("MEMORY USAGE") if isinstance(size, int)]
-        if kind not in _LENGTH_COMMANDS:
-            can_dump = len(sizes) == 2 and max(sizes) <= _MAX_DUMP_BYTES
-            return can_dump and _are_equal(await self._ask_both("DUMP"))
-        lengths = await self._ask_both(_LENGTH_COMMANDS[kind])
-        if not (_are_equal(lengths) and isinstance(lengths[0], int)):
-            return False
-        size = max(sizes, default=1)  # the key may expire between two queries
-        step = _MAX_BYTES if kind == "string" else max(1, min(_MAX_ELEMENTS, lengths[0] * _MAX_BYTES // size))
-        compare = self._compare_ranges if kind in _RANGE_COMMANDS else self._compare_members
-        async for same in compare(kind, lengths[0], step):
-            if not same:
-                return False
+        sizes = await self._ask_both((b"MEMORY", b"USAGE", name))
+        size = max(size or 0 for size in sizes)  # the key may expire between two queries
+        if size > _MAX_DUMP_BYTES and not differences.is_read_in_pieces(kinds[0]):
+            return False  # a DUMP would block the nodes for too long
+        check = differences.check_value(Key(name, size, tolerance=0, field_ttls=(False, False)))
+        return await self._passes(check)
+
+    async def _passes(self, check: differences.Check) -> bool:
+        note_progress = progress_counter("compare", self.source, self.target, self.database, self.key)
+        commands = next(check)
+        while True:
+            replies = await self._ask(commands, tolerated=_UNREADABLE)
             note_progress()
-        return True
+            for command, reply in zip(commands, replies, strict=True):
+                if isinstance(reply, Rejected):
+                    return False
+                if command and reply is None:
+                    return True  # the key has just expired, or moved away
+            try:
+                commands = check.send(replies)
+            except StopIteration as done:
+                return done.value in _NO_CONFLICT
 
-    async def _compare_ranges(self, kind: str, length: int, step: int) -> AsyncIterator[bool]:
-        read, *options = _RANGE_COMMANDS[kind].split()
-        for start in range(0, length, step):
-            yield _are_equal(await self._ask_both(read, str(start), str(start + step - 1), *options))
+    async def _ask_both(self, command: Words) -> tuple[Any, Any]:
+        return await self._ask((command, command))
 
-    async def _compare_members(self, kind: str, length: int, step: int) -> AsyncIterator[bool]:
-        """Look up the source's members on the target, because each server orders them differently."""
-        scanning, lookup = ("HSCAN", "HGET") if kind == "hash" else ("SSCAN", "SISMEMBER")
-        async for batch in scan(self.fleet, self.source, self.database, scanning, self.key, count=step):
-            members = batch[::2] if kind == "hash" else batch
-            expected: list[Reply] = [*batch[1::2]] if kind == "hash" else [1] * len(batch)
-            length -= len(members)
-            # SMISMEMBER checks many members in one command, but it requires Redis 6.2.
-            lookups: list[Command] = [(lookup, self.key, member) for member in members]
-            yield await ask_in_db(self.fleet, self.target, self.database, *lookups, asking=True) == expected
-        yield length <= 0
+    async def _ask(self, commands: tuple[Words, Words], tolerated: str = "") -> tuple[Any, Any]:
+        """Send the source and the target one command each, unless it is empty, and return both replies."""
 
-    async def _ask_both(self, name: str, *options: str) -> list[Reply]:
-        command = (*name.split(), self.key, *options)
-        nodes = self.source, self.target
-        queries = (ask_in_db(self.fleet, node, self.database, command, asking=True) for node in nodes)
-        return [reply for [reply] in await asyncio.gather(*queries)]
+        async def ask(node: str, words: Words) -> Any:
+            if not words:
+                return None
+            command = tuple(_as_text(word) for word in words)
+            [reply] = await ask_in_db(
+                self.fleet, node, self.database, command, asking=True, tolerated=tolerated
+            )
+            return _as_bytes(reply)
+
+        for_source, for_target = commands
+        source, target = await asyncio.gather(ask(self.source, for_source), ask(self.target, for_target))
+        return source, target
 
 
-def _are_equal(replies: Sequence[Reply]) -> bool:
-    return replies[0] == replies[1]
+def _as_text(word: bytes | int) -> str:
+    return word.decode(errors=KEEP_BYTES) if isinstance(word, bytes) else str(word)
+
+
+def _as_bytes(reply: Reply) -> Any:
+    """Return a reply with its strings as the bytes that the node has sent."""
+    if isinstance(reply, list):
+        return [_as_bytes(element) for element in reply]
+    if isinstance(reply, str) and not isinstance(reply, Rejected):
+        return reply.encode(errors=KEEP_BYTES)
+    return reply

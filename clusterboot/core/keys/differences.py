@@ -6,7 +6,7 @@ differ, or "" if they do not. So many checks share one pipeline, and big values 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator
 from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
@@ -15,14 +15,22 @@ T = TypeVar("T")
 _Reads = Generator[tuple[Words, Words], tuple[Any, Any], T]
 Check = _Reads[str]
 
-# What PTTL and HPTTL reply for a key or a field that is missing, and for one that never expires.
-MISSING, NO_TTL = -2, -1
-ONLY_IN_SOURCE, ONLY_IN_TARGET = "only in the source", "only in the target"
-VALUE_DIFFERS, TTL_DIFFERS = "the value differs", "the TTL differs"
+# What PTTL and HPTTL reply for a key or a field that is missing.
+MISSING = -2
+# What they reply for one that never expires.
+NO_TTL = -1
+ONLY_IN_SOURCE = "only in the source"
+ONLY_IN_TARGET = "only in the target"
+VALUE_DIFFERS = "the value differs"
+TTL_DIFFERS = "the TTL differs"
 UNCOMPARABLE = "it cannot be compared: the dumps of its module type differ"
 # The RDB types of hashes with field TTLs, in Redis and in Valkey.
 FIELD_TTL_TYPES = range(22, 26)
-PIECE_BYTES, _PIECE_ELEMENTS = 2**20, 1000
+# A big value is read in pieces of about this many bytes, and at most this many elements.
+PIECE_BYTES = 2**20
+_PIECE_ELEMENTS = 1000
+# A dump ends with its RDB format and a checksum.
+_FOOTER_BYTES = 10
 _NO_COMMAND: Words = ()
 
 
@@ -42,25 +50,34 @@ def ttl_difference(source: int, target: int, tolerance: int) -> str:
     """Return how two replies to PTTL differ. A key that is about to expire may be missing on one side."""
     if all(ttl == MISSING or 0 <= ttl <= tolerance for ttl in (source, target)):
         return ""
-    if MISSING in (source, target):
-        return ONLY_IN_SOURCE if target == MISSING else ONLY_IN_TARGET
-    is_close = source == target or (min(source, target) >= 0 and abs(source - target) <= tolerance)
-    return "" if is_close else TTL_DIFFERS
+    if target == MISSING:
+        return ONLY_IN_SOURCE
+    if source == MISSING:
+        return ONLY_IN_TARGET
+    if NO_TTL in (source, target):
+        return "" if source == target else TTL_DIFFERS
+    return "" if abs(source - target) <= tolerance else TTL_DIFFERS
+
+
+def is_read_in_pieces(kind: bytes) -> bool:
+    """Return whether values of this type are compared piece by piece. All others are dumped whole."""
+    return kind in _CHECKS
 
 
 def check_value(key: Key) -> Check:
     """Compare a key that at least one side had a moment ago."""
-    kind, other_kind = kinds = yield from _ask_both(b"TYPE", key.name)
+    kind, other_kind = yield from _ask_both(b"TYPE", key.name)
     if kind == other_kind:
-        difference = yield from _CHECKS.get(kind, _check_dump)(key)
-    elif {*kinds} == {b"hash", b"none"}:  # a hash may linger after its last field has expired
+        check = _CHECKS.get(kind, _check_dump)
+        difference = yield from check(key)
+    elif {kind, other_kind} == {b"hash", b"none"}:  # a hash may linger after its last field has expired
         difference = yield from _check_hash(key)
     else:
         difference = "the type differs"
     if difference:
-        ttls = yield from _ask_both(b"PTTL", key.name)
-        if MISSING in ttls:  # it may have expired while it was being read
-            return ttl_difference(*ttls, key.tolerance)
+        source_ttl, target_ttl = yield from _ask_both(b"PTTL", key.name)
+        if MISSING in (source_ttl, target_ttl):  # it may have expired while it was being read
+            return ttl_difference(source_ttl, target_ttl, key.tolerance)
     return difference
 
 
@@ -68,133 +85,208 @@ def _ask_both(*words: bytes | int) -> _Reads[tuple[Any, Any]]:
     return (yield words, words)
 
 
+def _ask_source(*words: bytes | int) -> _Reads[Any]:
+    reply, _ = yield words, _NO_COMMAND
+    return reply
+
+
+def _ask_target(*words: bytes | int) -> _Reads[Any]:
+    _, reply = yield _NO_COMMAND, words
+    return reply
+
+
+def _with_sides_swapped(check: Check) -> Check:
+    """Run a check with the target in the role of the source."""
+    for_source, for_target = next(check)
+    while True:
+        source, target = yield for_target, for_source
+        try:
+            for_source, for_target = check.send((target, source))
+        except StopIteration as done:
+            return str(done.value)
+
+
 def _piece_length(key: Key, length_command: bytes) -> _Reads[int]:
     """Return how many elements to read at a time."""
     if key.size <= PIECE_BYTES:
         return _PIECE_ELEMENTS
-    length, _ = yield (length_command, key.name), _NO_COMMAND
+    length = yield from _ask_source(length_command, key.name)
     return max(1, min(_PIECE_ELEMENTS, int(length) * PIECE_BYTES // key.size))
 
 
 def _check_string(key: Key) -> Check:
     start = 0
     while True:
-        pieces = yield from _ask_both(b"GETRANGE", key.name, start, start + PIECE_BYTES - 1)
-        # A HyperLogLog caches its count in these bytes, so PFCOUNT changes them.
-        source, target = (
-            piece[:8] + piece[16:] if piece[:4] == b"HYLL" and not start else piece for piece in pieces
-        )
-        if source != target or len(pieces[0]) < PIECE_BYTES:
-            return VALUE_DIFFERS if source != target else ""
+        source, target = yield from _ask_both(b"GETRANGE", key.name, start, start + PIECE_BYTES - 1)
+        is_last = len(source) < PIECE_BYTES
+        if start == 0:
+            source = _without_cached_count(source)
+            target = _without_cached_count(target)
+        if source != target:
+            return VALUE_DIFFERS
+        if is_last:
+            return ""
         start += PIECE_BYTES
 
 
+def _without_cached_count(string: bytes) -> bytes:
+    """A HyperLogLog caches its count in bytes 8 to 15, so PFCOUNT changes them."""
+    return string[:8] + string[16:] if string.startswith(b"HYLL") else string
+
+
 def _check_list(key: Key) -> Check:
-    start, count = 0, (yield from _piece_length(key, b"LLEN"))
+    count = yield from _piece_length(key, b"LLEN")
+    start = 0
     while True:
-        source, target = yield from _ask_both(b"LRANGE", key.name, start, (start := start + count) - 1)
-        if source != target or len(source) < count:
-            return VALUE_DIFFERS if source != target else ""
+        source, target = yield from _ask_both(b"LRANGE", key.name, start, start + count - 1)
+        if source != target:
+            return VALUE_DIFFERS
+        if len(source) < count:
+            return ""
+        start += count
 
 
 def _check_sorted_set(key: Key) -> Check:
-    start, count = 0, (yield from _piece_length(key, b"ZCARD"))
+    count = yield from _piece_length(key, b"ZCARD")
+    start = 0
     while True:
-        pieces = yield from _ask_both(b"ZRANGE", key.name, start, (start := start + count) - 1, b"WITHSCORES")
-        # Versions print the same score with different digits.
-        source, target = ((piece[::2], [*map(float, piece[1::2])]) for piece in pieces)
-        if source != target or len(source[0]) < count:
-            return VALUE_DIFFERS if source != target else ""
+        source, target = yield from _ask_both(b"ZRANGE", key.name, start, start + count - 1, b"WITHSCORES")
+        members = source[::2]
+        if members != target[::2] or _scores(source) != _scores(target):
+            return VALUE_DIFFERS
+        if len(members) < count:
+            return ""
+        start += count
+
+
+def _scores(members_and_scores: list[bytes]) -> list[float]:
+    """Return the scores as numbers, because versions print the same score with different digits."""
+    return list(map(float, members_and_scores[1::2]))
 
 
 def _check_set(key: Key) -> Check:
     """Look up the source's members on the target, because each server orders them differently."""
-    count, cursor = (yield from _piece_length(key, b"SCARD")), b""
-    while cursor != b"0":
-        (cursor, members), _ = yield (b"SSCAN", key.name, cursor or b"0", b"COUNT", count), _NO_COMMAND
-        if members and not all((yield _NO_COMMAND, (b"SMISMEMBER", key.name, *members))[1]):
-            return VALUE_DIFFERS
+    count = yield from _piece_length(key, b"SCARD")
+    cursor = b"0"
+    while True:
+        cursor, members = yield from _ask_source(b"SSCAN", key.name, cursor, b"COUNT", count)
+        if members:
+            are_on_target = yield from _ask_target(b"SMISMEMBER", key.name, *members)
+            if not all(are_on_target):
+                return VALUE_DIFFERS
+        if cursor == b"0":
+            break
     source, target = yield from _ask_both(b"SCARD", key.name)
     return VALUE_DIFFERS if source != target else ""
 
 
 def _check_hash(key: Key) -> Check:
-    if difference := (yield from _check_fields(key, 1)):
-        return difference
+    if any(key.field_ttls):
+        # The lengths prove nothing, because they may include expired fields. So look in both directions.
+        difference = yield from _check_fields(key)
+        if difference:
+            return difference
+        on_source, on_target = key.field_ttls
+        swapped_key = key._replace(field_ttls=(on_target, on_source))
+        return (yield from _with_sides_swapped(_check_fields(swapped_key)))
     source, target = yield from _ask_both(b"HLEN", key.name)
-    if any(key.field_ttls):  # then the lengths prove nothing, because they may include expired fields
-        return (yield from _check_fields(key, -1))
-    return VALUE_DIFFERS if source != target else ""
+    if source != target:
+        return VALUE_DIFFERS
+    return (yield from _check_fields(key, min_fields=target))
 
 
-def _check_fields(key: Key, order: int) -> Check:
-    """Look up the source's fields on the target or, if `order` is -1, the other way around."""
+def _check_fields(key: Key, min_fields: int = 0) -> Check:
+    """Look up the source's fields on the target. The hashes differ if it lists fewer than `min_fields`."""
+    count = yield from _piece_length(key, b"HLEN")
+    listed = 0
+    cursor = b"0"
+    while True:
+        cursor, piece = yield from _ask_source(b"HSCAN", key.name, cursor, b"COUNT", count)
+        fields = piece[::2]
+        listed += len(fields)
+        if fields:
+            difference = yield from _check_field_values(key, fields, values=piece[1::2])
+            if difference:
+                return difference
+        if cursor == b"0":
+            return VALUE_DIFFERS if listed < min_fields else ""
 
-    def ask(first: Words, second: Words) -> _Reads[tuple[Any, Any]]:
-        source, target = yield (first, second) if order == 1 else (second, first)
-        return (source, target) if order == 1 else (target, source)
 
-    count, cursor = (yield from _piece_length(key, b"HLEN")), b""
-    while cursor != b"0":
-        (cursor, piece), _ = yield from ask(
-            (b"HSCAN", key.name, cursor or b"0", b"COUNT", count), _NO_COMMAND
-        )
-        if not (fields := piece[::2]):
-            continue
-        _, values = yield from ask(_NO_COMMAND, (b"HMGET", key.name, *fields))
-        ttls: Iterable[list[int] | None] = None, None
-        if any(key.field_ttls):
-            query: Words = (b"HPTTL", key.name, b"FIELDS", len(fields), *fields)
-            ttls = yield from ask(*(query if asked else _NO_COMMAND for asked in key.field_ttls[::order]))
-        elif values == piece[1::2]:
-            continue
-        own, other = (known or [NO_TTL] * len(fields) for known in ttls)
-        for value, other_value, ttl, other_ttl in zip(piece[1::2], values, own, other, strict=True):
-            if difference := ttl_difference(
-                ttl, MISSING if other_value is None else other_ttl, key.tolerance
-            ):
-                return TTL_DIFFERS if difference == TTL_DIFFERS else VALUE_DIFFERS
-            if other_value not in (value, None):
-                return VALUE_DIFFERS
+def _check_field_values(key: Key, fields: list[bytes], values: list[bytes]) -> Check:
+    """Compare some of the source's fields, with their TTLs, to those of the target."""
+    target_values = yield from _ask_target(b"HMGET", key.name, *fields)
+    if not any(key.field_ttls):
+        return VALUE_DIFFERS if values != target_values else ""
+    ttls, target_ttls = yield from _read_field_ttls(key, fields)
+    for value, target_value, ttl, target_ttl in zip(values, target_values, ttls, target_ttls, strict=True):
+        if target_value is None:
+            target_ttl = MISSING
+        difference = ttl_difference(ttl, target_ttl, key.tolerance)
+        if difference == TTL_DIFFERS:
+            return TTL_DIFFERS
+        if difference or target_value not in (value, None):
+            return VALUE_DIFFERS
     return ""
+
+
+def _read_field_ttls(key: Key, fields: list[bytes]) -> _Reads[tuple[list[int], list[int]]]:
+    query: Words = (b"HPTTL", key.name, b"FIELDS", len(fields), *fields)
+    on_source, on_target = key.field_ttls
+    for_source = query if on_source else _NO_COMMAND
+    for_target = query if on_target else _NO_COMMAND
+    source, target = yield for_source, for_target
+    no_ttls = [NO_TTL] * len(fields)
+    return source or no_ttls, target or no_ttls
 
 
 def _check_stream(key: Key) -> Check:
     """Compare entries, the last ID, the groups' positions, and which consumer has which entry pending."""
     count = yield from _piece_length(key, b"XLEN")
-    if not (
-        yield from _same_entries(lambda start: (b"XRANGE", key.name, start, b"+", b"COUNT", count), count)
-    ):
+    same_entries = yield from _same_entries(partial(_entries_query, key.name), count)
+    if not same_entries:
         return VALUE_DIFFERS
-    source, target = map(_fields, (yield from _ask_both(b"XINFO", b"STREAM", key.name)))
+    source_info, target_info = yield from _ask_both(b"XINFO", b"STREAM", key.name)
+    source = _fields(source_info)
+    target = _fields(target_info)
     if source[b"last-generated-id"] != target[b"last-generated-id"]:
         return "the last ID differs"
     if not (source[b"groups"] or target[b"groups"]):
         return ""
-    source, target = (
-        {group[b"name"]: group[b"last-delivered-id"] for group in map(_fields, groups)}
-        for groups in (yield from _ask_both(b"XINFO", b"GROUPS", key.name))
-    )
-    if source != target:
+    source_groups, target_groups = yield from _ask_both(b"XINFO", b"GROUPS", key.name)
+    positions = _group_positions(source_groups)
+    if positions != _group_positions(target_groups):
         return "the consumer groups differ"
-    for group in source:
-        if not (yield from _same_entries(partial(_pending_query, key.name, group), _PIECE_ELEMENTS)):
+    for group in positions:
+        same_pending = yield from _same_entries(partial(_pending_query, key.name, group), _PIECE_ELEMENTS)
+        if not same_pending:
             return "the pending entries differ"
     return ""
 
 
-def _pending_query(key: bytes, group: bytes, start: bytes) -> Words:
-    return b"XPENDING", key, group, start, b"+", _PIECE_ELEMENTS
+def _group_positions(groups: list[Any]) -> dict[bytes, bytes]:
+    return {group[b"name"]: group[b"last-delivered-id"] for group in map(_fields, groups)}
 
 
-def _same_entries(query: Callable[[bytes], Words], count: int) -> _Reads[bool]:
+def _entries_query(key: bytes, start: bytes, count: int) -> Words:
+    return b"XRANGE", key, start, b"+", b"COUNT", count
+
+
+def _pending_query(key: bytes, group: bytes, start: bytes, count: int) -> Words:
+    return b"XPENDING", key, group, start, b"+", count
+
+
+def _same_entries(query: Callable[[bytes, int], Words], count: int) -> _Reads[bool]:
     """Return whether both sides list the same IDs, with the same fields or the same consumer."""
     start = b"-"
     while True:
-        source, target = ([entry[:2] for entry in piece] for piece in (yield from _ask_both(*query(start))))
-        if source != target or len(source) < count:
-            return source == target
-        start = b"(" + source[-1][0]
+        source, target = yield from _ask_both(*query(start, count))
+        # After the ID and the consumer, a pending entry has its idle time and its number of deliveries.
+        if [entry[:2] for entry in source] != [entry[:2] for entry in target]:
+            return False
+        if len(source) < count:
+            return True
+        last_id = source[-1][0]
+        start = b"(" + last_id
 
 
 def _fields(reply: list[Any]) -> dict[bytes, Any]:
@@ -208,7 +300,12 @@ def _check_dump(key: Key) -> Check:
 
 def same_dump(source: bytes | None, target: bytes | None) -> bool:
     """Return whether two dumps are equal, apart from their last bytes: the RDB format and a checksum."""
-    return source == target or (source is not None and target is not None and source[:-10] == target[:-10])
+    if source == target:
+        return True
+    if source is None or target is None:
+        return False
+    value = source[:-_FOOTER_BYTES]
+    return bool(value) and value == target[:-_FOOTER_BYTES]
 
 
 _CHECKS: dict[bytes, Callable[[Key], Check]] = {

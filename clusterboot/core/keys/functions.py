@@ -60,8 +60,12 @@ def _fields(reply: Reply) -> dict[str, Reply]:
 
 def taken_functions(name: str, library: Library, present: Libraries) -> dict[str, str]:
     """Return the functions of `library` that a `present` library not called `name` has, with its name."""
-    others = (other for other in present if other != name)
-    return {function: other for other in others for function in present[other].functions & library.functions}
+    taken = {}
+    for other_name, other in present.items():
+        if other_name != name:
+            for function in other.functions & library.functions:
+                taken[function] = other_name
+    return taken
 
 
 def library_refusals(
@@ -69,19 +73,23 @@ def library_refusals(
 ) -> Iterable[Problem]:
     """Yield a refusal for each library that differs on `target`, or whose function names are taken there."""
     for name, library in sorted(incoming.items()):
-        detail, hint = "", f"load the same code on both, with 'FUNCTION LOAD REPLACE' on {target.name}"
         if name in present:
-            if present[name].script != library.script:
-                detail = f"a version of the library {name} that differs from the one on {target.name}"
-        elif both := sorted(taken := taken_functions(name, library, present)):
+            if present[name].script == library.script:
+                continue
+            detail = f"a version of the library {name} that differs from the one on {target.name}"
+            hint = f"load the same code on both, with 'FUNCTION LOAD REPLACE' on {target.name}"
+        else:
+            taken = taken_functions(name, library, present)
+            if not taken:
+                continue
+            both = sorted(taken)
             other = taken[both[0]]
             detail = f"{join_words(both)} in the library {name}, but {target.name} has {it_or_them(both)} "
             detail += f"in the library {other}"
             hint = f"if the code is the same, run 'FUNCTION DELETE {other}' on {target.name}, which "
             hint += f"will get {name} instead"
-        if detail:
-            message = f"{source.name} has {detail}, so functions would behave differently after the move."
-            yield refusal("functions-differ", message, source.name, target.name, hint)
+        message = f"{source.name} has {detail}, so functions would behave differently after the move."
+        yield refusal("functions-differ", message, source.name, target.name, hint)
 
 
 async def copy_functions(fleet: Asker, source: View, target: View) -> int:
@@ -91,12 +99,16 @@ async def copy_functions(fleet: Asker, source: View, target: View) -> int:
     `library_refusals`).
     """
     incoming = await read_libraries(fleet, source)
-    missing = sorted(incoming.keys() - (await read_libraries(fleet, target)).keys()) if incoming else []
+    if not incoming:
+        return 0
+    present = await read_libraries(fleet, target)
+    missing = sorted(incoming.keys() - present.keys())
     if not missing:
         return 0
     load = [("FUNCTION", "LOAD", incoming[name].script) for name in missing]
     # Another client may have loaded the library at the same moment. The check below compares the code.
-    raise_errors(target.name, *await fleet.ask(target.name, *load), ignore="already exists")
+    replies = await fleet.ask(target.name, *load)
+    raise_errors(target.name, *replies, ignore="already exists")
     present = await read_libraries(fleet, target)
     for name in missing:
         if name not in present or present[name].script != incoming[name].script:
@@ -122,4 +134,5 @@ async def function_copy_problems(fleet: Asker, pairs: Sequence[tuple[View, View]
                 problems += library_refusals(view, by_node[view.name], other, by_node[other.name])
             if by_node[view.name].keys() - by_node[name].keys():
                 load.append((name, ("FUNCTION", "LOAD")))
-    return [*problems, *await missing_permissions(fleet, load)]
+    problems += await missing_permissions(fleet, load)
+    return problems

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import replace
-from itertools import starmap
 
+from clusterboot.base.slots import Slots
 from clusterboot.core.keys.node_keys import count_commands, getkeys_commands, visible_counts
 from clusterboot.core.nodes.failovers import took_over_with_data, was_elected
 from clusterboot.core.nodes.ports import is_dialing
@@ -25,7 +25,9 @@ _COMPARED_AT_ONCE = 64
 _MIN_KEPT_SHARE = 0.1
 # To compare two nodes, count the keys in about _MAX_SLOTS slots at a time. Then pick the _SAMPLE_SLOTS
 # non-empty slots with the fewest keys, and list up to _MAX_KEYS keys from each.
-_MAX_SLOTS, _SAMPLE_SLOTS, _MAX_KEYS = 2000, 8, 5000
+_MAX_SLOTS = 2000
+_SAMPLE_SLOTS = 8
+_MAX_KEYS = 5000
 # Two nodes are copies if one has at least this fraction of the other's keys. Clients may have added more.
 _MIN_COPY_SHARE = 0.6
 
@@ -38,7 +40,7 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
     semaphore = asyncio.Semaphore(_COMPARED_AT_ONCE)
 
     async def compare(view: View, primary: Peer, source: View | None) -> View:
-        slots = [*primary.slots]
+        slots = list(primary.slots)
         async with semaphore:
             try:
                 if source is not None:
@@ -50,7 +52,7 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
                     return replace(view, compare_error=failed.problems[0].message)
                 return replace(view, shard_keys=view.key_count)  # to be safe, count all keys as at risk
 
-    suspects = []
+    comparisons = []
     for view in views.values():
         primary = view.line_for(view.me.primary_id or "")
         if primary is None or not view.key_count:
@@ -60,13 +62,14 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
         source = views.get(views.name_by_id.get(primary.id, "")) or next(at_address, None)
         if source is None:
             incomplete = not primary.healthy
+        elif view.in_sync:
+            incomplete = False
         else:
-            incomplete = not view.in_sync and (
-                source.key_count < view.key_count or not shares_history(view, source)
-            )
+            incomplete = source.key_count < view.key_count or not shares_history(view, source)
         if incomplete:
-            suspects.append((view, primary, source))
-    return views.with_views({view.name: view for view in await asyncio.gather(*starmap(compare, suspects))})
+            comparisons.append(compare(view, primary, source))
+    compared = await asyncio.gather(*comparisons)
+    return views.with_views({view.name: view for view in compared})
 
 
 async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[int], took_over: bool) -> View:
@@ -82,19 +85,27 @@ async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[in
     # An elected primary may be empty because clients have deleted every key since.
     if took_over and (any(at_source) or was_elected(source)) and is_superseded(view, source):
         return view
-    pairs = [*zip(counts, at_source, strict=True)]
+    pairs = list(zip(counts, at_source, strict=True))
     missing = sum(max(0, replica - primary) for replica, primary in pairs)
     extra = sum(max(0, primary - replica) for replica, primary in pairs)
     # Differences can be harmless, because clients keep deleting and adding keys while a replica is away.
     harmless = extra >= missing or kept_running(source, view)
-    if harmless and (await _key_overlap(fleet, view, source, slots) or 0) > _MIN_KEPT_SHARE:
-        return view
+    if harmless:
+        overlap = await _key_overlap(fleet, view, source, slots)
+        if overlap is not None and overlap > _MIN_KEPT_SHARE:
+            return view
     if extra > missing / 10:
         return replace(view, reassigned_keys=missing)
-    volatile = view.info.get("db0", "").partition("expires=")[2].partition(",")[0]
-    if source.key_count and missing <= to_int(volatile):
+    if source.key_count and missing <= _keys_with_ttl(view):
         missing = 0  # a server skips expired keys when it loads its data, but a replica keeps them
     return replace(view, shard_keys=missing)
+
+
+def _keys_with_ttl(view: View) -> int:
+    # INFO has a line such as "db0:keys=5,expires=2,avg_ttl=900".
+    _, _, rest = view.info.get("db0", "").partition("expires=")
+    count, _, _ = rest.partition(",")
+    return to_int(count)
 
 
 async def with_copy_of(fleet: Asker, views: Views) -> Views:
@@ -117,7 +128,8 @@ async def with_copy_of(fleet: Asker, views: Views) -> Views:
     pairs = []
     for index, view in enumerate(primaries):
         originals = (other for other in primaries[:index] if other.me.slots & view.me.slots)
-        if len(view.peers) == 1 and (original := next(originals, None)):
+        original = next(originals, None)
+        if original is not None and len(view.peers) == 1:
             pairs.append((view, original))
     await asyncio.gather(*(compare(*pair) for pair in pairs))
     return Views(compared)
@@ -128,7 +140,7 @@ async def _are_copies(fleet: Asker, view: View, other: View, slots: Iterable[int
 
     Raises NodeFailed if either node does not answer or rejects a command.
     """
-    slots = [*slots]
+    slots = list(slots)
     share = await _key_overlap(fleet, view, other, slots)
     share_of_other = await _key_overlap(fleet, other, view, slots)
     if share is None:
@@ -144,16 +156,21 @@ async def _key_overlap(fleet: Asker, view: View, other: View, slots: list[int]) 
     stride = max(1, len(slots) // _MAX_SLOTS)
     for start in range(stride):  # with few keys or with hash tags, most slots are empty
         counted = slots[start::stride]
-        counts = zip(counted, await ask_or_raise(fleet, view.name, *count_commands(counted)), strict=True)
-        if sample := sorted((keys, slot) for slot, keys in counts if isinstance(keys, int) and keys):
+        replies = await ask_or_raise(fleet, view.name, *count_commands(counted))
+        counts = zip(counted, replies, strict=True)
+        emptiest_first = sorted((keys, slot) for slot, keys in counts if isinstance(keys, int) and keys)
+        if emptiest_first:
             break
-    sample = sample[:_SAMPLE_SLOTS]
-    listed = [await _sample_keys(fleet, node, [slot for _, slot in sample]) for node in (view, other)]
-    total, same = 0, 0.0
-    for (_, keys), (size, other_keys) in zip(*listed, strict=True):
+    sample = [slot for _, slot in emptiest_first[:_SAMPLE_SLOTS]]
+    on_view = await _sample_keys(fleet, view, sample)
+    on_other = await _sample_keys(fleet, other, sample)
+    total = 0
+    same = 0.0
+    for (_, keys), (other_count, other_keys) in zip(on_view, on_other, strict=True):
         total += len(keys)
         # Servers list keys in arbitrary order. Above _MAX_KEYS the list is partial, so scale up the overlap.
-        same += min(len(keys), len(keys & other_keys) * max(1, size / (len(other_keys) or 1)))
+        scale = max(1, other_count / max(len(other_keys), 1))
+        same += min(len(keys), len(keys & other_keys) * scale)
     return same / total if total else None
 
 
@@ -178,11 +195,12 @@ async def home_shards(fleet: Asker, views: Views) -> dict[str, str]:
     for view in views.values():
         if not (view.me.is_replica and view.key_count) or view.in_sync:
             continue
-        keys = {
-            peer.id: sum(await visible_counts(fleet, view, peer.slots)) for peer in view.peers if peer.slots
-        }
+        keys: dict[str, int] = {}
+        for peer in view.peers:
+            if peer.slots:
+                keys[peer.id] = sum(await visible_counts(fleet, view, peer.slots))
         if any(keys.values()) and not keys.get(view.me.primary_id or ""):
-            homes[view.name] = max(keys, key=keys.__getitem__)
+            homes[view.name] = max(keys, key=lambda owner: keys[owner])
     return homes
 
 
@@ -193,16 +211,29 @@ async def nodes_losing_keys(fleet: Asker, members: Views, unlisted: Views) -> tu
     different keys. If a node does not answer or rejects a command, this raises NodeFailed, unless it has
     already found a node that will lose keys.
     """
-    pairs = []
-    for side, opposite in ((members, unlisted), (unlisted, members)):
-        for view in side.values():
-            primary = view.line_for(view.me.primary_id or "")
-            for other in opposite.primaries if view.key_count else ():
-                syncs = primary is not None and not view.in_sync and is_dialing(view, other)
-                if slots := primary.slots if primary and syncs else view.me.slots & other.me.slots:
-                    pairs.append((view, other, slots))
-    results = await asyncio.gather(*(_are_copies(fleet, *pair) for pair in pairs), return_exceptions=True)
-    names = dict.fromkeys(pair[0].name for pair, same in zip(pairs, results, strict=True) if same is False)
-    if not names and (failed := next((same for same in results if isinstance(same, BaseException)), None)):
-        raise failed
+    rivals = [*_rivals(members, unlisted), *_rivals(unlisted, members)]
+    comparisons = [_are_copies(fleet, view, other, slots) for view, other, slots in rivals]
+    results = await asyncio.gather(*comparisons, return_exceptions=True)
+    names = []
+    for (view, _, _), are_copies in zip(rivals, results, strict=True):
+        if are_copies is False and view.name not in names:
+            names.append(view.name)
+    failures = [result for result in results if isinstance(result, BaseException)]
+    if failures and not names:
+        raise failures[0]
     return tuple(names)
+
+
+def _rivals(side: Views, opposite: Views) -> Iterator[tuple[View, View, Slots]]:
+    """Yield each node with keys, a primary on the opposite side that may replace them, and their slots."""
+    for view in side.values():
+        if not view.key_count:
+            continue
+        primary = view.line_for(view.me.primary_id or "")
+        for other in opposite.primaries:
+            if primary is not None and not view.in_sync and is_dialing(view, other):
+                slots = primary.slots
+            else:
+                slots = view.me.slots & other.me.slots
+            if slots:
+                yield view, other, slots

@@ -21,8 +21,9 @@ from clusterboot.wire.ask import Asker, as_text
 from clusterboot.wire.replies import Command
 
 # A module's type name always has nine characters (moduleTypeEncodeId in module.c), and no native type's does.
-# "vectorset" is a module type, but it is ignored because its module is built into Redis 8.
-_NAME_LENGTH, _BUILT_IN_TYPE = 9, "vectorset"
+_NAME_LENGTH = 9
+# This is a module type, but it is ignored because its module is built into Redis 8.
+_BUILT_IN_TYPE = "vectorset"
 # Keys to list, and then look up with TYPE, per batch. A batch delays other clients by a millisecond.
 _BATCH_KEYS = 1000
 # Redis 8 counts the keys of its most common types by size: "db0_distrib_sets_items:1=7,2K=3". If these counts
@@ -64,11 +65,14 @@ async def _find_module_type(fleet: Asker, view: View, slots: Slots) -> str:
     [sizes] = await fleet.ask(view.name, _INFO_KEYSIZES)
     buckets = ",".join(_HISTOGRAM.findall(as_text(sizes))).split(",")
     counted = [to_int(bucket.partition("=")[2]) for bucket in buckets]
-    if sum(counted) >= sum(parse_info(sizes)[1].values()) > 0:
+    _, keys_by_database = parse_info(sizes)
+    total = sum(keys_by_database.values())
+    if 0 < total <= sum(counted):
         return ""
-    moving, note_progress = frozenset(slots), progress_counter("types", view.name, slots)
+    moving = frozenset(slots)
+    note_progress = progress_counter("types", view.name, slots)
     for database in used_databases(view):
-        async for keys in scan(fleet, view.name, database, "SCAN", count=_BATCH_KEYS, asking=False):
+        async for keys in scan(fleet, view.name, database, count=_BATCH_KEYS):
             if batch := [key for key in keys if slot_of(key) in moving]:
                 kinds = await ask_per_key(fleet, view.name, database, "TYPE", batch, asking=False)
                 if kind := first_module_type(map(as_text, kinds)):

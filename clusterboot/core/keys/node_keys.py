@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from itertools import chain, repeat
+from itertools import chain
 from typing import TypeVar
 
 from clusterboot.base.deadline import progress_counter
@@ -18,7 +18,7 @@ from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.nodes.views import View
 from clusterboot.errors import NodeFailed
 from clusterboot.wire.ask import Asker, Pacing, as_text, ask_atomically, ask_or_raise
-from clusterboot.wire.replies import Command, Rejected, Reply, as_strings, explain_reply, raise_errors
+from clusterboot.wire.replies import Command, Rejected, Reply, as_strings, raise_errors
 
 ASKING: Command = ("ASKING",)
 KEYSPACE: Command = ("INFO", "keyspace")
@@ -47,31 +47,39 @@ async def ask_in_db(
     asking: bool = False,
     timeout: float = _REPLY_SECONDS,
     pacing: Pacing | None = None,
+    tolerated: str = "",
 ) -> list[Reply]:
     """Run commands in one of a node's databases, then select 0 again.
 
     With `asking`, the node also answers for keys in slots that it is importing. Raises NodeFailed if it
-    rejects any command but MIGRATE or RESTORE-ASKING. If a key has just moved away during a slot move, the
-    reply for that key is None.
+    rejects any command but MIGRATE or RESTORE-ASKING, unless the error matches the pattern `tolerated`. If a
+    key has just moved away during a slot move, the reply for that key is None.
     """
-    sent = [word for command in commands for word in (ASKING, command)] if asking else commands
+    sent: Sequence[Command] = commands
+    if asking:
+        sent = [part for command in commands for part in (ASKING, command)]
     # Database 0 is used without SELECT, which needs an extra permission.
     replies = await fleet.ask(name, *in_database(database, *sent), timeout=timeout, pacing=pacing)
     for index, reply in enumerate(replies):
         if isinstance(reply, Rejected) and reply.command not in ("MIGRATE", "RESTORE-ASKING"):
             # A source answers ASK for keys that it does not have (getNodeByQuery in cluster.c).
-            if not reply.startswith("ASK "):
-                raise NodeFailed(explain_reply(reply, name))
-            replies[index] = None
-    answers = replies[1:-1] if database else replies
-    return answers[1::2] if asking else answers
+            if reply.startswith("ASK "):
+                replies[index] = None
+            else:
+                raise_errors(name, reply, ignore=tolerated)
+    if database:
+        replies = replies[1:-1]  # without the replies to SELECT
+    if asking:
+        replies = replies[1::2]  # without the replies to ASKING
+    return replies
 
 
 async def ask_per_key(
     fleet: Asker, name: str, database: int, command: str, keys: Iterable[str], *, asking: bool = True
 ) -> list[Reply]:
     """Like `ask_in_db`, but run a command such as "MEMORY USAGE" for each of `keys`."""
-    commands = zip(*map(repeat, command.split()), keys, strict=False)
+    words = tuple(command.split())
+    commands = [(*words, key) for key in keys]
     return await ask_in_db(fleet, name, database, *commands, asking=asking)
 
 
@@ -116,12 +124,12 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
 
     hidden = slots - view.accessible_slots if view.hides_unowned_keys else NO_SLOTS
     for database in used_databases(view):
-        for batch in batches([*(slots - hidden)], _BATCH_SLOTS):
+        for batch in batches(list(slots - hidden), _BATCH_SLOTS):
             add(batch, await ask_in_db(fleet, view.name, database, *count_commands(batch)))
     # A node that knows no other primary has nothing to import from, and no other node owns these slots.
     others = [peer.id for peer in view.peers if not (peer.myself or peer.is_replica)]
     if view.key_count and others:
-        for batch in batches([*hidden], _BATCH_SLOTS):
+        for batch in batches(list(hidden), _BATCH_SLOTS):
             add(batch, await _count_hidden(fleet, view.name, batch, others[0]))
     return totals
 
@@ -148,7 +156,8 @@ async def visible_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list
     keys = [0] * len(commands)
     for database in used_databases(view):
         replies = await ask_or_raise(fleet, view.name, *in_database(database, *commands))
-        keys = list(map(sum, zip(keys, (reply for reply in replies if isinstance(reply, int)), strict=True)))
+        counts = [reply for reply in replies if isinstance(reply, int)]
+        keys = [total + count for total, count in zip(keys, counts, strict=True)]
     return keys
 
 
@@ -189,24 +198,26 @@ async def _count_hidden(fleet: Asker, name: str, slots: Iterable[int], source_id
     This is one transaction, so that a crash cannot leave a slot in importing state. A node with such a slot
     would reject all its clients as soon as the slot's owner failed over.
     """
-    opening, closing = setslot_commands(slots, "IMPORTING", source_id), setslot_commands(slots, "STABLE")
+    opening = setslot_commands(slots, "IMPORTING", source_id)
+    closing = setslot_commands(slots, "STABLE")
     replies = await ask_atomically(fleet, name, *opening, *count_commands(slots), *closing)
     # Keys that an atomic move has delivered so far do not count, because they are deleted if it fails.
     raise_errors(name, *replies, ignore="atomic slot migration")
     return replies[len(opening) : -len(closing)]
 
 
-async def scan(
-    fleet: Asker, name: str, database: int, *command: str, count: int, asking: bool = True
-) -> AsyncIterator[list[str]]:
-    """Yield the results of SCAN, HSCAN or SSCAN, about `count` at a time."""
-    cursor = ""
-    while cursor != "0":
-        query = (*command, cursor or "0", "COUNT", str(count))
-        [reply] = await ask_in_db(fleet, name, database, query, asking=asking)
-        next_cursor, results = reply if isinstance(reply, list) and len(reply) == 2 else ("0", [])
-        yield as_strings(results)
-        cursor = as_text(next_cursor) or "0"
+async def scan(fleet: Asker, name: str, database: int, count: int) -> AsyncIterator[list[str]]:
+    """Yield all keys of one database, about `count` at a time."""
+    cursor = "0"
+    while True:
+        [reply] = await ask_in_db(fleet, name, database, ("SCAN", cursor, "COUNT", str(count)))
+        if not (isinstance(reply, list) and len(reply) == 2):
+            return
+        next_cursor, keys = reply
+        yield as_strings(keys)
+        cursor = as_text(next_cursor)
+        if cursor in ("0", ""):
+            return
 
 
 async def iter_keys(
@@ -219,17 +230,17 @@ async def iter_keys(
     note_progress = progress_counter("list", name, database, slots)
     crowded = {slot for slot in slots if keys.get(slot, 0) > _MAX_LISTED_KEYS}
     remaining = [slot for slot in slots if keys.get(slot) and slot not in crowded]
-    while group := leading_slots(remaining[:_BATCH_SLOTS], keys, max(size, _KEYS_PER_LISTING)):
+    while remaining:
+        group = leading_slots(remaining[:_BATCH_SLOTS], keys, max(size, _KEYS_PER_LISTING))
         del remaining[: len(group)]
         replies = await ask_in_db(fleet, name, database, *getkeys_commands(group, _MAX_LISTED_KEYS))
         note_progress()
-        for part in batches([*chain(*map(as_strings, replies))], size):
-            yield [*part]
+        listed = list(chain.from_iterable(as_strings(reply) for reply in replies))
+        for part in batches(listed, size):
+            yield list(part)
             note_progress()
     if crowded:
-        async for batch in scan(
-            fleet, name, database, "SCAN", count=min(size, _KEYS_PER_LISTING), asking=False
-        ):
+        async for batch in scan(fleet, name, database, count=min(size, _KEYS_PER_LISTING)):
             note_progress()
             yield [key for key in batch if slot_of(key) in crowded]
 
@@ -242,11 +253,14 @@ async def add_missing_keys(
     `values` alternates between the PTTL and DUMP replies for each key. Raises NodeFailed if the node rejects
     a key for any reason other than that it already exists.
     """
-    commands = [
-        ("RESTORE-ASKING", key, str(max(0, ttl) if isinstance(ttl, int) else 0), as_text(dump))
-        for key, ttl, dump in zip(keys, values[::2], values[1::2], strict=True)
-        if dump is not None  # otherwise the key has expired
-    ]
+    restored = []
+    commands = []
+    for key, ttl, dump in zip(keys, values[::2], values[1::2], strict=True):
+        if dump is None:
+            continue  # the key has expired
+        milliseconds = max(0, ttl) if isinstance(ttl, int) else 0
+        restored.append(key)
+        commands.append(("RESTORE-ASKING", key, str(milliseconds), as_text(dump)))
     replies = await ask_in_db(fleet, name, database, *commands)
     raise_errors(name, *replies, ignore="^BUSYKEY")
-    return frozenset(sent[1] for sent, reply in zip(commands, replies, strict=True) if reply == "OK")
+    return frozenset(key for key, reply in zip(restored, replies, strict=True) if reply == "OK")

@@ -44,7 +44,8 @@ async def count_unserved_keys(fleet: Asker, views: Iterable[View]) -> dict[str, 
 
 
 async def _count_on_node(fleet: Asker, view: View) -> int:
-    least, (used, limit) = view.key_count, memory_and_limit(view)
+    least = view.key_count
+    used, limit = memory_and_limit(view)
     nearly_full = used and limit and used + _TRANSACTION_BYTES > limit
     others = ALL_SLOTS - view.accessible_slots
     if (nearly_full or len(others) < len(view.accessible_slots)) and not view.hides_unowned_keys:
@@ -59,16 +60,23 @@ async def _count_on_node(fleet: Asker, view: View) -> int:
 
 async def _count_once(fleet: Asker, view: View) -> int:
     counts = node_keys.count_commands(view.accessible_slots)
+    size_command = DBSIZE if view.hides_info else node_keys.KEYSPACE
     hidden = 0
     for database in node_keys.used_databases(view):
         # Only Valkey has several databases in a cluster.
-        counting = node_keys.in_database(database, DBSIZE if view.hides_info else node_keys.KEYSPACE, *counts)
+        counting = node_keys.in_database(database, size_command, *counts)
         state, *replies = await ask_atomically(fleet, view.name, CLUSTER_INFO, *counting)
         raise_errors(view.name, state, *replies)
         if _is_migrating(parse_fields(state)):
             return 0
-        size, *counted = replies[1:] if database else replies
-        keys = size if isinstance(size, int) else parse_info(size)[1].get(database, 0)
+        if database:
+            replies = replies[1:-1]  # without the replies to SELECT
+        size, *counted = replies
+        if isinstance(size, int):
+            keys = size
+        else:
+            _, keys_by_database = parse_info(size)
+            keys = keys_by_database.get(database, 0)
         hidden += max(0, keys - sum(reply for reply in counted if isinstance(reply, int)))
     return hidden
 
@@ -126,13 +134,14 @@ async def keys_elsewhere_problems(
                     return [_elsewhere_refusal(node, new_owner, keys, "would no longer find them", remedy)]
         if not (foreign_slots and unserved_keys.get(node)):
             return []
-        new_owner = foreign_slots[0][1]
+        _, new_owner = foreign_slots[0]
         keys = f"{count_of(unserved_keys[node], 'key')} in slots that it does not own, and unassigned slots "
         keys += f"would go to {new_owner}"
         remedy = "find the keys' slots and preserve the keys"
         return [_elsewhere_refusal(node, new_owner, keys, "might no longer find these keys", remedy)]
 
-    return [problem for problems in await asyncio.gather(*map(check_node, nodes)) for problem in problems]
+    problems_by_node = await asyncio.gather(*(check_node(node) for node in nodes))
+    return [problem for problems in problems_by_node for problem in problems]
 
 
 def _elsewhere_refusal(node: str, new_owner: str, keys: str, consequence: str, remedy: str) -> Problem:
