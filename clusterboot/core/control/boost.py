@@ -30,8 +30,10 @@ from clusterboot.wire.ask import CLUSTER_INFO, FAST_POLL_SECONDS, Asker, as_text
 
 # Max seconds for reverting settings that an interrupted run left lowered in a live cluster.
 _EARLY_REVERT_SECONDS = 5.0
-# Max seconds for one more change to a node's timeout, and for a new primary to keep its low one.
-_SET_TIMEOUT_SECONDS, _REJOIN_WAIT_SECONDS = 5.0, 0.3
+# Max seconds for one more change to a node's timeout.
+_SET_TIMEOUT_SECONDS = 5.0
+# Max seconds for a new primary to keep its low timeout.
+_REJOIN_WAIT_SECONDS = 0.3
 
 
 class Helper(Protocol):
@@ -75,12 +77,17 @@ class Boost:
 
     def adopt_lowered(self, views: Views) -> None:
         """Record the nodes that another run left lowered, so that this run reverts them."""
-        self._left_lowered |= dict.fromkeys(borrowed.lowered_nodes(views), True)
+        for name in borrowed.lowered_nodes(views):
+            self._left_lowered[name] = True
 
     @property
     def must_revert(self) -> bool:
         """Whether there is something to revert."""
-        return bool(self._lowered or self._borrowed) or any(self._left_lowered.values())
+        return self._has_own_changes() or any(self._left_lowered.values())
+
+    def _has_own_changes(self) -> bool:
+        """Whether this run has changed settings that it has not reverted yet."""
+        return bool(self._lowered or self._borrowed)
 
     def handshake_seconds(self, minimum: float) -> float:
         """Return the lifetime of a handshake: `minimum` seconds, or longer once timeouts have been raised."""
@@ -101,7 +108,8 @@ class Boost:
         A node that rejects the change keeps its original values and is named in the report. `linking` means
         that the nodes are about to open links to each other, the only case that may need a high timeout.
         """
-        if reason := await self._start_helper():
+        reason = await self._start_helper()
+        if reason:
             self._reason = reason
             return max(view.node_timeout for view in views.values())
         linked = len(views) if linking else 0
@@ -109,13 +117,17 @@ class Boost:
         self.high_timeout_ms = timeouts.high_timeout(linked)
         timeout = int(self._low_values[NODE_TIMEOUT])
         start = now()
+        durations: list[float] = []
 
-        async def lower_node(view: View) -> tuple[float, float]:
-            return await self._lower(view, self._lowered, timeout), now() - start
+        async def lower_node(view: View) -> float:
+            node_timeout = await self._lower(view, self._lowered, timeout)
+            durations.append(now() - start)
+            return node_timeout
 
-        in_effect, seconds = zip(*await asyncio.gather(*map(lower_node, views.values())), strict=True)
+        in_effect = await asyncio.gather(*(lower_node(view) for view in views.values()))
         # Raise the timeout now. Once nodes flag each other as failing, raising it only prolongs the flags.
-        await self.adapt_timeouts(timeouts.expected_answer_seconds(linked, median(seconds)), ())
+        answer_seconds = timeouts.expected_answer_seconds(linked, median(durations))
+        await self.adapt_timeouts(answer_seconds, away=())
         if not any(DISKLESS_LOAD in original for original in self._lowered.values()):
             del self._low_values[DISKLESS_LOAD]
         return max(*in_effect, self.high_timeout_ms / 1000)
@@ -127,6 +139,7 @@ class Boost:
             await asyncio.gather(*(self._lower(view, self._lowered, timeout) for view in views))
 
     async def _lower(self, view: View, originals: dict[str, Settings], max_timeout: float) -> float:
+        """Lower one node and record it in `originals`; return its node timeout now in effect, in seconds."""
         try:
             # Read all values in one command and set them in one, because another run may be changing them.
             current, _ = await self._configurator.read(view.name)
@@ -143,8 +156,11 @@ class Boost:
         except NodeFailed as error:
             self._reason = error.problems[0].message
             return view.node_timeout
-        self._reason = refused or self._reason
-        return int(wanted[NODE_TIMEOUT]) / 1000 if view.name in originals else view.node_timeout
+        if refused:
+            self._reason = refused
+        if view.name not in originals:
+            return view.node_timeout
+        return int(wanted[NODE_TIMEOUT]) / 1000
 
     async def _override(
         self, originals: dict[str, Settings], name: str, original: Settings, wanted: Settings
@@ -165,9 +181,13 @@ class Boost:
         """
         if not self._lowered:
             return
-        if high := timeouts.raised_timeout(int(self._low_values[NODE_TIMEOUT]), answer_seconds):
-            self._too_low |= self._lowered.keys() if high > self.high_timeout_ms else set()
-            self.high_timeout_ms, self._low_values[NODE_TIMEOUT] = high, str(high)
+        current_ms = int(self._low_values[NODE_TIMEOUT])
+        raised_ms = timeouts.raised_timeout(current_ms, answer_seconds)
+        if raised_ms:
+            if raised_ms > self.high_timeout_ms:
+                self._too_low |= self._lowered.keys()
+            self.high_timeout_ms = raised_ms
+            self._low_values[NODE_TIMEOUT] = str(raised_ms)
         due = self._too_low.intersection(self._lowered).difference(away)
         await self._set_timeouts(due, self.high_timeout_ms)
 
@@ -179,14 +199,14 @@ class Boost:
         pong_received). With a constantly low timeout, all nodes keep vouching for each other this way, and a
         view can stay stale for minutes. Lowering the timeout for only a moment does make the node send pings.
         """
-        names = [name for name in names if name in self._lowered]
-        if not (names and self.high_timeout_ms):
+        lowered = [name for name in names if name in self._lowered]
+        if not lowered or not self.high_timeout_ms:
             return None
-        await self._set_timeouts(names, timeouts.NUDGE_TIMEOUT_MS)
-        self._too_low.update(names)
+        await self._set_timeouts(lowered, timeouts.NUDGE_TIMEOUT_MS)
+        self._too_low.update(lowered)
         start = now()
         await asyncio.sleep(timeouts.NUDGE_SECONDS)
-        await self._set_timeouts(names, self.high_timeout_ms)
+        await self._set_timeouts(lowered, self.high_timeout_ms)
         return now() - start
 
     async def relax_timeouts(self) -> float | None:
@@ -194,10 +214,14 @@ class Boost:
 
         Returns the resulting node timeout in seconds, or None if no timeout was low.
         """
+        if self.high_timeout_ms:
+            return None
         current_ms = int(self._low_values.get(NODE_TIMEOUT, "0"))
         timeout = timeouts.relaxed_timeout(current_ms)
-        lowered = {} if self.high_timeout_ms else self._lowered
-        low = [name for name, original in lowered.items() if to_int(original[NODE_TIMEOUT]) > current_ms]
+        low = []
+        for name, original in self._lowered.items():
+            if to_int(original[NODE_TIMEOUT]) > current_ms:
+                low.append(name)
         in_effect = await self._set_timeouts(low, timeout)
         if not any(in_effect):
             return None
@@ -209,26 +233,30 @@ class Boost:
         in_effect = await asyncio.gather(*(self._set_timeout(name, timeout) for name in names))
         answered = {name: ms for name, ms in zip(names, in_effect, strict=True) if ms is not None}
         self._too_low -= answered.keys()
-        return [*answered.values()]
+        return list(answered.values())
 
     async def lower_new_primaries(self, views: Iterable[View]) -> list[str]:
         """Lower all timers but the timeout on a live cluster's new primaries; return those that accepted.
 
         This prepares for `end_rejoin_delay`. These nodes are tracked and reverted as in `borrow`.
         """
-        views, reason = tuple(views), self._reason
-        if views and await self._start_helper() is None:
-            await asyncio.gather(*(self._lower(view, self._borrowed, inf) for view in views))
-        self._reason = reason  # the report still has to say why the boost itself was skipped
-        return [view.name for view in views if view.name in self._borrowed]
+        primaries = tuple(views)
+        if not primaries:
+            return []
+        skip_reason = self._reason
+        helper_error = await self._start_helper()
+        if helper_error is None:
+            await asyncio.gather(*(self._lower(view, self._borrowed, max_timeout=inf) for view in primaries))
+        self._reason = skip_reason  # the report still has to say why the boost itself was skipped
+        return [view.name for view in primaries if view.name in self._borrowed]
 
     async def end_rejoin_delay(self, name: str) -> bool:
         """Briefly lower a new primary's timeout, so that it serves clients at its next check (every 100 ms).
 
         Returns whether the timeout was lowered and then reverted (see `up/new_primaries`).
         """
-        original = to_int(self._borrowed[name][NODE_TIMEOUT])
-        lowered = await self._set_timeout(name, borrowed.REJOIN_TIMEOUT_MS)
+        original_ms = to_int(self._borrowed[name][NODE_TIMEOUT])
+        lowered_ms = await self._set_timeout(name, borrowed.REJOIN_TIMEOUT_MS)
 
         async def is_down() -> bool:
             [reply] = await self._fleet.ask(name, CLUSTER_INFO, timeout=_REJOIN_WAIT_SECONDS)
@@ -236,7 +264,9 @@ class Boost:
 
         with suppress(NodeFailed):
             await poll_while(is_down, _REJOIN_WAIT_SECONDS, FAST_POLL_SECONDS)
-        return await self._set_timeout(name, original) == original and lowered != 0
+        reverted_ms = await self._set_timeout(name, original_ms)
+        # Without a reply (None), the low timeout may well have been set.
+        return reverted_ms == original_ms and lowered_ms != 0
 
     async def _set_timeout(self, name: str, timeout: int) -> int | None:
         """Set a new timeout and return it: 0 if it was rejected or left unchanged, None if there is no reply.
@@ -253,8 +283,8 @@ class Boost:
             async with asyncio.timeout(_SET_TIMEOUT_SECONDS):
                 current, _ = await self._configurator.read(name)
                 current_ms = current.get(NODE_TIMEOUT, "")
-                expected = borrowed.is_boost_timeout(current_ms) or current_ms == self._last_timeout[name]
-                if decode_mark(current) is None or not expected:
+                set_by_a_run = borrowed.is_boost_timeout(current_ms) or current_ms == self._last_timeout[name]
+                if decode_mark(current) is None or not set_by_a_run:
                     return 0
                 self._last_timeout[name] = wanted[NODE_TIMEOUT]
                 _, refused = await self._configurator.write(name, wanted)
@@ -275,8 +305,9 @@ class Boost:
                 async with asyncio.timeout(_EARLY_REVERT_SECONDS):
                     await reverter.run()
             self._record_reverted(reverter)
-            originals = [decode_mark(views[name].config) or {} for name in reverter.reverted]
-            in_effect += [to_int(original.get(NODE_TIMEOUT, "")) / 1000 for original in originals]
+            for name in reverter.reverted:
+                original = decode_mark(views[name].config) or {}
+                in_effect.append(to_int(original.get(NODE_TIMEOUT, "")) / 1000)
         return max(in_effect)
 
     async def borrow(
@@ -300,17 +331,23 @@ class Boost:
         names = tuple(names)
         if not names:
             return
-        if reason := await self._start_helper():
+        reason = await self._start_helper()
+        if reason:
             self.warnings.append(no_helper_warning(reason))
-        options = {"elections": elections, "migration": migration, "job_log": job_log}
-        options |= {"stale_reads": stale_reads, "sync_delay": sync_delay}
+        options = {
+            "elections": elections,
+            "migration": migration,
+            "job_log": job_log,
+            "stale_reads": stale_reads,
+            "sync_delay": sync_delay,
+        }
         await asyncio.gather(*(self._borrow(name, slot_stats, options) for name in names))
 
     async def _borrow(self, name: str, slot_stats: str, options: Mapping[str, bool]) -> None:
         current, _ = await self._configurator.read(name)
         original = borrowed.originals_to_pin(current, slot_stats=bool(slot_stats), **options)
         if current and not original:
-            return
+            return  # there is nothing to override
         wanted = borrowed.pinned_values(original, current, slot_stats)
         if not current:
             refused: str | None = "it does not answer CONFIG GET"
@@ -320,7 +357,7 @@ class Boost:
             before = self._borrowed.get(name)
             refused = await self._override(self._borrowed, name, original, wanted)
             if refused is not None and before is not None and name in self._borrowed:
-                self._borrowed[name] = before
+                self._borrowed[name] = before  # the earlier pins are still the ones to revert
         if refused is not None and not options["sync_delay"]:  # the delay only costs time
             self.warnings.append(not_borrowed_warning(name, refused, slot_stats, options))
 
@@ -329,8 +366,10 @@ class Boost:
 
         Raises NodeFailed if a node does not accept its original values.
         """
-        if originals := {name: self._borrowed[name] for name in names if name in self._borrowed}:
-            await self._revert(Reverter(self._fleet, originals, originals, after_sync=after_sync))
+        originals = {name: self._borrowed[name] for name in names if name in self._borrowed}
+        if originals:
+            reverter = Reverter(self._fleet, names=originals.keys(), lowered=originals, after_sync=after_sync)
+            await self._revert(reverter)
 
     async def revert(self) -> bool:
         """Revert everything, waiting for nodes that do not answer. The caller sets the time limit.
@@ -350,32 +389,37 @@ class Boost:
 
     def reverter(self) -> Reverter:
         """Return a `Reverter` for all nodes that may need it, including members not in the topology."""
-        everyone = dict.fromkeys((*self._names, *self._borrowed, *self._left_lowered))
-        return Reverter(self._fleet, everyone, {**self._lowered, **self._borrowed})
+        names = [*self._names, *self._borrowed, *self._left_lowered]
+        unique_names = dict.fromkeys(names)  # unlike a set, this keeps the order
+        return Reverter(self._fleet, unique_names, lowered=self._lowered | self._borrowed)
 
     def finish_revert(self, reverter: Reverter) -> None:
         """Record which nodes are reverted and which are not; stop the helper once all are."""
         self._record_reverted(reverter)
-        if reasons := reverter.not_reverted:
+        reasons = reverter.not_reverted
+        if reasons:
             self._reason = next(iter(reasons.values()))
-            retries = self._helper is not None and bool(self._lowered or self._borrowed)
+            retries = self._helper is not None and self._has_own_changes()
             self.revert_problem = not_reverted_problem(reasons, self._borrowed, helper_retries=retries)
             return
-        self._left_lowered |= dict.fromkeys(self._left_lowered.keys() & set(reverter.names), False)
+        for name in reverter.names:
+            if name in self._left_lowered:
+                self._left_lowered[name] = False
         if not self.must_revert:
             self.revert_problem = None  # the nodes that were away are back
         self.stop_idle_helper()
 
     def stop_idle_helper(self) -> None:
         """Stop the helper unless it has settings to watch over."""
-        if self._helper is not None and not (self._lowered or self._borrowed):
+        if self._helper is not None and not self._has_own_changes():
             self._helper.stop()
 
     def _record_reverted(self, reverter: Reverter) -> None:
-        ours = {*self._lowered, *self._borrowed, *self._once_lowered}
-        others = [name for name in reverter.reverted if name in self._left_lowered and name not in ours]
-        if others:
-            self.warnings.append(reverted_for_others_warning(others))
+        changed_by_this_run = {*self._lowered, *self._borrowed, *self._once_lowered}
+        left_by_other_runs = self._left_lowered.keys() - changed_by_this_run
+        reverted_for_others = [name for name in reverter.reverted if name in left_by_other_runs]
+        if reverted_for_others:
+            self.warnings.append(reverted_for_others_warning(reverted_for_others))
         self._reverted |= set(reverter.reverted)
         # The same run may lower or borrow from them again.
         for name in reverter.reverted:
@@ -390,8 +434,15 @@ class Boost:
         lowered = {**self._once_lowered, **self._lowered}
         nodes = set(lowered or self._left_lowered)
         settings = {}
-        if marks := {borrowed.encode_mark(original) for original in lowered.values()} - {None}:
+        marks = {borrowed.encode_mark(original) for original in lowered.values()}
+        marks.discard(None)
+        if marks:
             mark = str(marks.pop()) if len(marks) == 1 else "different on each node"
             settings = {**self._low_values, BARRIER: mark}
-        reverted = len(self._reverted & nodes)
-        return BoostReport(bool(lowered), settings, len(nodes), reverted, self._reason)
+        return BoostReport(
+            used=bool(lowered),
+            settings=settings,
+            nodes=len(nodes),
+            restored=len(self._reverted & nodes),
+            reason=self._reason,
+        )

@@ -19,14 +19,26 @@ def no_helper_warning(reason: str) -> Problem:
 
 def not_borrowed_warning(name: str, reason: str, slot_stats: str, options: Mapping[str, bool]) -> Problem:
     """Return the warning that a node rejected the settings that `Boost.borrow` asked for."""
-    what = "elections" if options["elections"] else "replica migration"
-    what = f"lower {JOB_LOG}" if options["job_log"] else f"turn off {what}"
-    what = "track load" if slot_stats else what
+    what = _describe_borrowing(slot_stats, options)
     hint = f"after this run, check the cluster with '{STATUS}'"
     if options["stale_reads"]:
-        what = f"turn off {'elections and ' if options['elections'] else ''}{SERVE_STALE}"
         hint = f"until it has synced, it tells READONLY clients that keys are missing; {hint}"
     return warning("not-held", f"could not temporarily {what} on {name}: {reason}.", name, hint=hint)
+
+
+def _describe_borrowing(slot_stats: str, options: Mapping[str, bool]) -> str:
+    """Return a verb phrase for the most important change that `Boost.borrow` asked for."""
+    if options["stale_reads"] and options["elections"]:
+        return f"turn off elections and {SERVE_STALE}"
+    if options["stale_reads"]:
+        return f"turn off {SERVE_STALE}"
+    if slot_stats:
+        return "track load"
+    if options["job_log"]:
+        return f"lower {JOB_LOG}"
+    if options["elections"]:
+        return "turn off elections"
+    return "turn off replica migration"
 
 
 def reverted_for_others_warning(names: Sequence[str]) -> Problem:
@@ -45,6 +57,8 @@ def not_reverted_problem(
     if helper_retries:
         wait = f"wait while a helper process retries; if '{STATUS}' still reports the problem afterward"
         hint = f"{wait}, {hint}"
-    what = describe_borrowed(originals.get(name, {NODE_TIMEOUT: ""}))
+    # A node that is not among the `originals` was lowered. Only the setting's name matters for the phrase.
+    original = originals.get(name, {NODE_TIMEOUT: ""})
+    what = describe_borrowed(original)
     message = f"{join_few(list(reasons))} may still have {what}: {reason}."
     return node_problem("not-given-back", message, name, hint=hint, kind=Kind.NOT_REVERTED)

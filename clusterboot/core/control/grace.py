@@ -49,7 +49,7 @@ async def revert_on_failure(
         yield
     except BaseException as error:
         final_error = error
-        reverting = asyncio.ensure_future(revert())
+        reverting = asyncio.ensure_future(revert())  # runs while the error is being explained
         try:
             final_error = await explain_error(error)
         except asyncio.CancelledError as interruption:
@@ -73,15 +73,17 @@ async def revert_within_grace(boost: Boost) -> None:
         return
     reverter = boost.reverter()
     reverting = asyncio.ensure_future(reverter.run(stable_wait=_STABLE_WAIT_SECONDS))
-    cancelled = await finish_tasks([reverting], GRACE_SECONDS)
+    cancellation = await finish_tasks([reverting], GRACE_SECONDS)
     boost.finish_revert(reverter)
-    if cancelled is not None:
-        raise with_revert_problem(boost, cancelled)
+    if cancellation is not None:
+        raise with_revert_problem(boost, cancellation)
 
 
 def with_revert_problem(boost: Boost, error: BaseException) -> BaseException:
     """Return the exception to raise instead of `error`, so that unreverted settings are always reported."""
-    if (problem := boost.revert_problem) is None or problem in getattr(error, "problems", ()):
+    problem = boost.revert_problem
+    already_reported = getattr(error, "problems", ())
+    if problem is None or problem in already_reported:
         return error
     if isinstance(error, asyncio.CancelledError):
         return Interrupted(problem)

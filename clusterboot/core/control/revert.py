@@ -51,17 +51,21 @@ class Configurator:
 
         The commands in `ahead` are sent before the settings are read, and those in `more` afterward.
         """
-        gets: Sequence[Command] = [("CONFIG", "GET", *borrowed.SETTINGS)]
-        one_each = name in self._old_servers
-        if one_each:
+        is_old = name in self._old_servers
+        gets: Sequence[Command]
+        if is_old:
             gets = _in_transaction([("CONFIG", "GET", setting) for setting in borrowed.SETTINGS])
+        else:
+            gets = [("CONFIG", "GET", *borrowed.SETTINGS)]
         replies = await self._fleet.ask(name, *ahead, *gets, *more)
-        begin, end = len(ahead), len(ahead) + len(gets)
-        first = replies[begin]
-        if not one_each and isinstance(first, Rejected) and _ARITY_ERROR in first.lower():
+        gets_start = len(ahead)
+        gets_end = gets_start + len(gets)
+        get_replies = replies[gets_start:gets_end]
+        extra_replies = replies[:gets_start] + replies[gets_end:]
+        if not is_old and _is_arity_error(get_replies[0]):
             self._old_servers.add(name)
             return await self.read(name, *more)
-        return _parse_settings(replies[begin:end]), replies[:begin] + replies[end:]
+        return _parse_settings(get_replies), extra_replies
 
     async def write(self, name: str, settings: Mapping[str, str]) -> tuple[dict[str, str], str | None]:
         """Set `settings`; return all current values, and the reason if the change failed (otherwise None).
@@ -69,22 +73,36 @@ class Configurator:
         Until `read` shows otherwise, a node is assumed to run Redis 7.0 or later. Raises like `Asker.ask`.
         """
         before: Mapping[str, str] = {}
-        sets: Sequence[Command] = [("CONFIG", "SET", *(word for pair in settings.items() for word in pair))]
+        sets: Sequence[Command]
         if name in self._old_servers:
             before, _ = await self.read(name)
             sets = _set_commands(settings)
+        else:
+            words = [word for pair in settings.items() for word in pair]
+            sets = [("CONFIG", "SET", *words)]
         current, replies = await self.read(name, ahead=sets)
         wrong = next((key for key, value in settings.items() if current.get(key) != value), None)
         if wrong is None:
             return current, None
         # Find the values that this call changed. Leave alone any that a user set at the same moment.
-        applied = [key for key, new in settings.items() if current.get(key) == new != before.get(key, new)]
+        applied = []
+        for key, value in settings.items():
+            was_different = key in before and before[key] != value
+            if was_different and current.get(key) == value:
+                applied.append(key)
         if applied:
             # An older server applied some settings. Roll them back in reverse, so that the mark goes last.
-            changed = {key: before[key] for key in reversed(applied)}
-            current, _ = await self.read(name, ahead=_set_commands(changed))
+            rollback = {key: before[key] for key in reversed(applied)}
+            current, _ = await self.read(name, ahead=_set_commands(rollback))
+        reason = f"{name} rejected CONFIG SET {wrong}"
         refused = next((reply for reply in replies if isinstance(reply, Rejected)), None)
-        return current, f"{name} rejected CONFIG SET {wrong}" + (f": {refused}" if refused else "")
+        if refused:
+            reason += f": {refused}"
+        return current, reason
+
+
+def _is_arity_error(reply: Reply) -> bool:
+    return isinstance(reply, Rejected) and _ARITY_ERROR in reply.lower()
 
 
 def _set_commands(settings: Mapping[str, str]) -> tuple[Command, ...]:
@@ -97,18 +115,27 @@ def _in_transaction(commands: Sequence[Command]) -> tuple[Command, ...]:
 
 def _parse_settings(replies: Sequence[Reply]) -> dict[str, str]:
     """Return the settings in CONFIG GET replies, including replies nested in an EXEC reply."""
-    answers = [answer for reply in replies for answer in (reply, *as_list(reply))]
+    answers: list[Reply] = []
+    for reply in replies:
+        answers.append(reply)
+        answers.extend(as_list(reply))
     return {key: value for key, value in parse_config(*answers).items() if key in borrowed.SETTINGS}
 
 
 # Max seconds to wait for the cluster to be stable while timers are low.
 STABLE_WAIT_SECONDS = 1.5
-_MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.1, 1.0
-# Max seconds to wait for a reply: normally, and from a node that did not answer last time.
-_ANSWER_SECONDS, _SILENT_SECONDS = 1.0, 0.3
-# The reply timeout and the pause between rounds grow with the cluster. A busy machine gets about
-# _ANSWERS_PER_SECOND replies per second, and the pause is one second for every _NODES_PER_PAUSE nodes.
-_ANSWERS_PER_SECOND, _NODES_PER_PAUSE = 200, 500
+# The shortest pause between rounds.
+_MIN_POLL_SECONDS = 0.1
+# The longest pause between queries to silent nodes.
+_MAX_POLL_SECONDS = 1.0
+# Max seconds to wait for a reply.
+_ANSWER_SECONDS = 1.0
+# Max seconds to wait for a reply from a node that did not answer last time.
+_SILENT_SECONDS = 0.3
+# The reply timeout grows with the cluster, because a busy machine gets about this many replies per second.
+_ANSWERS_PER_SECOND = 200
+# The pause between rounds grows too, by one second for this many nodes.
+_NODES_PER_PAUSE = 500
 # Max seconds to wait for a sync that has started.
 _MAX_SYNC_SECONDS = 3600.0
 _FAIL_FLAGS = frozenset({"fail", "fail?"})
@@ -172,10 +199,19 @@ class Reverter:
     @property
     def not_reverted(self) -> dict[str, str]:
         """The nodes that are not known to be reverted, with the reason."""
-        reason = "a primary is failing or was failing a moment ago" if self._looked else "time ran out"
-        unsynced = {name: f"{name} has not finished its sync" for name in self._unsynced_nodes()}
-        pending = {name: self._refused.get(name, unsynced.get(name, reason)) for name in self._pending()}
-        return {**pending, **(self._unreachable if self._looked else dict.fromkeys(self.names, reason))}
+        if not self._looked:
+            # The first poll was cut short, so all nodes count. Those that are known to be lowered come first.
+            return dict.fromkeys([*self._pending(), *self.names], "time ran out")
+        unsynced = self._unsynced_nodes()
+        reasons = {}
+        for name in self._pending():
+            if name in self._refused:
+                reasons[name] = self._refused[name]
+            elif name in unsynced:
+                reasons[name] = f"{name} has not finished its sync"
+            else:
+                reasons[name] = "a primary is failing or was failing a moment ago"
+        return reasons | self._unreachable
 
     async def run(self, *, stable_wait: float = STABLE_WAIT_SECONDS, retry_seconds: float = 0.0) -> None:
         """Revert all marked nodes; return when none are left or when waiting longer would not help.
@@ -189,30 +225,38 @@ class Reverter:
             self.waited = True
             await asyncio.sleep(self._pause)
             await self._poll(self.names)
-        dead_at, pause = None, self._pause
+        dead_at = None  # when a primary that is still failing counts as dead
+        pause = self._pause
         while self._pending() or self._unreachable:
             await self._revert(self.names, borrowed.timeout_to_revert)
-            # Servers clear a primary's fail flag after twice the timeout (clearNodeFailureIfNeeded).
-            dead_at = dead_at or now() + 2 * self._longest_timeout() + 1.0
+            if dead_at is None:
+                # Servers clear a primary's fail flag after twice the timeout (clearNodeFailureIfNeeded).
+                dead_at = now() + 2 * self._longest_timeout() + 1.0
             if self._pending():
                 await self._poll(self.names, with_peers=not self._is_stable())
             safe = self.names if now() >= dead_at else self._safe_nodes()
             receiving = self._receiving_nodes() if now() < start + _MAX_SYNC_SECONDS else set()
-            await self._revert((name for name in safe if name not in receiving), borrowed.values_to_revert)
-            if (
-                now() >= dead_at
-                and not receiving
-                and not (self._unreachable and now() < start + retry_seconds)
-            ):
-                return
-            if self._pending() or self._unreachable:
-                self.waited = True
+            due = [name for name in safe if name not in receiving]
+            await self._revert(due, borrowed.values_to_revert)
+            if now() >= dead_at and not receiving:
+                retries_silent = bool(self._unreachable) and now() < start + retry_seconds
+                if not retries_silent:
+                    return
+            if self._pending():
+                pause = self._pause
+                to_poll = self.names
+            elif self._unreachable:
                 # Once only silent nodes are left, query only those, at growing intervals.
-                pause = self._pause if self._pending() else min(1.5 * pause, _MAX_POLL_SECONDS)
-                await asyncio.sleep(pause)
-                await self._poll(self.names if self._pending() else tuple(self._unreachable))
+                pause = min(1.5 * pause, _MAX_POLL_SECONDS)
+                to_poll = tuple(self._unreachable)
+            else:
+                return
+            self.waited = True
+            await asyncio.sleep(pause)
+            await self._poll(to_poll)
 
     def _pending(self) -> list[str]:
+        """The nodes that answer and still have something to revert."""
         lowered = self._lowered.keys() - set(self.reverted)
         return [
             name for name, state in self._states.items() if state.saved_values is not None or name in lowered
@@ -220,11 +264,13 @@ class Reverter:
 
     def _longest_timeout(self) -> float:
         """The longest original timeout of any marked node, in seconds."""
-        states = self._states.values()
-        originals = [
-            {**state.settings, **state.saved_values} for state in states if state.saved_values is not None
-        ]
-        return max([to_int(original.get(NODE_TIMEOUT, "")) / 1000 for original in originals], default=0.0)
+        timeouts = []
+        for state in self._states.values():
+            saved = state.saved_values
+            if saved is not None:
+                original = {**state.settings, **saved}
+                timeouts.append(to_int(original.get(NODE_TIMEOUT, "")) / 1000)
+        return max(timeouts, default=0.0)
 
     def _is_stable(self) -> bool:
         return not self._unreachable and all(state.stable for state in self._states.values())
@@ -236,24 +282,34 @@ class Reverter:
             return [name for name in self.names if name not in unsynced]
         peers = (peer for state in self._states.values() for peer in state.peers)
         failing = {peer.id for peer in peers if peer.flags & _FAIL_FLAGS}
-        return [
-            name
-            for name, state in self._states.items()
-            if name not in unsynced
-            if state.me is not None and not (state.me.is_replica and state.me.primary_id in failing)
-        ]
+        safe = []
+        for name, state in self._states.items():
+            me = state.me
+            if name in unsynced or me is None:
+                continue
+            has_failing_primary = me.is_replica and me.primary_id in failing
+            if not has_failing_primary:
+                safe.append(name)
+        return safe
 
     def _unsynced_nodes(self) -> set[str]:
         """The nodes that are pinned until they have their shard's data, and do not have it yet."""
-        syncing = (name for name, state in self._states.items() if self._after_sync and not state.synced)
-        return {name for name in syncing if borrowed.is_pinned_until_synced(self._states[name].settings)}
+        if not self._after_sync:
+            return set()
+        return {
+            name
+            for name, state in self._states.items()
+            if not state.synced and borrowed.is_pinned_until_synced(state.settings)
+        }
 
     def _receiving_nodes(self) -> set[str]:
         return {name for name in self._unsynced_nodes() if self._states[name].receiving}
 
     async def _poll(self, names: Iterable[str], *, with_peers: bool = False) -> None:
         """Query the nodes' settings and whether anything is failing; `with_peers` adds CLUSTER NODES."""
-        more: list[Command] = [INFO_REPLICATION, CLUSTER_INFO, *([CLUSTER_NODES] if with_peers else [])]
+        more: list[Command] = [INFO_REPLICATION, CLUSTER_INFO]
+        if with_peers:
+            more.append(CLUSTER_NODES)
 
         async def ask(name: str) -> None:
             seconds = _SILENT_SECONDS if name in self._unreachable else self._timeout
@@ -267,12 +323,21 @@ class Reverter:
             except TimeoutError:
                 self._record_silent(name, f"{name} does not answer")
 
-        await asyncio.gather(*map(ask, names))
+        await asyncio.gather(*(ask(name) for name in names))
         self._looked = True
-        lowered = self._lowered.keys() & self._states.keys() - set(self.reverted)
-        unmarked = {name: self._lowered[name] for name in lowered if self._states[name].saved_values is None}
-        marks = {name: mark_repair_values(unmarked[name], self._states[name].settings) for name in unmarked}
-        await self._write(marks)
+        await self._repair_marks()
+
+    async def _repair_marks(self) -> None:
+        """Repair the marks of nodes that this run has lowered, but whose marks are no longer valid."""
+        remaining = self._states.keys() - set(self.reverted)
+        unmarked = {}
+        repairs = {}
+        for name in self._lowered.keys() & remaining:
+            state = self._states[name]
+            if state.saved_values is None:
+                unmarked[name] = self._lowered[name]
+                repairs[name] = mark_repair_values(self._lowered[name], state.settings)
+        await self._write(repairs)
         # A node with no lowered values, for example after a restart, needs no change.
         for name, original in unmarked.items():
             if name not in self.reverted and borrowed.is_reverted(original, self._states[name].settings):
@@ -284,8 +349,9 @@ class Reverter:
         self._states.pop(name, None)
 
     async def _revert(self, names: Iterable[str], select: Callable[[Settings], Settings]) -> None:
-        answering = (name for name in names if name in self._states)
-        await self._write({name: select(self._states[name].settings) for name in answering})
+        """On each node that answers, set the values that `select` returns for its current settings."""
+        wanted = {name: select(self._states[name].settings) for name in names if name in self._states}
+        await self._write(wanted)
 
     async def _write(self, wanted: Mapping[str, Settings]) -> None:
         async def write(name: str, values: Settings) -> None:
@@ -300,7 +366,8 @@ class Reverter:
             if decode_mark(settings) is None and refused is None:
                 self.reverted.append(name)
 
-        await asyncio.gather(*(write(name, values) for name, values in wanted.items() if values))
+        writes = [write(name, values) for name, values in wanted.items() if values]
+        await asyncio.gather(*writes)
 
 
 def _parse_state(settings: Settings, replication: Reply, cluster: Reply, nodes: Reply = "") -> _NodeState:
@@ -311,6 +378,7 @@ def _parse_state(settings: Settings, replication: Reply, cluster: Reply, nodes: 
     failing = any(fields.get(f"cluster_slots_{what}", "0") != "0" for what in ("pfail", "fail"))
     stable = "cluster_state" in fields and not failing
     try:
-        return _NodeState(settings, synced, receiving, stable, parse_nodes(as_text(nodes)))
+        peers = parse_nodes(as_text(nodes))
     except ValueError:
-        return _NodeState(settings, synced, receiving, stable, ())
+        peers = ()
+    return _NodeState(settings, synced, receiving, stable, peers)

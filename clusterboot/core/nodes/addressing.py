@@ -11,24 +11,26 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_ip_address, is_loopback_address
 from clusterboot.base.command_lines import call_line, config_set_lines
 from clusterboot.base.wording import inflect, join_few, join_words, with_verb
 from clusterboot.core.nodes.ports import bus_has_tls, peer_port
-from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
-from clusterboot.errors import Problem, refusal
+from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.errors import Problem, Remedy, refusal
 from clusterboot.topology import Announce, Node, Topology
 
-_CLIENT_IP, ANNOUNCE_HOSTNAME = "cluster-announce-client-ipv4", "cluster-announce-hostname"
+ANNOUNCE_IP = "cluster-announce-ip"
+ANNOUNCE_PORT = "cluster-announce-port"
+ANNOUNCE_BUS_PORT = "cluster-announce-bus-port"
+ANNOUNCE_HOSTNAME = "cluster-announce-hostname"
+_CLIENT_IP = "cluster-announce-client-ipv4"
 ENDPOINT_TYPE = "cluster-preferred-endpoint-type"
+
 _PERSIST_HINT = "and update the config files to match, then rerun the same command"
 PUBLISH_BUS_PORTS = "also publish the bus ports, each as client port + 10000"
 _ANNOUNCE_HINT = f"make each node announce its own address, {_PERSIST_HINT}"
-
-ANNOUNCE_IP = "cluster-announce-ip"
-ANNOUNCE_PORT, ANNOUNCE_BUS_PORT = "cluster-announce-port", "cluster-announce-bus-port"
 
 
 def meet_address(node: Node, view: View | None) -> tuple[str, int, int | None]:
@@ -43,21 +45,34 @@ def meet_address(node: Node, view: View | None) -> tuple[str, int, int | None]:
     If the node or the topology announces a hostname, the host is that name until `resolve_announced` has
     resolved it.
     """
-    host, port, bus_port = node.host, node.port, node.bus_port
+    host = node.host
+    port = node.port
+    bus_port = node.bus_port
     if view is not None:
-        host = view.config.get(ANNOUNCE_IP) or view.ip
-        # If CONFIG is refused: a node that has an address before it knows any other node is announcing it.
-        announces = ANNOUNCE_IP not in view.config and len(view.peers) == 1
-        own_ip = "" if view.shows_client_address(view.ip) else view.me.ip
-        if own_ip and (announces or (is_loopback_address(host) and not is_loopback_address(own_ip))):
-            host = own_ip
+        host = _reported_host(view)
         port = view.me.port or port
         bus_port = bus_port or view.me.bus_port
     if node.announce is not None:
         host = node.announce.host
         port = node.announce.port or port
         bus_port = node.announce.bus_port or bus_port
-    return host, port, bus_port if bus_port and bus_port != port + BUS_OFFSET else None
+    if not bus_port or bus_port == port + BUS_OFFSET:
+        return host, port, None
+    return host, port, bus_port
+
+
+def _reported_host(view: View) -> str:
+    """Return the host at which to meet a node according to its own replies (see `meet_address`)."""
+    host = view.config.get(ANNOUNCE_IP) or view.ip
+    own_ip = view.me.ip
+    if not own_ip or view.shows_client_address(view.ip):
+        return host
+    # If CONFIG is refused: a node that has an address before it knows any other node is announcing it.
+    if ANNOUNCE_IP not in view.config and len(view.peers) == 1:
+        return own_ip
+    if is_loopback_address(host) and not is_loopback_address(own_ip):
+        return own_ip
+    return host
 
 
 def possible_addresses(node: Node, ip: str | None) -> tuple[tuple[str, int], ...]:
@@ -72,9 +87,11 @@ def address_contradictions(topology: Topology, views: Views) -> Iterator[Problem
     """Yield a problem for every node whose announced address or bus port contradicts the topology."""
     for node in topology.nodes:
         view = views.get(node.name)
-        if view is not None and node.announce is not None:
+        if view is None:
+            continue
+        if node.announce is not None:
             yield from _announce_refusals(node, node.announce, view)
-        elif view is not None and node.bus_port and view.me.bus_port and node.bus_port != view.me.bus_port:
+        elif node.bus_port and view.me.bus_port and node.bus_port != view.me.bus_port:
             yield _bus_port_refusal(node, node.bus_port, view)
 
 
@@ -84,10 +101,14 @@ def _announce_refusals(node: Node, announce: Announce, view: View) -> Iterator[P
     announced = announced_values(view)
     if announced[ANNOUNCE_IP] == "" and _may_be_equal(view.ip, announce.host):
         del announced[ANNOUNCE_IP]  # other nodes use the source address of its packets
-    known = {key: value for key, value in announced.items() if value is not None and expected[key]}
-    wrong = {key: value for key, value in known.items() if not _may_be_equal(value, str(expected[key]))}
+    wrong = {}
+    for setting, value in announced.items():
+        if value is None or not expected[setting]:
+            continue
+        if not _may_be_equal(value, str(expected[setting])):
+            wrong[setting] = value or "nothing"
     if wrong:
-        announces = ", ".join(f"{value or 'nothing'} as {setting}" for setting, value in wrong.items())
+        announces = ", ".join(f"{value} as {setting}" for setting, value in wrong.items())
         says = ", ".join(str(expected[setting]) for setting in wrong)
         settings = {setting_name(setting, view): expected[setting] for setting in wrong}
         yield refusal(
@@ -106,11 +127,19 @@ def announced_values(view: View) -> dict[str, str | None]:
     The node's own CLUSTER NODES line shows the announced ports, or else the real ones. The IP address in that
     line may have been learned from other nodes, so only CONFIG shows whether an address is announced.
     """
-    values = {ANNOUNCE_IP: view.config.get(ANNOUNCE_IP)}
-    for setting, actual in ((ANNOUNCE_PORT, view.me.port), (ANNOUNCE_BUS_PORT, view.me.bus_port)):
-        announced = view.config.get(setting_name(setting, view), "0")
-        values[setting] = announced if announced != "0" else str(actual or "") or None
-    return values
+    return {
+        ANNOUNCE_IP: view.config.get(ANNOUNCE_IP),
+        ANNOUNCE_PORT: _announced_port(view, ANNOUNCE_PORT, view.me.port),
+        ANNOUNCE_BUS_PORT: _announced_port(view, ANNOUNCE_BUS_PORT, view.me.bus_port),
+    }
+
+
+def _announced_port(view: View, setting: str, listed_port: int) -> str | None:
+    """Return the value of a port `setting`, or else the port in the node's own line; None if unknown."""
+    configured = view.config.get(setting_name(setting, view), "0")
+    if configured != "0":
+        return configured
+    return str(listed_port) if listed_port else None
 
 
 def setting_name(setting: str, view: View) -> str:
@@ -124,19 +153,24 @@ def _may_be_equal(value: str, other: str) -> bool:
     """Whether two values may be the same. A hostname may match any address, since the nodes resolve it."""
     from ipaddress import ip_address
 
-    if value == other or not (value and other):
-        return value == other
+    if value == other:
+        return True
+    if not value or not other:
+        return False
     if is_ip_address(value) != is_ip_address(other):
         return True
     return is_ip_address(value) and ip_address(value) == ip_address(other)
 
 
 def _bus_port_refusal(node: Node, wanted: int, view: View) -> Problem:
-    instead = f", or set cluster-port {wanted} in the config file, run 'SHUTDOWN SAVE' and restart the node"
     # cluster-port was added in Redis 7.0; Valkey has always had it.
     if view.kind == "redis" and 0 < view.version.major < 7:
         default = node.port + BUS_OFFSET
         instead = f". Before Redis 7.0, the bus port is always port + 10000, in this case {default}"
+    else:
+        instead = (
+            f", or set cluster-port {wanted} in the config file, run 'SHUTDOWN SAVE' and restart the node"
+        )
     message = f"{node.name} uses bus port {view.me.bus_port}, but the topology says {wanted}."
     hint = f"remove bus_port from the topology{instead}"
     return refusal("bus-port-contradiction", message, node.name, hint=hint)
@@ -159,7 +193,8 @@ def unusable_announcements(topology: Topology, views: Views) -> Iterator[Problem
     """Yield a problem for nodes that announce the same address, no port, or no hostname if one is needed."""
     nodes = [node for node in topology.nodes if node.name in views]
     yield from _shared_address_refusals(nodes, views)
-    if portless := [node for node in nodes if _lacks_port(views[node.name])]:
+    portless = [node for node in nodes if _lacks_port(views[node.name])]
+    if portless:
         names = [node.name for node in portless]
         yield refusal(
             "announce-unusable",
@@ -171,7 +206,8 @@ def unusable_announcements(topology: Topology, views: Views) -> Iterator[Problem
             commands=config_set_lines({node.name: {ANNOUNCE_PORT: node.port} for node in portless}),
         )
     redirecting = [node.name for node in nodes if _prefers_hostnames(views[node.name])]
-    if redirecting and (nameless := [node.name for node in nodes if not views[node.name].me.hostname]):
+    nameless = [node.name for node in nodes if not views[node.name].me.hostname]
+    if redirecting and nameless:
         yield refusal(
             "announce-unusable",
             f"{with_verb(redirecting, 'redirects')} clients to hostnames ({ENDPOINT_TYPE}), but "
@@ -186,21 +222,29 @@ def unusable_announcements(topology: Topology, views: Views) -> Iterator[Problem
 def _public_addresses(node: Node, view: View) -> Iterator[_Address]:
     announced = announced_values(view)
     host = announced[ANNOUNCE_IP]
-    port, bus_port = to_int(announced[ANNOUNCE_PORT] or ""), to_int(announced[ANNOUNCE_BUS_PORT] or "")
+    port = to_int(announced[ANNOUNCE_PORT] or "")
+    bus_port = to_int(announced[ANNOUNCE_BUS_PORT] or "")
     if not host and node.announce is not None:
         # Assume the topology's address. `address_contradictions` reports a node that does not announce it.
-        host, port = node.announce.host, node.announce.port or port
+        host = node.announce.host
+        port = node.announce.port or port
         bus_port = node.announce.bus_port or bus_port
     for_clients = view.shows_client_address(view.ip)
-    hosts = (host, host) if host else (view.ip, "" if for_clients else view.me.ip)
+    me = view.me
+    if host:
+        hosts = (host, host)
+    elif for_clients:
+        hosts = (view.ip, "")  # its own line does not show the address for other nodes
+    else:
+        hosts = (view.ip, me.ip)
     if port:
-        yield _Address(ANNOUNCE_PORT, hosts, port)
+        yield _Address(setting=ANNOUNCE_PORT, hosts=hosts, port=port)
     if bus_port:
-        yield _Address(ANNOUNCE_BUS_PORT, hosts, bus_port)
+        yield _Address(setting=ANNOUNCE_BUS_PORT, hosts=hosts, port=bus_port)
     if for_clients:
-        yield _Address(_CLIENT_IP, (view.me.ip, view.me.ip), view.me.port)
-    if _prefers_hostnames(view) and view.me.hostname:
-        yield _Address(ANNOUNCE_HOSTNAME, (view.me.hostname, view.me.hostname), view.me.port)
+        yield _Address(setting=_CLIENT_IP, hosts=(me.ip, me.ip), port=me.port)
+    if _prefers_hostnames(view) and me.hostname:
+        yield _Address(setting=ANNOUNCE_HOSTNAME, hosts=(me.hostname, me.hostname), port=me.port)
 
 
 def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Problem]:
@@ -210,13 +254,16 @@ def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Pr
         for address in _public_addresses(node, view):
             # A process or an ID that is listed twice is a separate problem.
             nodes_at[address].setdefault(view.run_id or view.id, node)
-    shared = group_pairs(
-        (tuple(sharers.values()), address)
-        for address, sharers in nodes_at.items()
-        if len({views[node.name].id for node in sharers.values()}) > 1
-    )
-    for sharers, addresses in shared.items():
-        names, address = [node.name for node in sharers], addresses[0]
+    shared_addresses: defaultdict[tuple[Node, ...], list[_Address]] = defaultdict(list)
+    for address, node_by_process in nodes_at.items():
+        sharers = tuple(node_by_process.values())
+        node_ids = {views[node.name].id for node in sharers}
+        if len(node_ids) > 1:
+            shared_addresses[sharers].append(address)
+    for sharers, addresses in shared_addresses.items():
+        names = [node.name for node in sharers]
+        settings = [address.setting for address in addresses]
+        address = addresses[0]
         what = "bus address" if address.setting == ANNOUNCE_BUS_PORT else "address"
         yield refusal(
             "announce-unusable",
@@ -224,28 +271,31 @@ def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Pr
             f"{Endpoint(address.hosts[0], address.port)}, but only one of them can be reached there.",
             names[0],
             names[1],
-            **_unique_address_remedy(sharers, [address.setting for address in addresses], views),
+            **_unique_address_remedy(sharers, settings, views),
         )
 
 
-def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views: Views) -> dict[str, Any]:
+def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views: Views) -> Remedy:
     """Return the problem fields (hint, commands) that give each of `nodes` its own address."""
     view = views[nodes[-1].name]
     ips = {node.name: {ANNOUNCE_IP: views[node.name].ip} for node in nodes}
     if settings[0] == ANNOUNCE_HOSTNAME:
         hint = f"give each node its own {ANNOUNCE_HOSTNAME}, or redirect clients to IP addresses, "
         hint += _PERSIST_HINT
-        return {"hint": hint, "commands": (call_line(ips, f"CONFIG SET {ENDPOINT_TYPE} ip"),)}
+        command = call_line(ips.keys(), f"CONFIG SET {ENDPOINT_TYPE} ip")
+        return {"hint": hint, "commands": (command,)}
     if settings[0] == _CLIENT_IP:
         return {"hint": f"give each node its own {_CLIENT_IP} or its own client port, {_PERSIST_HINT}"}
-    if view.config.get(ANNOUNCE_IP) and len({views[name].ip for name in ips}) == len(nodes):
+    reached_ips = {views[node.name].ip for node in nodes}
+    if view.config.get(ANNOUNCE_IP) and len(reached_ips) == len(nodes):
         return {"hint": _ANNOUNCE_HINT, "commands": config_set_lines(ips)}
     announced = {node.name: _corrected_ports(node, settings, views) for node in nodes}
     if any(announced.values()):
         return {"hint": _ANNOUNCE_HINT, "commands": config_set_lines(announced)}
     if not is_loopback_address(view.ip):
         # The nodes are reached through published ports, as with containers.
-        commands = config_set_lines({node.name: ips[node.name] | _topology_ports(node) for node in nodes})
+        published = {node.name: ips[node.name] | _topology_ports(node) for node in nodes}
+        commands = config_set_lines(published)
         return {"hint": _ANNOUNCE_HINT, "commands": commands, "server_steps": PUBLISH_BUS_PORTS}
     hint = f"set {ANNOUNCE_IP} on each node to an address that other nodes and clients can reach (with "
     hint += f"published ports, also set {ANNOUNCE_PORT} and {ANNOUNCE_BUS_PORT}), {_PERSIST_HINT}"
@@ -255,8 +305,12 @@ def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views
 def _corrected_ports(node: Node, settings: Sequence[str], views: Views) -> dict[str, int]:
     """Return the correct values for the port `settings`, but only for those that the node has set."""
     view = views[node.name]
-    ports = {setting_name(key, view): port for key, port in _topology_ports(node).items() if key in settings}
-    return {name: port for name, port in ports.items() if view.config.get(name, "0") != "0"}
+    corrected = {}
+    for setting, port in _topology_ports(node).items():
+        name = setting_name(setting, view)
+        if setting in settings and view.config.get(name, "0") != "0":
+            corrected[name] = port
+    return corrected
 
 
 def _topology_ports(node: Node) -> dict[str, int]:

@@ -45,8 +45,15 @@ JOB_LOG = "cluster-slot-migration-log-max-len"
 SERVE_STALE = "replica-serve-stale-data"
 
 _PINNED_ONLY = (SERVE_STALE, JOB_LOG, SLOT_STATS, ALLOW_MIGRATION)
-_PINS = {"elections": NO_FAILOVER, "migration": ALLOW_MIGRATION, "slot_stats": SLOT_STATS, "job_log": JOB_LOG}
-_PINS |= {"stale_reads": SERVE_STALE, "sync_delay": SYNC_DELAY}
+# The setting behind each option of `Boost.borrow`.
+_PINS = {
+    "elections": NO_FAILOVER,
+    "migration": ALLOW_MIGRATION,
+    "slot_stats": SLOT_STATS,
+    "job_log": JOB_LOG,
+    "stale_reads": SERVE_STALE,
+    "sync_delay": SYNC_DELAY,
+}
 # Older servers accept only one setting per command. They get the settings in this order, and are reverted in
 # reverse. That way, whenever a node's timeout is low, its mark is set and its elections are off.
 SETTINGS = (BARRIER, *_PINNED_ONLY, NO_FAILOVER, SYNC_DELAY, DISKLESS_LOAD, NODE_TIMEOUT)
@@ -57,7 +64,8 @@ DEFAULTS = {NODE_TIMEOUT: "15000", SYNC_DELAY: "5", DISKLESS_LOAD: "disabled", N
 # A new primary serves clients 0.5 s after it learns another primary's slots, at the earliest. To reach that
 # minimum, a run waits REJOIN_SECONDS after the node has learned the slots, and then sets its
 # cluster-node-timeout to REJOIN_TIMEOUT_MS. The server checks its cluster state every 100 ms.
-REJOIN_TIMEOUT_MS, REJOIN_SECONDS = 400 + TIMEOUT_SUFFIX, 0.45
+REJOIN_SECONDS = 0.45
+REJOIN_TIMEOUT_MS = 400 + TIMEOUT_SUFFIX
 
 Settings = Mapping[str, str]
 
@@ -95,31 +103,53 @@ _PINNED_MARK: dict[str, _Values] = {
     NO_FAILOVER: (None, "no"),
 }
 _JOB_LOG_MARK: dict[str, _Values] = {JOB_LOG: ("1000",), **_PINNED_MARK}
-_SYNC_MARK = {SYNC_DELAY: (None, "5"), SERVE_STALE: (None, "yes"), JOB_LOG: (None, "1000"), **_PINNED_MARK}
+_SYNC_MARK: dict[str, _Values] = {
+    SYNC_DELAY: (None, "5"),
+    SERVE_STALE: (None, "yes"),
+    JOB_LOG: (None, "1000"),
+    **_PINNED_MARK,
+}
 # The lowest mark of each kind is far above any barrier that has an effect. No range includes a number that
 # users choose to mean 'never', such as 99,999,999 or 1,000,000,000.
 _LOWERED_MARK_BASE = 1_100_000_000
+_PINNED_MARK_BASE = 60_000_000
+_JOB_LOG_MARK_BASE = 620_000_000
+_SYNC_MARK_BASE = 710_000_000
 _MARK_KINDS = (
-    *((_LOWERED_MARK_BASE, _LOWERED_MARK), (60_000_000, _PINNED_MARK), (620_000_000, _JOB_LOG_MARK)),
-    (710_000_000, _SYNC_MARK),
+    (_LOWERED_MARK_BASE, _LOWERED_MARK),
+    (_PINNED_MARK_BASE, _PINNED_MARK),
+    (_JOB_LOG_MARK_BASE, _JOB_LOG_MARK),
+    (_SYNC_MARK_BASE, _SYNC_MARK),
 )
 
 
 def _position(value: str | None, values: _Values) -> int | None:
     """Return the position of `value` among the `values` that a mark can store, or None if it is not one."""
-    if isinstance(values, range):
-        return to_int(value) if value and value.isdigit() and to_int(value) in values else None
-    return values.index(value) if value in values else None
+    if not isinstance(values, range):
+        return values.index(value) if value in values else None
+    if not value or not value.isdigit():
+        return None
+    number = to_int(value)
+    return number if number in values else None
+
+
+def _mark_kind(original: Settings) -> tuple[int, dict[str, _Values]]:
+    """Return the lowest mark and the fields of the kind of mark that stores the `original` values."""
+    if NODE_TIMEOUT in original:
+        return _LOWERED_MARK_BASE, _LOWERED_MARK
+    if SYNC_DELAY in original or SERVE_STALE in original:
+        return _SYNC_MARK_BASE, _SYNC_MARK
+    if JOB_LOG in original:
+        return _JOB_LOG_MARK_BASE, _JOB_LOG_MARK
+    return _PINNED_MARK_BASE, _PINNED_MARK
 
 
 def encode_mark(original: Settings) -> str | None:
     """Pack the `original` values into a mark; return None if a value is missing or does not fit."""
     if NODE_TIMEOUT in original:
         # The 0 is a placeholder: a run never changes a delay that the node does not report.
-        kind, original = 0, {SYNC_DELAY: "0", **original}
-    else:
-        kind = 3 if original.keys() & {SYNC_DELAY, SERVE_STALE} else 2 if JOB_LOG in original else 1
-    base, fields = _MARK_KINDS[kind]
+        original = {SYNC_DELAY: "0", **original}
+    base, fields = _mark_kind(original)
     packed = 0
     for setting, values in fields.items():
         position = _position(original.get(setting), values)
@@ -132,10 +162,12 @@ def encode_mark(original: Settings) -> str | None:
 def _unpack(mark: str) -> dict[str, str]:
     """Return the original values that are packed into `mark`; empty if it is not a mark."""
     for base, fields in _MARK_KINDS:
-        original, rest = {}, to_int(mark) - base
+        original = {}
+        rest = to_int(mark) - base
         for setting, values in reversed(fields.items()):
             rest, position = divmod(rest, len(values))
-            if (value := values[position]) is not None:
+            value = values[position]
+            if value is not None:
                 original[setting] = str(value)
         if rest == 0:  # otherwise the number is outside the range of this kind of mark
             return original
@@ -144,8 +176,10 @@ def _unpack(mark: str) -> dict[str, str]:
 
 def oversized_setting(original: Settings) -> str | None:
     """Return the setting whose value does not fit into the mark of a lowered node, or None."""
-    fields = ((setting, values) for setting, values in _LOWERED_MARK.items() if setting in original)
-    return next((setting for setting, values in fields if _position(original[setting], values) is None), None)
+    for setting, values in _LOWERED_MARK.items():
+        if setting in original and _position(original[setting], values) is None:
+            return setting
+    return None
 
 
 def decode_mark(config: Settings) -> dict[str, str] | None:
@@ -155,10 +189,15 @@ def decode_mark(config: Settings) -> dict[str, str] | None:
     one other setting also has the value that a run sets.
     """
     original = _unpack(config.get(BARRIER, ""))
-    # A lowered node always has elections off, whether the run or the user turned them off. That setting
-    # therefore confirms the mark, even if the mark does not store its original value.
-    signs = {NODE_TIMEOUT, NO_FAILOVER} if NODE_TIMEOUT in original else original.keys() - {BARRIER}
-    return original if any(_is_borrowed(setting, config) for setting in signs) else None
+    if NODE_TIMEOUT in original:
+        # A lowered node always has elections off, whether the run or the user turned them off. That setting
+        # therefore confirms the mark, even if the mark does not store its original value.
+        confirming = {NODE_TIMEOUT, NO_FAILOVER}
+    else:
+        confirming = original.keys() - {BARRIER}
+    if any(_is_borrowed(setting, config) for setting in confirming):
+        return original
+    return None
 
 
 def is_boost_timeout(timeout: str) -> bool:
@@ -170,7 +209,9 @@ def _is_borrowed(setting: str, config: Settings) -> bool:
     """Whether a setting has the value that a run gives it."""
     if setting == NODE_TIMEOUT:
         return is_boost_timeout(config.get(NODE_TIMEOUT, ""))
-    return has_cpu_stats(config) if setting == SLOT_STATS else config.get(setting) == _RUN_VALUES[setting]
+    if setting == SLOT_STATS:
+        return has_cpu_stats(config)
+    return config.get(setting) == _RUN_VALUES[setting]
 
 
 def boost_settings(node_count: int) -> dict[str, str]:
@@ -180,7 +221,10 @@ def boost_settings(node_count: int) -> dict[str, str]:
     pings would overload a large cluster. It gets a high timeout instead (`timeouts`), which is lowered only
     briefly to trigger a round of pings (`up/nudges`).
     """
-    timeout = high_timeout(node_count) or (300 if node_count <= 16 else 900) + TIMEOUT_SUFFIX
+    timeout = high_timeout(node_count)
+    if not timeout:
+        low_ms = 300 if node_count <= 16 else 900
+        timeout = low_ms + TIMEOUT_SUFFIX
     return {**_BOOST_VALUES, NODE_TIMEOUT: str(timeout)}
 
 
@@ -201,11 +245,15 @@ def original_timers(view: View, config: Settings) -> dict[str, str]:
     also omitted on Redis, because changing it helps only on Valkey.
     """
     marked = decode_mark(config) or {}
-    config = original_settings(config)
-    sets_load = view.kind == "valkey" or DISKLESS_LOAD in marked
-    switches = [NO_FAILOVER, DISKLESS_LOAD] if sets_load else [NO_FAILOVER]
-    switches = [setting for setting in switches if config.get(setting) in _LOWERED_MARK[setting]]
-    return {name: config[name] for name in (BARRIER, SYNC_DELAY, NODE_TIMEOUT, *switches) if name in config}
+    reverted = original_settings(config)
+    switches = [NO_FAILOVER]
+    if view.kind == "valkey" or DISKLESS_LOAD in marked:
+        switches.append(DISKLESS_LOAD)
+    to_lower = [BARRIER, SYNC_DELAY, NODE_TIMEOUT]
+    for setting in switches:
+        if reverted.get(setting) in _LOWERED_MARK[setting]:
+            to_lower.append(setting)
+    return {setting: reverted[setting] for setting in to_lower if setting in reverted}
 
 
 def originals_to_pin(config: Settings, **wanted: bool) -> dict[str, str]:
@@ -215,11 +263,19 @@ def originals_to_pin(config: Settings, **wanted: bool) -> dict[str, str]:
     this run reverts them. Settings that the user has changed, or that the server does not have, are omitted.
     """
     reverted = original_settings(config)
-    pinned = decode_mark(config) or {}
-    kept = pinned.keys() - ({SYNC_DELAY} if NODE_TIMEOUT in pinned else set())  # a boost's delay is reverted
-    settings = [name for pin, name in _PINS.items() if name in reverted and (wanted.get(pin) or name in kept)]
-    original = {name: reverted[name] for name in settings if reverted[name] in _SYNC_MARK[name]}
-    return {**original, BARRIER: reverted[BARRIER]} if original and BARRIER in reverted else {}
+    marked = decode_mark(config) or {}
+    already_pinned = set(marked)
+    if NODE_TIMEOUT in marked:
+        already_pinned.discard(SYNC_DELAY)  # a boost's delay is reverted
+    original = {}
+    for option, setting in _PINS.items():
+        is_needed = wanted.get(option) or setting in already_pinned
+        fits_mark = setting in reverted and reverted[setting] in _SYNC_MARK[setting]
+        if is_needed and fits_mark:
+            original[setting] = reverted[setting]
+    if not original or BARRIER not in reverted:
+        return {}
+    return {**original, BARRIER: reverted[BARRIER]}
 
 
 def lowered_values(original: Settings, timeout: float, high: int = 0) -> dict[str, str] | None:
@@ -234,7 +290,9 @@ def lowered_values(original: Settings, timeout: float, high: int = 0) -> dict[st
     if mark is None or NODE_TIMEOUT not in original:
         return None
     low = {setting: value for setting, value in _BOOST_VALUES.items() if setting in original}
-    return {BARRIER: mark, **low, NODE_TIMEOUT: str(min(timeout, max(to_int(original[NODE_TIMEOUT]), high)))}
+    highest_timeout = max(to_int(original[NODE_TIMEOUT]), high)
+    new_timeout = min(timeout, highest_timeout)
+    return {BARRIER: mark, **low, NODE_TIMEOUT: str(new_timeout)}
 
 
 def has_cpu_stats(config: Settings) -> bool:
@@ -264,7 +322,9 @@ def pinned_values(original: Settings, config: Settings, cpu_value: str) -> dict[
     stats = config.get(SLOT_STATS, "")
     new_stats = stats if has_cpu_stats(config) else with_cpu_stats(stats, cpu_value)
     pinned = {**_RUN_VALUES, SLOT_STATS: new_stats, BARRIER: mark}
-    values = {**values_to_revert(config), **{setting: pinned[setting] for setting in original}}
+    values = values_to_revert(config)
+    for setting in original:
+        values[setting] = pinned[setting]
     return {setting: values[setting] for setting in SETTINGS if setting in values}
 
 
@@ -280,11 +340,15 @@ def is_lowered_without_mark(config: Settings) -> bool:
 
 def timeout_to_revert(config: Settings) -> dict[str, str]:
     """Return the timeout to revert first, while elections stay off; empty if there is none."""
-    original, current = (decode_mark(config) or {}).get(NODE_TIMEOUT), config.get(NODE_TIMEOUT, "")
+    marked = decode_mark(config) or {}
+    original = marked.get(NODE_TIMEOUT)
+    current = config.get(NODE_TIMEOUT, "")
     if original is None or not is_boost_timeout(current) or current == original:
         return {}
-    # If elections are on, reverting only the timeout would make the mark invalid, so revert everything.
-    return {NODE_TIMEOUT: original} if config.get(NO_FAILOVER) == "yes" else values_to_revert(config)
+    if config.get(NO_FAILOVER) == "yes":
+        return {NODE_TIMEOUT: original}
+    # Elections are on, so reverting only the timeout would make the mark invalid. Revert everything.
+    return values_to_revert(config)
 
 
 def values_to_revert(config: Settings) -> dict[str, str]:
@@ -320,7 +384,10 @@ def mark_repair_values(original: Settings, config: Settings) -> dict[str, str]:
         to_revert[BARRIER] = original[BARRIER]
     to_store = original if NODE_TIMEOUT in original else to_revert
     mark = encode_mark({**to_store, BARRIER: config.get(BARRIER, "")})
-    return {BARRIER: mark} if mark and to_revert.keys() - {BARRIER, SYNC_DELAY, DISKLESS_LOAD} else to_revert
+    needing_mark = to_revert.keys() - {BARRIER, SYNC_DELAY, DISKLESS_LOAD}
+    if mark and needing_mark:
+        return {BARRIER: mark}
+    return to_revert
 
 
 def no_boost_reason(topology: Topology, views: Views, *, wanted: bool, replicas: bool) -> str | None:
@@ -333,14 +400,17 @@ def no_boost_reason(topology: Topology, views: Views, *, wanted: bool, replicas:
         return "turned off"
     serving = [name for name, view in views.items() if view.state_ok or view.key_count]
     if serving:
-        return f"{min(serving, key=lambda name: not views[name].me.slots)} is already live"
+        owners = [name for name in serving if views[name].me.slots]
+        example = owners[0] if owners else serving[0]
+        return f"{example} is already live"
     for name, view in views.items():
         config = view.config
         if NODE_TIMEOUT not in config or BARRIER not in config:
             return f"{name} rejects CONFIG GET"
         if replicas and NO_FAILOVER not in config:
             return f"{name} cannot turn off elections ({NO_FAILOVER} requires Redis 5.0)"
-        if setting := oversized_setting(original_timers(view, config)):
+        setting = oversized_setting(original_timers(view, config))
+        if setting:
             return f"{name} has {setting} {config[setting]}, which is too high to save and restore"
     return None
 
@@ -359,7 +429,8 @@ def mark_from_record(view: View, record: Settings) -> dict[str, str] | None:
     restarted = record.get("run_id", view.run_id) != view.run_id
     if restarted and not is_boost_timeout(view.config.get(NODE_TIMEOUT, "")):
         return {}
-    original = original_timers(view, {**view.config, **record, BARRIER: view.config[BARRIER]})
+    recorded_config = {**view.config, **record, BARRIER: view.config[BARRIER]}
+    original = original_timers(view, recorded_config)
     return mark_repair_values(original, view.config)
 
 
@@ -367,16 +438,19 @@ def with_marks(views: Views, recorded: Mapping[str, Settings]) -> Views:
     """Return a copy of `views`, adding the equivalent mark to each node that `recorded` lists as lowered."""
     marked = {}
     for name in recorded.keys() & views.keys():
-        change = mark_from_record(views[name], recorded[name]) or {}
+        view = views[name]
+        change = mark_from_record(view, recorded[name]) or {}
         if BARRIER in change:
-            marked[name] = replace(views[name], config={**views[name].config, **change})
+            marked[name] = replace(view, config={**view.config, **change})
     return views.with_views(marked) if marked else views
 
 
 def is_pinned_until_synced(config: Settings) -> bool:
     """Whether a run has turned off this node's elections or stale reads until it has its shard's data."""
     original = decode_mark(config) or {}
-    return bool(original.keys() & {NO_FAILOVER, SERVE_STALE}) and NODE_TIMEOUT not in original
+    if NODE_TIMEOUT in original:
+        return False  # lowered, not pinned
+    return NO_FAILOVER in original or SERVE_STALE in original
 
 
 def lowered_nodes(views: Views) -> list[str]:

@@ -8,15 +8,17 @@ from clusterboot.base.command_lines import UP
 from clusterboot.base.wording import count_of, inflect, join_few, join_words, with_verb
 from clusterboot.core.nodes import borrowed
 from clusterboot.core.nodes.borrowed import BARRIER, DEFAULTS, NO_FAILOVER, NODE_TIMEOUT, decode_mark, is_mark
-from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.core.nodes.views import View, Views
 from clusterboot.errors import Kind, Problem, warning
 
 
 def is_barred(view: View) -> bool:
     """Return whether the user has barred a node from elections. Servers still allow a manual failover."""
     setting = borrowed.original_settings(view.config).get(NO_FAILOVER)
+    if setting:
+        return setting == "yes"
     # The flag in the node's own line (since Redis 5.0) covers users who are not allowed to run CONFIG.
-    return setting == "yes" if setting else "nofailover" in view.me.flags
+    return "nofailover" in view.me.flags
 
 
 def barred_promotion_warning(name: str) -> Problem:
@@ -30,10 +32,12 @@ def describe_borrowed(original: borrowed.Settings) -> str:
     if NODE_TIMEOUT in original:
         return "lowered settings, with elections off"
     if borrowed.SERVE_STALE in original:
-        return f"{borrowed.SERVE_STALE} no{' and elections off' if NO_FAILOVER in original else ''}"
+        if NO_FAILOVER in original:
+            return f"{borrowed.SERVE_STALE} no and elections off"
+        return f"{borrowed.SERVE_STALE} no"
     if borrowed.SYNC_DELAY in original:
         return f"{borrowed.SYNC_DELAY} 0"
-    if original.keys() & {NO_FAILOVER, borrowed.ALLOW_MIGRATION}:
+    if NO_FAILOVER in original or borrowed.ALLOW_MIGRATION in original:
         return "elections or replica migration turned off"
     if borrowed.SLOT_STATS in original:
         return "per-slot load statistics turned on"
@@ -42,9 +46,12 @@ def describe_borrowed(original: borrowed.Settings) -> str:
 
 def borrowed_setting_warnings(views: Views) -> Iterator[Problem]:
     """Yield a warning if nodes have settings that another run lowered."""
-    marks = ((name, decode_mark(view.config)) for name, view in views.items())
-    changes = group_pairs((describe_borrowed(mark), name) for name, mark in marks if mark)
-    for change, names in changes.items():
+    names_by_change: dict[str, list[str]] = {}
+    for name, view in views.items():
+        original = decode_mark(view.config)
+        if original:
+            names_by_change.setdefault(describe_borrowed(original), []).append(name)
+    for change, names in names_by_change.items():
         yield warning(
             "lowered-timers-found",
             f"{count_of(len(names), 'node has', 'nodes have')} {change}, set by a run that is still active "
@@ -58,36 +65,40 @@ def borrowed_setting_warnings(views: Views) -> Iterator[Problem]:
 def unmarked_setting_warnings(views: Views) -> Iterator[Problem]:
     """Yield warnings about nodes without a valid mark that have elections off, or a mark-like barrier."""
     unmarked = {name: view for name, view in views.items() if decode_mark(view.config) is None}
-    if names := [name for name, view in unmarked.items() if borrowed.is_lowered_without_mark(view.config)]:
-        config = views[names[0]].config
-        defaults = (f"CONFIG SET {key} {value}" for key, value in DEFAULTS.items() if key in config)
+    lowered = [name for name, view in unmarked.items() if borrowed.is_lowered_without_mark(view.config)]
+    if lowered:
+        config = views[lowered[0]].config
+        defaults = [f"CONFIG SET {key} {value}" for key, value in DEFAULTS.items() if key in config]
         yield warning(
             "lowered-timers-found",
-            f"{with_verb(names, 'has')} {NODE_TIMEOUT} {config[NODE_TIMEOUT]} and elections off, left by an "
-            "interrupted run of an earlier version. This machine has no record of the original values.",
-            names[0],
-            hint=f"if no run is active, set your own values on {join_words(names)}. For the defaults, use: "
+            f"{with_verb(lowered, 'has')} {NODE_TIMEOUT} {config[NODE_TIMEOUT]} and elections off, left by "
+            "an interrupted run of an earlier version. This machine has no record of the original values.",
+            lowered[0],
+            hint=f"if no run is active, set your own values on {join_words(lowered)}. For the defaults, use: "
             f"{', '.join(defaults)}",
             kind=Kind.SETTINGS_LOWERED,
         )
-        unmarked = {name: view for name, view in unmarked.items() if name not in names}
-    if names := [name for name, view in unmarked.items() if is_barred(view)]:
-        failure = "primary fails" if len(names) == 1 else "primaries fail"
+    not_lowered = {name: view for name, view in unmarked.items() if name not in lowered}
+    barred = [name for name, view in not_lowered.items() if is_barred(view)]
+    if barred:
+        failure = "primary fails" if len(barred) == 1 else "primaries fail"
         yield warning(
             "elections-off",
-            f"{with_verb(names, 'has')} {NO_FAILOVER} yes, so "
-            f"{inflect('it does not take over when its', names)} {failure}.",
-            names[0],
-            hint=f"if this is unintended, run CONFIG SET {NO_FAILOVER} no on {join_words(names)}, and make "
+            f"{with_verb(barred, 'has')} {NO_FAILOVER} yes, so "
+            f"{inflect('it does not take over when its', barred)} {failure}.",
+            barred[0],
+            hint=f"if this is unintended, run CONFIG SET {NO_FAILOVER} no on {join_words(barred)}, and make "
             "the same change in the config file",
         )
     # Either a user reverted the other settings after an interrupted run, or this is the user's own value.
-    if names := [name for name, view in unmarked.items() if is_mark(view.config.get(BARRIER, ""))]:
+    mark_like = [name for name, view in not_lowered.items() if is_mark(view.config.get(BARRIER, ""))]
+    if mark_like:
+        barrier = views[mark_like[0]].config[BARRIER]
         yield warning(
             "migration-off",
-            f"{with_verb(names, 'has')} {BARRIER} {views[names[0]].config[BARRIER]}, which prevents replica "
-            "migration. An interrupted run may have left this value.",
-            names[0],
+            f"{with_verb(mark_like, 'has')} {BARRIER} {barrier}, which prevents replica migration. "
+            "An interrupted run may have left this value.",
+            mark_like[0],
             hint=f"if this is unintended, run CONFIG SET {BARRIER} 1 (the server default) on "
-            f"{join_words(names)}",
+            f"{join_words(mark_like)}",
         )

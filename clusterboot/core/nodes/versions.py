@@ -27,13 +27,26 @@ MoveMethod = Literal["atomic", "copy"]
 
 # The first version that writes each format, newest first. Preview releases count as the next version: they
 # have an odd minor version, or 9 (7.0-rc1 calls itself 6.9.240).
-_REDIS_FORMATS = {(8, 11): 16, (8, 9): 15, (8, 7): 14, (8, 5): 13, (7, 3): 12, (7, 1): 11}
-_REDIS_FORMATS |= {(6, 9): 10, (4, 9): 9, (3, 9): 8, (3, 1): 7, (3, 0): 6}
+_REDIS_FORMATS = {
+    (8, 11): 16,
+    (8, 9): 15,
+    (8, 7): 14,
+    (8, 5): 13,
+    (7, 3): 12,
+    (7, 1): 11,
+    (6, 9): 10,
+    (4, 9): 9,
+    (3, 9): 8,
+    (3, 1): 7,
+    (3, 0): 6,
+}
 _VALKEY_FORMATS = {(10, 0): 82, (9, 2): 81, (9, 0): 80, (7, 2): 11}
 # Redis changes its format in nearly every version, so each later version counts as a newer format.
 _LAST_KNOWN_REDIS = (8, 12)
-# The last format that Redis and Valkey share, and the formats that only Valkey uses.
-COMMON_FORMAT, _VALKEY_ONLY = 11, range(80, 100)
+# The last format that Redis and Valkey share.
+COMMON_FORMAT = 11
+# The formats that only Valkey uses.
+_VALKEY_ONLY = range(80, 100)
 # From this version on, Valkey sends the common format to replicas that cannot read its own, as long as no
 # hash field has a TTL (replicaRdbVersion in replication.c).
 _FALLS_BACK_SINCE = (9, 1)
@@ -46,7 +59,8 @@ _SENDS_EXTENSIONS = (((7, 2, 0), (7, 2, 6)), ((7, 4, 0), (7, 4, 1)))
 _READS_EXTENSIONS_SINCE = (7, 0)
 # Redis puts a cluster secret into its bus messages where Valkey expects the client address:
 # CLUSTERMSG_EXT_TYPE_INTERNALSECRET and CLUSTERMSG_EXT_TYPE_CLIENT_IPV4 are both 4.
-_SENDS_SECRET_SINCE, _READS_CLIENT_ADDRESS_SINCE = (7, 9), (8, 0)
+_SENDS_SECRET_SINCE = (7, 9)  # Redis
+_READS_CLIENT_ADDRESS_SINCE = (8, 0)  # Valkey
 
 _Pair = tuple[str, str]
 
@@ -68,16 +82,22 @@ def rdb_format_of(view: View) -> RdbFormat:
     version = view.version[:2]
     if view.kind == "redis" and version > _LAST_KNOWN_REDIS:
         major, minor = version
-        return 100 * major + minor + minor % 2  # higher than any real Redis or Valkey format
+        released_minor = minor + minor % 2  # a preview counts as the next version
+        return 100 * major + released_minor  # higher than any real Redis or Valkey format
     formats = _VALKEY_FORMATS if view.kind == "valkey" else _REDIS_FORMATS
-    return next((number for since, number in formats.items() if version >= since), None)
+    for since, number in formats.items():
+        if version >= since:
+            return number
+    return None
 
 
 def rdb_readable(sent: RdbFormat, reader: RdbFormat) -> bool:
     """Return whether a server whose own format is `reader` can read the format `sent`; True if unknown."""
     if sent is None or reader is None:
         return True
-    foreign = sent > COMMON_FORMAT and (sent in _VALKEY_ONLY) != (reader in _VALKEY_ONLY)
+    is_valkey_format = sent in _VALKEY_ONLY
+    reads_valkey_formats = reader in _VALKEY_ONLY
+    foreign = sent > COMMON_FORMAT and is_valkey_format != reads_valkey_formats
     return sent <= reader and not foreign
 
 
@@ -99,13 +119,17 @@ def can_replicate(primary: View, replica: View) -> bool:
 def can_replicate_for_now(primary: View, replica: View) -> bool:
     """Return whether an incompatible replica can still replicate as long as no hash field has a TTL."""
     falls_back = primary.kind == "valkey" and primary.version[:2] >= _FALLS_BACK_SINCE
-    return falls_back and (rdb_format_of(replica) or 0) >= COMMON_FORMAT
+    if not falls_back:
+        return False
+    replica_format = rdb_format_of(replica)
+    return replica_format is not None and replica_format >= COMMON_FORMAT
 
 
 def mixed_formats(views: Views) -> dict[str, RdbFormat]:
     """Return each node's format, by name; empty if all are the same."""
     formats = {name: rdb_format_of(view) for name, view in views.items()}
-    return formats if len(set(formats.values()) - {None}) > 1 else {}
+    known_formats = set(formats.values()) - {None}
+    return formats if len(known_formats) > 1 else {}
 
 
 def bus_incompatibility(reader: View, sender: View) -> str:
@@ -114,9 +138,11 @@ def bus_incompatibility(reader: View, sender: View) -> str:
         return ""
     if reader.kind == "redis":
         extended = any(first <= sender.version <= last for first, last in _SENDS_EXTENSIONS)
-        return "drops" if extended and reader.version[:2] < _READS_EXTENSIONS_SINCE else ""
-    misled = sender.version[:2] >= _SENDS_SECRET_SINCE and reader.version[:2] >= _READS_CLIENT_ADDRESS_SINCE
-    return "redirects clients to wrong addresses because it misreads" if misled else ""
+        if extended and reader.version[:2] < _READS_EXTENSIONS_SINCE:
+            return "drops"
+    elif sender.version[:2] >= _SENDS_SECRET_SINCE and reader.version[:2] >= _READS_CLIENT_ADDRESS_SINCE:
+        return "redirects clients to wrong addresses because it misreads"
+    return ""
 
 
 def bus_version_problems(views: Views, *, members: bool = False) -> Iterator[Problem]:
@@ -126,19 +152,28 @@ def bus_version_problems(views: Views, *, members: bool = False) -> Iterator[Pro
     """
     servers = {view.id: view for view in views.values()}  # a server may be listed twice
     by_version = group_pairs((_release(view), view) for view in servers.values())
-    for (version, readers), (other, senders) in permutations(by_version.items(), 2):
+    for reader_version, sender_version in permutations(by_version, 2):
+        readers = by_version[reader_version]
+        senders = by_version[sender_version]
         fault = bus_incompatibility(readers[0], senders[0])
         if not fault:
             continue
         for reader in readers:
             known = {peer.id for peer in reader.peers}
-            if misread := [view for view in senders if (view.id in known) == members]:
-                sender = min(misread, key=lambda view: view.id).name
-                problem, hint = (warning, _HINT_MEMBERS) if members else (refusal, _HINT_NOT_MET)
-                reason = f"{version} {fault} bus messages from {other}"
-                message = f"{reader.name} and {sender} cannot be in the same cluster: {reason}."
-                yield problem("versions-cannot-meet", message, reader.name, sender, hint)
-                return
+            if members:
+                misread = [view for view in senders if view.id in known]
+            else:
+                misread = [view for view in senders if view.id not in known]
+            if not misread:
+                continue
+            sender = min(misread, key=lambda view: view.id).name
+            reason = f"{reader_version} {fault} bus messages from {sender_version}"
+            message = f"{reader.name} and {sender} cannot be in the same cluster: {reason}."
+            if members:
+                yield warning("versions-cannot-meet", message, reader.name, sender, _HINT_MEMBERS)
+            else:
+                yield refusal("versions-cannot-meet", message, reader.name, sender, _HINT_NOT_MET)
+            return
 
 
 def replica_version_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
@@ -156,17 +191,25 @@ def replica_version_refusals(primary_of: Mapping[str, str], views: Views) -> Ite
             planned.append((name, primary))
         elif not replica.in_sync and replica.info.get("master_link_down_since_seconds") == "-1":
             running.append((name, primary))
-    for pairs, advice in ((planned, _HINT_PLANNED), (running, _HINT_RUNNING)):
-        for group in _group_by_versions(pairs, views):
-            name, primary = group[0]
-            what, details = f"{name} cannot replicate {primary}", ""
-            if len(group) > 1:
-                what = f"{len(group)} nodes cannot replicate their primaries"
-                pairings = [f"{replica} with primary {source}" for replica, source in group]
-                details = f" ({join_few(pairings)})"
-            message = f"{what}: {_incompatibility(views[primary], views[name])}{details}."
-            hint = advice.format(join_words([replica for replica, _ in group]))
-            yield refusal("versions-cannot-replicate", message, name, primary, hint, kind=Kind.CANNOT_SYNC)
+    for group in _group_by_versions(planned, views):
+        yield _replica_version_refusal(group, views, _HINT_PLANNED)
+    for group in _group_by_versions(running, views):
+        replicas = [replica for replica, _ in group]
+        yield _replica_version_refusal(group, views, _HINT_RUNNING.format(join_words(replicas)))
+
+
+def _replica_version_refusal(pairs: Sequence[_Pair], views: Views, hint: str) -> Problem:
+    """Return the refusal for (replica, primary) `pairs` that all have the same two versions."""
+    name, primary = pairs[0]
+    if len(pairs) == 1:
+        what = f"{name} cannot replicate {primary}"
+        details = ""
+    else:
+        what = f"{len(pairs)} nodes cannot replicate their primaries"
+        pairings = [f"{replica} with primary {source}" for replica, source in pairs]
+        details = f" ({join_few(pairings)})"
+    message = f"{what}: {_incompatibility(views[primary], views[name])}{details}."
+    return refusal("versions-cannot-replicate", message, name, primary, hint, kind=Kind.CANNOT_SYNC)
 
 
 def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
@@ -177,26 +220,34 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
     newer: list[_Pair] = []
     older: list[_Pair] = []
     for name, source in primary_of.items():
-        replica, primary = views[name], views[source]
-        same_shard = (replica.me.primary_id or replica.id) == (primary.me.primary_id or primary.id)
+        replica = views[name]
+        primary = views[source]
         if not can_replicate(primary, replica):
-            older += [(name, source)] if same_shard and replica.in_sync else []
+            if _shard_id(replica) == _shard_id(primary) and replica.in_sync:
+                older.append((name, source))
         elif not can_replicate(replica, primary):
             newer.append((name, source))
     for group in _group_by_versions(newer, views):
         name, source = group[0]
-        sources = list(dict.fromkeys(source for _, source in group))
-        what = f"{join_few(sources)} cannot replicate {name if len(group) == 1 else 'the newer replicas'}"
+        sources = list(dict.fromkeys(source for _, source in group))  # without repeats, in order
+        successors = name if len(group) == 1 else "the newer replicas"
+        what = f"{join_few(sources)} cannot replicate {successors}"
         message = f"after a failover {what}: {_incompatibility(views[name], views[source])}."
         hint = "finish the upgrade soon: run CLUSTER FAILOVER on the newer node, then upgrade the older one"
         yield warning("failover-not-followed", message, source, name, hint)
     for group in _group_by_versions(older, views):
         name, source = group[0]
         names = [replica for replica, _ in group]
-        what = f"{with_verb(names, 'replicates')} {source if len(group) == 1 else 'their newer primaries'}"
+        primaries = source if len(group) == 1 else "their newer primaries"
+        what = f"{with_verb(names, 'replicates')} {primaries}"
         message = f"{what} only until the next full sync: {_incompatibility(views[source], views[name])}."
         hint = f"upgrade {join_words(names)} soon, or replace {it_or_them(names)} with newer nodes"
         yield warning("failover-not-followed", message, name, source, hint)
+
+
+def _shard_id(view: View) -> str:
+    """Return the ID of a node's primary, or its own ID if it has none."""
+    return view.me.primary_id or view.id
 
 
 def version_problem(replica: View, primary: View | None) -> Problem | None:
@@ -205,7 +256,9 @@ def version_problem(replica: View, primary: View | None) -> Problem | None:
         return None
     if can_replicate_for_now(primary, replica) and replica.info.get("master_sync_in_progress") == "1":
         return None
-    name, peer, hint = replica.name, primary.name, _HINT_RUNNING.format(replica.name)
+    name = replica.name
+    peer = primary.name
+    hint = _HINT_RUNNING.format(name)
     message = f"{name} is not in sync with {peer}: {_incompatibility(primary, replica)}."
     return not_ready("versions-cannot-replicate", message, name, peer, hint, lasting=Lasting.UNTIL_FIXED)
 
@@ -218,13 +271,17 @@ def missing_modules(view: View | None, others: Iterable[View]) -> str:
     lacks, or data that its module cannot read (rdbLoadObject).
     """
     own = view.modules if view else {}
-    lacks = {
-        f"{name} version {version}" if name in own else name
-        for other in others
-        for name, version in other.modules.items()
-        if own.get(name, -1) < version
-    }
-    return f"module{'s' if len(lacks) > 1 else ''} {join_words(sorted(lacks))}" if lacks else ""
+    missing = set()
+    for other in others:
+        for name, version in other.modules.items():
+            if name not in own:
+                missing.add(name)
+            elif own[name] < version:
+                missing.add(f"{name} version {version}")
+    if not missing:
+        return ""
+    noun = "modules" if len(missing) > 1 else "module"
+    return f"{noun} {join_words(sorted(missing))}"
 
 
 def non_atomic_reason(source: View, target: View, members: Iterable[View] = ()) -> str:
@@ -234,11 +291,15 @@ def non_atomic_reason(source: View, target: View, members: Iterable[View] = ()) 
     """
     if source.kind != target.kind:
         return "atomic moves do not work between Redis and Valkey"
-    for view in (source, target, *(members if source.kind == "redis" else ())):
+    involved = [source, target]
+    if source.kind == "redis":
+        involved.extend(members)
+    for view in involved:
         if view.version[:2] < _ATOMIC_SINCE[view.kind]:
             if view not in (source, target):
                 return f"{view.name} runs {_release(view)}, and atomic moves need Redis 8.4 on all members"
-            return f"{_release(view) if view.version.major else view.name} cannot move slots atomically"
+            subject = _release(view) if view.version.major else view.name
+            return f"{subject} cannot move slots atomically"
         modules = view.info.get("module", "").splitlines()
         if view.kind == "valkey" and not all(_ATOMIC_MOVE_FLAG in module for module in modules):
             return f"a module on {view.name} does not support atomic moves"
@@ -257,7 +318,11 @@ def move_version_refusal(source: View, target: View, method: MoveMethod) -> Prob
 
 def _group_by_versions(pairs: Sequence[_Pair], views: Views) -> Iterable[list[_Pair]]:
     """Return the `pairs` of nodes, grouped by their two versions."""
-    return group_pairs(((_release(views[a]), _release(views[b])), (a, b)) for a, b in pairs).values()
+    groups: dict[tuple[str, str], list[_Pair]] = {}
+    for replica, primary in pairs:
+        releases = (_release(views[replica]), _release(views[primary]))
+        groups.setdefault(releases, []).append((replica, primary))
+    return groups.values()
 
 
 def _incompatibility(sender: View, reader: View) -> str:

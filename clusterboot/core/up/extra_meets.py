@@ -20,7 +20,7 @@ from collections.abc import Container, Iterable, Mapping
 
 from clusterboot.core.diagnosis.verdict import NodeHealth, Verdict
 from clusterboot.core.nodes.addressing import meet_address
-from clusterboot.core.nodes.views import Views
+from clusterboot.core.nodes.views import Peer, Views
 from clusterboot.core.plan.steps import Meet
 from clusterboot.topology import Node, Topology
 
@@ -28,9 +28,10 @@ Pair = tuple[str, str]
 
 # Max extra MEETs that a node sends per round, which also limits how many links are down at the same time.
 MAX_MEETS_PER_ROUND = 16
-# After a pair of nodes has had _MEETS_BEFORE_DOUBLING extra MEETs, the pause before the next one doubles with
-# each further MEET, up to _MAX_DOUBLINGS times.
-_MEETS_BEFORE_DOUBLING, _MAX_DOUBLINGS = 4, 5
+# After a pair of nodes has had this many extra MEETs, each further MEET doubles the pause before the next.
+_MEETS_BEFORE_DOUBLING = 4
+# The pause stops growing after it has doubled this often.
+_MAX_DOUBLINGS = 5
 
 
 def joining_nodes(views: Views) -> frozenset[str]:
@@ -39,7 +40,9 @@ def joining_nodes(views: Views) -> frozenset[str]:
     A killed run may have left them at any point between the first MEET and the last link.
     """
     peer_counts = [len(view.peers) for view in views.values() if view.state_ok and view.me.slots]
-    minimum = max(2, min(peer_counts)) if peer_counts else 0
+    if not peer_counts:
+        return frozenset()
+    minimum = max(2, min(peer_counts))  # a node that knows only itself is always joining
     return frozenset(name for name, view in views.items() if len(view.peers) < minimum and not view.me.slots)
 
 
@@ -50,7 +53,9 @@ def backoff_seconds(seconds: float, count: int) -> float:
     gossip but something else, such as a changed role. Every MEET drops the pair's link, so it is better to
     send them less and less often.
     """
-    return seconds * float(2 ** max(0, min(count - _MEETS_BEFORE_DOUBLING, _MAX_DOUBLINGS)))
+    further_meets = max(0, count - _MEETS_BEFORE_DOUBLING)
+    doublings = min(further_meets, _MAX_DOUBLINGS)
+    return seconds * float(2**doublings)
 
 
 def newcomer_meets(
@@ -75,41 +80,58 @@ def newcomer_meets(
     differing = {name for name, health in verdict.nodes.items() if name in health.stale}
     meets: list[Meet] = []
     for name in joining:
-        matches_plan = name not in differing
-        behind = {
-            peer: (name, peer)
-            for peer, health in verdict.nodes.items()
-            if peer != name and (name in health.unseen or (matches_plan and name in health.stale))
-        }
-        own = verdict.nodes.get(name, NodeHealth())
-        for peer in (*own.unseen, *(peer for peer in own.stale if peer not in differing)):
-            if peer != name:
-                behind.setdefault(peer, (peer, name))
-        allowed = (pair for peer, pair in behind.items() if attaching.get(name, peer) == peer)
-        pairs = [pair for pair in allowed if pair not in delayed]
+        pairs = []
+        for peer, pair in _outdated_pairs(name, verdict, differing).items():
+            if name in attaching and peer != attaching[name]:
+                continue
+            if pair not in delayed:
+                pairs.append(pair)
         for sender, receiver in pairs[:MAX_MEETS_PER_ROUND]:
-            meets.append(Meet(sender, receiver, *meet_address(nodes[receiver], views[receiver])))
+            address = meet_address(nodes[receiver], views[receiver])
+            meets.append(Meet(sender, receiver, *address))
     return tuple(meets)
+
+
+def _outdated_pairs(newcomer: str, verdict: Verdict, differing: Container[str]) -> dict[str, Pair]:
+    """Return the (sender, receiver) of a MEET for each peer, if it or the newcomer is out of date.
+
+    `differing` has the nodes whose own state does not match the plan yet.
+    """
+    pairs = {}
+    matches_plan = newcomer not in differing
+    for peer, health in verdict.nodes.items():
+        if peer == newcomer:
+            continue
+        if newcomer in health.unseen or (matches_plan and newcomer in health.stale):
+            pairs[peer] = (newcomer, peer)
+    own_health = verdict.nodes.get(newcomer, NodeHealth())
+    stale_peers = [peer for peer in own_health.stale if peer not in differing]
+    for peer in (*own_health.unseen, *stale_peers):
+        if peer != newcomer:
+            pairs.setdefault(peer, (peer, newcomer))
+    return pairs
 
 
 def new_address_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ...]:
     """Return a MEET for every pair with no link in either direction, if one side lists an old address."""
     addresses = {name: meet_address(nodes[name], view) for name, view in views.items()}
-    lost = {
-        (name, views.name_by_id[peer.id]): peer
-        for name, view in views.items()
-        for peer in view.peers
-        # A link to an address that drops all packets is listed as connected, with the flag fail?.
-        if not peer.healthy and peer.id in views.name_by_id
-    }
+    lost: dict[Pair, Peer] = {}
+    for name, view in views.items():
+        for peer in view.peers:
+            # A link to an address that drops all packets is listed as connected, with the flag fail?.
+            if not peer.healthy and peer.id in views.name_by_id:
+                other = views.name_by_id[peer.id]
+                lost[name, other] = peer
     meets: dict[Pair, Meet] = {}
     sent_by: Counter[str] = Counter()
     for (name, other), peer in lost.items():
-        host = views[other].config.get("cluster-announce-ip")  # a hostname is resolved for each link
-        stale = peer.port != addresses[other][1] or peer.ip not in (addresses[other][0], host)
-        needed = stale and (other, name) in lost and (other, name) not in meets
+        host, port, bus_port = addresses[other]
+        announced = views[other].config.get("cluster-announce-ip")  # a hostname is resolved for each link
+        lists_old_address = peer.port != port or peer.ip not in (host, announced)
+        reverse = (other, name)
+        needed = lists_old_address and reverse in lost and reverse not in meets
         if needed and sent_by[name] < MAX_MEETS_PER_ROUND:
-            meets[name, other] = Meet(name, other, *addresses[other])
+            meets[name, other] = Meet(node=name, peer=other, host=host, port=port, bus_port=bus_port)
             sent_by[name] += 1
     return tuple(meets.values())
 
@@ -123,4 +145,8 @@ def one_sided_meets(topology: Topology, views: Views, unlisted: Iterable[Pair]) 
     senders: dict[str, str] = {}
     for node, peer in unlisted:
         senders.setdefault(node, peer)
-    return tuple(Meet(peer, node, *meet_address(nodes[node], views[node])) for node, peer in senders.items())
+    meets = []
+    for receiver, sender in senders.items():
+        address = meet_address(nodes[receiver], views[receiver])
+        meets.append(Meet(sender, receiver, *address))
+    return tuple(meets)
