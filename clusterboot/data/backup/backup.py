@@ -34,19 +34,25 @@ async def backup(session: Session, directory: NewBackup) -> BackupResult:
         created = datetime.now(UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
         views = await look_at_shards(session)
         await refuse_moving_slots(session.fleet, views)
-        snapshots = [
-            Snapshot(session, primary, replicas_of(primary, views), directory.create(f"{number}.rdb"))
-            for number, primary in enumerate(slot_owners(views), 1)
-        ]
+        snapshots = []
+        for number, primary in enumerate(slot_owners(views), 1):
+            file = directory.create(f"{number}.rdb")
+            snapshots.append(Snapshot(session, primary, replicas_of(primary, views), file))
         session.begin_phase("backup", count_of(len(snapshots), "shard"), "waiting for the files")
-        files = (snapshot.receive() for snapshot in snapshots)
+        transfers = [snapshot.receive() for snapshot in snapshots]
         confirmation = _confirm_slots(session, snapshots, views)
-        await run_all([*files, confirmation, report_progress(session, snapshots)])
+        await run_all([*transfers, confirmation, report_progress(session, snapshots)])
     shards = tuple(snapshot.manifest_entry() for snapshot in snapshots)
     topology = describe_with_access(session.topology, views, Path.cwd())
     text = live_cluster_yaml(topology, topology.nodes[0].address, tls=topology.tls)
-    directory.finish({manifest.TOPOLOGY_FILE: text, manifest.MANIFEST_FILE: manifest.dumps(created, shards)})
-    return BackupResult(str(directory.directory), shards, session.deadline.elapsed, tuple(session.warnings))
+    listing = manifest.dumps(created, shards)
+    directory.finish({manifest.TOPOLOGY_FILE: text, manifest.MANIFEST_FILE: listing})
+    return BackupResult(
+        directory=str(directory.directory),
+        shards=shards,
+        seconds=session.deadline.elapsed,
+        warnings=tuple(session.warnings),
+    )
 
 
 async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before: Views) -> None:
@@ -61,6 +67,7 @@ async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before
     # Compare by shard: a failover moves no keys, but handing all slots to another primary does.
     shard_of = {view.id: view.me.primary_id or view.id for view in before.values()}
     slots_before = {view.id: view.me.slots for view in slot_owners(before)}
-    if slots_before != {shard_of.get(view.id): view.me.slots for view in slot_owners(after)}:
+    slots_after = {shard_of.get(view.id): view.me.slots for view in slot_owners(after)}
+    if slots_before != slots_after:
         hint = "rerun the same command once the move has finished"
         raise Refused.of("slots-open", "slots have moved since the backup began.", hint=hint)

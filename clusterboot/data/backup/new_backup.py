@@ -33,7 +33,8 @@ class PartialFile:
         """Append to the file."""
         with _explain_write_errors(self.path):
             self._stream.write(data)
-        self.header += data[: RDB_HEADER_BYTES - len(self.header)]
+        missing_header_bytes = RDB_HEADER_BYTES - len(self.header)
+        self.header += data[:missing_header_bytes]
         self.sha256.update(data)
         self.size += len(data)
 
@@ -86,8 +87,9 @@ class NewBackup:
         except OSError:
             # Some network file systems have no locks, so partial files may belong to a run in progress.
             locked = False
-        paths = [*self.directory.iterdir()]
-        if not all(locked and _is_partial(path.name) for path in paths):
+        paths = list(self.directory.iterdir())
+        are_leftovers = locked and all(_is_partial(path.name) for path in paths)
+        if paths and not are_leftovers:
             has_backup = self.directory / MANIFEST_FILE in paths
             raise self._exists_error("already contains a backup" if has_backup else "is not empty")
         for path in paths:
@@ -99,8 +101,9 @@ class NewBackup:
 
     def create(self, name: str) -> PartialFile:
         """Return a new file, which gets this name in `finish`."""
-        self._files.append(PartialFile(self.directory / name))
-        return self._files[-1]
+        file = PartialFile(self.directory / name)
+        self._files.append(file)
+        return file
 
     def finish(self, texts: Mapping[str, str]) -> None:
         """Add the text files in `texts`, then give all files their final names in the order of creation."""
@@ -136,8 +139,10 @@ class NewBackup:
 
 def _is_partial(name: str) -> bool:
     """Return whether `name` is that of a partial file left by `backup`."""
+    if not name.endswith(_PARTIAL_SUFFIX):
+        return False
     stem = name.removesuffix(_PARTIAL_SUFFIX)
-    return stem != name and (stem in (MANIFEST_FILE, TOPOLOGY_FILE) or stem.removesuffix(".rdb").isdigit())
+    return stem in (MANIFEST_FILE, TOPOLOGY_FILE) or stem.removesuffix(".rdb").isdigit()
 
 
 def _sync_directory(directory: Path) -> None:

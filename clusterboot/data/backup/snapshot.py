@@ -48,12 +48,16 @@ class Snapshot:
 
     def __init__(self, session: Session, primary: View, replicas: Sequence[View], file: PartialFile) -> None:
         self._session = session
-        self._primary = self.sender = primary
+        self._primary = primary
+        self.sender = primary
         self._replicas = replicas
         self._file = file
-        self.keys, self.all_keys = 0, primary.key_count
+        self.keys = 0
+        self.all_keys = primary.key_count
         self.forked = asyncio.Event()
-        self.requested = self.saving = self.done = False
+        self.requested = False
+        self.saving = False
+        self.done = False
         # The time of the last request or of the fork. A new save can start at either time.
         self._waiting_since = 0.0
 
@@ -74,58 +78,73 @@ class Snapshot:
         Raises NodeFailed, or UsageError if the file cannot be written.
         """
         for replica in self._replicas:
-            if await self._has_all_keys(replica):
-                try:
-                    return await self._receive_from(replica)
-                except NodeFailed as failed:
-                    # The replica may have just lost its primary (NOMASTERLINK), so try the next node.
-                    if self.forked.is_set() or failed.problems[0].cause in Cause.FORBIDDEN:
-                        raise
+            has_all_keys = await self._has_all_keys(replica)
+            if not has_all_keys:
+                continue
+            try:
+                await self._receive_from(replica)
+            except NodeFailed as failed:
+                # The replica may have just lost its primary (NOMASTERLINK), so try the next node.
+                if self.forked.is_set() or failed.problems[0].cause in Cause.FORBIDDEN:
+                    raise
+            else:
+                return
         check_backlog(self._session, self._primary, "a backup")
-        return await self._receive_from(self._primary)
+        await self._receive_from(self._primary)
 
     async def _has_all_keys(self, replica: View) -> bool:
-        session, primary = self._session, self._primary
-        if replica.in_sync and await catches_up_within(session.fleet, primary, replica, _CATCH_UP_SECONDS):
-            # A replica only logs a command that it cannot run, so values may differ although counts do not.
-            skipped_writes = to_int(replica.info.get("unexpected_error_replies", ""))
-            same_count = await check_replica_keys(session, primary, replica)
-            return same_count and not skipped_writes and not missing_modules(replica, [primary])
-        return False
+        session = self._session
+        primary = self._primary
+        if not replica.in_sync:
+            return False
+        caught_up = await catches_up_within(session.fleet, primary, replica, _CATCH_UP_SECONDS)
+        if not caught_up:
+            return False
+        # A replica only logs a command that it cannot run, so values may differ although counts do not.
+        skipped_writes = to_int(replica.info.get("unexpected_error_replies", ""))
+        same_count = await check_replica_keys(session, primary, replica)
+        return same_count and not skipped_writes and not missing_modules(replica, [primary])
 
     async def _count_saved_keys(self) -> None:
         """Record how many keys the sender is saving. Raises NodeFailed if it has just lost some."""
         sender = self.sender
         forked = await with_fresh_info(self._session.fleet, sender, _FORK_SECONDS)
-        if forked.run_id != sender.run_id or (
-            sender.me.is_replica and increase(sender, forked, *DRIFT_COUNTERS)
-        ):
+        restarted = forked.run_id != sender.run_id
+        drifted = sender.me.is_replica and increase(sender, forked, *DRIFT_COUNTERS) > 0
+        if restarted or drifted:
             raise _outdated_data_error(sender)
         self.all_keys = to_int(forked.info.get("current_save_keys_total", "")) or forked.key_count
 
     async def _receive_from(self, sender: View) -> None:
-        self.sender, self.requested = sender, True
+        self.sender = sender
+        self.requested = True
         for _ in range(_MAX_ATTEMPTS):
             async with self._session.fleet.raw(sender.name) as connection:
                 await _send_replconf(connection, sender)
                 self._waiting_since = now()
-                if await connection.psync() >= to_int(self._primary.info["master_repl_offset"]):
+                offset = await connection.psync()
+                if offset >= to_int(self._primary.info["master_repl_offset"]):
                     await self._count_saved_keys()
-                    return await self._save(connection)
+                    await self._save(connection)
+                    return
             # The offered file lacks the latest writes. Without repl-diskless-sync, a node offers a file that
             # it is already writing for another reader, so wait for that save to finish and try again.
             await poll_while(self._writes_older_file, pause=_PROGRESS_SECONDS)
         raise _outdated_data_error(sender)
 
     async def _writes_older_file(self) -> bool:
-        return (await self._read_persistence()).get("rdb_bgsave_in_progress") == "1"
+        fields = await self._read_persistence()
+        return fields.get("rdb_bgsave_in_progress") == "1"
 
     async def _read_persistence(self) -> dict[str, str]:
-        return parse_fields(*await self._session.fleet.ask(self.sender.name, INFO_PERSISTENCE))
+        [reply] = await self._session.fleet.ask(self.sender.name, INFO_PERSISTENCE)
+        return parse_fields(reply)
 
     async def _save(self, connection: RawConnection) -> None:
         self.forked.set()
-        file, synced, self._waiting_since = self._file, 0, now()
+        self._waiting_since = now()
+        file = self._file
+        synced = 0
         async with aclosing(connection.rdb_file()) as chunks:
             async for chunk in chunks:
                 file.write(chunk)
@@ -134,15 +153,19 @@ class Snapshot:
                     synced = file.size
                     await asyncio.to_thread(file.sync)
         await asyncio.to_thread(file.sync)
-        self.keys, self.done = self.all_keys, True
+        self.keys = self.all_keys
+        self.done = True
 
     async def check_progress(self) -> None:
         """Ask the sender how far it has got with this file, or with a save that this file has to wait for."""
-        since, forked = self._waiting_since, self.forked.is_set()
+        since = self._waiting_since
+        forked = self.forked.is_set()
         with suppress(NodeFailed):  # a node that stays silent makes no progress
             fields = await self._read_persistence()
             self.saving = is_saving(fields)
-            delayed = 0.0 if forked or self.saving else min(now() - since, self._allowed_delay)
+            delayed = 0.0
+            if not forked and not self.saving:
+                delayed = min(now() - since, self._allowed_delay)
             saved = save_progress(self.sender, fields)
             self._session.deadline.note_progress(delayed, *saved, key=(self, since))
             if forked:
@@ -159,13 +182,23 @@ class Snapshot:
 
     def manifest_entry(self) -> Shard:
         """Return the manifest entry for the finished file."""
-        sender, file = self.sender, self._file
-        if (rdb := rdb_format(file.header)) is None:
+        sender = self.sender
+        file = self._file
+        rdb = rdb_format(file.header)
+        if rdb is None:
             message = f"{sender.name} sent data that is not an RDB file."
             hint = "check that the address points to the node itself, not to a proxy"
             raise NodeFailed.of("odd-reply", message, node=sender.name, hint=hint)
-        slots, server, digest = self._primary.me.slots, server_title(sender), file.sha256.hexdigest()
-        return Shard(file.path.name, slots, sender.name, server, rdb, file.size, digest, self.all_keys)
+        return Shard(
+            file=file.path.name,
+            slots=self._primary.me.slots,
+            node=sender.name,
+            server=server_title(sender),
+            rdb=rdb,
+            bytes=file.size,
+            sha256=file.sha256.hexdigest(),
+            keys=self.all_keys,
+        )
 
 
 def _outdated_data_error(sender: View) -> NodeFailed:
@@ -189,12 +222,13 @@ async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> No
         if size := sum(snapshot.size for snapshot in snapshots):
             keys = sum(snapshot.keys for snapshot in snapshots)
             all_keys = sum(snapshot.all_keys for snapshot in snapshots)
-            session.report(CopyProgress(keys, all_keys, size, now() - start))
+            session.report(CopyProgress(keys=keys, total_keys=all_keys, size=size, seconds=now() - start))
 
 
 def _describe_activity(waiting: Sequence[Snapshot], running: Sequence[Snapshot]) -> str:
     """Return what a backup is waiting for. The senders of `waiting` have not forked yet."""
-    names = join_few([snapshot.sender.name for snapshot in waiting or running])
+    awaited = waiting or running
+    names = join_few([snapshot.sender.name for snapshot in awaited])
     if not waiting:
         sending = any(snapshot.size for snapshot in running)
         return f"receiving from {names}" if sending else f"waiting for {names} to finish saving"
@@ -207,12 +241,14 @@ def _describe_activity(waiting: Sequence[Snapshot], running: Sequence[Snapshot])
 
 def check_backlog(session: Session, primary: View, reason: str) -> None:
     """Warn if PSYNC would create a backlog that a primary has no room for. Refuse if keys could be lost."""
-    (used, limit), growth = memory_and_limit(primary), backlog_headroom(primary)
-    if has_backlog(primary) or not (used and limit and used + growth > limit):
+    used, limit = memory_and_limit(primary)
+    growth = backlog_headroom(primary)
+    if has_backlog(primary) or not used or not limit or used + growth <= limit:
         return
     evicts = primary.info.get("maxmemory_policy") != "noeviction"
     message = f"after {reason}, {primary.name} keeps a replication backlog of up to {megabytes(growth)}. "
-    message += f"That does not fit in its maxmemory, so it may {'evict keys' if evicts else 'reject writes'}."
+    consequence = "evict keys" if evicts else "reject writes"
+    message += f"That does not fit in its maxmemory, so it may {consequence}."
     hint = "raise its maxmemory or lower its repl-backlog-size"
     problem = warning("backlog-too-big", message, primary.name, hint=hint)
     # Refuse only if the node has never evicted keys. A cache that evicts keys anyway can be backed up.
@@ -227,7 +263,8 @@ async def _send_replconf(connection: RawConnection, sender: View) -> None:
     if sender.kind == "valkey":
         # Without this, Valkey 9.1 sends an older format, and disconnects if a hash field has a TTL.
         options.append(f"version {sender.version}")
-    commands = b"".join(encode_command(b"REPLCONF", *option.encode().split()) for option in options)
-    for reply in await connection.ask("REPLCONF", commands, len(options), max_bytes=2**16):
+    commands = [encode_command(b"REPLCONF", *option.encode().split()) for option in options]
+    replies = await connection.ask("REPLCONF", b"".join(commands), len(commands), max_bytes=2**16)
+    for reply in replies:
         if isinstance(reply, Rejected) and reply.denied:
             raise NodeFailed(permission_problem(sender.name, [reply]))
