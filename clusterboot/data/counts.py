@@ -28,30 +28,39 @@ EXPIRY_COUNTERS = ("expired_keys", "expired_subkeys", "expired_fields")
 DRIFT_COUNTERS = ("evicted_keys", "unexpected_error_replies")
 _EXPIRING = re.compile(r"(?:expires|subexpiry|keys_with_volatile_items)=(\d{1,19})")
 _FLUSH_CALLS = re.compile(r"cmdstat_(?:flushall|flushdb|sflush|cluster\|flushslot):calls=(\d{1,19})")
-_FLUSHING_FIELDS, _FLUSH_SECONDS = ("lazyfree_pending_objects", "blocked_clients"), 5.0
+# While a flush is freeing memory, none of these INFO fields is 0.
+_FLUSHING_FIELDS = ("lazyfree_pending_objects", "blocked_clients")
+# Max seconds to wait for such a flush.
+_FLUSH_SECONDS = 5.0
 _MAX_COMPARISONS = 20
 
 
 def increase(before: View, after: View, *counters: str) -> int:
     """Return how much these INFO counters have grown together. CONFIG RESETSTAT restarts them at 0."""
-    values = ((to_int(before.info.get(name, "")), to_int(after.info.get(name, ""))) for name in counters)
-    return sum(new - old if new >= old else new for old, new in values)
+    total = 0
+    for name in counters:
+        old = to_int(before.info.get(name, ""))
+        new = to_int(after.info.get(name, ""))
+        total += new - old if new >= old else new
+    return total
 
 
 def expiring_keys(view: View) -> int:
     """Return at most how many of a server's keys have a TTL, or fields with one."""
     lines = " ".join(view.info.get(f"db{number}", "") for number in view.databases)
-    return sum(map(int, _EXPIRING.findall(lines)))
+    return sum(int(count) for count in _EXPIRING.findall(lines))
 
 
 def is_wide_gap(missing: int, total: int) -> bool:
     """Return whether more keys are missing than ordinary writes between two counts would explain."""
-    return missing > max(total / 100, min(100, total / 2))
+    allowance = min(100, total / 2)  # among few keys, a few writes are already more than 1%
+    return missing > max(total / 100, allowance)
 
 
 async def with_fresh_info(fleet: Asker, view: View, timeout: float = ANSWER_SECONDS) -> View:
     """Return the view with the server's current INFO and key counts. Raises NodeFailed."""
-    info, databases = parse_info(*await ask_or_raise(fleet, view.name, ("INFO",), timeout=timeout))
+    [reply] = await ask_or_raise(fleet, view.name, ("INFO",), timeout=timeout)
+    info, databases = parse_info(reply)
     return replace(view, info=info, databases=databases)
 
 
@@ -61,12 +70,19 @@ async def count_flushes(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
 
     async def is_flushing() -> bool:
         # Since Redis 7.4, a flush blocks its client while the memory is freed, and is counted only afterward.
-        infos = map(parse_fields, (await ask_each(fleet, names, ("INFO",))).values())
-        return any(all(to_int(info.get(name, "")) for name in _FLUSHING_FIELDS) for info in infos)
+        replies = await ask_each(fleet, names, ("INFO",))
+        for reply in replies.values():
+            info = parse_fields(reply)
+            if all(to_int(info.get(field, "")) for field in _FLUSHING_FIELDS):
+                return True
+        return False
 
     await poll_while(is_flushing, _FLUSH_SECONDS)
     stats = await ask_each(fleet, names, COMMAND_STATS)
-    return {name: sum(map(int, _FLUSH_CALLS.findall(as_text(text)))) for name, text in stats.items()}
+    flushes = {}
+    for name, reply in stats.items():
+        flushes[name] = sum(int(calls) for calls in _FLUSH_CALLS.findall(as_text(reply)))
+    return flushes
 
 
 async def check_replica_keys(session: Session, primary: View, replica: View) -> bool:
@@ -84,10 +100,12 @@ async def check_replica_keys(session: Session, primary: View, replica: View) -> 
             counts = {to_int(view.info.get("master_repl_offset", "")): view.key_count for view in samples}
             if not replica.in_sync:
                 return False
-            if (exact := counts.get(replica.repl_offset)) is not None:
+            exact = counts.get(replica.repl_offset)
+            if exact is not None:
                 if replica.key_count < exact:
-                    message = f"the replica {replica.name} has only {replica.key_count:,} of the {exact:,} "
-                    session.warn([drift_warning(f"{message}keys on {primary.name}", replica)])
+                    finding = f"the replica {replica.name} has only {replica.key_count:,} of the {exact:,} "
+                    finding += f"keys on {primary.name}"
+                    session.warn([drift_warning(finding, replica)])
                 return replica.key_count == exact
             in_range = min(counts.values()) <= replica.key_count <= max(counts.values())
             if in_range and not to_int(replica.info.get("evicted_keys", "")):

@@ -6,8 +6,6 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
-from functools import partial
-from itertools import compress, count
 from typing import cast
 
 from clusterboot.base.slots import SLOT_COUNT, Slots, slots_of
@@ -46,7 +44,7 @@ class Router:
 
     def __init__(self, session: Session, views: Views, database: int, stack: AsyncExitStack) -> None:
         self._session = session
-        self._names = [*views]
+        self._names = list(views)
         self.database = database
         self._stack = stack
         self._connections: dict[str, RawConnection] = {}
@@ -68,7 +66,10 @@ class Router:
         `name` is the name that all of `commands` share, such as RESTORE.
         """
         replies = await self.ask_once(name, slots, commands)
-        while any_rejected(replies) and (indexes := [*compress(count(), map(_is_retryable, replies))]):
+        while any_rejected(replies):
+            indexes = [index for index, reply in enumerate(replies) if _is_retryable(reply)]
+            if not indexes:
+                break
             waiting = [slots[index] for index in indexes]
             await self._wait_for(Slots.from_numbers(waiting), replies[indexes[0]])
             retried = await self.ask_once(name, waiting, [commands[index] for index in indexes])
@@ -82,10 +83,10 @@ class Router:
     async def count_missing(self, slots: Sequence[int], keys: Sequence[bytes]) -> int:
         """Return how many of these keys the cluster is not known to have."""
         # This needs no further permission: RESTORE looks for the key before it rejects the invalid dump.
-        replies = await self.ask(
-            "RESTORE", slots, [encode_command(b"RESTORE", key, b"0", b"x") for key in keys]
-        )
-        return sum(not str(reply).startswith("BUSYKEY") for reply in replies)
+        probes = [encode_command(b"RESTORE", key, b"0", b"x") for key in keys]
+        replies = await self.ask("RESTORE", slots, probes)
+        missing = [reply for reply in replies if not str(reply).startswith("BUSYKEY")]
+        return len(missing)
 
     async def unlink(self, keys: Sequence[bytes]) -> None:
         """Delete keys. Raises NodeFailed."""
@@ -98,27 +99,29 @@ class Router:
         self, name: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]
     ) -> list[RawReply]:
         """Like `ask`, but without retries, which could change the order of the commands for one key."""
-        nodes = [*map(self.owners.__getitem__, slots)]
+        owners = self.owners
+        nodes = [owners[slot] for slot in slots]
         sent: defaultdict[str, list[bytes | Pieces]] = defaultdict(list)
         for node, command in zip(nodes, commands, strict=True):
             sent[node].append(command)
         self.asked_nodes |= sent.keys()
-        answers, problems = await ask_all(sent, partial(self._send, name, sent))
+        answers, problems = await ask_all(sent, lambda node: self._send(node, name, sent[node]))
         if problems:
             raise NodeFailed(*problems.values())
+        # The usual case of a restore, in which the replies need not be put back in order.
         if all(replies.count(b"OK") == len(replies) for replies in answers.values()):
             return [b"OK"] * len(nodes)
         unread = {node: iter(replies) for node, replies in answers.items()}
-        return [*map(next, map(unread.__getitem__, nodes))]
+        return [next(unread[node]) for node in nodes]
 
-    async def _send(self, name: str, commands: dict[str, list[bytes | Pieces]], node: str) -> list[RawReply]:
+    async def _send(self, node: str, name: str, commands: list[bytes | Pieces]) -> list[RawReply]:
         connection = self._connections.get(node)
         # A server closes idle connections after its `timeout`.
         if connection is None or connection.closed:
             connection = await self._stack.enter_async_context(self._session.fleet.raw(node))
             self._connections[node] = connection
             await connection.select(self.database)
-        return await self._exchange(connection, name, pipeline(commands[node]), len(commands[node]))
+        return await self._exchange(connection, name, pipeline(commands), len(commands))
 
     async def _exchange(self, node: RawConnection, name: str, commands: Pieces, total: int) -> list[RawReply]:
         return await node.ask(name, commands, total, total * _MAX_REPLY_BYTES)
@@ -126,10 +129,29 @@ class Router:
     async def _wait_for(self, slots: Slots, reply: RawReply) -> None:
         """Pause briefly, then refresh the slot owners."""
         session = self._session
-        session.waiting = f"waiting for {slots.phrase}: {self.owners[slots.ranges[0][0]]} replies {reply!s}"
+        first_slot, _ = slots.ranges[0]
+        session.waiting = f"waiting for {slots.phrase}: {self.owners[first_slot]} replies {reply!s}"
         session.report(Note("waiting for slots that are moving or not served"))
         await asyncio.sleep(POLL_SECONDS)
-        self._update_owners((await look_at(session.fleet, self._names)).views)
+        look = await look_at(session.fleet, self._names)
+        self._update_owners(look.views)
+
+
+class Routers:
+    """One router to the target for each worker of a scan, because a connection serves one batch at a time."""
+
+    def __init__(self, session: Session, views: Views) -> None:
+        self._session = session
+        self._views = views
+        self._by_worker: dict[AsyncExitStack, Router] = {}
+
+    def for_worker(self, stack: AsyncExitStack, source_database: int) -> Router:
+        """Return the router of the worker whose connections close with `stack`."""
+        if stack not in self._by_worker:
+            database = self._session.selection.target_database(source_database)
+            self._by_worker[stack] = Router(self._session, self._views, database, stack)
+            stack.callback(self._by_worker.pop, stack)
+        return self._by_worker[stack]
 
 
 class NestedRouter(Router):

@@ -22,8 +22,12 @@ class Selection(NamedTuple):
     @property
     def flags(self) -> str:
         """The options that every suggested command has to repeat, each preceded by a space."""
-        given = {"--database": self.database, "--match": self.pattern}
-        return "".join(f" {name} {quote(str(value))}" for name, value in given.items() if value is not None)
+        flags = ""
+        if self.database is not None:
+            flags += f" --database {self.database}"
+        if self.pattern is not None:
+            flags += f" --match {quote(self.pattern)}"
+        return flags
 
     def describe(self, source: str) -> str:
         """Return a phrase such as "keys matching 'a:*' in database 3 of dump.rdb"."""
@@ -32,8 +36,12 @@ class Selection(NamedTuple):
 
     def databases(self, view: View) -> dict[int, int]:
         """Return a server's key count in each selected database that has keys, whatever their names."""
-        counts = sorted(view.databases.items())
-        return {number: keys for number, keys in counts if keys and self.database in (None, number)}
+        counts = {}
+        for number, keys in sorted(view.databases.items()):
+            is_selected = self.database is None or self.database == number
+            if keys and is_selected:
+                counts[number] = keys
+        return counts
 
     def target_database(self, database: int) -> int:
         """Return the database that gets the keys from a source's `database`."""

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Coroutine, Iterable
 from contextlib import asynccontextmanager
-from itertools import chain
 
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import duration
@@ -23,8 +22,8 @@ from clusterboot.wire.pauses import call_after_pauses
 class Session:
     """The connections to a cluster, the warnings so far, and the latest views of its nodes.
 
-    The timeout message names the run's `activity` or, more specifically, what it was `waiting` for. It
-    also names the nodes that do not answer, both in this cluster and in the live `sources`.
+    The timeout message names the run's `activity` or, more specifically, what it was `waiting` for.
+    `sources` has the sessions of the live servers or clusters that the run reads.
     """
 
     def __init__(
@@ -58,16 +57,21 @@ class Session:
 
     def reword(self, problem: Problem) -> Problem:
         """Return the problem, without any advice to start a stopped node if that could lose keys."""
-        return problem if problem.source else with_status_first_hint(problem, self.views, writes_keys=True)
+        if problem.source:
+            return problem
+        return with_status_first_hint(problem, self.views, writes_keys=True)
 
     async def away_problems(self) -> list[Problem]:
         """Return the problems of the nodes that do not answer."""
         problems = await find_away(self.fleet, self.topology.names)
-        return [*map(self.reword, problems)]
+        return [self.reword(problem) for problem in problems]
 
     @asynccontextmanager
-    async def running(self) -> AsyncIterator[None]:
-        """Raise OutOfTime at the deadline, and pass the problems of a NodeFailed through `reword`."""
+    async def running(self, *others: Session) -> AsyncIterator[None]:
+        """Raise OutOfTime at the deadline, and pass the problems of a NodeFailed through `reword`.
+
+        OutOfTime also names the nodes that do not answer, in this session and in the `others`.
+        """
         try:
             with call_after_pauses(self.deadline.exclude_pause):
                 async with self.deadline.enforced():
@@ -78,11 +82,12 @@ class Session:
             limit = duration(self.deadline.seconds)
             reason = f"not finished within {limit}" if self.deadline.bounded else f"no progress for {limit}"
             hint = "use --timeout to set a longer limit for the whole run"
-            sessions = self, *self.sources
-            away = chain(*await asyncio.gather(*(session.away_problems() for session in sessions)))
+            away_by_session = await asyncio.gather(*(session.away_problems() for session in (self, *others)))
             message = f"{reason}: stopped while {self.waiting or self.activity}."
-            timed_out = not_ready("out-of-time", message, hint=hint)
-            raise OutOfTime(timed_out, *(problem._replace(exit=Exit.NOT_READY) for problem in away)) from None
+            problems = [not_ready("out-of-time", message, hint=hint)]
+            for away in away_by_session:
+                problems += [problem._replace(exit=Exit.NOT_READY) for problem in away]
+            raise OutOfTime(*problems) from None
 
 
 @asynccontextmanager
@@ -99,7 +104,7 @@ async def task_group() -> AsyncIterator[asyncio.TaskGroup]:
 async def running_alongside(*jobs: Coroutine[object, object, None]) -> AsyncIterator[None]:
     """Run jobs until the block ends. An error in any of them cancels the block, and is raised."""
     async with task_group() as group:
-        tasks = [*map(group.create_task, jobs)]
+        tasks = [group.create_task(job) for job in jobs]
         yield
         for task in tasks:
             task.cancel()

@@ -27,12 +27,14 @@ _LookFunction = Callable[[Session], Awaitable[tuple[Views, dict[str, Problem]]]]
 
 def with_status_hint(problem: Problem, hint: str = _STATUS_HINT, *, as_command: bool = False) -> Problem:
     """Return the problem with a hint to run `status`. `as_command` also offers that command to scripts."""
-    return problem.with_hint(hint, commands=(STATUS,) if as_command else ())._replace(kind=Kind.FOR_STATUS)
+    commands = (STATUS,) if as_command else ()
+    return problem.with_hint(hint, commands=commands)._replace(kind=Kind.FOR_STATUS)
 
 
 def slot_owners(views: Views) -> list[View]:
     """Return the primaries that own slots, in slot order."""
-    return sorted((view for view in views.primaries if view.me.slots), key=lambda view: view.me.slots.ranges)
+    owners = [view for view in views.primaries if view.me.slots]
+    return sorted(owners, key=lambda view: view.me.slots.ranges)
 
 
 def replicas_of(primary: View, views: Views) -> list[View]:
@@ -46,23 +48,39 @@ async def look_at_shards(session: Session, look: _LookFunction | None = None) ->
     An unreachable node that owns no slots only causes a warning, because a dead replica must not stop the
     nightly backup. `look` defaults to `look_at_nodes`.
     """
-    fleet = session.fleet
+    look = look or look_at_nodes
     for _ in range(_MAX_LOOKS):
-        views, away = await (look or look_at_nodes)(session)
-        problems = [*_unserved_problems(views, away)] or [*_dispute_refusals(views)]
+        views, away = await look(session)
+        problems = list(_unserved_problems(views, away))
+        if not problems:
+            problems = list(_dispute_refusals(views))
         if not problems or any(problem.exit is Exit.NODE for problem in problems):
             break
         # While slots are moving, nodes that are queried a moment apart may disagree about the owners.
         await asyncio.sleep(POLL_SECONDS)
     raise_problems(problems)
-    # Refuse if keys are in danger. If a primary has restarted empty, a backup without its keys would look
-    # complete.
-    urgent = (problem for problem in urgent_problems(views, {}) if not problem.transient)
-    refusals = (problem._replace(exit=Exit.REFUSED) for problem in urgent)
+    raise_problems(_keys_at_risk_refusals(views))
+    needed = [(name, ("INFO",)) for name, view in views.items() if view.hides_info]
+    raise_problems(await missing_permissions(session.fleet, needed))
+    _refuse_emptied_primaries(views)
+    session.warn(with_status_hint(problem._replace(exit=Exit.DONE)) for problem in away.values())
+    session.views = session.views.with_views(views)
+    return views
+
+
+def _keys_at_risk_refusals(views: Views) -> Iterator[Problem]:
+    """Yield a refusal for each lasting danger to keys.
+
+    If a primary has restarted empty, a backup without its keys would look complete.
+    """
     hint = f"keys are at risk: run '{STATUS}' now for the next step"
-    raise_problems(with_status_hint(problem, hint, as_command=True) for problem in refusals)
-    hiding = [name for name, view in views.items() if view.hides_info]
-    raise_problems(await missing_permissions(fleet, [(name, ("INFO",)) for name in hiding]))
+    for problem in urgent_problems(views, {}):
+        if not problem.transient:
+            yield with_status_hint(problem._replace(exit=Exit.REFUSED), hint, as_command=True)
+
+
+def _refuse_emptied_primaries(views: Views) -> None:
+    """Raise Refused if a primary has no keys, and its replica has some that cannot be compared."""
     # Without key counts, a primary that has lost its keys looks like one that never had any.
     empty = {view.id for view in slot_owners(views) if not view.key_count}
     for view in views.values():
@@ -73,23 +91,21 @@ async def look_at_shards(session: Session, look: _LookFunction | None = None) ->
             hint = f"a sync may delete these keys. Run '{STATUS}' now, but with an administrator's login, "
             hint += "because this user cannot compare keys"
             raise_problems([with_status_hint(emptied, hint)])
-    session.warn(with_status_hint(problem._replace(exit=Exit.DONE)) for problem in away.values())
-    session.views = session.views.with_views(views)
-    return views
 
 
 async def look_at_nodes(session: Session) -> tuple[Views, dict[str, Problem]]:
     """Return the views of the members that answer, and the other members' problems by ID."""
-    topology, fleet = session.topology, session.fleet
+    topology = session.topology
+    fleet = session.fleet
     look = await look_at(fleet, topology.names)
     if not look.views:
         # After an outage, the order in which servers start decides whether keys survive.
         hint = f"check its host and port; if all servers are down, run '{STATUS}' before starting any of them"
         stopped = Cause.NOT_LISTENING | Cause.HUNG_UP
-        errors = look.away.values()
-        raise NodeFailed(
-            *(with_status_hint(error, hint) if error.cause in stopped else error for error in errors)
-        )
+        problems = []
+        for problem in look.away.values():
+            problems.append(with_status_hint(problem, hint) if problem.cause in stopped else problem)
+        raise NodeFailed(*problems)
     _, views = await find_members(fleet, topology, look.views)
     ids = away_node_ids(topology, views, look.away, fleet.ip)
     return views, {ids[name]: problem for name, problem in look.away.items()}
@@ -112,22 +128,30 @@ def _unserved_problems(views: Views, away: Mapping[str, Problem]) -> Iterator[Pr
             message += "not in the topology."
             hint = f"add it under 'nodes'; if it is dead, {_STATUS_HINT}"
             yield with_status_hint(node_problem("shard-unavailable", message, line.address), hint)
-    if unassigned := missing - union(line.slots for line in absent.values()):
+    unassigned = missing - union(line.slots for line in absent.values())
+    if unassigned:
         unformed = refusal("slots-missing", f"no node serves {unassigned.phrase}.", hint=f"run '{UP}' first")
-        yield unformed._replace(kind=Kind.NEVER_FORMED) if views.fresh else with_status_hint(unformed)
-        yield from (problem.with_hint() for node_id, problem in away.items() if node_id not in absent)
+        if views.fresh:
+            yield unformed._replace(kind=Kind.NEVER_FORMED)
+        else:
+            yield with_status_hint(unformed)
+        for node_id, problem in away.items():
+            if node_id not in absent:
+                yield problem.with_hint()  # drop the hint, as above
 
 
 def _dispute_refusals(views: Views) -> Iterator[Problem]:
     """Yield a refusal for each primary with slots that another node also claims or has taken over."""
     # Gossip lags behind moves, so rely on what others say about a node only if it did not answer.
-    lines = (line for line in views.lines if line.slots and (line.myself or line.id not in views.name_by_id))
-    claims = {(line.id, line.epoch, line.slots): line for line in lines}
+    claims = {}  # many nodes repeat the same claim
+    for line in views.lines:
+        if line.slots and (line.myself or line.id not in views.name_by_id):
+            claims[line.id, line.epoch, line.slots] = line
     stable = [line._replace(slots=line.slots - line.open_slots) for line in claims.values()]
     for view in slot_owners(views):
         own = view.me.slots - view.me.open_slots
-        rivals = (line for line in stable if line.id != view.id)
-        rivals = (line for line in rivals if line.epoch >= view.me.epoch and line.slots & own)
+        others = (line for line in stable if line.id != view.id)
+        rivals = (line for line in others if line.epoch >= view.me.epoch and line.slots & own)
         if rival := next(rivals, None):
             name = views.name_by_id.get(rival.id, rival.address)
             message = f"{view.name} and {name} both claim {(rival.slots & own).phrase}."
@@ -137,7 +161,10 @@ def _dispute_refusals(views: Views) -> Iterator[Problem]:
 async def refuse_moving_slots(fleet: Asker, views: Views) -> None:
     """Raise Refused if slots are being moved (by copying or atomically), or were left open."""
     names = [view.name for view in views.primaries if view.me.has_open_slots or view.in_atomic_move]
-    if names := names or [job.node for job in await running_jobs(fleet, views)]:
+    if not names:
+        jobs = await running_jobs(fleet, views)
+        names = [job.node for job in jobs]
+    if names:
         hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
         message = f"slots are being moved to or from {names[0]}."
         raise_problems([refusal("slots-open", message, names[0], hint=hint)])

@@ -11,18 +11,25 @@ from clusterboot.errors import Refused, refusal
 
 async def compare(session: Session, source: LiveSession, target: LiveSession) -> CompareResult:
     """Compare all keys in all databases, and return the differences."""
-    async with session.running():
+    async with session.running(source, target):
         session.begin_phase("look", f"{source.name} and {target.name}", "checking the nodes")
-        sides = [await look_at_side(live) for live in (source, target)]
-        source_ids, target_ids = ({view.run_id for view in side.owners} for side in sides)
+        source_side = await look_at_side(source)
+        target_side = await look_at_side(target)
+        source_ids = {view.run_id for view in source_side.owners}
+        target_ids = {view.run_id for view in target_side.owners}
         if source_ids & target_ids:
             message = f"{source.name} and {target.name} are the same server or cluster."
             raise Refused(refusal("named-twice", message, hint="name two different ones"))
-        for side in sides:
-            await side.keys.origins()
+        for side in (source_side, target_side):
+            await side.keys.origins()  # only for its checks
             await side.refuse_unreadable()
         session.begin_phase("compare", f"{source.name} with {target.name}", "comparing the keys")
-        comparison = Comparison(sides[0], sides[1])
+        comparison = Comparison(source_side, target_side)
         await comparison.run()
-    named, warnings = tuple(comparison.named), tuple(session.warnings)
-    return CompareResult(comparison.compared, comparison.counts, named, session.deadline.elapsed, warnings)
+    return CompareResult(
+        keys=comparison.compared,
+        counts=comparison.counts,
+        differences=tuple(comparison.named),
+        seconds=session.deadline.elapsed,
+        warnings=tuple(session.warnings),
+    )

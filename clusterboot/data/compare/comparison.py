@@ -6,17 +6,16 @@ import asyncio
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AsyncExitStack, asynccontextmanager
-from itertools import accumulate, groupby
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from clusterboot.base.slots import slot_of_bytes, slots_of
 from clusterboot.core.keys import differences
 from clusterboot.core.keys.differences import MISSING, PIECE_BYTES, Check, Key, Words
 from clusterboot.core.nodes.views import View, Views
 from clusterboot.data.results import Difference
-from clusterboot.data.router import NestedRouter
+from clusterboot.data.router import NestedRouter, Routers
 from clusterboot.data.shards import slot_owners
-from clusterboot.data.sources.batches import Batch
+from clusterboot.data.sources.batches import Batch, max_batch_keys
 from clusterboot.data.sources.cluster_source import ClusterSource
 from clusterboot.data.sources.live_session import LiveSession
 from clusterboot.data.sources.live_source import ServerSource, live_source
@@ -54,7 +53,8 @@ class Side(NamedTuple):
 
     async def refuse_unreadable(self, *more: Command) -> None:
         """Raise NodeFailed unless the user may read values, and run the commands in `more`."""
-        needed = [(view.name, command) for view in self.owners for command in (*_READ_PROBES, *more)]
+        commands = (*_READ_PROBES, *more)
+        needed = [(view.name, command) for view in self.owners for command in commands]
         with self.session.rewording_errors():
             raise_problems(await missing_permissions(self.session.fleet, needed))
 
@@ -62,7 +62,8 @@ class Side(NamedTuple):
 async def look_at_side(session: LiveSession) -> Side:
     """Return a server or cluster. Raises unless all its slots are served."""
     keys = await live_source(session)
-    return Side(session, keys, await keys.look())
+    views = await keys.look()
+    return Side(session, keys, views)
 
 
 class _Reader:
@@ -78,30 +79,46 @@ class _Reader:
     async def per_key(self, command: str, keys: Sequence[bytes]) -> list[Any]:
         """Return each key's reply to a command such as DUMP."""
         if self._is_empty:
-            return [MISSING if command == "PTTL" else None] * len(keys)
+            reply = MISSING if command == "PTTL" else None
+            return [reply] * len(keys)
         return await self._ask(command, slots_of(keys), encode_per_key([command], keys), lambda _: command)
 
     async def run(self, keys: Sequence[bytes], commands: Sequence[Words]) -> list[Any]:
         """Return the reply to each key's command, or None if the command is empty."""
-        sent = [(key, words) for key, words in zip(keys, commands, strict=True) if words]
-        encoded = [
-            encode_command(*(word if isinstance(word, bytes) else b"%d" % word for word in words))
-            for _, words in sent
-        ]
-        slots = [slot_of_bytes(key) for key, _ in sent]
-        replies = iter(await self._ask("read", slots, encoded, lambda index: str(sent[index][1][0])[2:-1]))
-        return [next(replies) if words else None for words in commands]
+        sent = [words for words in commands if words]
+        slots = [slot_of_bytes(key) for key, words in zip(keys, commands, strict=True) if words]
+        encoded = []
+        for words in sent:
+            as_bytes = [word if isinstance(word, bytes) else b"%d" % word for word in words]
+            encoded.append(encode_command(*as_bytes))
+
+        def name_of(index: int) -> str:
+            name = cast("bytes", sent[index][0])
+            return name.decode()
+
+        replies = await self._ask("read", slots, encoded, name_of)
+        unread = iter(replies)
+        return [next(unread) if words else None for words in commands]
 
     async def _ask(
         self, label: str, slots: Sequence[int], commands: Sequence[bytes], name_of: Callable[[int], str]
     ) -> list[Any]:
+        """Return the replies. `name_of` returns the name of the command at an index, for an error."""
         with self._session.rewording_errors():
             replies = await self._router.ask(label, slots, commands)
-            for index, reply in enumerate(replies if any_rejected(replies) else ()):
+            if not any_rejected(replies):
+                return replies
+            for index, reply in enumerate(replies):
                 if isinstance(reply, Rejected):
                     error = Rejected(reply, reply.user, name_of(index))
-                    raise_errors(self._router.owners[slots[index]], error, ignore=_CHANGED_MEANWHILE)
-        return [*replies]
+                    node = self._router.owners[slots[index]]
+                    raise_errors(node, error, ignore=_CHANGED_MEANWHILE)
+        return replies
+
+
+class _Readers(NamedTuple):
+    source: _Reader
+    target: _Reader
 
 
 @asynccontextmanager
@@ -114,116 +131,168 @@ class Comparison:
 
     def __init__(self, source: Side, target: Side, only_stable: Filter = _count_all) -> None:
         """Take both sides, and a filter for the keys that are changing."""
-        self._source, self._target, self._only_stable = source, target, only_stable
-        self.compared = self._listed = self._size = 0
+        self._source = source
+        self._target = target
+        self._only_stable = only_stable
+        self._max_keys = max_batch_keys(target.views)
+        self.compared = 0
+        self._listed = 0
+        self._size = 0
         self.counts: Counter[str] = Counter()
         self.named: list[Difference] = []
         self._stack = AsyncExitStack()
-        self._idle_readers: defaultdict[int, list[tuple[_Reader, _Reader]]] = defaultdict(list)
+        self._idle_readers: defaultdict[int, list[_Readers]] = defaultdict(list)
         self._start = now()
 
     async def run(self) -> None:
         """Compare each of the source's keys, and then look for keys that only the target has."""
         async with self._stack:
-            await self._source.keys.for_each_batch(self._target.views, self._compare_source_keys)
-            await self._target.keys.for_each_batch(self._target.views, self._compare_extra_keys)
+            await self._source.keys.for_each_batch(self._compare_source_keys, self._max_keys)
+            await self._target.keys.for_each_batch(self._compare_extra_keys, self._max_keys)
 
     async def delete_extra_keys(self) -> None:
         """Delete the keys that only the target has. Unlike `run`, this writes."""
+        routers = Routers(self._target.session.run, self._target.views)
 
         async def delete(batch: Batch) -> None:
-            await batch.target.unlink(await self._extra_keys(batch))
+            extra = await self._extra_keys(batch)
+            target = routers.for_worker(batch.reader.stack, batch.database)
+            await target.unlink(extra)
 
         async with self._stack:
-            await self._target.keys.for_each_batch(self._target.views, delete)
+            await self._target.keys.for_each_batch(delete, self._max_keys)
 
     async def _compare_source_keys(self, batch: Batch) -> None:
         compared = await self._compare(batch.database, batch.keys)
-        self.compared, self._listed = self.compared + compared, self._listed + len(batch.keys)
-        total = max(self._listed, sum(view.key_count for view in self._source.owners))
-        self._source.session.report(CopyProgress(self._listed, total, self._size, now() - self._start))
+        self.compared += compared
+        self._listed += len(batch.keys)
+        expected = sum(view.key_count for view in self._source.owners)
+        progress = CopyProgress(
+            keys=self._listed,
+            total_keys=max(self._listed, expected),
+            size=self._size,
+            seconds=now() - self._start,
+        )
+        self._source.session.report(progress)
 
     async def _compare_extra_keys(self, batch: Batch) -> None:
-        if extra := await self._extra_keys(batch):
-            await self._compare(batch.database, extra)
+        extra = await self._extra_keys(batch)
+        if extra:
+            await self._compare(batch.database, extra)  # `compared` counts only the source's keys
 
     async def _extra_keys(self, batch: Batch) -> list[bytes]:
-        async with self._readers(batch.database) as (source, _):
-            ttls = await source.per_key("PTTL", batch.keys)
+        async with self._readers(batch.database) as readers:
+            ttls = await readers.source.per_key("PTTL", batch.keys)
         return [key for key, ttl in zip(batch.keys, ttls, strict=True) if ttl == MISSING]
 
     @asynccontextmanager
-    async def _readers(self, database: int) -> AsyncIterator[tuple[_Reader, _Reader]]:
+    async def _readers(self, database: int) -> AsyncIterator[_Readers]:
         """Lend connections to both sides, which only one batch can use at a time."""
         idle = self._idle_readers[database]
-        sides = self._source, self._target
-        source, target = idle.pop() if idle else (_Reader(side, database, self._stack) for side in sides)
-        yield source, target
-        idle.append((source, target))
+        if idle:
+            readers = idle.pop()
+        else:
+            source = _Reader(self._source, database, self._stack)
+            target = _Reader(self._target, database, self._stack)
+            readers = _Readers(source, target)
+        yield readers
+        idle.append(readers)
 
     async def _compare(self, database: int, keys: Sequence[bytes]) -> int:
         """Record the differences, and return how many of the keys were stable enough to compare."""
-        stable, differing = {*keys}, dict[bytes, str]()
+        stable = set(keys)
+        differing: dict[bytes, str] = {}
         async with self._only_stable(stable, differing), self._readers(database) as readers:
-            keys = [*stable]
-            sizes = [size or 0 for size in await readers[0].per_key("MEMORY USAGE", keys)]
+            stable_at_start = list(stable)
+            replies = await readers.source.per_key("MEMORY USAGE", stable_at_start)
+            sizes = [size or 0 for size in replies]
             self._size += sum(sizes)
-            for part in _parts(keys, sizes):
+            for part in _parts(stable_at_start, sizes):
                 differing |= await _find_differences(readers, part)
         self.counts.update(differing.values())
-        first = [*differing.items()][: _MAX_NAMED - len(self.named)]
-        self.named += (Difference(key, database, kind) for key, kind in first)
+        for key, kind in differing.items():
+            if len(self.named) >= _MAX_NAMED:
+                break
+            self.named.append(Difference(key, database, kind))
         return len(stable)
 
 
 def _parts(keys: Sequence[bytes], sizes: Sequence[int]) -> Iterator[dict[bytes, int]]:
     """Yield the sizes of as many keys at a time as fit in one request."""
-    totals = accumulate(min(size, PIECE_BYTES) for size in sizes)
-    for _, part in groupby(zip(keys, sizes, strict=True), lambda _: next(totals) // PIECE_BYTES):
-        yield dict(part)
+    part: dict[bytes, int] = {}
+    total = 0
+    for key, size in zip(keys, sizes, strict=True):
+        total += min(size, PIECE_BYTES)  # a bigger key is read in pieces
+        if total >= PIECE_BYTES:
+            total -= PIECE_BYTES
+            if part:
+                yield part
+            part = {}
+        part[key] = size
+    if part:
+        yield part
 
 
-async def _find_differences(readers: tuple[_Reader, _Reader], sizes: dict[bytes, int]) -> dict[bytes, str]:
+async def _find_differences(readers: _Readers, sizes: dict[bytes, int]) -> dict[bytes, str]:
+    """Return how keys differ. TTLs and dumps settle most keys, and the others are checked by value."""
+    keys = list(sizes)
     start = now()
-    ttls = await asyncio.gather(*(reader.per_key("PTTL", [*sizes]) for reader in readers))
+    source_ttls, target_ttls = await asyncio.gather(*(reader.per_key("PTTL", keys) for reader in readers))
     tolerance = _TOLERANCE_MS + int(1000 * (now() - start))
-    field_ttls = readers[0].has_field_ttls, readers[1].has_field_ttls
-    differing, small, unsettled = {}, [], []
-    for key, source, target in zip(sizes, *ttls, strict=True):
+    field_ttls = (readers.source.has_field_ttls, readers.target.has_field_ttls)
+    differing = {}
+    small = []
+    unsettled = {}  # for each key, whether its fields may have TTLs in the source, and in the target
+    for key, source, target in zip(keys, source_ttls, target_ttls, strict=True):
         difference = differences.ttl_difference(source, target, tolerance) if source != target else ""
         if MISSING in (source, target):
-            if difference and field_ttls[source == MISSING]:  # it may be a hash whose fields have all expired
-                unsettled.append(Key(key, sizes[key], tolerance, field_ttls))
+            holder = readers.target if source == MISSING else readers.source
+            if difference and holder.has_field_ttls:  # it may be a hash whose fields have all expired
+                unsettled[key] = field_ttls
                 continue
         elif sizes[key] <= PIECE_BYTES:
             small.append(key)
         else:  # a DUMP would block its server
-            unsettled.append(Key(key, sizes[key], tolerance, field_ttls))
+            unsettled[key] = field_ttls
         if difference:
             differing[key] = difference
-    dumps = await asyncio.gather(*(reader.per_key("DUMP", small) for reader in readers))
-    for key, *pair in zip(small, *dumps, strict=True):
-        if not differences.same_dump(*pair):
-            source, target = (bool(dump) and dump[0] in differences.FIELD_TTL_TYPES for dump in pair)
-            unsettled.append(Key(key, sizes[key], tolerance, (source, target)))
-    return differing | await _run_checks(
-        readers, {key.name: differences.check_value(key) for key in unsettled}
-    )
+    source_dumps, target_dumps = await asyncio.gather(*(reader.per_key("DUMP", small) for reader in readers))
+    for key, source, target in zip(small, source_dumps, target_dumps, strict=True):
+        if not differences.same_dump(source, target):
+            unsettled[key] = (_has_field_ttls(source), _has_field_ttls(target))
+    checks = {}
+    for key, field_ttls_of_key in unsettled.items():
+        facts = Key(name=key, size=sizes[key], tolerance=tolerance, field_ttls=field_ttls_of_key)
+        checks[key] = differences.check_value(facts)
+    differing |= await _run_checks(readers, checks)
+    return differing
 
 
-async def _run_checks(readers: tuple[_Reader, _Reader], checks: dict[bytes, Check]) -> dict[bytes, str]:
+def _has_field_ttls(dump: bytes | None) -> bool:
+    if not dump:
+        return False
+    return dump[0] in differences.FIELD_TTL_TYPES
+
+
+async def _run_checks(readers: _Readers, checks: dict[bytes, Check]) -> dict[bytes, str]:
     """Run all checks side by side, and return the differences."""
-    commands, differing = {key: next(check) for key, check in checks.items()}, {}
-    while keys := [*commands]:
-        by_side = zip(readers, zip(*commands.values(), strict=True), strict=True)
-        replies = await asyncio.gather(*(reader.run(keys, words) for reader, words in by_side))
+    differing = {}
+    commands = {key: next(check) for key, check in checks.items()}  # each key's next command for both sides
+    while commands:
+        keys = list(commands)
+        source_commands = [words for words, _ in commands.values()]
+        target_commands = [words for _, words in commands.values()]
+        source_replies, target_replies = await asyncio.gather(
+            readers.source.run(keys, source_commands), readers.target.run(keys, target_commands)
+        )
         commands = {}
-        for key, source, target in zip(keys, *replies, strict=True):
+        for key, source, target in zip(keys, source_replies, target_replies, strict=True):
             if isinstance(source, Rejected) or isinstance(target, Rejected):
                 differing[key] = differences.VALUE_DIFFERS
                 continue
             try:
                 commands[key] = checks[key].send((source, target))
             except StopIteration as done:
-                differing |= {key: done.value} if done.value else {}
+                if done.value:
+                    differing[key] = done.value
     return differing

@@ -20,10 +20,15 @@ _HUGE_KEY_BYTES = 2**20
 # The cutover has work to do for each replayed key. Beyond this many, only huge keys are replayed.
 _MAX_REPLAYED = 1000
 # Each DUMP of a huge key blocks the source. After this many, it waits until it is quiet, or for the pause.
-_MAX_COPIES, _QUIET_SECONDS = 3, 5.0
+_MAX_COPIES = 3
+# A key is quiet once it has not been rewritten for this long.
+_QUIET_SECONDS = 5.0
 # The time that DUMP and RESTORE may need for a key that has not been measured.
 _SECONDS_PER_BYTE = 1e-7
 _BATCH_KEYS = 1000
+
+# The keys that a command changes, and its words. There is one per write, so it is a plain tuple.
+Replay = tuple[Words, Words]
 
 
 class Obstacle(Exception):
@@ -33,10 +38,10 @@ class Obstacle(Exception):
 class Work(NamedTuple):
     """What to do, in this order: send the `replays`, copy the `batches`, and copy the `groups` for replay.
 
-    Each replay is a command with the keys that it changes. A group must be read at one offset.
+    A group must be read at one offset.
     """
 
-    replays: list[tuple[Words, Words]]
+    replays: list[Replay]
     batches: list[list[bytes]]
     groups: list[list[bytes]]
 
@@ -51,14 +56,16 @@ class Backlog:
 
     def __init__(self, commands: CommandTable, sizes: dict[bytes, int]) -> None:
         """Take the source's commands, and the sizes of the big keys, which the caller keeps up to date."""
-        self._positions, self._sizes = commands.positions, sizes
+        self._positions = commands.positions
+        self._sizes = sizes
         self.changed: set[bytes] = set()
         self.waiting: dict[bytes, float] = {}
         self.replayed: dict[bytes, int] = {}
         self.lengths: dict[bytes, bytes] = {}
-        self.writes, self.functions_changed = 0, False
+        self.writes = 0
+        self.functions_changed = False
         self.cross_slot: Counter[str] = Counter()
-        self._replays: list[tuple[Words, Words]] = []
+        self._replays: list[Replay] = []
         self._candidates: set[bytes] = set()  # the changed big keys that are worth replaying
         self._linked: dict[bytes, set[bytes]] = {}  # the lists that LMOVE connects to a big list
         self._rewritten: set[bytes] = set()
@@ -70,26 +77,30 @@ class Backlog:
     def add(self, words: Words, start: int, end: int) -> None:
         """Add a command, given the offsets at which it starts and ends. Raises Obstacle."""
         name = words[0].upper()
-        if (positions := self._positions.get(name)) is None or name in writes.HARMLESS:
-            return self._add_keyless(name, words)
+        positions = self._positions.get(name)
+        if positions is None or name in writes.HARMLESS:
+            self._add_keyless(name, words)
+            return
         if self._database:
             raise Obstacle(name, self._database)
         self.writes += 1
-        keys = named = words[positions.keys]
+        keys = words[positions.keys]
+        named = keys
         if len(keys) != 1 or positions.movable:
             keys = writes.changed_keys(name, words, positions)
             named = writes.named_keys(name, words, positions)
             self._count_cross_slot(name.decode(), named)
         if self._transaction is not None:
             self._transaction.append((name, named))
+        size = end - start
         for key in keys:
-            if end - start >= BIG_KEY_BYTES * len(keys):
-                self._sizes.setdefault(key, (end - start) // len(keys))
+            if size >= BIG_KEY_BYTES * len(keys):
+                self._sizes.setdefault(key, size // len(keys))
             if key in self._sizes or key in self.replayed:
-                self._add_big(key, *writes.plain_form(name, words, key), end)
+                plain_name, plain_words = writes.plain_form(name, words, key)
+                self._add_big(key, plain_name, plain_words, end)
             else:
                 self.changed.add(key)
-        return None
 
     def _add_keyless(self, name: bytes, words: Words) -> None:
         if name == b"SELECT":
@@ -97,17 +108,27 @@ class Backlog:
         elif name == b"MULTI":
             self._transaction = []
         elif name == b"EXEC":
-            commands, self._transaction = self._transaction or [], None
-            # Keys that expire during one command are deleted in a transaction too.
-            named = [key for name, keys in commands if name not in (b"DEL", b"UNLINK") for key in keys]
-            self._count_cross_slot("MULTI or a script", named if len(commands) > 1 else ())
+            self._end_transaction()
         elif name == b"FUNCTION":
             self.functions_changed = True
         elif name not in writes.HARMLESS:
             raise Obstacle(name, 0)
 
+    def _end_transaction(self) -> None:
+        commands = self._transaction or []
+        self._transaction = None
+        if len(commands) < 2:
+            return
+        named: list[bytes] = []
+        for name, keys in commands:
+            # Keys that expire during one command are deleted in a transaction too.
+            if name not in (b"DEL", b"UNLINK"):
+                named += keys
+        self._count_cross_slot("MULTI or a script", named)
+
     def _count_cross_slot(self, label: str, keys: Iterable[bytes]) -> None:
-        if len({*map(slot_of_bytes, keys)}) > 1:
+        slots = {slot_of_bytes(key) for key in keys}
+        if len(slots) > 1:
             self.cross_slot[label] += 1
 
     def _add_big(self, key: bytes, name: bytes, words: Words, offset: int) -> None:
@@ -124,16 +145,24 @@ class Backlog:
 
     def _add_move(self, key: bytes, words: Words, offset: int) -> None:
         """Add what LMOVE does to one of its lists. It is called for the source list first."""
-        source, target = words[1:3]
+        source = words[1]
+        target = words[2]
         together = slot_of_bytes(source) == slot_of_bytes(target)
-        if together and all(self.replayed.get(end, offset) < offset for end in (source, target)):
-            if not (self._replays and self._replays[-1][1] is words):
-                self._replay(words, source, target, length=b"LLEN")
-        elif key == source != target:
+        # A list needs this command only if it is replayed, and was copied before the command.
+        source_needs_it = self.replayed.get(source, offset) < offset
+        target_needs_it = self.replayed.get(target, offset) < offset
+        if together and source_needs_it and target_needs_it:
+            if self._replays:
+                _, last_words = self._replays[-1]
+                if last_words is words:  # the call for the source list has added it
+                    return
+            self._replay(words, source, target, length=b"LLEN")
+        elif key == source and source != target:
             self._replay(writes.pop_of(words), key, length=b"LLEN")
         elif together:  # only the source list knows the element, so both have to be replayed
             linked = self._linked.get(source, {source}) | self._linked.get(target, {target})
-            self._linked.update(dict.fromkeys(linked, linked))
+            for member in linked:
+                self._linked[member] = linked
             self._propose(key)
         else:
             self.copy_again([key])
@@ -141,7 +170,8 @@ class Backlog:
     def _replay(self, words: Words, *keys: bytes, length: bytes) -> None:
         if keys[0] in self.replayed:
             self._replays.append((keys, words))
-            self.lengths.update(dict.fromkeys(keys, length))
+            for key in keys:
+                self.lengths[key] = length
         else:
             self._propose(keys[0])
 
@@ -161,7 +191,8 @@ class Backlog:
         """Record that these keys get a plain copy after all."""
         for key in keys:
             self.replayed.pop(key, None)
-            self._never_replayed.update([key] if permanently else ())
+            if permanently:
+                self._never_replayed.add(key)
 
     def note_deleted(self, keys: set[bytes]) -> None:
         """Forget the sizes of keys that are gone."""
@@ -178,46 +209,70 @@ class Backlog:
 
     def slow_keys(self) -> dict[bytes, float]:
         """Return the huge keys that have to be copied, with the seconds that each needs."""
-        keys = filter(self._is_huge, (self._sizes.keys() & self.changed) | self.waiting.keys())
-        return {key: self._copy_seconds.get(key, [self._sizes[key] * _SECONDS_PER_BYTE])[-1] for key in keys}
+        changed_big = self._sizes.keys() & self.changed
+        seconds = {}
+        for key in changed_big | self.waiting.keys():
+            if not self._is_huge(key):
+                continue
+            if key in self._copy_seconds:
+                seconds[key] = self._copy_seconds[key][-1]
+            else:
+                seconds[key] = self._sizes[key] * _SECONDS_PER_BYTE
+        return seconds
 
     def take(self, now: float, *, paused: bool = False) -> Work:
         """Return the work that is due, and forget it. While writes are `paused`, all work is due."""
-        changed, self.changed = self.changed, set()
+        changed = self.changed
+        self.changed = set()
         for key in self._copy_seconds.keys() & changed:
             if len(self._copy_seconds[key]) >= _MAX_COPIES:
                 changed.remove(key)
-                self.waiting[key] = now if key in self._rewritten else self.waiting.get(key, now)
-        for key in [key for key, since in self.waiting.items() if paused or now - since >= _QUIET_SECONDS]:
-            del self.waiting[key]
-            changed.add(key)
-        groups = [*self._take_groups(changed)]
+                if key in self._rewritten or key not in self.waiting:
+                    self.waiting[key] = now
+        for key, since in list(self.waiting.items()):
+            if paused or now - since >= _QUIET_SECONDS:
+                del self.waiting[key]
+                changed.add(key)
+        groups = self._take_groups(changed)
         for key in self.replayed.keys() & changed:  # a plain copy has no offset
             del self.replayed[key]
-        replays, self._replays, self._rewritten = self._replays, [], set()
-        return Work(replays, [*self._batches(changed)], groups)
+        replays = self._replays
+        self._replays = []
+        self._rewritten = set()
+        batches = list(self._batches(changed))
+        return Work(replays, batches, groups)
 
-    def _take_groups(self, changed: set[bytes]) -> Iterator[list[bytes]]:
-        """Yield the keys to replay from now on, and remove them from `changed`."""
+    def _take_groups(self, changed: set[bytes]) -> list[list[bytes]]:
+        """Return the keys to replay from now on, and remove them from `changed`."""
+        groups = []
         room = _MAX_REPLAYED - len(self.replayed)
         for key in self._candidates & changed:
             self._candidates.remove(key)
-            if key in changed and (room > 0 or self._is_huge(key)) and key not in self._never_replayed:
-                group = self._linked.get(key, {key})
-                room -= len(group)
-                changed -= group
-                self.waiting = {key: since for key, since in self.waiting.items() if key not in group}
-                yield [*group]
+            if key not in changed:  # an earlier group has it
+                continue
+            if key in self._never_replayed or (room <= 0 and not self._is_huge(key)):
+                continue
+            group = self._linked.get(key, {key})
+            room -= len(group)
+            changed -= group
+            for member in group:
+                self.waiting.pop(member, None)
+            groups.append(list(group))
+        return groups
 
     def _batches(self, keys: set[bytes]) -> Iterator[list[bytes]]:
         big = self._sizes.keys() & keys
-        small = [*keys - big]
-        yield from (small[start : start + _BATCH_KEYS] for start in range(0, len(small), _BATCH_KEYS))
-        batch, total = list[bytes](), 0
-        for key in sorted(big, key=self._sizes.__getitem__):
+        small = list(keys - big)
+        for start in range(0, len(small), _BATCH_KEYS):
+            yield small[start : start + _BATCH_KEYS]
+        batch: list[bytes] = []
+        total = 0
+        for key in sorted(big, key=self._sizes.__getitem__):  # the smallest first
             if batch and total + self._sizes[key] > _HUGE_KEY_BYTES:
                 yield batch
-                batch, total = [], 0
+                batch = []
+                total = 0
             batch.append(key)
             total += self._sizes[key]
-        yield from [batch] if batch else []
+        if batch:
+            yield batch

@@ -17,7 +17,7 @@ from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.safety.fence import fenced_problem, is_fenced
 from clusterboot.data.compare.comparison import Side
 from clusterboot.data.counts import count_flushes, increase
-from clusterboot.data.migrate import refusals as migration
+from clusterboot.data.migrate import refusals
 from clusterboot.data.migrate.cutover_timing import ROUND_SHARE, slow_round_problem
 from clusterboot.data.migrate.fence import Fence, pause_writes, resume_writes
 from clusterboot.data.migrate.following import Following
@@ -32,7 +32,8 @@ from clusterboot.errors import NodeFailed, OutOfTime, Problem, node_problem, not
 from clusterboot.events import Note
 from clusterboot.wire.ask import finish_tasks, now, poll_while
 
-_MAX_PAUSES, _SECONDS_BETWEEN_PAUSES = 5, 1.0
+_MAX_PAUSES = 5
+_SECONDS_BETWEEN_PAUSES = 1.0
 # Clients get errors from the fence on, so the rest of the cutover gets only this much longer than the pause.
 _FENCED_SECONDS = 5.0
 _LIFT_SECONDS = 5.0
@@ -47,20 +48,25 @@ class Cutover:
     def __init__(
         self, session: Session, source: Side, target: Side, commands: CommandTable, fence: Fence
     ) -> None:
-        self._session, self._source, self._target = session, source, target
-        self._commands, self._fence = commands, fence
+        self._session = session
+        self._source = source
+        self._target = target
+        self._commands = commands
+        self._fence = fence
         # A promoted replica is no longer listed by its primary, so members are only ever added.
-        self._sources, self._targets = source.views, target.views
+        self._sources = source.views
+        self._targets = target.views
         self._flushes: dict[str, int] = {}
 
-    async def check_source(self, *, attached: bool) -> list[migration.SourceNode]:
+    async def check_source(self, *, attached: bool) -> list[refusals.SourceNode]:
         """Return the source's nodes. Raises if they cannot be followed or fenced."""
         session = self._source.session
-        views = self._sources = await with_fence_settings(session, self._sources)
+        views = await with_fence_settings(session, self._sources)
+        self._sources = views
         if fenced := [name for name, view in views.items() if is_fenced(view)]:
             raise_problems([fenced_problem(fenced)])
         nodes = await read_source_nodes(session, views, self._commands)
-        raise_problems(migration.source_refusals(nodes, attached=attached))
+        raise_problems(refusals.source_refusals(nodes, attached=attached))
         return nodes
 
     @property
@@ -88,25 +94,34 @@ class Cutover:
         problems: list[Problem] = []
         for side in (self._source, self._target):
             with suppress(NodeFailed):
-                views = await read_roles(side.session, side.views.only({view.name for view in side.owners}))
+                owners = side.views.only({view.name for view in side.owners})
+                views = await read_roles(side.session, owners)
                 problems += self._changes(side, views)
         return problems
 
     def _changes(self, side: Side, views: Views) -> Iterator[Problem]:
-        yield from migration.role_changes(side.views, views, is_source=side is self._source)
+        yield from refusals.role_changes(side.views, views, is_source=side is self._source)
         for view in slot_owners(views.only(side.views)):
             if side is self._source:
                 used = [number for number, keys in view.databases.items() if keys]
-                yield from filter(None, [migration.database_refusal(view.name, used)])
+                if problem := refusals.database_refusal(view.name, used):
+                    yield problem
             elif evicted := increase(side.views[view.name], view, "evicted_keys"):
                 yield full_problem(view.name, evicted)
 
+    def _refuse_changes(self, sources: Views, targets: Views) -> None:
+        problems = list(self._changes(self._source, sources))
+        problems += self._changes(self._target, targets)
+        raise_problems(problems)
+
     async def _read_all(self) -> None:
         """Read all members of both sides. Raises if any has changed."""
-        sides = (self._source, self._sources), (self._target, self._targets)
-        sources, targets = await asyncio.gather(*(read_roles(side.session, views) for side, views in sides))
-        raise_problems((*self._changes(self._source, sources), *self._changes(self._target, targets)))
-        self._sources, self._targets = sources, targets
+        sources, targets = await asyncio.gather(
+            read_roles(self._source.session, self._sources), read_roles(self._target.session, self._targets)
+        )
+        self._refuse_changes(sources, targets)
+        self._sources = sources
+        self._targets = targets
 
     async def check_members(self) -> None:
         """Raise unless all members of both sides answer, and the target is in sync and accepts writes."""
@@ -114,32 +129,36 @@ class Cutover:
         async def unreached() -> list[Problem]:
             sources, silent = await self._source.keys.members()
             targets, missing = await self._target.keys.members()
-            self._sources, self._targets = self._sources.with_views(sources), targets
-            raise_problems((*self._changes(self._source, sources), *self._changes(self._target, targets)))
-            problems = [migration.unreached_problem(problem, is_source=True) for problem in silent]
-            problems += [migration.unreached_problem(problem, is_source=False) for problem in missing]
-            self._session.report(Note(f"waiting for {problems[0].node}" if problems else ""))
+            self._sources = self._sources.with_views(sources)
+            self._targets = targets
+            self._refuse_changes(sources, targets)
+            problems = [refusals.unreached_problem(problem, is_source=True) for problem in silent]
+            problems += [refusals.unreached_problem(problem, is_source=False) for problem in missing]
+            note = f"waiting for {problems[0].node}" if problems else ""
+            self._session.report(Note(note))
             return problems
 
-        raise_problems(await poll_while(unreached, _MEMBER_SECONDS, _WATCH_SECONDS))
+        still_unreached = await poll_while(unreached, _MEMBER_SECONDS, _WATCH_SECONDS)
+        raise_problems(still_unreached)
         await self._read_all()
         raise_problems(unwritable_problems(self._targets))
         raise_problems(full_problem(name) for name, view in self._targets.items() if is_full(view))
         await self._wait_for_replicas(_MEMBER_SECONDS)
-        await confirm_replicas(self._session, self._target.views, self._targets)
+        await confirm_replicas(self._session, self._target.views, self._targets)  # only for its warnings
         await self.check_source(attached=True)
 
     async def _wait_for_replicas(self, seconds: float) -> None:
         """Raise NodeFailed unless the target's replicas get all that their primaries had at the last read."""
-        views, behind = self._targets, []
+        views = self._targets
+        behind = []
 
         async def wait(owner: View, replica: View) -> None:
-            if not await catches_up_within(self._session.fleet, owner, replica, seconds):
+            caught_up = await catches_up_within(self._session.fleet, owner, replica, seconds)
+            if not caught_up:
                 behind.append(replica.name)
 
-        await run_all(
-            wait(owner, replica) for owner in slot_owners(views) for replica in replicas_of(owner, views)
-        )
+        pairs = [(owner, replica) for owner in slot_owners(views) for replica in replicas_of(owner, views)]
+        await run_all(wait(owner, replica) for owner, replica in pairs)
         if behind:
             message = (
                 f"a failover in the target would lose keys, because {join_few(behind)} did not catch up."
@@ -152,10 +171,11 @@ class Cutover:
 
         On any failure, the source serves as before, unless the `Fence` still has nodes.
         """
-        seconds, slow_keys = 0.0, dict[bytes, float]()
-        for _ in range(_MAX_PAUSES):
+        seconds = 0.0  # how long the last pause took
+        slow_keys: dict[bytes, float] = {}
+        for attempt in range(_MAX_PAUSES):
             async with following.in_background():
-                await asyncio.sleep(_SECONDS_BETWEEN_PAUSES if seconds else 0)
+                await asyncio.sleep(_SECONDS_BETWEEN_PAUSES if attempt > 0 else 0)
                 await self.check_members()
             await following.catch_up(max_pause)
             start = now()
@@ -164,13 +184,16 @@ class Cutover:
                     await pause_writes(self._source.session.fleet, self._owners, max_pause)
                 await following.collect()
                 # A huge key may have changed just before the pause.
-                if sum((slow_keys := following.slow_keys()).values()) <= ROUND_SHARE * max_pause:
+                slow_keys = following.slow_keys()
+                if sum(slow_keys.values()) <= ROUND_SHARE * max_pause:
                     await following.apply(paused=True)
                     if now() - start <= 2 * ROUND_SHARE * max_pause:
                         await self._fence_and_finish(following, max_pause + _FENCED_SECONDS)
                         return now() - start
             except BaseException:
-                await finish_tasks([asyncio.ensure_future(self._give_back())], _LIFT_SECONDS)
+                # As a task of its own, this also finishes if the run is canceled meanwhile.
+                giving_back = asyncio.ensure_future(self._give_back())
+                await finish_tasks([giving_back], _LIFT_SECONDS)
                 raise
             seconds = now() - start
             await self.resume_writes()
@@ -186,7 +209,7 @@ class Cutover:
 
     async def _give_back(self) -> None:
         # Lift first, or the paused writes would fail.
-        await self._fence.lift()
+        await self._fence.lift()  # the nodes that fail stay in `Fence.nodes`, which the result reports
         await self.resume_writes()
 
     async def _fence_and_finish(self, following: Following, seconds: float) -> None:
@@ -214,8 +237,8 @@ class Cutover:
                 raise NodeFailed(node_problem("source-changed", message, view.name))
         flushes = await count_flushes(self._session.fleet, self._target.owners)
         if flushed := [name for name, count in flushes.items() if count > self._flushes[name]]:
-            raise NodeFailed(migration.differing_problem(f"in the target, {flushed[0]} was flushed."))
-        sources = slot_owners(fenced), slot_owners(self._sources)
+            raise NodeFailed(refusals.differing_problem(f"in the target, {flushed[0]} was flushed."))
+        before_and_after = (slot_owners(fenced), slot_owners(self._sources))
         unserved = self._source.keys.skipped + self._target.keys.skipped
-        raise_problems([migration.count_problem(sources, slot_owners(self._targets), unserved)])
+        raise_problems([refusals.count_problem(before_and_after, slot_owners(self._targets), unserved)])
         await self._wait_for_replicas(_FENCED_SECONDS / 2)

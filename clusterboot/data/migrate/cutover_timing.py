@@ -11,8 +11,11 @@ from clusterboot.errors import Problem, not_ready, refusal
 # A cutover takes two rounds of copying and a few checks, so one round may need this share of the pause.
 ROUND_SHARE = 1 / 4
 LONGEST_PAUSE = 60
-# Give up after this many seconds and rounds in which the remaining work has not shrunk by a tenth.
-_PATIENCE_SECONDS, _PATIENCE_ROUNDS, _SHRUNK = 10.0, 5, 0.9
+# Give up once the remaining work has not shrunk for this many seconds, and also for this many rounds.
+_PATIENCE_SECONDS = 10.0
+_PATIENCE_ROUNDS = 5
+# The work has shrunk if it is below this share of the least so far.
+_SHRUNK = 0.9
 _QUIETER = "if the writers can stop, use 'clusterboot restore' instead. Otherwise, wait for a quieter time"
 
 
@@ -21,15 +24,24 @@ class CatchUp:
 
     def __init__(self, max_pause: float, now: float) -> None:
         self._max_pause = max_pause
-        self._least, self._shrunk_at, self._rounds = inf, now, 0
+        self._needed = inf
+        self._least = inf
+        self._shrunk_at = now
+        self._rounds = 0
 
-    def is_ready(self, round_seconds: float, slow_keys: Mapping[bytes, float], now: float) -> bool:
-        """Record how long a round took, and which huge keys it left out. Return whether the rest fits."""
-        needed = round_seconds + sum(slow_keys.values())
+    def record_round(self, seconds: float, slow_keys: Mapping[bytes, float], now: float) -> None:
+        """Record how long a round took, and which huge keys it left out."""
+        self._needed = seconds + sum(slow_keys.values())
         self._rounds += 1
-        if needed < _SHRUNK * self._least:
-            self._least, self._shrunk_at, self._rounds = needed, now, 0
-        return needed <= ROUND_SHARE * self._max_pause
+        if self._needed < _SHRUNK * self._least:
+            self._least = self._needed
+            self._shrunk_at = now
+            self._rounds = 0
+
+    @property
+    def is_ready(self) -> bool:
+        """Whether the work that remained after the last round fits in the pause."""
+        return self._needed <= ROUND_SHARE * self._max_pause
 
     def is_hopeless(self, now: float) -> bool:
         """Return whether the remaining work has stopped shrinking."""
@@ -44,7 +56,8 @@ def _or_longer_pause(round_seconds: float, max_pause: float) -> str:
 
 def distance_refusal(source_seconds: float, target_seconds: float, max_pause: float) -> Problem | None:
     """Return a refusal if the round trips to both sides alone would make a round too slow."""
-    if (needed := 2 * (source_seconds + target_seconds)) <= ROUND_SHARE * max_pause:
+    needed = 2 * (source_seconds + target_seconds)
+    if needed <= ROUND_SHARE * max_pause:
         return None
     message = (
         f"a round trip takes {milliseconds(source_seconds)} to the source and {milliseconds(target_seconds)} "
@@ -56,9 +69,10 @@ def distance_refusal(source_seconds: float, target_seconds: float, max_pause: fl
 
 def slow_round_problem(round_seconds: float, slow_keys: Mapping[bytes, float], max_pause: float) -> Problem:
     """Return why the remaining work does not fit in the pause."""
-    longer = _or_longer_pause(round_seconds + sum(slow_keys.values()), max_pause)
-    if sum(slow_keys.values()) > round_seconds:
-        key = max(slow_keys, key=slow_keys.__getitem__)
+    slow_seconds = sum(slow_keys.values())
+    longer = _or_longer_pause(round_seconds + slow_seconds, max_pause)
+    if slow_seconds > round_seconds:
+        key = max(slow_keys, key=lambda name: slow_keys[name])
         message = f"the key {quoted_key(key)} keeps being rewritten, and copying it takes "
         message += f"{duration(slow_keys[key])}."
         return not_ready("key-too-busy", message, hint=f"stop its writer{longer}")

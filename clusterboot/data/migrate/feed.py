@@ -32,7 +32,8 @@ class Feed:
 
     def __init__(self, connection: RawConnection, offset: int) -> None:
         self._connection = connection
-        self.received = self.parsed = offset
+        self.received = offset
+        self.parsed = offset
         self._chunks: list[bytes] = []
         self._needed = offset + 1  # the next command is not complete before this offset
         self._arrived = asyncio.Event()
@@ -43,8 +44,9 @@ class Feed:
         node = self._connection.node
         try:
             while self.received - self.parsed <= _MAX_UNREAD_BYTES:
-                self._chunks.append(await self._connection.read_writes())
-                self.received += len(self._chunks[-1])
+                chunk = await self._connection.read_writes()
+                self._chunks.append(chunk)
+                self.received += len(chunk)
                 self._arrived.set()
             self._failure = OutOfTime(overflow_problem(node))
         except NodeFailed:
@@ -69,18 +71,25 @@ class Feed:
 
     def commands(self) -> Iterator[list[tuple[list[bytes], int, int]]]:
         """Yield the commands that have arrived, in portions, each with the offsets of its start and end."""
-        data, position = b"".join(self._chunks) if self.received >= self._needed else b"", 0
-        if data:
-            self._chunks.clear()
-        while (size := self._needed - self.parsed) <= len(data) - position:
-            piece = data[position : position + max(2 * size, _PARSE_BYTES)]
-            values, ends, missing = parse_values(piece)
-            offsets = [self.parsed, *(self.parsed + end for end in ends)]
+        if self.received < self._needed:
+            return
+        data = b"".join(self._chunks)
+        self._chunks.clear()
+        first_offset = self.parsed  # that of the first byte of `data`
+        while self._needed <= first_offset + len(data):
+            position = self.parsed - first_offset
+            # Doubling keeps a huge command from being parsed again for each further word.
+            size = max(2 * (self._needed - self.parsed), _PARSE_BYTES)
+            piece = data[position : position + size]
+            values, ends_in_piece, missing = parse_values(piece)
+            commands = cast("list[list[bytes]]", values)
+            ends = [self.parsed + end for end in ends_in_piece]
+            starts = [self.parsed, *ends]  # the last one is that of the next, incomplete command
             self._needed = self.parsed + len(piece) + missing
-            position, self.parsed = position + offsets[-1] - self.parsed, offsets[-1]
-            yield [*zip(cast("list[list[bytes]]", values), offsets, offsets[1:], strict=False)]
-        if data:
-            self._chunks.insert(0, data[position:])
+            self.parsed = starts[-1]
+            yield list(zip(commands, starts, ends, strict=False))
+        unparsed = data[self.parsed - first_offset :]
+        self._chunks.insert(0, unparsed)  # more chunks may have arrived meanwhile
 
 
 @asynccontextmanager
@@ -88,14 +97,18 @@ async def open_feed(fleet: Asker, primary: View) -> AsyncIterator[Feed]:
     """Yield the feed of a primary, which has all writes from this moment on. Raises NodeFailed."""
     # Ask for a file without keys. Redis 6.2 does not know that option, and sends all keys.
     # Valkey is not told a version, because it would then wait for this reader in CLUSTER SETSLOT.
-    options = [b"capa eof capa psync2".split(), [b"rdb-filter-only", b""]]
-    commands = [encode_command(b"REPLCONF", *words) for words in options]
-    async with fleet.raw(name := primary.name) as connection:
+    capabilities = encode_command(b"REPLCONF", b"capa", b"eof", b"capa", b"psync2")
+    no_keys = encode_command(b"REPLCONF", b"rdb-filter-only", b"")
+    name = primary.name
+    async with fleet.raw(name) as connection:
         naming = encode_command(b"CLIENT", b"SETNAME", FEED_NAME.encode())
-        raise_errors(name, *await connection.ask("CLIENT SETNAME", naming, 1))
-        raise_errors(name, (await connection.ask("REPLCONF", b"".join(commands), len(commands)))[0])
+        replies = await connection.ask("CLIENT SETNAME", naming, 1)
+        raise_errors(name, *replies)
+        replies = await connection.ask("REPLCONF", capabilities + no_keys, 2)
+        raise_errors(name, replies[0])  # `no_keys` may be rejected
         async with running_alongside(_note_save_progress(fleet, primary)):
-            feed = Feed(connection, await connection.psync())
+            offset = await connection.psync()
+            feed = Feed(connection, offset)
             async for _ in connection.rdb_file():
                 note_progress()
         tasks = [asyncio.ensure_future(job) for job in (feed.receive(), feed.acknowledge())]
@@ -111,7 +124,7 @@ async def _note_save_progress(fleet: Asker, primary: View) -> None:
     while True:
         await asyncio.sleep(1)
         with suppress(NodeFailed):  # a node is silent while it forks
-            fields = parse_fields(*await fleet.ask(primary.name, INFO_PERSISTENCE))
-            note_progress(
-                *save_progress(primary, fields), key=(primary.name, fields.get("rdb_last_save_time"))
-            )
+            [reply] = await fleet.ask(primary.name, INFO_PERSISTENCE)
+            fields = parse_fields(reply)
+            this_save = (primary.name, fields.get("rdb_last_save_time"))
+            note_progress(*save_progress(primary, fields), key=this_save)

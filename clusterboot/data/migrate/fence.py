@@ -17,7 +17,8 @@ _UNPAUSE_SECONDS = 1.0
 
 async def pause_writes(fleet: Asker, names: Iterable[str], seconds: float) -> None:
     """Make the nodes hold back writes for `seconds`. Raises NodeFailed."""
-    replies = await ask_each(fleet, names, ("CLIENT", "PAUSE", str(ceil(1000 * seconds)), "WRITE"))
+    milliseconds = ceil(1000 * seconds)
+    replies = await ask_each(fleet, names, ("CLIENT", "PAUSE", str(milliseconds), "WRITE"))
     for name, reply in replies.items():
         raise_errors(name, reply)
 
@@ -32,7 +33,7 @@ class Fence:
 
     def __init__(self, fleet: Asker, nodes: Collection[str] = ()) -> None:
         self._fleet = fleet
-        self.nodes = [*nodes]
+        self.nodes = list(nodes)
 
     async def put_up(self, views: Views) -> None:
         """Fence all nodes. Their views must have the original setting. Raises NodeFailed."""
@@ -41,17 +42,20 @@ class Fence:
             value = FENCE + to_int(views[name].config[FENCE_SETTING])
             await ask_or_raise(self._fleet, name, ("CONFIG", "SET", FENCE_SETTING, str(value)))
 
-        self.nodes = [*views]
-        if problems := (await ask_all(views, fence))[1]:
+        self.nodes = list(views)
+        _, problems = await ask_all(views, fence)
+        if problems:
             raise NodeFailed(*problems.values())
 
     async def lift(self) -> list[Problem]:
         """Set the original value back, and return the problems of the nodes that may keep the fence."""
 
         async def unfence(name: str) -> None:
-            config = parse_config(*await ask_or_raise(self._fleet, name, ("CONFIG", "GET", FENCE_SETTING)))
-            if (value := to_int(config.get(FENCE_SETTING, ""))) >= FENCE:
+            [reply] = await ask_or_raise(self._fleet, name, ("CONFIG", "GET", FENCE_SETTING))
+            value = to_int(parse_config(reply).get(FENCE_SETTING, ""))
+            if value >= FENCE:
                 await ask_or_raise(self._fleet, name, ("CONFIG", "SET", FENCE_SETTING, str(value - FENCE)))
             self.nodes.remove(name)
 
-        return [*(await ask_all(self.nodes, unfence))[1].values()]
+        _, problems = await ask_all(self.nodes, unfence)
+        return list(problems.values())

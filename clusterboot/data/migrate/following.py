@@ -41,13 +41,15 @@ class Following:
         followers: Sequence[Follower],
         libraries: Libraries,
     ) -> None:
-        self._session, self._source, self._target = session, source, target
+        self._session = session
+        self._source = source
+        self._target = target
         self.followers = followers
         self._libraries = libraries
         self._functions_changed = True  # they were read before the feeds began
         self._watched: list[set[bytes]] = []
         self._next_collection = asyncio.Event()
-        self._counts = deque([(now(), 0)], _RATE_ROUNDS)
+        self._counts = deque([(now(), 0)], maxlen=_RATE_ROUNDS)  # times, each with the writes until then
         self._synced_at = now()  # the target has all writes from before this time
         self._cross_slot: set[str] = set()
 
@@ -58,10 +60,10 @@ class Following:
 
     def progress(self) -> FollowProgress:
         """Return the recent write rate, and the lag."""
-        (first_at, first), (last_at, last) = self._counts[0], self._counts[-1]
-        return FollowProgress(
-            (last - first) / max(last_at - first_at, _ROUND_PAUSE_SECONDS), now() - self._synced_at
-        )
+        first_at, first_writes = self._counts[0]
+        last_at, last_writes = self._counts[-1]
+        seconds = max(last_at - first_at, _ROUND_PAUSE_SECONDS)
+        return FollowProgress(rate=(last_writes - first_writes) / seconds, lag=now() - self._synced_at)
 
     async def report_progress(self) -> None:
         """Show the lag, also during the copy and during a long round. Never returns."""
@@ -71,7 +73,9 @@ class Following:
 
     def warn_of_cross_slot_commands(self) -> bool:
         """Warn about the commands that the target would have rejected. Return whether any is new."""
-        counts = sum((follower.backlog.cross_slot for follower in self.followers), Counter[str]())
+        counts: Counter[str] = Counter()
+        for follower in self.followers:
+            counts += follower.backlog.cross_slot
         new = {name: counts[name] for name in counts.keys() - self._cross_slot}
         self._session.warn(cross_slot_warnings(new))
         self._cross_slot.update(new)
@@ -79,13 +83,15 @@ class Following:
 
     def slow_keys(self) -> dict[bytes, float]:
         """Return the huge keys that have yet to be copied, with the seconds that each needs."""
-        return {
-            key: cost for follower in self.followers for key, cost in follower.backlog.slow_keys().items()
-        }
+        seconds: dict[bytes, float] = {}
+        for follower in self.followers:
+            seconds |= follower.backlog.slow_keys()
+        return seconds
 
     async def collect(self) -> None:
         """Find out what has changed up to now."""
-        collected, self._next_collection = self._next_collection, asyncio.Event()
+        collected = self._next_collection
+        self._next_collection = asyncio.Event()
         await run_all(follower.collect() for follower in self.followers)
         for keys in self._watched:
             self._drop_changing(keys)
@@ -114,11 +120,17 @@ class Following:
     async def catch_up(self, max_pause: float) -> None:
         """Follow until the remaining work fits in a pause. Raises OutOfTime if it stops shrinking."""
         attempt = CatchUp(max_pause, now())
-        while not attempt.is_ready(seconds := await self._round(), self.slow_keys(), now()):
+        while True:
+            seconds = await self._round()
+            slow_keys = self.slow_keys()
+            attempt.record_round(seconds, slow_keys, now())
+            if attempt.is_ready:
+                break
             if attempt.is_hopeless(now()):
-                raise OutOfTime(slow_round_problem(seconds, self.slow_keys(), max_pause))
-            busy = next(iter(self.slow_keys()), None)
-            self._session.report(Note(f"waiting for the key {quoted_key(busy)} to be quiet" if busy else ""))
+                raise OutOfTime(slow_round_problem(seconds, slow_keys, max_pause))
+            busy = next(iter(slow_keys), None)
+            note = f"waiting for the key {quoted_key(busy)} to be quiet" if busy else ""
+            self._session.report(Note(note))
             await asyncio.sleep(_ROUND_PAUSE_SECONDS)
         self._session.report(Note(""))
 
@@ -129,7 +141,10 @@ class Following:
 
         async def follow() -> None:
             while not done.is_set():
-                await (self.collect() if only_collect else self._round())
+                if only_collect:
+                    await self.collect()
+                else:
+                    await self._round()
                 await asyncio.sleep(_ROUND_PAUSE_SECONDS)
 
         async with task_group() as group:
@@ -146,28 +161,31 @@ class Following:
         if differing:
             await self._next_collection.wait()
         self._watched = [other for other in self._watched if other is not keys]
-        for key, kind in [*differing.items()]:
-            # Redis 6.2 tells only the remaining TTL, so a slow reply makes the copy's TTL too long.
-            for follower in self.followers if kind == TTL_DIFFERS and key in keys else ():
-                follower.backlog.copy_again([key])
-            if kind == UNCOMPARABLE and key in keys:
+        for key, kind in list(differing.items()):
+            if key not in keys:  # it has changed meanwhile
+                del differing[key]
+            elif kind == TTL_DIFFERS:
+                # Redis 6.2 tells only the remaining TTL, so a slow reply makes the copy's TTL too long.
+                for follower in self.followers:
+                    follower.backlog.copy_again([key])
+                del differing[key]
+            elif kind == UNCOMPARABLE:
                 self._session.warn([UNCOMPARED_WARNING])
-            if kind in (TTL_DIFFERS, UNCOMPARABLE) or key not in keys:
                 del differing[key]
 
     def _drop_changing(self, keys: set[bytes]) -> None:
         for follower in self.followers:
             backlog = follower.backlog
-            for changing in (
-                backlog.changed,
-                backlog.waiting.keys(),
-                backlog.replayed.keys(),
-                follower.copying,
-            ):
-                keys -= changing & keys
+            # Each intersection takes only as long as its smaller side, and the backlog may be huge.
+            keys -= backlog.changed & keys
+            keys -= backlog.waiting.keys() & keys
+            keys -= backlog.replayed.keys() & keys
+            keys -= follower.copying & keys
 
     async def _copy_functions(self) -> None:
-        session, source, libraries = self._session, self._source, dict[str, Library]()
+        session = self._session
+        source = self._source
+        libraries: dict[str, Library] = {}
         with source.session.rewording_errors():
             for view in reversed(source.owners):  # as in a restore, the first shard's code counts
                 latest = await with_fresh_info(source.session.fleet, view)
@@ -179,6 +197,7 @@ class Following:
             for name in self._libraries.keys() - libraries.keys():
                 replies = await session.fleet.ask(view.name, ("FUNCTION", "DELETE", name))
                 raise_errors(view.name, *replies, ignore="not found")
-        for name, loads in (await plan_libraries(session, self._target.views, libraries, "replace")).items():
+        loads_by_node = await plan_libraries(session, self._target.views, libraries, "replace")
+        for name, loads in loads_by_node.items():
             await ask_or_raise(session.fleet, name, *loads)
         self._libraries = libraries

@@ -43,7 +43,7 @@ from clusterboot.wire.replies import (
 T = TypeVar("T")
 
 _FENCING: Sequence[Command] = (("CONFIG", "GET"), ("CONFIG", "SET"), ("CLIENT", "LIST"))
-_LIST_CLIENTS: Sequence[Command] = (("CLIENT", "SETNAME", ASKER_NAME), ("CLIENT", "LIST"))
+_SET_NAME: Command = ("CLIENT", "SETNAME", ASKER_NAME)
 
 
 async def _read_all(
@@ -52,7 +52,7 @@ async def _read_all(
     results, problems = await ask_all(names, read)
     if problems:
         raise NodeFailed(*map(session.reword, problems.values()))
-    return [*results.values()]
+    return list(results.values())
 
 
 async def read_roles(session: LiveSession, views: Views) -> Views:
@@ -60,36 +60,46 @@ async def read_roles(session: LiveSession, views: Views) -> Views:
 
     async def read(name: str) -> View:
         in_cluster = views[name].info.get("cluster_enabled") == "1"
-        queries = (("INFO",), *((CLUSTER_INFO, CLUSTER_NODES) if in_cluster else ()))
-        reply, *cluster = await ask_or_raise(session.fleet, name, *queries)
+        queries: list[Command] = [("INFO",)]
+        if in_cluster:
+            queries += [CLUSTER_INFO, CLUSTER_NODES]
+        reply, *cluster_replies = await ask_or_raise(session.fleet, name, *queries)
         info, databases = parse_info(reply)
         view = replace(views[name], info=info, databases=databases)
-        return with_peers(session.fleet, view, *cluster) if in_cluster else as_cluster_node(view)
+        if in_cluster:
+            return with_peers(session.fleet, view, *cluster_replies)
+        return as_cluster_node(view)
 
-    return Views({view.name: view for view in await _read_all(session, views, read)})
+    latest = await _read_all(session, views, read)
+    return Views({view.name: view for view in latest})
 
 
 async def with_fence_settings(session: LiveSession, views: Views) -> Views:
     """Return the views with the settings that the fence depends on. Raises NodeFailed."""
 
     async def read(name: str) -> View:
-        queries = (("CONFIG", "GET", setting) for setting in (FENCE_SETTING, MAX_LAG_SETTING))
-        config = parse_config(*await ask_or_raise(session.fleet, name, *queries))
-        return replace(views[name], config={**views[name].config, **config})
+        queries = [("CONFIG", "GET", FENCE_SETTING), ("CONFIG", "GET", MAX_LAG_SETTING)]
+        replies = await ask_or_raise(session.fleet, name, *queries)
+        config = {**views[name].config, **parse_config(*replies)}
+        return replace(views[name], config=config)
 
-    return Views({view.name: view for view in await _read_all(session, views, read)})
+    latest = await _read_all(session, views, read)
+    return Views({view.name: view for view in latest})
 
 
 async def read_source_nodes(session: LiveSession, views: Views, table: CommandTable) -> list[SourceNode]:
     """Return the nodes with their clients, and the module commands that they have run. Raises NodeFailed."""
 
     async def read(name: str) -> SourceNode:
-        stats, _, listed = await ask_or_raise(session.fleet, name, COMMAND_STATS, *_LIST_CLIENTS)
+        stats, _, listed = await ask_or_raise(
+            session.fleet, name, COMMAND_STATS, _SET_NAME, ("CLIENT", "LIST")
+        )
         used = (command.upper() for command in command_calls(as_text(stats)))
         module_writes = [
             command for command in used if command.encode(errors="replace") in table.module_writes
         ]
-        return SourceNode(views[name], [*map(parse_client, as_text(listed).splitlines())], module_writes)
+        clients = [parse_client(line) for line in as_text(listed).splitlines()]
+        return SourceNode(view=views[name], clients=clients, module_writes=module_writes)
 
     return await _read_all(session, views, read)
 
@@ -97,7 +107,8 @@ async def read_source_nodes(session: LiveSession, views: Views, table: CommandTa
 async def read_command_table(session: LiveSession, views: Views) -> CommandTable:
     """Return the commands of the source's primaries, whose versions may differ. Raises NodeFailed."""
     rows: list[Any] = []
-    for view in {(view.kind, view.version): view for view in views.primaries}.values():
+    one_per_version = {(view.kind, view.version): view for view in views.primaries}
+    for view in one_per_version.values():
         with session.rewording_errors():
             async with session.fleet.raw(view.name) as connection:
                 [reply] = await connection.ask_nested("COMMAND", encode_command(b"COMMAND"), 1)
@@ -112,24 +123,22 @@ async def refuse_missing_commands(session: LiveSession, views: Views, *, try_psy
     The harmless probe for PSYNC leaves a line in the server's log, so a real run just sends the real command.
     """
     owners = [view.name for view in views.values() if view.me.slots]
-    following: list[Command] = [("REPLCONF",), ("COMMAND", "COUNT"), *[("PSYNC",)] * try_psync]
+    following: list[Command] = [("REPLCONF",), ("COMMAND", "COUNT")]
+    if try_psync:
+        following.append(("PSYNC",))
+    needed = [(name, command) for name in owners for command in following]
     fencing = [(name, command) for name in views for command in _FENCING]
     fencing += [(name, ("CLIENT", "PAUSE")) for name in owners]
     # `status` would take a MULTI for the application's, so it is tried only for a user who may well lack it.
     is_limited = any(node.auth and node.auth.username for node in session.topology.nodes)
-    transactions = [(name, (command,)) for name in owners for command in ("MULTI", "EXEC") if is_limited]
+    transactions = []
+    if is_limited:
+        transactions = [(name, (command,)) for name in owners for command in ("MULTI", "EXEC")]
+    naming = [(name, _SET_NAME) for name in views]
     with session.rewording_errors():
-        unfenceable = await missing_permissions(
-            session.fleet, fencing, [(name, _LIST_CLIENTS[0]) for name in views]
-        )
-        needed = [(name, command) for name in owners for command in following]
+        unfenceable = await missing_permissions(session.fleet, fencing, naming)
         unfollowable = await missing_permissions(session.fleet, needed, transactions)
-    raise_problems(
-        (
-            *as_refusals("cannot-fence", unfenceable),
-            *as_refusals("cannot-follow", unfollowable),
-        )
-    )
+    raise_problems(as_refusals("cannot-fence", unfenceable) + as_refusals("cannot-follow", unfollowable))
 
 
 def as_refusals(code: str, problems: Sequence[Problem]) -> list[Problem]:
@@ -144,14 +153,17 @@ async def successor_warnings(
     source_fleet: Asker, source: View, fleet: Asker, targets: Sequence[View], used: Collection[str]
 ) -> list[Problem]:
     """Return what an application with the `used` users will miss on the `targets` of a migration."""
-
-    async def read(asker: Asker, view: View) -> tuple[View, list[Reply]]:
-        replies = await asker.ask(view.name, ACL_LIST, *config_queries(view))
-        return replace(view, config=parse_config(*replies[1:])), replies
-
-    nodes = await asyncio.gather(read(source_fleet, source), *(read(fleet, view) for view in targets))
-    old, *new = ((view, parse_users(as_strings(replies[0]))) for view, replies in nodes)
-    return [
-        *successor_problems(old, new, used),
-        *rejection_notes({view.name: replies for view, replies in nodes}),
-    ]
+    replies_by_node: list[list[Reply]] = await asyncio.gather(
+        source_fleet.ask(source.name, ACL_LIST, *config_queries(source)),
+        *(fleet.ask(view.name, ACL_LIST, *config_queries(view)) for view in targets),
+    )
+    setups = []
+    replies_by_name = {}
+    for view, replies in zip([source, *targets], replies_by_node, strict=True):
+        acl_list, *config_replies = replies
+        with_config = replace(view, config=parse_config(*config_replies))
+        users = parse_users(as_strings(acl_list))
+        setups.append((with_config, users))
+        replies_by_name[view.name] = replies
+    source_setup, *target_setups = setups
+    return [*successor_problems(source_setup, target_setups, used), *rejection_notes(replies_by_name)]

@@ -15,11 +15,15 @@ from clusterboot.core.safety.preflight import describe_databases
 from clusterboot.data.migrate.writes import SWEEPING
 from clusterboot.errors import Kind, Problem, node_problem, refusal, warning
 
-# The names of the connections that read a source's writes, and that list its clients.
-FEED_NAME, ASKER_NAME = "clusterboot-migrate", "clusterboot-check"
+# The name of the connection that reads a source's writes.
+FEED_NAME = "clusterboot-migrate"
+# The name of the connection that lists a source's clients.
+ASKER_NAME = "clusterboot-check"
 MAX_LAG_SETTING = "min-replicas-max-lag"
 # Earlier versions cannot pause only writes, or let scripts pass the fence.
 _OLDEST_SOURCE = Version(6, 2, 7)
+# Max characters of a command's name in a message.
+_MAX_SHOWN_COMMAND = 50
 
 # After an accident on the source, the target may have the last copy, which starting over would delete.
 CHECK_SOURCE = "make sure that the source still has its keys"
@@ -49,11 +53,15 @@ class SourceNode(NamedTuple):
 def source_refusals(nodes: Sequence[SourceNode], *, attached: bool) -> Iterator[Problem]:
     """Yield what makes the source unsafe to follow or to fence. If `attached`, one feed is this run's."""
     for rule in (_too_old, _fence_disabled, _module_writes, _other_databases):
-        if problem := next(filter(None, map(rule, nodes)), None):
-            yield problem
-    for view, clients, _ in nodes:
-        feeds = [client for client in clients if client.get("name") == FEED_NAME]
-        if len(feeds) > attached:
+        for node in nodes:
+            if problem := rule(node):
+                yield problem
+                break  # one node is enough for each rule
+    own_feeds = 1 if attached else 0
+    for node in nodes:
+        view = node.view
+        feeds = [client for client in node.clients if client.get("name") == FEED_NAME]
+        if len(feeds) > own_feeds:
             message = f"another 'migrate' is following {view.name}."
             yield refusal("cannot-follow", message, view.name, hint="wait for that run, or stop it")
             return
@@ -89,18 +97,22 @@ def _unfollowable(name: str, commands: Sequence[str]) -> Problem:
 
 def _other_databases(node: SourceNode) -> Problem | None:
     view = node.view
-    if problem := database_refusal(view.name, [number for number, keys in view.databases.items() if keys]):
+    used = [number for number, keys in view.databases.items() if keys]
+    if problem := database_refusal(view.name, used):
         return problem
     # A queue's database is often empty. A subscriber's database does not matter.
-    for client in filter(is_application, node.clients):
-        if (database := to_int(client.get("db", ""))) and "P" not in client.get("flags", ""):
+    for client in application_clients([node]):
+        database = to_int(client.get("db", ""))
+        is_subscriber = "P" in client.get("flags", "")
+        if database and not is_subscriber:
             return database_refusal(view.name, [0, database], f"the client {client.get('addr')}")
     return None
 
 
 def database_refusal(name: str, used: Collection[int], user: str = "keys") -> Problem | None:
     """Return a refusal if any of the `used` databases is not database 0. `user` says what is in them."""
-    if not (others := sorted({*used} - {0})):
+    others = sorted(set(used) - {0})
+    if not others:
         return None
     message = f"{name} has {user} in {describe_databases(others)}, whose writes the cutover would stop too."
     hint = "keep only database 0 on this server. Or stop the writers, and copy only one database:"
@@ -108,15 +120,20 @@ def database_refusal(name: str, used: Collection[int], user: str = "keys") -> Pr
     return needs_restore("other-databases", message, name, hint=hint, extra_lines=(line,))
 
 
-def is_application(client: Mapping[str, str]) -> bool:
-    """Return whether a line of CLIENT LIST is neither replication, nor a Sentinel, nor the asker."""
-    is_replication = bool({*client.get("flags", "")} & {*"MS"})
-    return not (is_replication or client.get("name", "").startswith(("sentinel-", ASKER_NAME)))
+def application_clients(nodes: Iterable[SourceNode]) -> Iterator[Mapping[str, str]]:
+    """Yield the lines of CLIENT LIST that are neither replication, nor a Sentinel, nor the asker."""
+    for node in nodes:
+        for client in node.clients:
+            flags = client.get("flags", "")
+            is_replication = "M" in flags or "S" in flags
+            is_tool = client.get("name", "").startswith(("sentinel-", ASKER_NAME))
+            if not is_replication and not is_tool:
+                yield client
 
 
 def obstacle_problem(name: str, command: bytes, database: int) -> Problem:
     """Return the problem for a command in a node's replication stream that cannot be followed."""
-    shown = command.decode(errors="replace")[:50]
+    shown = command.decode(errors="replace")[:_MAX_SHOWN_COMMAND]
     if command not in SWEEPING:
         return database_refusal(name, [0, database]) or _unfollowable(name, [shown])
     return node_problem(
@@ -134,7 +151,8 @@ def replica_refusal(view: View) -> Problem | None:
 
 def unreached_problem(failure: Problem, *, is_source: bool) -> Problem:
     """Return the refusal for a member that cannot be asked, given why. It could be promoted unnoticed."""
-    code, side = ("cannot-fence", "source") if is_source else ("replica-behind", "target")
+    code = "cannot-fence" if is_source else "replica-behind"
+    side = "source" if is_source else "target"
     message = f"a replica in the {side} could take over unnoticed: {failure.message}"
     hint = f"make it reachable from this machine and let it sync, or remove it from the {side}"
     return refusal(code, message, failure.node, hint=hint)
@@ -151,19 +169,20 @@ def still_fenced_warning(failure: Problem) -> Problem:
 def saved_fence_warnings(calls: Mapping[str, Collection[str]]) -> Iterator[Problem]:
     """Yield a warning if a fence may be in a config file. `calls` has the commands that each node has run."""
     # Redis 6.2 does not count subcommands, but Sentinel sends SLAVEOF along with each CONFIG REWRITE.
-    if names := [
-        name for name, commands in calls.items() if "config|rewrite" in commands or "slaveof" in commands
-    ]:
+    names = [name for name, used in calls.items() if "config|rewrite" in used or "slaveof" in used]
+    if names:
         message = f"a restart may bring the fence back, if CONFIG REWRITE has saved it on {join_few(names)}."
         yield warning("source-fenced", message, names[0], hint="run CONFIG REWRITE again on these nodes")
 
 
 def target_keys_refusal(source: Iterable[View], target: Iterable[View], *, discard: bool) -> Problem | None:
     """Return a refusal if the target has keys. An empty source suggests that the arguments are swapped."""
-    keys, is_swapped = sum(view.key_count for view in target), not any(view.key_count for view in source)
+    keys = sum(view.key_count for view in target)
+    is_swapped = not any(view.key_count for view in source)
     if not keys or (discard and not is_swapped):
         return None
-    message = f"the target already has {keys:,} {'key' if keys == 1 else 'keys'}"
+    noun = "key" if keys == 1 else "keys"
+    message = f"the target already has {keys:,} {noun}"
     if is_swapped:
         hint = "name the source first, and the target last"
         return refusal("target-has-keys", f"{message}, and the source has none.", hint=hint)
@@ -176,12 +195,12 @@ def busy_target_refusal(before: Views, after: Views) -> Problem | None:
     """Return a refusal if clients have written to the target between two looks."""
 
     def writes(view: View) -> int:
-        changes, fields = (
-            to_int(view.info.get(name, "")) for name in ("rdb_changes_since_last_save", "expired_fields")
-        )
-        return changes - fields
+        changes = to_int(view.info.get("rdb_changes_since_last_save", ""))
+        expired_fields = to_int(view.info.get("expired_fields", ""))
+        return changes - expired_fields
 
-    if not (busy := [name for name, view in after.items() if writes(view) > writes(before[name])]):
+    busy = [name for name, view in after.items() if writes(view) > writes(before[name])]
+    if not busy:
         return None
     message = (
         f"clients are writing to {busy[0]} in the target, and '--existing discard' would delete their keys."
@@ -192,15 +211,12 @@ def busy_target_refusal(before: Views, after: Views) -> Problem | None:
 
 def role_changes(before: Views, after: Views, *, is_source: bool) -> Iterator[Problem]:
     """Yield a problem for each node that may have lost writes, or taken some that were not followed."""
-    code, side = ("source-changed", "source") if is_source else ("primary-changed", "target")
+    code = "source-changed" if is_source else "primary-changed"
+    side = "source" if is_source else "target"
+    hint = CHECK_SOURCE if is_source else None
     for name, view in after.items():
         if change := _role_change(before.get(name), view):
-            yield node_problem(
-                code,
-                f"in the {side}, {name} {change} during the migration.",
-                name,
-                hint=CHECK_SOURCE if is_source else None,
-            )
+            yield node_problem(code, f"in the {side}, {name} {change} during the migration.", name, hint=hint)
 
 
 def _role_change(before: View | None, after: View) -> str:
@@ -211,17 +227,20 @@ def _role_change(before: View | None, after: View) -> str:
     if after.me.is_replica or was_demoted(before, after):
         return "failed over"
     is_moving = after.me.has_open_slots or after.in_atomic_move
-    return "gained or lost slots" if is_moving or before.me.slots != after.me.slots else ""
+    if is_moving or before.me.slots != after.me.slots:
+        return "gained or lost slots"
+    return ""
 
 
 def _lasting_keys(views: Iterable[View]) -> tuple[int, int]:
     """Return how many keys have no TTL, and how many hashes may vanish with their last field."""
     text = ",".join(view.info.get("db0", "") for view in views)
-    keys, expiring, hashes = (
-        sum(map(int, re.findall(rf"\b(?:{field})=(\d{{1,19}})", text)))
-        for field in ("keys", "expires", "subexpiry|keys_with_volatile_items")
-    )
-    return keys - expiring, hashes
+
+    def total(field: str) -> int:
+        counts = re.findall(rf"\b(?:{field})=(\d{{1,19}})", text)
+        return sum(int(count) for count in counts)
+
+    return total("keys") - total("expires"), total("subexpiry|keys_with_volatile_items")
 
 
 def count_problem(
@@ -232,7 +251,9 @@ def count_problem(
     That happens if somebody wrote to the target after the comparison. `source` has its primaries before and
     after the last copy, because it may still evict keys. `unserved` keys are in slots of other nodes.
     """
-    (most, hashes), (least, _) = map(_lasting_keys, source)
+    before, after = source
+    most, hashes = _lasting_keys(before)
+    least, _ = _lasting_keys(after)
     has, own_hashes = _lasting_keys(target)
     slack = hashes + own_hashes + unserved
     if least - slack <= has <= most + slack:
@@ -251,7 +272,9 @@ def differing_problem(message: str) -> Problem:
 
 def quorum_warnings(views: Iterable[View]) -> Iterator[Problem]:
     """Yield a warning if the source needs replicas for its writes, because the feed counts as one."""
-    if names := [view.name for view in views if view.me.slots and to_int(view.config.get(FENCE_SETTING, ""))]:
+    owners = [view for view in views if view.me.slots]
+    names = [view.name for view in owners if to_int(view.config.get(FENCE_SETTING, ""))]
+    if names:
         message = f"{with_verb(names, 'counts')} clusterboot as a replica, which weakens {FENCE_SETTING}."
         hint = "do not stop a replica of the source during the migration"
         yield warning("counts-as-replica", message, names[0], hint=hint)

@@ -17,19 +17,23 @@ def successor_problems(
     source: tuple[View, Users], targets: Sequence[tuple[View, Users]], used: Collection[str]
 ) -> Iterator[Problem]:
     """Yield warnings about the targets' settings, and about the `used` users. Unknown values are left out."""
-    settings = settings_of(source[0])
-    gaps = ((gap, view.name) for view, _ in targets for gap in _setting_gaps(settings, settings_of(view)))
+    source_view, source_users = source
+    settings = settings_of(source_view)
+    gaps = []
+    for view, _ in targets:
+        for gap in _setting_gaps(settings, settings_of(view)):
+            gaps.append((gap, view.name))
     for (verb, rest), names in group_pairs(gaps).items():
-        yield warning(
-            "settings-differ", f"unlike the source, {with_verb(names, verb)} {rest}.", names[0], hint=_HINT
-        )
-    faults = (
-        ((user, fault), view.name)
-        for view, users in targets
-        for user, fault in (locked_out(source[1], users) if users else {}).items()
-        # A new cluster often has new passwords, which the clients get with its address.
-        if user in used and "password" not in fault
-    )
+        message = f"unlike the source, {with_verb(names, verb)} {rest}."
+        yield warning("settings-differ", message, names[0], hint=_HINT)
+    faults = []
+    for view, users in targets:
+        if not users:
+            continue
+        for user, fault in locked_out(source_users, users).items():
+            # A new cluster often has new passwords, which the clients get with its address.
+            if user in used and "password" not in fault:
+                faults.append(((user, fault), view.name))
     for (user, fault), names in group_pairs(faults).items():
         message = f"{with_verb(names, fault)} the user {user}, which clients are using on the source."
         yield warning("users-differ", message, names[0], hint=_HINT)
@@ -37,8 +41,9 @@ def successor_problems(
 
 def _setting_gaps(source: Mapping[str, str], target: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     """Yield how a target is worse than the source, as a verb and the rest of a sentence."""
-    old, new = persistence_of(source), persistence_of(target)
-    if old == "appendonly" != new:
+    old = persistence_of(source)
+    new = persistence_of(target)
+    if old == "appendonly" and new != "appendonly":
         yield "has", "no AOF, so a crash loses more writes"
     elif old and not new and "save" in target:
         yield "saves", "nothing to disk, so a restart can lose all keys"

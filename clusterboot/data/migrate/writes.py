@@ -32,6 +32,8 @@ LENGTH_COMMANDS = {name: length for length, names in _REPLAYABLE.items() for nam
 _XADD_FLAGS = (b"NOMKSTREAM", b"KEEPREF", b"DELREF", b"ACKED")
 # Redis 6.2 can replicate a script itself, which may write to keys that it does not name.
 _SCRIPTS = (b"EVAL", b"EVALSHA")
+# Since Redis 7.0, a row in the reply to COMMAND has the rows of the subcommands at this index.
+_SUBCOMMANDS_FIELD = 9
 
 
 class KeyPositions(NamedTuple):
@@ -50,30 +52,41 @@ class CommandTable(NamedTuple):
 
 def command_table(rows: Iterable[Any]) -> CommandTable:
     """Return the table for a reply to COMMAND. It omits the commands whose writes cannot be followed."""
-    positions, module_writes = {}, set()
+    positions = {}
+    module_writes = set()
     for name, flags, first, last, step in _with_subcommands(rows):
         # Redis 6.2 does not flag module commands, but nearly all are named like JSON.SET.
         if b"module" in flags or b"." in name:
-            module_writes |= {name} if b"write" in flags else set()
-        elif name not in _SCRIPTS and (first or b"movablekeys" in flags):
-            keys = slice(first, last + 1 or None, step) if first else slice(0)
-            positions[name] = KeyPositions(keys, b"movablekeys" in flags)
+            if b"write" in flags:
+                module_writes.add(name)
+            continue
+        if name in _SCRIPTS:
+            continue
+        movable = b"movablekeys" in flags
+        if first:
+            end = None if last == -1 else last + 1  # a negative position counts from the end
+            positions[name] = KeyPositions(keys=slice(first, end, step), movable=movable)
+        elif movable:  # no key has a fixed position
+            positions[name] = KeyPositions(keys=slice(0), movable=True)
     return CommandTable(positions, frozenset(module_writes))
 
 
 def _with_subcommands(rows: Iterable[Any]) -> Iterator[tuple[bytes, list[bytes], int, int, int]]:
     """Yield each row's name, flags and key positions. XGROUP|CREATE counts as XGROUP."""
     for row in rows:
-        yield row[0].upper().partition(b"|")[0], row[2], row[3], row[4], row[5]
-        yield from _with_subcommands(row[9] if len(row) > 9 else ())
+        full_name, _arity, flags, first, last, step, *_ = row
+        name, _, _ = full_name.upper().partition(b"|")
+        yield name, flags, first, last, step
+        if len(row) > _SUBCOMMANDS_FIELD:
+            yield from _with_subcommands(row[_SUBCOMMANDS_FIELD])
 
 
 def changed_keys(name: bytes, words: Words, positions: KeyPositions) -> Words:
     """Return the keys that a command may have changed. Too many are harmless: they are only copied."""
     if name.endswith(b"STORE") or name == b"PFMERGE":
-        return words[1:2]
+        return words[1:2]  # the destination comes first
     if name in (b"COPY", b"BITOP"):
-        return words[2:3]
+        return words[2:3]  # the destination follows the source, or the operation
     if name == b"SORT" or name.startswith(b"GEORADIUS"):
         pairs = pairwise(words[2:])
         return [key for option, key in pairs if option.upper().startswith(b"STORE")]
@@ -83,43 +96,53 @@ def changed_keys(name: bytes, words: Words, positions: KeyPositions) -> Words:
 def named_keys(name: bytes, words: Words, positions: KeyPositions) -> Words:
     """Return the keys that a cluster requires to be in one slot."""
     if name in (b"ZUNIONSTORE", b"ZINTERSTORE", b"ZDIFFSTORE"):
-        return [words[1], *words[3 : 3 + int(words[2])]]
+        _, destination, count, *arguments = words
+        return [destination, *arguments[: int(count)]]
     if name == b"MSETEX":
-        return words[2 : 2 + 2 * int(words[1]) : 2]
-    return (
-        [*words[positions.keys], *changed_keys(name, words, positions)]
-        if positions.movable
-        else words[positions.keys]
-    )
+        _, count, *arguments = words
+        keys_and_values = arguments[: 2 * int(count)]
+        return keys_and_values[::2]
+    if positions.movable:
+        return [*words[positions.keys], *changed_keys(name, words, positions)]
+    return words[positions.keys]
 
 
 def plain_form(name: bytes, words: Words, key: bytes) -> tuple[bytes, Words]:
     """Return a command in the form in which a client can repeat its effect on `key`."""
     # This is what HINCRBYFLOAT becomes. A replayed hash has no field TTLs to keep.
     if name == b"HSETEX" and words[2:4] == [b"KEEPTTL", b"FIELDS"]:
-        return b"HSET", [b"HSET", key, *words[5:]]
+        fields_and_values = words[5:]  # they follow HSETEX key KEEPTTL FIELDS count
+        return b"HSET", [b"HSET", key, *fields_and_values]
     if name == b"SMOVE":
-        name = b"SREM" if key == words[1] else b"SADD"
-        return name, [name, key, words[3]]
+        _, source, _destination, member = words
+        plain_name = b"SREM" if key == source else b"SADD"
+        return plain_name, [plain_name, key, member]
     # The server has made the threshold exact, and accepts a LIMIT with that only from its primary.
     if name in (b"XADD", b"XTRIM"):
-        start = next(index for index in range(2, len(words)) if words[index].upper() not in _XADD_FLAGS)
-        if [word.upper() for word in words[start + 1 : start + 4 : 2]] == [b"=", b"LIMIT"] and words[
-            start
-        ].isalpha():
-            return name, [*words[: start + 3], *words[start + 5 :]]
+        start = 2  # after the name and the key
+        while words[start].upper() in _XADD_FLAGS:
+            start += 1
+        # The words from `start` on may be: MAXLEN|MINID = threshold LIMIT count
+        limit = start + 3
+        is_trimming = len(words) > limit and words[start].isalpha()
+        if is_trimming and words[start + 1] == b"=" and words[limit].upper() == b"LIMIT":
+            return name, [*words[:limit], *words[limit + 2 :]]
     return name, words
 
 
 def pop_of(words: Words) -> Words:
     """Return what LMOVE or RPOPLPUSH does to its first list."""
-    return [b"LPOP" if len(words) > 3 and words[3].upper() == b"LEFT" else b"RPOP", words[1]]
+    # LMOVE source destination LEFT|RIGHT LEFT|RIGHT, or RPOPLPUSH source destination
+    from_left = len(words) > 3 and words[3].upper() == b"LEFT"
+    return [b"LPOP" if from_left else b"RPOP", words[1]]
 
 
 def read_count_commands(stream: bytes, groups: Any) -> Iterator[Words]:
     """Yield the commands that give a stream's groups the read counts in a reply to XINFO GROUPS."""
-    for row in groups if isinstance(groups, list) else ():
-        group = dict(zip(row[::2], row[1::2], strict=True))
+    if not isinstance(groups, list):  # an error, because the stream is gone
+        return
+    for row in groups:
+        group = dict(zip(row[::2], row[1::2], strict=True))  # names and values alternate
         read = group.get(b"entries-read")
         count = b"-1" if read is None else b"%d" % read  # with -1, the server estimates it
         yield b"XGROUP", b"SETID", stream, group[b"name"], group[b"last-delivered-id"], b"ENTRIESREAD", count

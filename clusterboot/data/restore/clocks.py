@@ -45,26 +45,31 @@ async def compare_clocks(fleet: Asker, views: Views, origin: Origin) -> Clocks:
         source = await _read_clock(origin.fleet, origin.view.name)
     names = [view.name for view in slot_owners(views)]
     clocks = await asyncio.gather(*(_read_clock(fleet, name) for name in names))
-    skews = {
-        name: clock.ahead - source.ahead
-        for name, clock in zip(names, clocks, strict=True)
-        if abs(clock.ahead - source.ahead) > _TOLERANCE_MS + clock.error + source.error
-    }
-    return Clocks(max(clocks), skews)
+    skews = {}
+    for name, clock in zip(names, clocks, strict=True):
+        skew = clock.ahead - source.ahead
+        if abs(skew) > _TOLERANCE_MS + clock.error + source.error:
+            skews[name] = skew
+    return Clocks(latest=max(clocks), skews=skews)
 
 
 async def _read_clock(fleet: Asker, name: str) -> Clock:
     start = 1000 * time.time()
-    fields = parse_fields(*await fleet.ask(name, ("INFO", "server")))
+    [reply] = await fleet.ask(name, ("INFO", "server"))
+    fields = parse_fields(reply)
+    # The server is taken to have read its clock halfway through the round trip.
     error = abs(1000 * time.time() - start) / 2
     microseconds = to_int(fields.get("server_time_usec", ""))
-    return Clock(round(microseconds / 1000 - start - error), error) if microseconds else Clock(0, inf)
+    if not microseconds:
+        return Clock(ahead=0, error=inf)
+    return Clock(ahead=round(microseconds / 1000 - start - error), error=error)
 
 
 def clock_warning(skews: dict[str, int], origin: Origin) -> Problem:
     """Return the warning about the largest of the `skews`."""
     name = max(skews, key=lambda name: abs(skews[name]))
-    seconds, relation = abs(skews[name]) / 1000, "ahead of" if skews[name] > 0 else "behind"
+    seconds = abs(skews[name]) / 1000
+    relation = "ahead of" if skews[name] > 0 else "behind"
     message = f"the clock of {name} is {seconds:,.0f} s {relation} "
     if origin.live:
         message += f"that of {origin.view.name}. Keys keep their remaining TTL, but hash fields do not."

@@ -12,6 +12,7 @@ from string import ascii_lowercase, ascii_uppercase, digits
 from clusterboot.core.nodes.versions import COMMON_FORMAT
 
 FOOTER_BYTES = 10
+_CRC_BYTES = 8
 # A key with a dump of this size is big.
 BIG_KEY_BYTES = 2**14
 # Types are only ever added, so those up to this one mean the same in Redis and in Valkey.
@@ -28,13 +29,25 @@ _ENTRY_COUNTS = {
     **dict.fromkeys((12, 13), slice(8, 10)),
     **dict.fromkeys((16, 17, 20), slice(4, 6)),
 }
-_ENTRY_BYTES, _UNKNOWN_COUNT = 64, 0xFFFF
-_LIST, _LISTS = 18, (14, 18)
+_ENTRY_BYTES = 64
+# A header has this count if there are too many entries.
+_UNKNOWN_COUNT = 0xFFFF
+# All those counts are within this many bytes, and LZF needs fewer than _PACKED_HEADER_BYTES for them.
+_HEADER_BYTES = 10
+_PACKED_HEADER_BYTES = 64
+_STRING = 0
+_LIST_SINCE_REDIS_7 = 18
+_LISTS = (14, _LIST_SINCE_REDIS_7)
 # A member takes two bytes or more in a dump, and about 80 in a hash table.
 _MAX_EXPANSION = 40
 # LZF stores at most 264 bytes in three.
 MAX_COMPRESSION = 88
-_LZF, _MODULE_PREFIX = 0xC3, b"\x07\x81"
+# A compressed string starts with this byte.
+_LZF = 0xC3
+# The type of a module's value, and the byte that announces its 64-bit ID.
+_MODULE_PREFIX = b"\x07\x81"
+# That ID has nine letters of six bits each, followed by ten bits for a version.
+_LETTER_SHIFTS = range(58, 9, -6)
 _MODULE_NAME_LETTERS = ascii_uppercase + ascii_lowercase + digits + "-_"
 _CRC_POLYNOMIAL = 0x95AC9329AC4BC9B5
 
@@ -48,61 +61,100 @@ def module_type(dump: bytes) -> str:
     """Return the type of a module's value, as TYPE does (moduleTypeNameByID), or "" for other values."""
     if not dump.startswith(_MODULE_PREFIX):
         return ""
-    type_id = int.from_bytes(dump[2:10])
-    return "".join(_MODULE_NAME_LETTERS[type_id >> shift & 63] for shift in range(58, 9, -6))
+    type_id = int.from_bytes(dump[2:10])  # the eight bytes after the prefix
+    return "".join(_MODULE_NAME_LETTERS[(type_id >> shift) & 0b111111] for shift in _LETTER_SHIFTS)
 
 
 def max_memory(dump: bytes) -> int:
     """Return quickly how many bytes a value may need in memory, whatever the server's settings."""
-    if dump[0]:
-        return (MAX_COMPRESSION if dump[0] in _LISTS else _MAX_EXPANSION) * len(dump)
-    return _read_string(dump, 1)[0] if dump[1] == _LZF else len(dump)
+    kind = dump[0]
+    if kind in _LISTS:
+        return MAX_COMPRESSION * len(dump)
+    if kind != _STRING:
+        return _MAX_EXPANSION * len(dump)
+    if dump[1] == _LZF:
+        size, _, _ = _read_string(dump, 1)
+        return size
+    return len(dump)
 
 
 def expanded_memory(dump: bytes, *, compresses_lists: bool) -> int:
     """Return about how many bytes a value needs if the server unpacks it, or else the size of its dump."""
-    if dump[0] in _ENTRY_COUNTS:
-        size, start, _ = _read_string(dump, 1)
-        header = _unpack_start(dump[start : start + 64]) if dump[1] == _LZF else dump[start : start + 10]
-        entries = int.from_bytes(header[_ENTRY_COUNTS[dump[0]]], "little")
-        return size + _ENTRY_BYTES * min(size // 2, size if entries == _UNKNOWN_COUNT else entries)
-    if dump[0] in _LISTS and not compresses_lists:
-        total, position = 0, _read_length(dump, 1)[1]
-        while position < len(dump) - FOOTER_BYTES:
-            # Since Redis 7.0, each node starts with a byte for its kind.
-            size, _, position = _read_string(dump, position + (dump[0] == _LIST))
-            total += size
-        return total
-    return len(dump) if dump[0] else max_memory(dump)
+    kind = dump[0]
+    if kind == _STRING:
+        return max_memory(dump)
+    if kind in _ENTRY_COUNTS:
+        return _expanded_compact_value(dump)
+    if kind in _LISTS and not compresses_lists:
+        return _unpacked_list(dump)
+    return len(dump)
+
+
+def _expanded_compact_value(dump: bytes) -> int:
+    size, start, _ = _read_string(dump, 1)
+    if dump[1] == _LZF:
+        header = _unpack_header(dump[start : start + _PACKED_HEADER_BYTES])
+    else:
+        header = dump[start : start + _HEADER_BYTES]
+    count_field = _ENTRY_COUNTS[dump[0]]
+    entries = int.from_bytes(header[count_field], "little")
+    max_entries = size // 2  # an entry takes two bytes or more
+    if entries == _UNKNOWN_COUNT or entries > max_entries:
+        entries = max_entries
+    return size + _ENTRY_BYTES * entries
+
+
+def _unpacked_list(dump: bytes) -> int:
+    total = 0
+    _, position = _read_length(dump, 1)  # skip the number of nodes
+    while position < len(dump) - FOOTER_BYTES:
+        if dump[0] == _LIST_SINCE_REDIS_7:
+            position += 1  # each node starts with a byte for its kind
+        size, _, position = _read_string(dump, position)
+        total += size
+    return total
 
 
 def _read_string(dump: bytes, position: int) -> tuple[int, int, int]:
     """Return the real size of the string at `position`, and where its stored bytes start and end."""
-    compressed = dump[position] == _LZF
-    stored, start = _read_length(dump, position + compressed)
-    size, start = _read_length(dump, start) if compressed else (stored, start)
+    if dump[position] != _LZF:
+        size, start = _read_length(dump, position)
+        return size, start, start + size
+    stored, after_stored = _read_length(dump, position + 1)
+    size, start = _read_length(dump, after_stored)
     return size, start, start + stored
 
 
-def _unpack_start(data: bytes) -> bytes:
-    """Return the first ten or more bytes that LZF `data` stands for."""
-    output, stream = b"", iter(data)
-    while len(output) < 10 and (control := next(stream, None)) is not None:
-        if length := control >> 5:  # it repeats earlier output
-            length += 2 + (next(stream, 0) if length == 7 else 0)
-            output += (output[-1 - next(stream, 0) :] * length)[:length]
-        else:
+def _unpack_header(data: bytes) -> bytes:
+    """Return the first _HEADER_BYTES or more that LZF `data` stands for (lzf_decompress)."""
+    output = b""
+    stream = iter(data)
+    for control in stream:
+        length = control >> 5
+        if length == 0:  # the next bytes are output as they are
             output += bytes(islice(stream, control + 1))
+        else:  # earlier output is repeated
+            if length == 7:  # the next byte has the rest of the length
+                length += next(stream, 0)
+            length += 2
+            distance = 1 + next(stream, 0)
+            repeated = output[-distance:] * length
+            output += repeated[:length]
+        if len(output) >= _HEADER_BYTES:
+            break
     return output
 
 
 def _read_length(dump: bytes, start: int) -> tuple[int, int]:
     """Return the length that is stored at `start` (rdbLoadLen), and where it ends."""
-    first = int.from_bytes(dump[start : start + 1])
-    if first < 0x80:
-        end = start + 1 + first // 0x40
+    first = int.from_bytes(dump[start : start + 1])  # 0 beyond the end
+    if first < 0x40:  # it has 6 bits
+        return first, start + 1
+    if first < 0x80:  # it has 14 bits
+        end = start + 2
         return int.from_bytes(dump[start:end]) & 0x3FFF, end
-    end = start + (5 if first == 0x80 else 9)
+    size = 4 if first == 0x80 else 8  # it is in so many further bytes
+    end = start + 1 + size
     return int.from_bytes(dump[start + 1 : end]), end
 
 
@@ -113,20 +165,27 @@ def common_footer(dump: bytes) -> bytes:
     silently on a replica, or at a restart, unless 'rdb-version-check' is still relaxed there and then.
     """
     # A CRC is linear, so the value need not be read again, and damage to it is still noticed.
-    change = _footer_change(dump[-FOOTER_BYTES:-8])
-    return (int.from_bytes(dump[-FOOTER_BYTES:]) ^ change).to_bytes(FOOTER_BYTES)
+    change = _footer_change(dump[-FOOTER_BYTES:-_CRC_BYTES])
+    footer = int.from_bytes(dump[-FOOTER_BYTES:])
+    return (footer ^ change).to_bytes(FOOTER_BYTES)
 
 
 @cache
 def _footer_change(rdb_format: bytes) -> int:
-    return int.from_bytes(with_footer(b"", int.from_bytes(rdb_format, "little") ^ COMMON_FORMAT))
+    """Return the bits of a footer that flip if this format is replaced by the common one."""
+    format_change = int.from_bytes(rdb_format, "little") ^ COMMON_FORMAT
+    return int.from_bytes(with_footer(b"", format_change))
 
 
 def with_footer(value: bytes, rdb_format: int) -> bytes:
     """Return a dump of a short `value`, which includes its type."""
-    data, crc = value + rdb_format.to_bytes(2, "little"), 0
+    data = value + rdb_format.to_bytes(2, "little")
+    crc = 0
     for byte in data:
         crc ^= byte
         for _ in range(8):
-            crc = crc >> 1 ^ (_CRC_POLYNOMIAL if crc & 1 else 0)
-    return data + crc.to_bytes(8, "little")
+            low_bit = crc & 1
+            crc >>= 1
+            if low_bit:
+                crc ^= _CRC_POLYNOMIAL
+    return data + crc.to_bytes(_CRC_BYTES, "little")

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping
-from math import inf
 
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.data.sources.batches import Batch
@@ -21,7 +20,10 @@ _MEMBER_LIMITS = {
 }
 _SETTINGS = (
     *_MEMBER_LIMITS,
-    *("hash-max-ziplist-value", "zset-max-ziplist-value", "set-max-listpack-value", "list-compress-depth"),
+    "hash-max-ziplist-value",
+    "zset-max-ziplist-value",
+    "set-max-listpack-value",
+    "list-compress-depth",
 )
 _SET_LISTPACKS_SINCE = (7, 2)
 
@@ -30,11 +32,13 @@ async def read_encodings(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
     """Return the lowest value of each setting on these servers; none if they refuse CONFIG."""
     commands = [("CONFIG", "GET", setting) for setting in _SETTINGS]
     lowest: dict[str, int] = {}
-    for replies in await asyncio.gather(*(fleet.ask(view.name, *commands) for view in views)):
+    replies_by_node = await asyncio.gather(*(fleet.ask(view.name, *commands) for view in views))
+    for replies in replies_by_node:
         config = parse_config(*replies)
-        for setting in filter(config.__contains__, _SETTINGS):
-            value = to_int(config[setting])
-            lowest[setting] = min(value, lowest.get(setting, value))
+        for setting in _SETTINGS:
+            if setting in config:
+                value = to_int(config[setting])
+                lowest[setting] = min(value, lowest.get(setting, value))
     return lowest
 
 
@@ -46,10 +50,14 @@ def loader_settings(target: Mapping[str, int], loader: View) -> dict[str, int]:
 
 def lower_limits(target: Mapping[str, int], source: Mapping[str, int]) -> dict[str, int]:
     """Return the target's limits that the source's compact values may exceed; all if `source` is unknown."""
-    default = 0 if source else inf
-    return {
-        name: target[name] for name in _MEMBER_LIMITS if target.get(name, inf) < source.get(name, default)
-    }
+    limits = {}
+    for name in _MEMBER_LIMITS:
+        if name not in target:
+            continue
+        # A source that lacks a setting has no values in that encoding.
+        if not source or target[name] < source.get(name, 0):
+            limits[name] = target[name]
+    return limits
 
 
 async def sizes_on_target(batch: Batch, sizes: list[int], limits: Mapping[str, int]) -> list[int]:
@@ -58,18 +66,18 @@ async def sizes_on_target(batch: Batch, sizes: list[int], limits: Mapping[str, i
         return sizes
     min_bytes = 2 * min(limits.values())
     large = batch.only([size > min_bytes for size in sizes])
-    settings = [
-        f"{kind}-max-{encoding if kind == 'set' else encoding.replace('listpack', 'ziplist')}-entries"
-        for kind, encoding in zip(
-            await large.texts("TYPE"), await large.texts("OBJECT ENCODING"), strict=True
-        )
-    ]
+    kinds = await large.texts("TYPE")
+    encodings = await large.texts("OBJECT ENCODING")
+    settings = []  # the limit that applies to each large key
+    for kind, encoding in zip(kinds, encodings, strict=True):
+        name_in_setting = encoding if kind == "set" else encoding.replace("listpack", "ziplist")
+        settings.append(f"{kind}-max-{name_in_setting}-entries")
     growth: dict[bytes, int] = {}
     for setting, limit in limits.items():
-        compact, (command, per_member) = (
-            large.only([name == setting for name in settings]),
-            _MEMBER_LIMITS[setting],
-        )
-        counts = zip(compact.keys, await compact.numbers(command), strict=True)
-        growth |= {key: members * per_member for key, members in counts if members > limit}
+        command, bytes_per_member = _MEMBER_LIMITS[setting]
+        compact = large.only([name == setting for name in settings])
+        counts = await compact.numbers(command)
+        for key, members in zip(compact.keys, counts, strict=True):
+            if members > limit:
+                growth[key] = members * bytes_per_member
     return [size + growth.get(key, 0) for key, size in zip(batch.keys, sizes, strict=True)]

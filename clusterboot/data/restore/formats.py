@@ -31,13 +31,15 @@ from clusterboot.wire.replies import raise_errors
 
 # A dump from Redis 7.4 with a type that does not exist. The error shows whether its format was accepted.
 _FOREIGN_DUMP = dumps.with_footer(b"\xff", COMMON_FORMAT + 1).decode(errors="surrogateescape")
-_FORMAT_ERROR, _TYPE_ERROR = "payload version", "data format|RDB type"
+_FORMAT_ERROR = "payload version"
+_TYPE_ERROR = "data format|RDB type"
 
 
 async def file_format_refusal(fleet: Asker, file: RdbFile, views: Views) -> Problem | None:
     """Return a refusal if a node cannot read a file's RDB format."""
     origin = f" from {file.shard.server}" if file.shard else ""
-    return await _format_refusal(fleet, file.format, f"{file.path} (RDB format {file.format}{origin})", views)
+    source = f"{file.path} (RDB format {file.format}{origin})"
+    return await _format_refusal(fleet, file.format, source, views)
 
 
 async def dump_format_refusal(fleet: Asker, origin: Origin, views: Views) -> Problem | None:
@@ -48,16 +50,19 @@ async def dump_format_refusal(fleet: Asker, origin: Origin, views: Views) -> Pro
 
 
 async def _format_refusal(fleet: Asker, written: RdbFormat, source: str, views: Views) -> Problem | None:
-    if not (strangers := non_readers(written, views)):
+    strangers = non_readers(written, views)
+    if not strangers:
         return None
-    if view := next((view for view in strangers if not readable_if_relaxed(written, view)), None):
+    if unable := [view for view in strangers if not readable_if_relaxed(written, view)]:
+        view = unable[0]
         message = f"{view.name} runs {server_title(view)}, which cannot read {source}."
         hint = (
             "restore into a cluster that runs the same server as the source, in the same or a newer version"
         )
         return refusal("versions-cannot-load", message, view.name, hint=hint)
     for view in slot_owners(views):
-        if await _is_strict(fleet, view):
+        is_strict = await _is_strict(fleet, view)
+        if is_strict:
             message = f"{view.name} runs {server_title(view)}, which reads {source} only with "
             message += f"'{VERSION_CHECK} relaxed'."
             line = call_line((), f"CONFIG SET {VERSION_CHECK} relaxed")
@@ -88,24 +93,25 @@ def choose_loader(
     For files from Redis and a Valkey target, Redis comes first: it can name the keys that Valkey cannot read.
     """
     relaxed = any(non_readers(file.format, views) for file in files)
-    reasons, fallback = [], None
+    reasons = []
+    fallback = None
     for binary in binaries:
-        local = View("", "", (), {f"{binary.kind.lower()}_version": binary.version})
-        version, settings = rdb_format_of(local), loader_settings(encodings, local)
+        local = View(name="", ip="", peers=(), info={f"{binary.kind.lower()}_version": binary.version})
+        version = rdb_format_of(local)
+        settings = loader_settings(encodings, local)
         foreign = [file for file in files if not rdb_readable(file.format, version)]
-        nodes = (
-            view
-            for view in non_readers(version, views)
-            if not (relaxed and readable_if_relaxed(version, view))
-        )
-        if too_recent := next(
-            (file for file in foreign if not readable_if_relaxed(file.format, local)), None
-        ):
-            reasons.append(f"the local {binary.title} cannot load {too_recent.path}")
-        elif node := next(nodes, None):
+        too_recent = [file for file in foreign if not readable_if_relaxed(file.format, local)]
+        unable = non_readers(version, views)
+        if relaxed:
+            unable = [view for view in unable if not readable_if_relaxed(version, view)]
+        if too_recent:
+            reasons.append(f"the local {binary.title} cannot load {too_recent[0].path}")
+        elif unable:
+            node = unable[0]
             reasons.append(f"the local {binary.title} writes a format that {server_title(node)} cannot read")
         elif foreign:
-            fallback = fallback or Loader(binary, {**settings, VERSION_CHECK: "relaxed"})
+            if fallback is None:
+                fallback = Loader(binary, {**settings, VERSION_CHECK: "relaxed"})
         else:
             return Loader(binary, settings)
     if fallback:

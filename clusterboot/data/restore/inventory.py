@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
-from math import ceil, inf
+from math import ceil
 from typing import NamedTuple
 
 from clusterboot.base.slots import Slots
@@ -23,11 +23,12 @@ from clusterboot.data.restore.key_checks import KeyChecks
 from clusterboot.data.restore.libraries import conflicting_library
 from clusterboot.data.restore.module_data import search_index_warnings
 from clusterboot.data.results import OnExisting
+from clusterboot.data.router import Router, Routers
 from clusterboot.data.session import Session
 from clusterboot.data.shards import slot_owners
-from clusterboot.data.sources.batches import Batch, Origin
+from clusterboot.data.sources.batches import Batch, Origin, max_batch_keys
 from clusterboot.data.sources.rdb_files import memory_when_saved
-from clusterboot.data.sources.source import FileSource, Source
+from clusterboot.data.sources.source import FileSource, KeyTotals, Source
 from clusterboot.errors import NodeFailed, Problem, Refused, refusal, warning
 from clusterboot.wire.raw import encode_per_key
 from clusterboot.wire.replies import Rejected, permission_problem, raise_errors
@@ -59,6 +60,11 @@ class _SkippedFile(NamedTuple):
     max_key_bytes: int
 
 
+def _maxmemory(view: View) -> int | None:
+    _, limit = memory_and_limit(view)
+    return limit
+
+
 class Inventory:
     """The totals of all sources added so far.
 
@@ -76,12 +82,20 @@ class Inventory:
     ) -> None:
         self._session = session
         self._views = views
-        self._policy, self._dry_run, self._command_with = options
-        self._needs_growth = self._dry_run or any(memory_and_limit(view)[1] for view in slot_owners(views))
-        self._asks_target = self._needs_growth and any(view.key_count for view in slot_owners(views))
+        self._policy = options.existing
+        self._dry_run = options.dry_run
+        self._command_with = options.command_with
+        owners = slot_owners(views)
+        self._needs_growth = self._dry_run or any(_maxmemory(view) for view in owners)
+        self._asks_target = self._needs_growth and any(view.key_count for view in owners)
+        self._routers = Routers(session, views)
         self.encodings = encodings
         self.checks = checks
-        self.shards = self.keys = self.outdated = self.expired = self.existing = 0
+        self.shards = 0
+        self.keys = 0
+        self.outdated = 0
+        self.expired = 0
+        self.existing = 0
         self.needed_bytes: Counter[str] = Counter()
         self.libraries: dict[str, Library] = {}
         self.source_databases: set[int] = set()
@@ -95,7 +109,8 @@ class Inventory:
 
         The `later` sources will be added after it. `may_overlap` means that other sources may share its keys.
         """
-        session, origins = self._session, await source.origins()
+        session = self._session
+        origins = await source.origins()
         self.shards += len(origins)
         counts = await self._count_keys(source, origins)
         if session.selection.database is None:
@@ -105,46 +120,60 @@ class Inventory:
             if session.selection.pattern is None:
                 await self._add_libraries(origin)
             await self._check_clock(source, origin)
-            session.warn(await search_index_warnings(session.fleet, slot_owners(self._views)[0], origin))
+            first_owner = slot_owners(self._views)[0]
+            session.warn(await search_index_warnings(session.fleet, first_owner, origin))
         limits, grows = await self._lower_limits(origins[0])
         must_measure = self._dry_run or may_overlap or grows or any(map(self.checks.needs_types, origins))
-        if must_measure or not await self._try_skipping(source, origins, counts.total()):
-            await self._add_keys(source, origins, limits, may_overlap=may_overlap)
-        else:  # skip the scan, which takes a third of the run
-            self.keys += counts.total()
+        if not must_measure:
+            skipped = await self._try_skipping(source, origins, counts.total())
+            if skipped:  # the scan would take a third of the run
+                self.keys += counts.total()
+                return
+        await self._add_keys(source, origins, limits, may_overlap=may_overlap)
 
     async def _count_keys(self, source: Source, origins: Sequence[Origin]) -> Counter[int]:
         """Return the number of selected keys in each of a source's databases."""
-        selection, counts = self._session.selection, Counter[int]()
+        selection = self._session.selection
+        counts: Counter[int] = Counter()
         if selection.pattern is None:
-            return sum((Counter(selection.databases(origin.view)) for origin in origins), counts)
+            for origin in origins:
+                counts.update(selection.databases(origin.view))
+            return counts
 
         async def count(batch: Batch) -> None:
             counts[batch.database] += len(batch.keys)
 
-        await source.for_each_batch(self._views, count)
+        await source.for_each_batch(count, max_batch_keys(self._views))
         return counts
 
     async def _check_databases(
         self, origins: Sequence[Origin], counts: Mapping[int, int], later: Sequence[Source]
     ) -> None:
-        if lacking := await target_checks.missing_databases(self._session.fleet, self._views, counts):
-            node, databases = lacking
-            others = [origin for source in later for origin in await source.origins()]
-            needed = databases_needed(
-                [*self._views.values(), *(origin.view for origin in (*origins, *others))]
-            )
-            keys = {number: counts[number] for number in databases}
-            raise Refused(
-                target_checks.database_refusal(origins[0].source, keys, node, needed, self._command_with)
-            )
+        lacking = await target_checks.missing_databases(self._session.fleet, self._views, counts)
+        if not lacking:
+            return
+        node, databases = lacking
+        all_origins = list(origins)
+        for source in later:
+            all_origins += await source.origins()
+        source_views = [origin.view for origin in all_origins]
+        needed = databases_needed([*self._views.values(), *source_views])
+        keys = {number: counts[number] for number in databases}
+        raise Refused(
+            target_checks.database_refusal(origins[0].source, keys, node, needed, self._command_with)
+        )
 
     async def _check_clock(self, source: Source, origin: Origin) -> None:
-        dropped = isinstance(source, FileSource) and (await source.load()).keys > origin.view.key_count
-        if (dropped or expiring_keys(origin.view)) and not self._warned_of_clocks:
-            skews = (await compare_clocks(self._session.fleet, self._views, origin)).skews
-            self._warned_of_clocks = bool(skews)
-            self._session.warn([clock_warning(skews, origin)] if skews else [])
+        has_ttls = expiring_keys(origin.view) > 0
+        if isinstance(source, FileSource):
+            loaded = await source.load()
+            if loaded.keys > origin.view.key_count:  # the local server has dropped keys as expired
+                has_ttls = True
+        if has_ttls and not self._warned_of_clocks:
+            clocks = await compare_clocks(self._session.fleet, self._views, origin)
+            if clocks.skews:
+                self._warned_of_clocks = True
+                self._session.warn([clock_warning(clocks.skews, origin)])
 
     async def _lower_limits(self, origin: Origin) -> tuple[dict[str, int], bool]:
         """Return the target's encoding limits that may be below a server's, and whether that is known."""
@@ -162,24 +191,33 @@ class Inventory:
         if not isinstance(source, FileSource):
             # Measuring means reading a live source twice, so skip it if its keys easily fit on any primary.
             return all(free_memory(view) - backlog_headroom(view) >= 2 * size for view in targets)
-        [origin], largest = origins, (await source.load()).max_key_bytes
+        [origin] = origins
+        loaded = await source.load()
+        largest = loaded.max_key_bytes
         if largest > self.checks.max_harmless_bytes():
             return False
+        max_bytes = 2 * (size + keys * _SLOT_INDEX_BYTES)
         self._skipped[source] = _SkippedFile(
-            origin.slots, keys, 2 * (size + keys * _SLOT_INDEX_BYTES), largest
+            slots=origin.slots, keys=keys, max_bytes=max_bytes, max_key_bytes=largest
         )
         if not self.has_ample_memory(self._views):
             del self._skipped[source]
-        return source in self._skipped
+            return False
+        return True
 
     def has_ample_memory(self, views: Views) -> bool:
         """Return whether the skipped files fit, however unevenly their keys are spread over their slots."""
         for view in slot_owners(views):
-            limit = memory_and_limit(view)[1]
-            if limit and (files := [file for file in self._skipped.values() if file.slots & view.me.slots]):
-                unmeasured = sum(file.max_bytes for file in files) + max(file.max_key_bytes for file in files)
-                if self.peak_memory(view) + backlog_headroom(view) + unmeasured > limit:
-                    return False
+            limit = _maxmemory(view)
+            if not limit:
+                continue
+            files = [file for file in self._skipped.values() if file.slots & view.me.slots]
+            if not files:
+                continue
+            unmeasured = sum(file.max_bytes for file in files)
+            largest_key = max(file.max_key_bytes for file in files)
+            if self.peak_memory(view) + backlog_headroom(view) + unmeasured + largest_key > limit:
+                return False
         return True
 
     async def measure_skipped_files(self) -> None:
@@ -188,13 +226,15 @@ class Inventory:
             source, file = self._skipped.popitem()
             self._session.begin_phase("check", source.name, f"reading {source.name}")
             self.keys -= file.keys
-            await self._add_keys(source, await source.origins(), {}, may_overlap=False)
+            origins = await source.origins()
+            await self._add_keys(source, origins, limits={}, may_overlap=False)
 
     async def _add_keys(
         self, source: Source, origins: Sequence[Origin], limits: Mapping[str, int], *, may_overlap: bool
     ) -> None:
         needed: Counter[str] = Counter()
-        keys = measured = 0
+        keys = 0
+        measured = 0
 
         async def add_batch(batch: Batch) -> None:
             nonlocal keys, measured
@@ -202,31 +242,47 @@ class Inventory:
                 self._refuse_overlap(source, batch)
             await self.checks.check_types(batch)
             sizes = await batch.sizes()
-            batch, sizes = batch.only([*map(bool, sizes)]), [*filter(None, sizes)]
-            await self.checks.check_sizes(batch, sizes)
-            growths = await self._growth(batch, await sizes_on_target(batch, sizes, limits))
+            # Leave out the keys that no longer exist.
+            batch = batch.only([size != 0 for size in sizes])
+            sizes = [size for size in sizes if size]
+            target = self._routers.for_worker(batch.reader.stack, batch.database)
+            await self.checks.check_sizes(batch, sizes, target.owners)
+            expanded_sizes = await sizes_on_target(batch, sizes, limits)
+            growths = await self._growth(batch, target, expanded_sizes)
             for slot, size, growth in zip(batch.slots, sizes, growths, strict=True):
-                owner = batch.target.owners[slot]
+                owner = target.owners[slot]
                 needed[owner] += growth
                 if growth or self._policy == "replace":
                     self._sent_bytes[owner] += size + _COMMAND_OVERHEAD_BYTES
-            keys, measured = keys + len(sizes), measured + sum(sizes)
+            keys += len(sizes)
+            measured += sum(sizes)
 
-        totals = await source.for_each_batch(self._views, add_batch)
+        totals = await source.for_each_batch(add_batch, max_batch_keys(self._views))
         self.checks.refuse_unreadable()
         self.keys += keys
         self.outdated += totals.outdated
         self.expired += max(0, totals.keys - keys)
+        correction = self._correction(source, origins, totals, keys, measured)
+        for name, size in needed.items():
+            self.needed_bytes[name] += int(size * correction)
+
+    def _correction(
+        self, source: Source, origins: Sequence[Origin], totals: KeyTotals, keys: int, measured: int
+    ) -> float:
+        """Return the factor between the `measured` bytes of so many `keys` and what they really need."""
         # MEMORY USAGE omits the server's tables and only samples big values, so take the total from INFO.
         size = sum(data_size(origin.view.info) for origin in origins)
         total = keys * size / max(1, keys + totals.outdated)
         if self._session.selection.is_partial:  # INFO also counts the other keys
             total = measured + keys * _TABLE_BYTES
-        correction = max(1.0, (total + keys * _SLOT_INDEX_BYTES) / max(1, measured))
+        total += keys * _SLOT_INDEX_BYTES
+        correction = max(1.0, total / max(1, measured))
         if isinstance(source, FileSource) and not self.encodings:
             # The target's settings are unknown, so assume those of the server that saved the file.
-            correction *= min(1.0, (memory_when_saved(source.file) or inf) / max(1, size))
-        self.needed_bytes.update({name: int(size * correction) for name, size in needed.items()})
+            saved_size = memory_when_saved(source.file)
+            if saved_size:
+                correction *= min(1.0, saved_size / max(1, size))
+        return correction
 
     async def _add_libraries(self, origin: Origin) -> None:
         if not to_int(origin.view.info.get("number_of_libraries", "1")):
@@ -249,20 +305,22 @@ class Inventory:
 
     def _refuse_overlap(self, source: Source, batch: Batch) -> None:
         # Store hashes of the key names, which need less memory than the names themselves.
-        hashes = {hash((batch.database, key)): key for key in batch.keys}
+        database = batch.database
+        hashes = {hash((database, key)): key for key in batch.keys}
         for other, seen in self._key_hashes.items():
-            if other is not source and (both := seen.intersection(hashes)):
+            if other is source:
+                continue
+            if both := seen.intersection(hashes):
                 key = quoted_key(hashes[both.pop()])
                 message = f"{other.name} and {source.name} both have the key {key}."
                 hint = "restore the newer source first, and then the older one with --existing keep"
                 raise Refused(refusal("backup-overlaps", message, hint=hint))
         self._key_hashes.setdefault(source, set()).update(hashes)
 
-    async def _growth(self, batch: Batch, sizes: list[int]) -> list[int]:
+    async def _growth(self, batch: Batch, target: Router, sizes: list[int]) -> list[int]:
         """Return how many bytes each key adds to the target."""
         if not self._asks_target:
             return sizes
-        target = batch.target
         replies = await target.ask("MEMORY USAGE", batch.slots, encode_per_key(["MEMORY USAGE"], batch.keys))
         for slot, reply in zip(batch.slots, replies, strict=True):
             if isinstance(reply, Rejected) and reply.denied:
@@ -278,23 +336,27 @@ class Inventory:
     def peak_memory(self, view: View) -> int:
         """Estimate a primary's peak memory use during the restore, in bytes, including a reserve."""
         name = view.name
-        backlog = min(self._sent_bytes[name], backlog_headroom(view)) if memory.has_backlog(view) else 0
-        used = memory_and_limit(view)[0] or 0
+        used, _ = memory_and_limit(view)
+        keys = _HEADROOM_FACTOR * self.needed_bytes[name]
+        backlog = 0
+        if memory.has_backlog(view):
+            backlog = min(self._sent_bytes[name], backlog_headroom(view))
         # A big key is in memory twice while it arrives.
-        return int(
-            used + _HEADROOM_FACTOR * self.needed_bytes[name] + backlog + self.checks.largest_key[name]
-        )
+        return int((used or 0) + keys + backlog + self.checks.largest_key[name])
 
     def peak_memory_percent(self, views: Views) -> int | None:
         """Return the highest percentage of maxmemory that any primary reaches, or None if none has one."""
-        limits = ((view, memory_and_limit(view)[1]) for view in slot_owners(views))
-        percentages = (memory.percent_full(self.peak_memory(view), limit) for view, limit in limits if limit)
+        percentages = []
+        for view in slot_owners(views):
+            if limit := _maxmemory(view):
+                percentages.append(memory.percent_full(self.peak_memory(view), limit))
         return max(percentages, default=None)
 
     def memory_refusals(self, views: Views) -> Iterator[Problem]:
         """Yield a refusal for each primary that would exceed its maxmemory."""
         for view in slot_owners(views):
-            peak, limit = self.peak_memory(view), memory_and_limit(view)[1]
+            peak = self.peak_memory(view)
+            limit = _maxmemory(view)
             if limit and self._sent_bytes[view.name] and peak > limit:
                 message = f"{view.name} would exceed its maxmemory of {megabytes(limit)}: it needs about "
                 message += f"{megabytes(1e6 * ceil(peak / 1e6))} for the restore."

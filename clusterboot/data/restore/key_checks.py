@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from math import ceil, inf
+from math import ceil
 
 from clusterboot.base.command_lines import config_set_lines
 from clusterboot.base.wording import join_words, megabytes, quoted_key
@@ -16,7 +16,7 @@ from clusterboot.data.restore.formats import non_readers
 from clusterboot.data.restore.target_checks import SizeLimits
 from clusterboot.data.session import Session
 from clusterboot.data.shards import slot_owners
-from clusterboot.data.sources.batches import Batch, Origin, Values
+from clusterboot.data.sources.batches import Batch, KeyReader, Origin, Values
 from clusterboot.data.sources.local_memory import MEMORY_PER_DUMP_BYTE, spare_memory
 from clusterboot.errors import Problem, Refused, raise_problems, refusal, warning
 
@@ -37,7 +37,8 @@ class KeyChecks:
         self._views = views
         self._limits = limits
         self._receivers = target_checks.receivers(views)
-        self._max_value_bytes = min(min(limits[view.name].values()) for view in slot_owners(views))
+        lowest_limits = [min(limits[view.name].values()) for view in slot_owners(views)]
+        self._max_value_bytes = min(lowest_limits)
         self._foreign: dict[int | None, bool] = {}
         self._unreadable: Counter[str] = Counter()
         self._examples: dict[str, bytes] = {}
@@ -46,61 +47,74 @@ class KeyChecks:
 
     def is_foreign(self, origin: Origin) -> bool:
         """Return whether a server's dumps go from Redis to Valkey, which reads only some of them."""
-        if (written := rdb_format_of(origin.view)) not in self._foreign:
+        written = rdb_format_of(origin.view)
+        if written not in self._foreign:
             self._foreign[written] = bool(non_readers(written, self._views))
         return self._foreign[written]
 
     def needs_types(self, origin: Origin) -> bool:
         """Return whether a server may well have keys that the target cannot read."""
-        return self.is_foreign(origin) or any(
-            missing_modules(view, [origin.view]) for view in self._receivers
-        )
+        if self.is_foreign(origin):
+            return True
+        return any(missing_modules(view, [origin.view]) for view in self._receivers)
 
     def max_harmless_bytes(self) -> float:
         """Return the size up to which no key causes a refusal or a warning."""
-        blocks_at = min(view.node_timeout for view in slot_owners(self._views)) / 2 / MAX_SECONDS_PER_BYTE
+        node_timeout = min(view.node_timeout for view in slot_owners(self._views))
+        blocks_at = node_timeout / 2 / MAX_SECONDS_PER_BYTE
         return min(blocks_at, self._max_copied_bytes())
 
     def _max_copied_bytes(self) -> float:
-        return min(self._max_value_bytes, spare_memory() / MEMORY_PER_DUMP_BYTE or inf)
+        spare = spare_memory()
+        if not spare:  # it is unknown
+            return self._max_value_bytes
+        return min(self._max_value_bytes, spare / MEMORY_PER_DUMP_BYTE)
 
     def _has_module_types(self, origin: Origin) -> bool:
         """Return whether a server has modules whose keys need checking."""
-        needed = (
+        if "module" not in origin.view.info:
+            return False
+        if origin.view.modules:
+            return True
+        # Vector sets are built in, so they are not among the modules.
+        return any(
             module_data.modules_needed(module_data.VECTOR_SET, origin.view, view) for view in self._receivers
         )
-        return "module" in origin.view.info and (bool(origin.view.modules) or any(needed))
 
     async def check_types(self, batch: Batch) -> None:
         """Raise Refused if a module is missing, and count keys for `refuse_unreadable`."""
-        origin = batch.scan.origin
-        if self._has_module_types(origin) or self.is_foreign(origin):
-            kinds = await batch.texts("TYPE")
-            await self._check_module_keys(batch, batch.keys, kinds)
-            if self.is_foreign(origin):
-                for part in await batch.scan.split_batch(
-                    batch.only([kind not in _PORTABLE_TYPES for kind in kinds])
-                ):
-                    self._count_unreadable(await part.values())
+        is_foreign = self.is_foreign(batch.origin)
+        if not (is_foreign or self._has_module_types(batch.origin)):
+            return
+        kinds = await batch.texts("TYPE")
+        await self._check_module_keys(batch.reader, batch.keys, kinds)
+        if is_foreign:
+            doubtful = batch.only([kind not in _PORTABLE_TYPES for kind in kinds])
+            parts = await batch.scan.split_batch(doubtful)
+            for part in parts:
+                self._count_unreadable(await part.values())
 
-    async def check_values(self, batch: Batch, values: Values) -> None:
+    async def check_values(self, reader: KeyReader, values: Values) -> None:
         """Raise Refused if the target cannot take a value. It may be new, or may not have been measured."""
-        origin = batch.scan.origin
+        origin = reader.origin
         self._check_value_sizes(values)
         if self._has_module_types(origin):
-            await self._check_module_keys(batch, values.keys, [*map(dumps.module_type, values.dumps)])
+            kinds = [dumps.module_type(dump) for dump in values.dumps]
+            await self._check_module_keys(reader, values.keys, kinds)
         if self.is_foreign(origin):
             self._count_unreadable(values)
             self.refuse_unreadable()
 
-    async def _check_module_keys(self, batch: Batch, keys: Sequence[bytes], kinds: Sequence[str]) -> None:
-        origin = batch.scan.origin
-        examples = dict(zip(kinds, keys, strict=True))
+    async def _check_module_keys(
+        self, reader: KeyReader, keys: Sequence[bytes], kinds: Sequence[str]
+    ) -> None:
+        origin = reader.origin
+        examples = dict(zip(kinds, keys, strict=True))  # one key of each kind
         for kind, key in examples.items():
             raise_problems([module_data.missing_module_refusal(origin, key, kind, self._receivers)])
         if module_data.TIME_SERIES in examples and not self._warned_of_rules:
             series = [key for key, kind in zip(keys, kinds, strict=True) if kind == module_data.TIME_SERIES]
-            problem = await module_data.compaction_warning(origin, batch.database, series)
+            problem = await module_data.compaction_warning(origin, reader.database, series)
             if problem and not self._warned_of_rules:  # another batch may have been faster
                 self._warned_of_rules = True
                 self._session.warn([problem])
@@ -123,17 +137,22 @@ class KeyChecks:
             hint = "copy the other keys with --match, and recreate these; or restore into Redis"
             raise Refused(refusal("versions-cannot-load", message, hint=hint))
 
-    async def check_sizes(self, batch: Batch, sizes: list[int]) -> None:
-        """Refuse keys too big for their owner to accept, and warn about keys that would block it too long."""
+    async def check_sizes(self, batch: Batch, sizes: list[int], owners: Sequence[str]) -> None:
+        """Refuse keys too big for their owner to accept, and warn about keys that would block it too long.
+
+        `owners` has each slot's primary in the target.
+        """
+        origin = batch.origin
         if max(sizes, default=0) <= _BIG_KEY_BYTES:
             return
         for key, slot, size in zip(batch.keys, batch.slots, sizes, strict=True):
             if size <= _BIG_KEY_BYTES:
                 continue
-            owner, origin = self._views[batch.target.owners[slot]], batch.scan.origin
+            owner = self._views[owners[slot]]
             self.largest_key[owner.name] = max(size, self.largest_key[owner.name])
             if size > self._max_copied_bytes():  # only its dump shows whether it really is too big
-                self._check_value_sizes(await batch._replace(keys=[key], slots=[slot]).values())
+                only_this_key = batch._replace(keys=[key], slots=[slot])
+                self._check_value_sizes(await only_this_key.values())
             if size * MAX_SECONDS_PER_BYTE > owner.node_timeout / 2:
                 name = key.decode(errors="surrogateescape")
                 with origin.rewording_errors():
@@ -143,9 +162,11 @@ class KeyChecks:
 
     def _check_value_sizes(self, values: Values) -> None:
         """Raise Refused if a value is larger than the target accepts in one command."""
-        if (size := max(map(len, values.dumps), default=0)) >= self._max_value_bytes:
-            key = values.keys[[*map(len, values.dumps)].index(size)]
-            raise_problems([_big_key_refusal(key, size, self._limits)])
+        largest = max(map(len, values.dumps), default=0)
+        if largest >= self._max_value_bytes:
+            sizes = [len(dump) for dump in values.dumps]
+            key = values.keys[sizes.index(largest)]
+            raise_problems([_big_key_refusal(key, largest, self._limits)])
 
 
 def _big_key_refusal(key: bytes, size: int, limits: SizeLimits) -> Problem:
@@ -154,13 +175,12 @@ def _big_key_refusal(key: bytes, size: int, limits: SizeLimits) -> Problem:
     needed = {
         setting: max(size * 5 // 4, default) for setting, default in target_checks.SIZE_DEFAULTS.items()
     }
-    too_low = {
-        name: {setting: value for setting, value in values.items() if value < needed[setting]}
-        for name, values in limits.items()
-    }
-    lines = config_set_lines(
-        {name: {setting: needed[setting] for setting in too_low[name]} for name in too_low}
-    )
+    too_low: SizeLimits = {}
+    raised: SizeLimits = {}
+    for name, values in limits.items():
+        too_low[name] = {setting: value for setting, value in values.items() if value < needed[setting]}
+        raised[name] = {setting: needed[setting] for setting in too_low[name]}
+    lines = config_set_lines(raised)
     shown = (*lines, "after the restore, set them back:", *config_set_lines(too_low))
     return refusal("key-too-big", message).with_hint("raise their limits:", commands=lines, extra_lines=shown)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from functools import partial
 from itertools import repeat
 from operator import add
 
@@ -17,8 +16,9 @@ from clusterboot.data.restore.dumps import BIG_KEY_BYTES, FOOTER_BYTES, common_f
 from clusterboot.data.restore.inventory import Inventory
 from clusterboot.data.restore.memory_guard import MemoryGuard
 from clusterboot.data.results import OnExisting
+from clusterboot.data.router import Router, Routers
 from clusterboot.data.session import Session
-from clusterboot.data.sources.batches import Batch, Scan, Values
+from clusterboot.data.sources.batches import Batch, KeyReader, Origin, Values, max_batch_keys
 from clusterboot.data.sources.source import Source
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.events import CopyProgress
@@ -34,26 +34,37 @@ _BIG_DUMP_BYTES = 2**20
 _CLOCK_MARGIN_MS = 1000
 _LAST_EXPIRY = 2**63 - 1
 _SAMPLES_PER_BATCH = 50
+_EMPTY_WORD = b"$0\r\n\r\n"
 
 
 def _restore_commands(values: Values, *options: bytes, foreign: bool = False) -> Sequence[bytes | Pieces]:
-    """Return a RESP-encoded RESTORE command for each value. `foreign` values go from Redis to Valkey."""
-    start, end = encode_command(b"RESTORE", b"", b"", b"", b"ABSTTL", *options).split(b"$0\r\n\r\n" * 3)
+    """Return a RESP-encoded RESTORE command for each value. `foreign` values go from Redis to Valkey.
+
+    This runs for every key, so each part of the commands is built as one column, and `zip` does the looping.
+    """
+    # All commands have the same bytes before and after their key, TTL and dump.
+    template = encode_command(b"RESTORE", b"", b"", b"", b"ABSTTL", *options)
+    start, end = template.split(_EMPTY_WORD * 3)
+    # A TTL also has the line end of the key before it. 0 means that the key never expires.
     ttls = [
         b"\r\n$1\r\n0\r\n" if at == -1 else b"\r\n$%d\r\n%d\r\n" % (len(str(at)), at) for at in values.expiry
     ]
-    keys, dumps = values.keys, values.dumps
+    keys = values.keys
+    dumps = values.dumps
     bodies: Iterable[bytes | memoryview] = dumps
     ends: Iterable[bytes] = repeat(b"\r\n" + end)
-    if foreign:
+    if foreign:  # each dump gets another footer
         bodies = (memoryview(dump)[:-FOOTER_BYTES] for dump in dumps)
-        ends = map(add, map(common_footer, dumps), ends)
-    parts = zip(
-        repeat(start), bulk_headers(keys), keys, ttls, bulk_headers(dumps), bodies, ends, strict=False
-    )
+        footers = map(common_footer, dumps)
+        ends = map(add, footers, ends)
+    rows = zip(repeat(start), bulk_headers(keys), keys, ttls, bulk_headers(dumps), bodies, ends, strict=False)
     if max(map(len, dumps), default=0) <= _BIG_DUMP_BYTES:
-        return [*map(b"".join, parts)]
-    return [pieces if len(pieces[-2]) > _BIG_DUMP_BYTES else b"".join(pieces) for pieces in parts]
+        return list(map(b"".join, rows))
+    commands: list[bytes | Pieces] = []
+    for pieces in rows:
+        *_, body, _ = pieces
+        commands.append(pieces if len(body) > _BIG_DUMP_BYTES else b"".join(pieces))
+    return commands
 
 
 class KeyWriter:
@@ -78,6 +89,7 @@ class KeyWriter:
         """Take the target's `views`. If `big_keys` is given, it gets the size of each big dump."""
         self._session = session
         self.views = views
+        self._routers = Routers(session, views)
         self._guard = MemoryGuard(session.fleet, views, inventory.encodings, keeps=policy != "replace")
         self._clocks: dict[str, Clocks] = {}
         self.samples: defaultdict[int, dict[int, bytes]] = defaultdict(dict)
@@ -86,8 +98,14 @@ class KeyWriter:
         self.receivers: set[str] = set()
         self._policy = policy
         self._inventory = inventory
-        self._start = self._reported_at = now()
-        self.keys = self.size = self.outdated = self.expired = self._existing = self.replaced = 0
+        self._start = now()
+        self._reported_at = self._start
+        self.keys = 0
+        self.size = 0
+        self.outdated = 0
+        self.expired = 0
+        self.replaced = 0
+        self._existing = 0
 
     @property
     def kept(self) -> int:
@@ -96,47 +114,67 @@ class KeyWriter:
 
     async def copy(self, source: Source) -> None:
         """Write all of a source's keys. Raises NodeFailed at the first key that a node rejects."""
-        done = self.keys + self.kept
-        totals = await source.for_each_batch(self.views, self._write)
+        done_before = self.keys + self.kept
+        totals = await source.for_each_batch(self._write, max_batch_keys(self.views))
+        done = self.keys + self.kept - done_before
         self.outdated += totals.outdated
-        self.expired += max(0, totals.keys - (self.keys + self.kept - done))
+        self.expired += max(0, totals.keys - done)
 
     def report(self, expected: int = 0) -> None:
         """Report progress against the `expected` number of keys, or as complete if none is given."""
         self._reported_at = now()
         done = self.keys + self.kept  # a live source may have more keys by now
-        self._session.report(CopyProgress(done, max(done, expected), self.size, now() - self._start))
+        seconds = now() - self._start
+        progress = CopyProgress(keys=done, total_keys=max(done, expected), size=self.size, seconds=seconds)
+        self._session.report(progress)
 
     async def _write(self, batch: Batch) -> None:
-        for part in await batch.scan.split_batch(batch):
-            await self._write_part(part)
+        target = self._routers.for_worker(batch.reader.stack, batch.database)
+        parts = await batch.scan.split_batch(batch)
+        for part in parts:
+            await self._write_part(part, target)
 
-    async def overwrite(self, batch: Batch, values: Values) -> None:
-        """Write values that were already read, whether or not their keys exist."""
+    async def overwrite(self, reader: KeyReader, target: Router, values: Values) -> None:
+        """Write values that `reader` has already read, whether or not their keys exist."""
 
-        async def send(batch: Batch, part: Values) -> None:
-            await self._restore(batch, part, b"REPLACE")
+        async def send(part: Values) -> None:
+            await self._restore(reader.origin, target, part, b"REPLACE")
 
-        await self._write_values(batch, values, send)
+        await self._write_values(reader, target, values, send)
 
     async def _write_values(
-        self, batch: Batch, values: Values, send: Callable[[Batch, Values], Awaitable[None]]
+        self, reader: KeyReader, target: Router, values: Values, send: Callable[[Values], Awaitable[None]]
     ) -> tuple[Values, Clocks | None]:
         """Check values and send them. Return them as they were sent, and the clocks if any has a TTL."""
-        await self._inventory.checks.check_values(batch, values)
-        if self._big_keys is not None and max(map(len, values.dumps), default=0) >= BIG_KEY_BYTES:
-            sizes = zip(values.keys, map(len, values.dumps), strict=True)
-            self._big_keys.update((key, size) for key, size in sizes if size >= BIG_KEY_BYTES)
-        clocks = await self.clocks_for(batch.scan) if max(values.expiry, default=-1) != -1 else None
-        if clocks and clocks.skews:
-            values = _with_target_times(batch, values, clocks)
-        await self._guard.write(batch, values, partial(send, batch))
+        await self._inventory.checks.check_values(reader, values)
+        self._record_big_keys(values)
+        clocks = None
+        has_ttls = max(values.expiry, default=-1) != -1
+        if has_ttls:
+            clocks = await self.clocks_for(reader.origin)
+            if clocks.skews:
+                values = _with_target_times(reader.origin, target, values, clocks)
+        await self._guard.write(target, values, send)
         return values, clocks
 
-    async def _write_part(self, batch: Batch) -> None:
-        values, clocks = await self._write_values(batch, await batch.values(), self._send)
-        first = zip(values.slots[:_SAMPLES_PER_BATCH], values.keys, values.expiry, strict=False)
-        self.samples[batch.target.database] |= {slot: key for slot, key, at in first if at == -1}
+    def _record_big_keys(self, values: Values) -> None:
+        if self._big_keys is None:
+            return
+        largest = max(map(len, values.dumps), default=0)
+        if largest < BIG_KEY_BYTES:  # the usual case, which needs no loop
+            return
+        for key, dump in zip(values.keys, values.dumps, strict=True):
+            if len(dump) >= BIG_KEY_BYTES:
+                self._big_keys[key] = len(dump)
+
+    async def _write_part(self, batch: Batch, target: Router) -> None:
+        async def send(part: Values) -> None:
+            await self._send(batch.origin, target, part)
+
+        values = await batch.values()
+        values, clocks = await self._write_values(batch.reader, target, values, send)
+        first_values = zip(values.slots[:_SAMPLES_PER_BATCH], values.keys, values.expiry, strict=False)
+        self.samples[target.database] |= {slot: key for slot, key, at in first_values if at == -1}
         if clocks:
             # A node replies OK to a key that expired on its way, and may not count it as expired.
             due = clocks.latest.now() + _CLOCK_MARGIN_MS
@@ -144,54 +182,56 @@ class KeyWriter:
         if now() - self._reported_at >= _PROGRESS_SECONDS:
             self.report(self._inventory.keys)
 
-    async def clocks_for(self, scan: Scan) -> Clocks:
+    async def clocks_for(self, origin: Origin) -> Clocks:
         """Return how the target's clocks differ from that of a source's server."""
-        if (name := scan.origin.view.name) not in self._clocks:
-            self._clocks[name] = await compare_clocks(self._session.fleet, self.views, scan.origin)
+        name = origin.view.name
+        if name not in self._clocks:
+            self._clocks[name] = await compare_clocks(self._session.fleet, self.views, origin)
         return self._clocks[name]
 
-    async def _send(self, batch: Batch, values: Values) -> None:
+    async def _send(self, origin: Origin, target: Router, values: Values) -> None:
         # Try without REPLACE first, in order to count the keys that already exist.
-        existing = await self._restore(batch, values)
+        existing = await self._restore(origin, target, values)
         if self._policy == "replace":
-            await self._restore(batch, existing, b"REPLACE")
+            await self._restore(origin, target, existing, b"REPLACE")
             self.replaced += len(existing.keys)
         else:
             self._existing += len(existing.keys)
 
-    async def _restore(self, batch: Batch, values: Values, *options: bytes) -> Values:
+    async def _restore(self, origin: Origin, target: Router, values: Values, *options: bytes) -> Values:
         """Send RESTORE for each value, and return the values whose keys already exist."""
-        target, foreign = batch.target, self._inventory.checks.is_foreign(batch.scan.origin)
-        replies = await target.ask(
-            "RESTORE", values.slots, _restore_commands(values, *options, foreign=foreign)
-        )
+        foreign = self._inventory.checks.is_foreign(origin)
+        commands = _restore_commands(values, *options, foreign=foreign)
+        replies = await target.ask("RESTORE", values.slots, commands)
         self.receivers |= target.asked_nodes
-        written = replies.count(b"OK")
-        self.keys += written
-        if written == len(replies):
+        written_count = replies.count(b"OK")
+        self.keys += written_count
+        if written_count == len(replies):
             self.size += sum(map(len, values.dumps))
-            return values.only([])
-        self.size += sum(map(len, values.only([reply == b"OK" for reply in replies]).dumps))
+            return Values(keys=[], slots=[], dumps=[], expiry=[])
+        written = values.only([reply == b"OK" for reply in replies])
+        self.size += sum(map(len, written.dumps))
         exists = [isinstance(reply, Rejected) and reply.startswith("BUSYKEY") for reply in replies]
-        problems = {}
+        problems = {}  # the first of each node
         for key, slot, reply, busy in zip(values.keys, values.slots, replies, exists, strict=True):
-            if not busy and reply != b"OK" and (node := target.owners[slot]) not in problems:
-                problems[node] = _rejected_key_problem(
-                    key, reply if isinstance(reply, Rejected) else _NOT_OK, node
-                )
+            if busy or reply == b"OK":
+                continue
+            node = target.owners[slot]
+            if node not in problems:
+                error = reply if isinstance(reply, Rejected) else _NOT_OK
+                problems[node] = _rejected_key_problem(key, error, node)
         if problems:
             raise NodeFailed(*problems.values())
         return values.only(exists)
 
 
-def _with_target_times(batch: Batch, values: Values, clocks: Clocks) -> Values:
+def _with_target_times(origin: Origin, target: Router, values: Values, clocks: Clocks) -> Values:
     """Return the values for a target whose clocks differ from the source's."""
-    skews = (clocks.skews.get(batch.target.owners[slot], 0) for slot in values.slots)
+    skews = (clocks.skews.get(target.owners[slot], 0) for slot in values.slots)
     pairs = zip(values.expiry, skews, strict=True)
-    if batch.scan.origin.live:
-        return values._replace(
-            expiry=[at if at == -1 else min(at + skew, _LAST_EXPIRY) for at, skew in pairs]
-        )
+    if origin.live:
+        shifted = [at if at == -1 else min(at + skew, _LAST_EXPIRY) for at, skew in pairs]
+        return values._replace(expiry=shifted)
     # This machine's clock may be the wrong one, so shifting a file's times could bring back expired keys.
     local_time = 1000 * time.time()
     return values.only([at == -1 or at > local_time + skew for at, skew in pairs])

@@ -21,8 +21,11 @@ def conflicting_library(name: str, library: Library, present: Libraries) -> str 
 
     That is either another library that shares a function name, or a library `name` with different code.
     """
-    sharing = iter(taken_functions(name, library, present).values())
-    return next(sharing, name if present.get(name, library) != library else None)
+    if taken := taken_functions(name, library, present):
+        return next(iter(taken.values()))
+    if name in present and present[name] != library:
+        return name
+    return None
 
 
 async def plan_libraries(
@@ -34,12 +37,15 @@ async def plan_libraries(
     needed = [(view.name, ("FUNCTION", verb)) for view in views.primaries for verb in ("LIST", "LOAD")]
     raise_problems(await missing_permissions(session.fleet, needed))
     commands: dict[str, list[Command]] = {}
-    blocked: dict[tuple[str, str], list[str]] = {}
+    blocked: dict[
+        tuple[str, str], list[str]
+    ] = {}  # the nodes, by the incoming library and the one in its way
     for view in views.primaries:
         present = await read_libraries(session.fleet, view)
         for name, library in incoming.items():
             other = conflicting_library(name, library, present)
-            if other and (other, policy) != (name, "replace"):
+            is_replaceable = other == name and policy == "replace"
+            if other and not is_replaceable:
                 blocked.setdefault((name, other), []).append(view.name)
             elif present.get(name) != library:
                 await _try_loading(session, view, name, library)

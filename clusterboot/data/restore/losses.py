@@ -34,8 +34,10 @@ from clusterboot.data.shards import look_at_shards, replicas_of, slot_owners
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem, node_problem, raise_problems, warning
 from clusterboot.wire.ask import Asker
 
-# How many seconds the replicas get to catch up at the end, and the nodes to answer after a failure.
-_CATCH_UP_SECONDS, _LAST_LOOK_SECONDS = 10.0, 1.0
+# How long the replicas get to catch up at the end.
+_CATCH_UP_SECONDS = 10.0
+# How long the nodes get to answer after a failure.
+_LAST_LOOK_SECONDS = 1.0
 _GAP_HINT = (
     "check whether clients deleted them on purpose; a second run with '--existing keep' brings them back"
 )
@@ -47,32 +49,51 @@ async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, i
     Returns the nodes that have restored keys: primaries, and the replicas that have caught up.
     """
     session.activity = "counting the keys"
-    before, after = writer.views, await look_at_shards(session)
+    before = writer.views
+    after = await look_at_shards(session)
     gained = {view.name: view.me.slots - _shard_slots(view, before) for view in slot_owners(after)}
-    holders = sorted(writer.receivers | {name for name, slots in gained.items() if slots and name in before})
-    raise_problems(problem for name in holders for problem in _node_losses(before[name], after.get(name)))
-    missing, moved = _missing_keys(writer, after), union(gained.values())
+    new_owners = {name for name, slots in gained.items() if slots and name in before}
+    holders = sorted(writer.receivers | new_owners)
+    losses: list[Problem] = []
+    for name in holders:
+        losses += _node_losses(before[name], after.get(name))
+    raise_problems(losses)
+    missing = _missing_keys(writer, after)
     flushes_now = await count_flushes(session.fleet, after.primaries)
-    if flushed := [name for name in holders if flushes_now[name] > flushes.get(name, flushes_now[name])]:
+    flushed = [name for name in holders if name in flushes and flushes_now[name] > flushes[name]]
+    if flushed:
         # Without a gap, the flush may have come before the first key, or hit another database.
-        raise_problems([flush_problem(flushed)] if missing > 0 else [])
+        if missing > 0:
+            raise_problems([flush_problem(flushed)])
         session.warn([flush_problem(flushed)._replace(exit=Exit.DONE)])
-    missing -= writer.short_lived
-    # Nodes are not counted at the same instant, so keys that move between them make the total inexact.
-    if is_wide_gap(missing, writer.keys) if moved else missing > 0:
-        message = f"the target's key count is {missing:,} lower than it should be after the restore."
-        session.warn([warning("keys-missing", message, hint=_GAP_HINT)])
-    elif moved and await _left_keys_behind(session, writer, after, moved):
-        message = f"restored keys are missing in {moved.phrase}, whose owner changed during the restore."
-        session.warn([warning("keys-missing", message, hint=f"run '{STATUS}' for the next step")])
+    moved = union(gained.values())
+    await _warn_of_gaps(session, writer, after, missing - writer.short_lived, moved)
     behind = await confirm_replicas(session, before, after)
     shards = {name for holder in holders for name in after.shard_of(after[holder])}
     return after.only(shards.difference(behind))
 
 
+async def _warn_of_gaps(
+    session: Session, writer: KeyWriter, after: Views, missing: int, moved: Slots
+) -> None:
+    """Warn if the count of `missing` keys is too high, or if the `moved` slots have lost their keys."""
+    # Nodes are not counted at the same instant, so keys that move between them make the total inexact.
+    has_gap = is_wide_gap(missing, writer.keys) if moved else missing > 0
+    if has_gap:
+        message = f"the target's key count is {missing:,} lower than it should be after the restore."
+        session.warn([warning("keys-missing", message, hint=_GAP_HINT)])
+    elif moved:
+        left_behind = await _left_keys_behind(session, writer, after, moved)
+        if left_behind:
+            message = f"restored keys are missing in {moved.phrase}, whose owner changed during the restore."
+            session.warn([warning("keys-missing", message, hint=f"run '{STATUS}' for the next step")])
+
+
 def _shard_slots(view: View, before: Views) -> Slots:
     """Return the slots that a node, or its primary at the time, had before the restore."""
-    shard = before[view.name].me.primary_id or view.id if view.name in before else view.id
+    shard = view.id
+    if view.name in before:
+        shard = before[view.name].me.primary_id or view.id
     return union(owner.me.slots for owner in before.primaries if owner.id == shard)
 
 
@@ -87,16 +108,18 @@ def _node_losses(before: View, after: View | None) -> Iterator[Problem]:
 def _missing_keys(writer: KeyWriter, after: Views) -> int:
     """Return how many fewer keys the cluster has than it had and received, apart from expired ones."""
     before = writer.views
-    had, has = (sum(view.key_count for view in slot_owners(views)) for views in (before, after))
-    expired = sum(
-        increase(before[view.name], view, *EXPIRY_COUNTERS) for view in after.only(before).primaries
-    )
+    had = sum(view.key_count for view in slot_owners(before))
+    has = sum(view.key_count for view in slot_owners(after))
+    expired = 0
+    for view in after.only(before).primaries:
+        expired += increase(before[view.name], view, *EXPIRY_COUNTERS)
     return had + writer.keys - writer.replaced - expired - has
 
 
 async def _left_keys_behind(session: Session, writer: KeyWriter, views: Views, moved: Slots) -> bool:
     """Return whether slots changed owner without their keys, which the old owner may still be counting."""
-    missing = checked = 0
+    missing = 0
+    checked = 0
     for database, samples in writer.samples.items():
         slots = [slot for slot in moved if slot in samples]
         async with AsyncExitStack() as stack:
@@ -111,7 +134,8 @@ async def confirm_replicas(session: Session, before: Views, after: Views) -> lis
     session.activity = "waiting for the replicas"
 
     async def catches_up(owner: View, replica: View) -> bool:
-        if not await catches_up_within(session.fleet, owner, replica, _CATCH_UP_SECONDS):
+        caught_up = await catches_up_within(session.fleet, owner, replica, _CATCH_UP_SECONDS)
+        if not caught_up:
             return False
         with suppress(NodeFailed):
             latest = await with_fresh_info(session.fleet, replica)
@@ -119,14 +143,16 @@ async def confirm_replicas(session: Session, before: Views, after: Views) -> lis
                 finding = f"the replica {replica.name} rejected or evicted keys during the copy"
                 session.warn([drift_warning(finding, replica)])
             else:
-                await check_replica_keys(session, owner, replica)
+                await check_replica_keys(session, owner, replica)  # only for its warning
             return True
         return False
 
     pairs = [(owner, replica) for owner in slot_owners(after) for replica in replicas_of(owner, after)]
     with session.deadline.extended(_CATCH_UP_SECONDS):
-        done = await asyncio.gather(*(catches_up(*pair) for pair in pairs))
-    if behind := [replica.name for (_, replica), has_all in zip(pairs, done, strict=True) if not has_all]:
+        results = await asyncio.gather(*(catches_up(owner, replica) for owner, replica in pairs))
+    names = [replica.name for _, replica in pairs]
+    behind = [name for name, has_all in zip(names, results, strict=True) if not has_all]
+    if behind:
         message = f"{with_verb(behind, 'has')} not caught up yet. A failover now would lose restored keys."
         hint = f"keep the source until '{STATUS}' reports Ready"
         session.warn([warning("replica-behind", message, behind[0], hint=hint)])
@@ -144,8 +170,10 @@ async def with_evictions(fleet: Asker, before: Views, problems: Iterable[Problem
                 evictions[view.name] = full_problem(view.name, evicted)
 
     await asyncio.gather(*map(check, before.primaries))
-    updated = [
-        evictions.pop(problem.node or "", problem) if problem.kind is Kind.MEMORY_FULL else problem
-        for problem in problems
-    ]
+    updated = []
+    for problem in problems:
+        if problem.kind is Kind.MEMORY_FULL and problem.node in evictions:
+            updated.append(evictions.pop(problem.node))  # it says the same, with the number of keys
+        else:
+            updated.append(problem)
     return (*updated, *evictions.values())

@@ -16,13 +16,15 @@ from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.nodes.views import Views
 from clusterboot.data.counts import increase
 from clusterboot.data.restore import dumps
-from clusterboot.data.sources.batches import Batch, Values
+from clusterboot.data.router import Router
+from clusterboot.data.sources.batches import Values
 from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
 from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, ask_all, ask_or_raise
 
-# _OVERHEAD_BYTES: the size of a RESTORE command without its value, and of a key's entry in the tables.
-# _MAX_BACKLOG_BYTES: the most bytes that one command adds to the replication backlog.
-_OVERHEAD_BYTES, _MAX_BACKLOG_BYTES = 150, 2**20
+# The size of a RESTORE command without its value, and of a key's entry in the tables.
+_OVERHEAD_BYTES = 150
+# The most bytes that one command adds to the replication backlog.
+_MAX_BACKLOG_BYTES = 2**20
 # All batches in flight fit if each needs at most this share of the free memory.
 _EASY_SHARE = 1 / 8
 
@@ -37,70 +39,88 @@ class MemoryGuard:
         self.kept = 0  # keys that were not sent, because the target has them
         self._fleet = fleet
         self._views = views
-        self._limited = {name for name, view in views.items() if memory_and_limit(view)[1]}
+        self._limited: set[str] = set()
+        for name, view in views.items():
+            _, maxmemory = memory_and_limit(view)
+            if maxmemory:
+                self._limited.add(name)
         self._last_free = {view.name: free_memory(view) for view in views.primaries}
         self._in_flight: Counter[str] = Counter()
         self._alone = asyncio.Lock()
 
-    async def write(self, batch: Batch, values: Values, send: Callable[[Values], Awaitable[None]]) -> None:
+    async def write(self, target: Router, values: Values, send: Callable[[Values], Awaitable[None]]) -> None:
         """Call `send` with the values, in parts if necessary. Raises NodeFailed if a primary is full."""
         if not self._limited:
-            return await send(values)
-        needed = self._rough_bound(batch, values) or self._worst_case(batch, values)
+            await send(values)
+            return
+        needed = self._rough_bound(target, values) or self._worst_case(target, values)
         if not self._alone.locked():
             self._in_flight += needed
             try:
-                in_flight, free = self._in_flight.copy(), await self._free_memory(needed)
+                in_flight = self._in_flight.copy()  # INFO may not yet count a batch that ends meanwhile
+                free = await self._free_memory(needed)
                 if all(in_flight[name] <= free[name] for name in needed):
-                    return await send(values)
+                    await send(values)
+                    return
             finally:
                 self._in_flight -= needed
         async with self._alone:
             while self._in_flight:  # noqa: ASYNC110 - any of several batches may be the last
                 await asyncio.sleep(FAST_POLL_SECONDS)
-            while values.keys:
-                count = await self._count_fitting(
-                    batch, values, await self._free_memory(self._worst_case(batch, values))
-                )
-                await send(values.only([True] * count))
-                self.kept += count == 0
-                values = values.only([index >= max(1, count) for index in range(len(values.keys))])
-        return None
+            await self._write_in_parts(target, values, send)
 
-    def _rough_bound(self, batch: Batch, values: Values) -> Counter[str]:
+    async def _write_in_parts(
+        self, target: Router, values: Values, send: Callable[[Values], Awaitable[None]]
+    ) -> None:
+        """Send as many values at a time as fit. No other batch may be in flight."""
+        while values.keys:
+            receivers = self._worst_case(target, values).keys()
+            free = await self._free_memory(receivers)
+            count = await self._count_fitting(target, values, free)
+            await send(values.between(0, count))
+            if count == 0:  # the target keeps the first key as it is
+                self.kept += 1
+                count = 1
+            values = values.between(count, len(values.keys))
+
+    def _rough_bound(self, target: Router, values: Values) -> Counter[str]:
         """Return a bound that is much cheaper than `_worst_case`, but only if it easily fits."""
-        size = 3 * (sum(map(len, values.keys)) + len(values.keys) * _OVERHEAD_BYTES)
-        size += (2 + dumps.MAX_COMPRESSION) * sum(map(len, values.dumps))
+        key_bytes = sum(map(len, values.keys)) + len(values.keys) * _OVERHEAD_BYTES
+        dump_bytes = sum(map(len, values.dumps))
+        size = 3 * key_bytes + (2 + dumps.MAX_COMPRESSION) * dump_bytes  # the factors of `_worst_case`
         if size > _EASY_SHARE * min(self._last_free.values()):
             return Counter()
-        return Counter(
-            dict.fromkeys(
-                self._limited.intersection(map(batch.target.owners.__getitem__, values.slots)), size
-            )
-        )
+        owners = target.owners
+        receivers = {owners[slot] for slot in values.slots}
+        return Counter({name: size for name in self._limited if name in receivers})
 
-    def _worst_case(self, batch: Batch, values: Values) -> Counter[str]:
-        sizes, owners = dict.fromkeys(self._views, 0), batch.target.owners
+    def _worst_case(self, target: Router, values: Values) -> Counter[str]:
+        sizes = dict.fromkeys(self._views, 0)
+        owners = target.owners
         for slot, key, dump in zip(values.slots, values.keys, values.dumps, strict=True):
             # The node holds the command, a copy in its replication backlog, and the value.
             sizes[owners[slot]] += 3 * (len(key) + _OVERHEAD_BYTES) + 2 * len(dump) + dumps.max_memory(dump)
         return Counter({name: sizes[name] for name in self._limited if sizes[name]})
 
-    async def _count_fitting(self, batch: Batch, values: Values, free: dict[str, float]) -> int:
+    async def _count_fitting(self, target: Router, values: Values, free: dict[str, float]) -> int:
         """Return how many of the first values can be sent together, or 0 to keep the first key as it is.
 
         Raises NodeFailed if the first value is needed and does not fit.
         """
         count = len(values.keys)
         while count:
-            needed = self._worst_case(batch, values.only([True] * count))
+            needed = self._worst_case(target, values.between(0, count))
             if all(size <= free[name] for name, size in needed.items()):
                 return count
             count //= 2
         # Even one key may not fit, so take a closer look at it.
-        name, dump = batch.target.owners[values.slots[0]], values.dumps[0]
-        if self._keeps and not await batch.target.count_missing(values.slots[:1], values.keys[:1]):
-            return 0
+        first = values.between(0, 1)
+        name = target.owners[first.slots[0]]
+        dump = first.dumps[0]
+        if self._keeps:
+            missing = await target.count_missing(first.slots, first.keys)
+            if not missing:
+                return 0
         command = len(dump) + _OVERHEAD_BYTES
         value = dumps.expanded_memory(dump, compresses_lists=self._compresses_lists)
         if command + value + min(command, _MAX_BACKLOG_BYTES) > free[name]:
@@ -112,7 +132,8 @@ class MemoryGuard:
 
         async def read(name: str) -> float:
             replies = await ask_or_raise(self._fleet, name, ("INFO", "memory"), ("INFO", "stats"))
-            view = replace(self._views[name], info=parse_info(*replies)[0])
+            info, _ = parse_info(*replies)
+            view = replace(self._views[name], info=info)
             if evicted := increase(self._views[name], view, "evicted_keys"):
                 raise NodeFailed(full_problem(name, evicted))
             return free_memory(view) - write_margin(view)

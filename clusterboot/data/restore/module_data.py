@@ -16,12 +16,17 @@ from clusterboot.errors import Problem, refusal, warning
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import Rejected, Reply, as_list, as_strings
 
-TIME_SERIES, VECTOR_SET = "TSDB-TYPE", "vectorset"
+TIME_SERIES = "TSDB-TYPE"
+VECTOR_SET = "vectorset"
 # Servers do not say which module a type belongs to, so any other type is taken to need all modules.
 _MODULE_BY_TYPE = {
     TIME_SERIES: "timeseries",
     "ReJSON-RL": "ReJSON",
-    **dict.fromkeys(("MBbloom--", "MBbloomCF", "CMSk-TYPE", "TopK-TYPE", "TDIS-TYPE"), "bf"),
+    "MBbloom--": "bf",
+    "MBbloomCF": "bf",
+    "CMSk-TYPE": "bf",
+    "TopK-TYPE": "bf",
+    "TDIS-TYPE": "bf",
 }
 _SERIES_PER_REQUEST = 200
 
@@ -29,11 +34,15 @@ _SERIES_PER_REQUEST = 200
 def modules_needed(kind: str, source: View, target: View) -> str:
     """Return a phrase such as "module bf" for what a target lacks to read keys of a type, or ""."""
     if kind == VECTOR_SET:  # built into Redis 8.0, which has the same RDB format as 7.4
-        has_type = [f"name={kind}," in view.info.get("module", "") for view in (source, target)]
-        return f"module {kind}" if has_type == [True, False] else ""
-    if (module := _MODULE_BY_TYPE.get(kind, "")) in source.modules:
+        source_has_it = f"name={kind}," in source.info.get("module", "")
+        target_has_it = f"name={kind}," in target.info.get("module", "")
+        return f"module {kind}" if source_has_it and not target_has_it else ""
+    if not first_module_type([kind]):
+        return ""
+    module = _MODULE_BY_TYPE.get(kind, "")
+    if module in source.modules:  # compare only this module
         source = replace(source, info={"module": f"name={module},ver={source.modules[module]}"})
-    return missing_modules(target, [source]) if first_module_type([kind]) else ""
+    return missing_modules(target, [source])
 
 
 def missing_module_refusal(origin: Origin, key: bytes, kind: str, targets: Iterable[View]) -> Problem | None:
@@ -43,7 +52,8 @@ def missing_module_refusal(origin: Origin, key: bytes, kind: str, targets: Itera
             message = f"{origin.source} has keys of type {kind}, but {view.name} lacks the {missing}. "
             message += f"One such key is {quoted_key(key)}."
             hint = "load the same modules on all nodes (loadmodule in their config files), and restart them"
-            hint = "restore into Redis 8.0 or later, which has vector sets" if kind == VECTOR_SET else hint
+            if kind == VECTOR_SET:
+                hint = "restore into Redis 8.0 or later, which has vector sets"
             return refusal("module-missing", message, view.name, hint=hint).as_server_step()
     return None
 
@@ -54,7 +64,9 @@ async def compaction_warning(origin: Origin, database: int, series: Sequence[byt
         commands = (("TS.INFO", key.decode(errors="surrogateescape")) for key in keys)
         with origin.rewording_errors():
             replies = await origin.fleet.ask(origin.view.name, *in_database(database, *commands))
-        for key, reply in zip(keys, replies[1:] if database else replies, strict=False):
+        if database:
+            replies = replies[1:]  # the first is the reply to SELECT
+        for key, reply in zip(keys, replies, strict=False):
             if _may_have_rules(reply):
                 message = f"compaction rules are not restored for time series such as {quoted_key(key)}."
                 if isinstance(reply, Rejected):
@@ -68,7 +80,10 @@ async def compaction_warning(origin: Origin, database: int, series: Sequence[byt
 def _may_have_rules(info: Reply) -> bool:
     if isinstance(info, Rejected):
         return info.denied_or_unknown
-    return bool(dict(zip(as_strings(info)[::2], as_list(info)[1::2], strict=False)).get("rules"))
+    names = as_strings(info)[::2]
+    values = as_list(info)[1::2]
+    fields = dict(zip(names, values, strict=False))
+    return bool(fields.get("rules"))
 
 
 async def search_index_warnings(fleet: Asker, target: View, origin: Origin) -> list[Problem]:
@@ -77,12 +92,14 @@ async def search_index_warnings(fleet: Asker, target: View, origin: Origin) -> l
         return []
     with origin.rewording_errors():
         listed, info = await origin.fleet.ask(origin.view.name, ("FT._LIST",), ("INFO", "modules"))
-    lacking = {*as_strings(listed)}
+    lacking = set(as_strings(listed))
     if lacking and "search" in target.modules:
-        lacking -= {*as_strings(*await fleet.ask(target.name, ("FT._LIST",)))}
-    if not lacking and (
-        isinstance(listed, list) or parse_fields(info).get("search_number_of_indexes") == "0"
-    ):
+        [present] = await fleet.ask(target.name, ("FT._LIST",))
+        lacking -= set(as_strings(present))
+    # If the source refuses to list its indexes, only INFO can show that it has none.
+    is_known = isinstance(listed, list) or parse_fields(info).get("search_number_of_indexes") == "0"
+    if is_known and not lacking:
         return []
-    message = f"search indexes are not restored{f': {join_few(sorted(lacking))}' if lacking else ''}."
+    names = f": {join_few(sorted(lacking))}" if lacking else ""
+    message = f"search indexes are not restored{names}."
     return [warning("module-data-skipped", message, hint="recreate them with FT.CREATE")]

@@ -42,12 +42,16 @@ from clusterboot.data.sources.local_memory import local_memory_refusal
 from clusterboot.data.sources.rdb_files import RdbFile, verify_checksum, with_partial_hint
 from clusterboot.data.sources.rdb_server import rdb_servers
 from clusterboot.data.sources.source import FileSource, Source, empty_slot_warnings
-from clusterboot.errors import ClusterbootError, Refused, raise_problems
+from clusterboot.errors import ClusterbootError, Problem, Refused, raise_problems
 from clusterboot.local.binary import Binary
 from clusterboot.wire.ask import ask_or_raise
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import Command
 from clusterboot.wire.traffic import OnExchange
+
+
+def _generic_command_with(*words: str) -> str:
+    return " ".join(("clusterboot restore SOURCE TOPOLOGY", *words))
 
 
 class RestoreRequest(NamedTuple):
@@ -57,16 +61,14 @@ class RestoreRequest(NamedTuple):
     `command_with` returns the user's command line with more words, for hints.
     """
 
-    live_sources: Sequence[LiveSession]
-    files: Sequence[RdbFile]
-    binaries: Iterable[Binary]
-    existing: OnExisting | None
-    dry_run: bool
-    before_write: Callable[[], None]
+    live_sources: Sequence[LiveSession] = ()
+    files: Sequence[RdbFile] = ()
+    binaries: Iterable[Binary] = ()
+    existing: OnExisting | None = None
+    dry_run: bool = False
+    before_write: Callable[[], None] | None = None
     on_exchange: OnExchange | None = None
-    command_with: target_checks.CommandWith = lambda *words: " ".join(
-        ("clusterboot restore SOURCE TOPOLOGY", *words)
-    )
+    command_with: target_checks.CommandWith = _generic_command_with
 
 
 class Checked(NamedTuple):
@@ -110,9 +112,8 @@ async def save_target(session: Session, views: Views, detail: str = "") -> None:
         await saver.save(disks, views)
     except BaseException:
         attempted = saver.done | saver.failed
-        if unsaved := [
-            disk.view.name for disk in disks if disk.needs_bgsave and disk.view.name not in attempted
-        ]:
+        unsaved = [disk.view.name for disk in disks if disk.needs_bgsave and disk.view.name not in attempted]
+        if unsaved:
             session.warn([stopped_early_warning(unsaved)])
         raise
 
@@ -131,25 +132,34 @@ class Restore:
         """What has been restored so far, even after an error, or what a dry run would restore."""
         session = self._session
         result = self._planned._replace(seconds=session.deadline.elapsed, warnings=tuple(session.warnings))
-        if (done := self.writer) is None:
+        writer = self.writer
+        if writer is None:
             return result
-        counts = ("keys", "size", "expired", "outdated", "kept", "replaced")
-        return result._replace(**{name: getattr(done, name) for name in counts})
+        return result._replace(
+            keys=writer.keys,
+            size=writer.size,
+            expired=writer.expired,
+            outdated=writer.outdated,
+            kept=writer.kept,
+            replaced=writer.replaced,
+        )
 
     async def run(self) -> None:
         """Restore all sources."""
         session = self._session
-        async with session.running():
+        async with session.running(*self._request.live_sources):
             async with AsyncExitStack() as stack:
                 checked = await self.check(stack)
                 if self._request.dry_run:
                     session.warn(empty_slot_warnings(checked.sources))
                     return
                 flushes = await count_flushes(session.fleet, checked.views.primaries)
-                self._request.before_write()
+                if self._request.before_write:
+                    self._request.before_write()
                 writer = await self.copy(checked)
                 session.warn(empty_slot_warnings(checked.sources))
-            await save_target(session, await confirm_keys(session, writer, flushes))
+            holders = await confirm_keys(session, writer, flushes)
+            await save_target(session, holders)
 
     async def check(self, stack: AsyncExitStack) -> Checked:
         """Raise anything that would stop the copy halfway. Closing `stack` stops the local servers."""
@@ -157,10 +167,10 @@ class Restore:
         session.begin_phase("look", count_of(len(session.topology.nodes), "node"), "checking the nodes")
         views = await look_at_shards(session)
         # Look at live sources first, so that no hint offers --existing if the arguments are wrong.
-        live, origins = await self._live_sources(views)
+        sources, origins = await self._live_sources(views)
         await self._check_target(views, origins)
         encodings = await read_encodings(session.fleet, slot_owners(views))
-        sources = [*live, *await self._file_sources(views, encodings, stack)]
+        sources += await self._file_sources(views, encodings, stack)
         inventory = await self._check_sources(sources, views, encodings)
         views = await look_at_shards(session)  # reading the sources may have taken minutes
         if not inventory.has_ample_memory(views):
@@ -174,15 +184,22 @@ class Restore:
 
     async def copy(self, checked: Checked, big_keys: dict[bytes, int] | None = None) -> KeyWriter:
         """Write the functions and the keys. For `big_keys`, see `KeyWriter`."""
-        session, (views, sources, inventory, functions) = self._session, checked
-        writer = self.writer = KeyWriter(session, views, self._request.existing, inventory, big_keys)
-        targets = count_of(len(slot_owners(views)), "shard")
+        session = self._session
+        writer = KeyWriter(
+            session,
+            checked.views,
+            policy=self._request.existing,
+            inventory=checked.inventory,
+            big_keys=big_keys,
+        )
+        self.writer = writer
+        targets = count_of(len(slot_owners(checked.views)), "shard")
         session.begin_phase("copy", f"into {targets}", "loading the functions")
-        for name, commands in functions.items():
+        for name, commands in checked.functions.items():
             await ask_or_raise(session.fleet, name, *commands)
             if commands:
                 writer.receivers.add(name)
-        for source in reversed(sources):  # the file that was checked last is still loaded
+        for source in reversed(checked.sources):  # the file that was checked last is still loaded
             session.activity = f"restoring {source.name}"
             await writer.copy(source)
         writer.report()
@@ -190,36 +207,38 @@ class Restore:
 
     async def _check_target(self, views: Views, live: Sequence[Origin] = ()) -> None:
         """Raise any problem of the target that forbids a restore. `live` are the live sources' servers."""
-        session, request = self._session, self._request
-        only_source = live if len(request.live_sources) == 1 and not request.files else ()
+        session = self._session
+        request = self._request
         await refuse_moving_slots(session.fleet, views)
-        restores = [(view.name, ("RESTORE",)) for view in slot_owners(views)]
+        problems: list[Problem | None] = []
+        # One file stands for all files of its format. Going backward leaves the first one.
+        file_by_format = {file.format: file for file in reversed(request.files)}
+        for file in file_by_format.values():
+            problems.append(await formats.file_format_refusal(session.fleet, file, views))
+        if not request.existing:
+            has_one_source = len(request.live_sources) == 1 and not request.files
+            only_source = live if has_one_source else ()
+            problems += target_checks.existing_keys_refusals(views, only_source, session.selection)
+        problems += target_checks.unwritable_problems(views)
         writable = [view for view in target_checks.receivers(views) if view.writable or view.me.is_replica]
-        files = {file.format: file for file in reversed(request.files)}.values()  # the first of each format
-        problems = (
-            *[await formats.file_format_refusal(session.fleet, file, views) for file in files],
-            *(
-                ()
-                if request.existing
-                else target_checks.existing_keys_refusals(views, only_source, session.selection)
-            ),
-            *target_checks.unwritable_problems(views),
-            *await failed_save_refusals(session.fleet, writable),
-            *await missing_permissions(session.fleet, restores),
-        )
+        problems += await failed_save_refusals(session.fleet, writable)
+        restores = [(view.name, ("RESTORE",)) for view in slot_owners(views)]
+        problems += await missing_permissions(session.fleet, restores)
         raise_problems(problems)
 
     async def _live_sources(self, views: Views) -> tuple[list[Source], list[Origin]]:
         sources: list[Source] = []
         all_origins: list[Origin] = []
-        servers = {"the target": [*views.values()]}
+        servers = {"the target": list(views.values())}
         for session in self._request.live_sources:
             self._session.begin_phase("check", session.name, f"checking {session.name}")
-            sources.append(await live_source(session))
-            origins = await sources[-1].origins()
+            source = await live_source(session)
+            sources.append(source)
+            origins = await source.origins()
             for origin in origins:
                 raise_problems([target_checks.same_server_refusal(origin, servers)])
-                raise_problems([await formats.dump_format_refusal(self._session.fleet, origin, views)])
+                unreadable = await formats.dump_format_refusal(self._session.fleet, origin, views)
+                raise_problems([unreadable])
             servers[session.name] = [origin.view for origin in origins]
             all_origins += origins
         return sources, all_origins
@@ -228,7 +247,8 @@ class Restore:
         self, views: Views, encodings: Mapping[str, int], stack: AsyncExitStack
     ) -> list[Source]:
         """Verify the files and return them as sources. Closing `stack` stops the servers that load them."""
-        session, files = self._session, self._request.files
+        session = self._session
+        files = self._request.files
         if not files:
             return []
         loader = formats.choose_loader(self._request.binaries, files, views, encodings)
@@ -251,15 +271,20 @@ class Restore:
     async def _check_sources(
         self, sources: Sequence[Source], views: Views, encodings: Mapping[str, int]
     ) -> Inventory:
-        session, request = self._session, self._request
+        session = self._session
+        request = self._request
         limits = await target_checks.size_limits(session.fleet, views)
-        options = Options(request.existing, request.dry_run, request.command_with)
-        inventory = Inventory(session, views, options, KeyChecks(session, views, limits), encodings)
+        options = Options(
+            existing=request.existing, dry_run=request.dry_run, command_with=request.command_with
+        )
+        checks = KeyChecks(session, views, limits)
+        inventory = Inventory(session, views, options, checks, encodings)
         # The files of one backup never share slots.
-        may_overlap = len(sources) > max(1, sum(file.shard is not None for file in request.files))
-        for added, source in enumerate(sources, 1):
+        backup_files = [file for file in request.files if file.shard is not None]
+        may_overlap = len(sources) > 1 and len(sources) > len(backup_files)
+        for index, source in enumerate(sources):
             session.begin_phase("check", source.name, f"reading {source.name}")
-            await inventory.add(source, sources[added:], may_overlap=may_overlap)
+            await inventory.add(source, later=sources[index + 1 :], may_overlap=may_overlap)
         if session.selection.is_partial and not inventory.keys:
             raise Refused(
                 target_checks.nothing_selected_refusal(session.selection, inventory.source_databases)
@@ -271,6 +296,7 @@ class Restore:
         request = self._request
         replaced = inventory.existing if request.existing == "replace" else 0
         kept = inventory.existing - replaced
+        distinct_loads = {load for loads in functions.values() for load in loads}
         self._planned = self._planned._replace(
             shards=inventory.shards,
             primaries=len(slot_owners(views)),
@@ -280,7 +306,7 @@ class Restore:
             outdated=inventory.outdated,
             kept=kept,
             replaced=replaced,
-            libraries=len({load for loads in functions.values() for load in loads}),
+            libraries=len(distinct_loads),
             memory=inventory.needed_bytes.total(),
             fullest_percent=inventory.peak_memory_percent(views),
         )

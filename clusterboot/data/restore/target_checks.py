@@ -28,34 +28,44 @@ CommandWith = Callable[..., str]  # returns the user's command line with these w
 
 def receivers(views: Views) -> list[View]:
     """Return the nodes that receive keys. Replicas count, because they run the same RESTORE commands."""
-    return [view for primary in slot_owners(views) for view in (primary, *replicas_of(primary, views))]
+    nodes = []
+    for primary in slot_owners(views):
+        nodes += [primary, *replicas_of(primary, views)]
+    return nodes
 
 
 def existing_keys_refusals(
     views: Views, source: Sequence[Origin], selection: Selection = ALL_KEYS
 ) -> Iterator[Problem]:
     """Yield a refusal if the cluster has keys. `source` has the servers of the only source, if it is live."""
-    if nonempty := [view for view in slot_owners(views) if view.key_count]:
-        keys, first = sum(view.key_count for view in nonempty), nonempty[0].name
-        message = f"the target already has {keys:,} {'key, on' if keys == 1 else 'keys, some on'} {first}."
-        hint = "check that the target is the right cluster. Then add '--existing keep' to restore only the "
-        hint += "keys that it lacks, or '--existing replace' to overwrite keys with the same name"
-        problem = refusal("target-has-keys", message, first, hint=hint)
-        if not source or any(origin.view.key_count for origin in source):
-            yield problem
-        elif re.search(r":\d+$", source[0].source):  # an address cannot be the target
-            yield problem.with_hint("the source has no keys, so check that its address is the right one")
-        else:
-            hint = "the source has no keys, so the arguments may be swapped. Try the other direction:"
-            swapped = f"clusterboot restore TOPOLOGY {quote(source[0].source)}{selection.flags} --dry-run"
-            yield problem.with_hint(hint, extra_lines=(swapped,))
+    nonempty = [view for view in slot_owners(views) if view.key_count]
+    if not nonempty:
+        return
+    keys = sum(view.key_count for view in nonempty)
+    first = nonempty[0].name
+    keys_on = "key, on" if keys == 1 else "keys, some on"
+    message = f"the target already has {keys:,} {keys_on} {first}."
+    hint = "check that the target is the right cluster. Then add '--existing keep' to restore only the "
+    hint += "keys that it lacks, or '--existing replace' to overwrite keys with the same name"
+    problem = refusal("target-has-keys", message, first, hint=hint)
+    if not source or any(origin.view.key_count for origin in source):
+        yield problem
+        return
+    source_name = source[0].source
+    if re.search(r":\d+$", source_name):  # an address cannot be the target
+        yield problem.with_hint("the source has no keys, so check that its address is the right one")
+    else:
+        hint = "the source has no keys, so the arguments may be swapped. Try the other direction:"
+        swapped = f"clusterboot restore TOPOLOGY {quote(source_name)}{selection.flags} --dry-run"
+        yield problem.with_hint(hint, extra_lines=(swapped,))
 
 
 def unwritable_problems(views: Views) -> Iterator[Problem]:
     """Yield a problem for each primary that rejects writes from clients."""
     for view in slot_owners(views):
         if not (view.state_ok and view.writable) or view.lacks_replicas:
-            message, hint = f"{view.name} is currently rejecting writes.", f"run '{STATUS}' to see why"
+            message = f"{view.name} is currently rejecting writes."
+            hint = f"run '{STATUS}' to see why"
             yield node_problem("target-not-writable", message, view.name, hint=hint, commands=(STATUS,))
 
 
@@ -77,14 +87,22 @@ async def missing_databases(
     fleet: Asker, views: Views, used: Collection[int]
 ) -> tuple[str, list[int]] | None:
     """Return a node that lacks some of the `used` databases, and those databases. Raises NodeFailed."""
-    if not (others := sorted({*used} - {0})):
+    others = sorted(set(used) - {0})
+    if not others:
         return None
-    raise_problems(await missing_permissions(fleet, [(view.name, ("SELECT",)) for view in receivers(views)]))
+    needed = [(view.name, ("SELECT",)) for view in receivers(views)]
+    raise_problems(await missing_permissions(fleet, needed))
     for view in receivers(views):
-        if await select_rejection(fleet, view.name, others[-1]) is not None:
-            return view.name, [
-                number for number in others if await select_rejection(fleet, view.name, number)
-            ]
+        # A node that has the highest database has all of them.
+        rejection = await select_rejection(fleet, view.name, others[-1])
+        if rejection is None:
+            continue
+        lacking = []
+        for number in others:
+            rejection = await select_rejection(fleet, view.name, number)
+            if rejection:
+                lacking.append(number)
+        return view.name, lacking
     return None
 
 
@@ -92,11 +110,12 @@ def database_refusal(
     source: str, keys: Mapping[int, int], node: str, needed: int, command_with: CommandWith
 ) -> Problem:
     """Return the refusal for `keys`, counted by database, in databases that a node does not have."""
-    message = f"{source} has {count_of(sum(keys.values()), 'key')} in {describe_databases([*keys])}, "
+    message = f"{source} has {count_of(sum(keys.values()), 'key')} in {describe_databases(list(keys))}, "
     message += f"which {node} does not have."
     hint = f"all databases fit only in Valkey 9 or later with 'cluster-databases {needed}'. "
     hint += "Or copy just one into database 0, with '--database 0' or:"
-    line = command_with("--database", str(max(keys, key=keys.__getitem__)))
+    fullest = max(keys, key=lambda database: keys[database])
+    line = command_with("--database", str(fullest))
     return refusal("other-databases", message, node, hint=hint, extra_lines=(line,))
 
 
@@ -105,16 +124,20 @@ def nothing_selected_refusal(selection: Selection, used: Collection[int]) -> Pro
     hint = "check the pattern: it has to match the whole name, as in --match 'tenant:42:*'"
     if not used:
         hint = "the source has no keys at all, so check that it is the right one"
-    elif selection.database not in (None, *used):
+    elif selection.database is not None and selection.database not in used:
         hint = f"check --database: the source has keys in {describe_databases(sorted(used))}"
     return refusal("nothing-selected", "there are no such keys, or they have expired.", hint=hint)
 
 
 async def size_limits(fleet: Asker, views: Views) -> SizeLimits:
     """Return the limits of the nodes that receive keys. Assumes the defaults if CONFIG is denied."""
-
-    async def read(name: str) -> tuple[str, dict[str, int]]:
-        config = parse_config(*await fleet.ask(name, *(("CONFIG", "GET", key) for key in SIZE_DEFAULTS)))
-        return name, {key: to_int(config.get(key, "")) or default for key, default in SIZE_DEFAULTS.items()}
-
-    return dict(await asyncio.gather(*(read(view.name) for view in receivers(views))))
+    queries = [("CONFIG", "GET", setting) for setting in SIZE_DEFAULTS]
+    names = [view.name for view in receivers(views)]
+    replies_by_node = await asyncio.gather(*(fleet.ask(name, *queries) for name in names))
+    limits: SizeLimits = {}
+    for name, replies in zip(names, replies_by_node, strict=True):
+        config = parse_config(*replies)
+        limits[name] = {}
+        for setting, default in SIZE_DEFAULTS.items():
+            limits[name][setting] = to_int(config.get(setting, "")) or default
+    return limits

@@ -1,11 +1,11 @@
-"""Iterates over one server's keys in batches, with several batches in flight at a time."""
+"""Reads one server's keys: a `KeyReader` reads given keys, and a `Scan` lists all of them in batches."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, AsyncExitStack, nullcontext
 from itertools import compress
 from typing import NamedTuple, cast
@@ -15,7 +15,6 @@ from clusterboot.core.keys.node_keys import batches
 from clusterboot.core.nodes.memory import data_size, free_memory
 from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.views import View, Views
-from clusterboot.data.router import Router
 from clusterboot.data.session import Session, run_all
 from clusterboot.data.sources.local_memory import big_key_refusal
 from clusterboot.errors import NodeFailed, Problem, node_problem, raise_problems
@@ -23,15 +22,19 @@ from clusterboot.wire.ask import Asker
 from clusterboot.wire.raw import RawConnection, RawReply, any_rejected, encode_command, encode_per_key
 from clusterboot.wire.replies import Rejected, raise_errors
 
-# Max keys per batch, and the bounds of `Origin.batch_bytes`. A large batch does not block a server, which
-# reads it in pieces and serves its other clients in between.
-_MAX_KEYS, _MAX_BYTES, _MIN_BYTES = 2000, 2**20, 2**15
+# Max keys per batch. A large batch does not block a server, which reads it in pieces and serves its other
+# clients in between.
+_MAX_KEYS = 2000
+# The bounds of `Origin.batch_bytes`.
+_MIN_BYTES = 2**15
+_MAX_BYTES = 2**20
 # Batches in flight at one time, enough to keep the source, this process and the target all busy.
 _BATCHES_IN_FLIGHT = 6
 # Dumps above this size are copied one at a time, so that memory use depends only on the biggest key.
 _BIG_VALUE_BYTES = 16 * 2**20
 # Batches in flight count toward the target's maxmemory, so they are smaller if it has little free memory.
-_LOW_MEMORY_BYTES, _LOW_MEMORY_KEYS = 256 * 2**20, 250
+_LOW_MEMORY_BYTES = 256 * 2**20
+_LOW_MEMORY_KEYS = 250
 
 
 class Values(NamedTuple):
@@ -47,7 +50,21 @@ class Values(NamedTuple):
 
     def only(self, wanted: list[bool]) -> Values:
         """Return the values whose entry in `wanted` is true."""
-        return Values._make([*compress(column, wanted)] for column in cast("Iterable[list[object]]", self))
+        return Values(
+            keys=list(compress(self.keys, wanted)),
+            slots=list(compress(self.slots, wanted)),
+            dumps=list(compress(self.dumps, wanted)),
+            expiry=list(compress(self.expiry, wanted)),
+        )
+
+    def between(self, start: int, end: int) -> Values:
+        """Return the values from index `start` up to, but without, index `end`."""
+        return Values(
+            keys=self.keys[start:end],
+            slots=self.slots[start:end],
+            dumps=self.dumps[start:end],
+            expiry=self.expiry[start:end],
+        )
 
 
 class Origin(NamedTuple):
@@ -73,7 +90,8 @@ class Origin(NamedTuple):
     @property
     def batch_bytes(self) -> int:
         """The max bytes per batch. It is limited because replies count toward the server's maxmemory."""
-        return int(max(_MIN_BYTES, min(_MAX_BYTES, free_memory(self.view) / (2 * _BATCHES_IN_FLIGHT))))
+        share = free_memory(self.view) / (2 * _BATCHES_IN_FLIGHT)
+        return int(max(_MIN_BYTES, min(_MAX_BYTES, share)))
 
     @property
     def expiry_command(self) -> str:
@@ -81,19 +99,104 @@ class Origin(NamedTuple):
         return "PTTL" if self.view.version.major < 7 else "PEXPIRETIME"
 
 
+class KeyReader:
+    """Reads given keys from one database of a server. Its connection closes with `stack`."""
+
+    connection: RawConnection  # set by `connect`
+
+    def __init__(self, origin: Origin, database: int, stack: AsyncExitStack) -> None:
+        self.origin = origin
+        self.database = database
+        self.stack = stack
+        self._has_connected = False
+
+    async def connect(self) -> RawConnection:
+        """Return the connection, which is opened if necessary. A server closes it after its `timeout`."""
+        if self._has_connected and not self.connection.closed:
+            return self.connection
+        view = self.origin.view
+        with self.origin.rewording_errors():
+            source = await self.stack.enter_async_context(self.origin.fleet.raw(view.name))
+            # A SCAN cursor or a replication offset is valid in only one server process.
+            replies = await source.ask("INFO", encode_command(b"INFO", b"server"), 1)
+            [info] = expect_strings(source, replies)
+            if parse_fields(info.decode(errors="replace")).get("run_id", "") != view.run_id:
+                raise NodeFailed(restart_problem(view.name))
+            await source.select(self.database)
+        self.connection = source
+        self._has_connected = True
+        return source
+
+    async def ask(
+        self,
+        keys: Sequence[bytes],
+        names: Sequence[str],
+        before_big_value: Callable[[KeyReader], Awaitable[None]] | None = None,
+    ) -> list[RawReply]:
+        """Send the named commands for each key in turn, and return all replies, including errors."""
+
+        async def on_big_reply(index: int, size: int) -> None:
+            if size <= _BIG_VALUE_BYTES:
+                return
+            if before_big_value:
+                await before_big_value(self)
+            key = keys[index // len(names)]
+            raise_problems([big_key_refusal(key, size)])
+
+        if not keys:
+            return []
+        commands = b"".join(encode_per_key(names, keys))
+        return await self.connection.ask(
+            names[0], commands, len(names) * len(keys), on_big_reply=on_big_reply
+        )
+
+    async def values(self, keys: list[bytes], slots: list[int]) -> Values:
+        """Return the values of the keys that still exist. Raises NodeFailed if any is refused."""
+        source = await self.connect()
+        with self.origin.rewording_errors():
+            replies = await self.ask(keys, ("DUMP", self.origin.expiry_command))
+            if any_rejected(replies):
+                raise_errors(source.node, *replies)
+        return _parse_values(self.origin, keys, slots, replies)
+
+
+def _parse_values(origin: Origin, keys: list[bytes], slots: list[int], replies: list[RawReply]) -> Values:
+    """Return the values of the keys that exist, given each key's replies to DUMP and the expiry command."""
+    dumps = cast("list[bytes]", replies[::2])
+    expiry = cast("list[int]", replies[1::2])
+    values = Values(keys, slots, dumps, expiry)
+    # A missing key has no dump, or an expiry of -2. This test is much faster than a loop over the keys.
+    if set(map(type, dumps)) != {bytes} or set(map(type, expiry)) != {int} or -2 in expiry:
+        pairs = zip(dumps, expiry, strict=True)
+        exists = [type(dump) is bytes and type(at) is int and at != -2 for dump, at in pairs]
+        values = values.only(exists)
+    if origin.expiry_command == "PTTL":
+        server_time = int(1000 * (time.time() + origin.clock_offset))
+        return values._replace(expiry=[ttl if ttl == -1 else server_time + ttl for ttl in values.expiry])
+    return values
+
+
 class Batch(NamedTuple):
-    """A batch of `keys` from one database, with their `slots` and connections to the source and target."""
+    """Some `keys` that a `scan` has listed, with their `slots`. Each of its workers has its own `reader`."""
 
     scan: Scan
-    database: int
+    reader: KeyReader
     keys: list[bytes]
     slots: list[int]
-    source: RawConnection
-    target: Router
+
+    @property
+    def origin(self) -> Origin:
+        """The server that has the keys."""
+        return self.reader.origin
+
+    @property
+    def database(self) -> int:
+        """The database that has the keys."""
+        return self.reader.database
 
     def only(self, wanted: list[bool]) -> Batch:
         """Return a batch with only the keys whose entry in `wanted` is true."""
-        return self._replace(keys=[*compress(self.keys, wanted)], slots=[*compress(self.slots, wanted)])
+        return self._replace(keys=list(compress(self.keys, wanted)), slots=list(compress(self.slots, wanted)))
 
     async def sizes(self) -> list[int]:
         """Return each key's memory usage in bytes, or 0 if the key no longer exists."""
@@ -103,7 +206,8 @@ class Batch(NamedTuple):
 
     async def numbers(self, command: str) -> list[int]:
         """Return each key's reply to a command such as HLEN, or 0 if the key no longer exists."""
-        return [reply if isinstance(reply, int) else 0 for reply in await self.scan.ask(self, command)]
+        replies = await self.scan.ask(self, command)
+        return [reply if isinstance(reply, int) else 0 for reply in replies]
 
     async def texts(self, command: str) -> list[str]:
         """Return each key's reply to a command such as TYPE, or "" if it has none."""
@@ -112,22 +216,20 @@ class Batch(NamedTuple):
 
     async def values(self) -> Values:
         """Return the values of the keys that still exist."""
-        command = self.scan.origin.expiry_command
-        replies = await self.scan.ask(self, "DUMP", command)
-        dumps, times = replies[::2], replies[1::2]
-        values = Values(self.keys, self.slots, cast("list[bytes]", dumps), cast("list[int]", times))
-        # A missing key has no dump, or an expiry of -2.
-        if {*map(type, dumps)} != {bytes} or {*map(type, times)} != {int} or -2 in times:
-            pairs = zip(dumps, times, strict=True)
-            values = values.only([type(dump) is bytes and type(at) is int and at != -2 for dump, at in pairs])
-        self.scan.batch_sizes[self.database].record(len(values.keys), sum(map(len, values.dumps)))
-        if command == "PTTL":
-            base = int(1000 * (time.time() + self.scan.origin.clock_offset))
-            return values._replace(expiry=[ttl if ttl == -1 else base + ttl for ttl in values.expiry])
+        replies = await self.scan.ask(self, "DUMP", self.origin.expiry_command)
+        values = _parse_values(self.origin, self.keys, self.slots, replies)
+        size = sum(map(len, values.dumps))
+        self.scan.batch_sizes[self.database].record(len(values.keys), size)
         return values
 
 
 BatchHandler = Callable[[Batch], Awaitable[None]]
+
+
+def max_batch_keys(target: Views) -> int:
+    """Return how many keys a batch may have if commands for them are sent to these nodes."""
+    least_free = min(free_memory(view) for view in target.primaries)
+    return _LOW_MEMORY_KEYS if least_free < _LOW_MEMORY_BYTES else _MAX_KEYS
 
 
 class BatchSize:
@@ -141,17 +243,19 @@ class BatchSize:
         max_average = max(1, data_size(origin.view.info) // key_count)
         self._batch_bytes = origin.batch_bytes
         self._max_keys = min(max_keys, origin.batch_bytes // origin.average_size)
+        # Start as if a full set of batches had been read, with keys of the largest possible average size.
         self._seen_bytes = _BATCHES_IN_FLIGHT * origin.batch_bytes
         self._seen_keys = self._seen_bytes / max_average
-        budget = max(
-            self._seen_bytes, min(_BATCHES_IN_FLIGHT * _BIG_VALUE_BYTES, free_memory(origin.view) / 2)
-        )
-        self.in_flight = max(1, min(_BATCHES_IN_FLIGHT, int(budget / max_average)))
+        room_for_big_keys = min(_BATCHES_IN_FLIGHT * _BIG_VALUE_BYTES, free_memory(origin.view) / 2)
+        budget = max(self._seen_bytes, room_for_big_keys)
+        fitting_keys = int(budget / max_average)
+        self.in_flight = max(1, min(_BATCHES_IN_FLIGHT, fitting_keys))
 
     @property
     def keys(self) -> int:
         """The number of keys for the next batch."""
-        return max(1, min(self._max_keys, int(self._batch_bytes * self._seen_keys / self._seen_bytes)))
+        fitting_keys = int(self._batch_bytes * self._seen_keys / self._seen_bytes)
+        return max(1, min(self._max_keys, fitting_keys))
 
     def record(self, keys: int, size: int) -> None:
         """Record that so many keys had `size` bytes together."""
@@ -165,64 +269,55 @@ class Scan:
 
     def __init__(self, origin: Origin) -> None:
         self.origin = origin
-        self.slots = {*origin.slots}
-        self.keys = self.skipped = 0
+        self.slots = set(origin.slots)
+        self.keys = 0
+        self.skipped = 0
         self.batch_sizes: dict[int, BatchSize] = {}
         # A worker holds this lock while it uses the cursor, and from a big value until its batch is done.
         self._turn = asyncio.Lock()
-        self._big_reader: RawConnection | None = None
+        self._big_reader: KeyReader | None = None
 
-    async def run(self, session: Session, views: Views, handle: BatchHandler) -> None:
-        """Call `handle` for each batch of keys. `views` are those of the target cluster."""
-        origin, selection = self.origin, session.selection
-        low_memory = min(map(free_memory, views.primaries)) < _LOW_MEMORY_BYTES
-        max_keys = _LOW_MEMORY_KEYS if low_memory else _MAX_KEYS
+    async def run(self, session: Session, handle: BatchHandler, max_keys: int) -> None:
+        """Call `handle` for each batch of about `max_keys` keys or fewer. Several workers do so at a time."""
+        selection = session.selection
         match = () if selection.pattern is None else (b"MATCH", os.fsencode(selection.pattern))
-        cursors = dict.fromkeys(selection.databases(origin.view), b"")
+        cursors: dict[int, bytes] = {}  # the workers of a database share its cursor
 
         async def worker(database: int, size: BatchSize) -> None:
-            async with AsyncExitStack() as connections:
-                source = await self.connect(database, connections)
-                target = Router(session, views, selection.target_database(database), connections)
+            async with AsyncExitStack() as stack:
+                reader = KeyReader(self.origin, database, stack)
+                await reader.connect()
                 while True:
                     async with self._turn:
-                        if cursors[database] == b"0" or not self.slots:
+                        if cursors.get(database) == b"0" or not self.slots:
                             return
-                        if source.closed:  # a server closes idle connections after its `timeout`
-                            source = await self.connect(database, connections)
-                        words = (b"SCAN", cursors[database] or b"0", b"COUNT", b"%d" % size.keys, *match)
-                        with origin.rewording_errors():
-                            cursors[database], *keys = await self._list_keys(source, encode_command(*words))
-                    batch = Batch(self, database, keys, slots_of(keys), source, target)
+                        source = await reader.connect()
+                        cursor = cursors.get(database) or b"0"
+                        command = encode_command(b"SCAN", cursor, b"COUNT", b"%d" % size.keys, *match)
+                        with self.origin.rewording_errors():
+                            next_cursor, *keys = await self._list_keys(source, command)
+                        cursors[database] = next_cursor
+                    batch = Batch(scan=self, reader=reader, keys=keys, slots=slots_of(keys))
                     await self._handle_batch(batch, handle)
-                    if self._big_reader is source:
+                    if self._big_reader is reader:
                         self._big_reader = None
                         self._turn.release()
                     self._note_progress(session)
 
-        for database, key_count in selection.databases(origin.view).items():
-            size = self.batch_sizes[database] = BatchSize(origin, key_count, max_keys)
+        for database, key_count in selection.databases(self.origin.view).items():
+            size = BatchSize(self.origin, key_count, max_keys)
+            self.batch_sizes[database] = size
             await run_all(worker(database, size) for _ in range(size.in_flight))
-
-    async def connect(self, database: int, connections: AsyncExitStack) -> RawConnection:
-        """Return a new connection to the server, which closes with `connections`."""
-        view = self.origin.view
-        with self.origin.rewording_errors():
-            source = await connections.enter_async_context(self.origin.fleet.raw(view.name))
-            # All connections share one SCAN cursor, so they must all reach the same server process.
-            [info] = expect_strings(source, await source.ask("INFO", encode_command(b"INFO", b"server"), 1))
-            if parse_fields(info.decode(errors="replace")).get("run_id", "") != view.run_id:
-                raise NodeFailed(restart_problem(view.name))
-            await source.select(database)
-        return source
 
     async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
         """Send SCAN, and return the next cursor and the keys."""
         return expect_strings(source, await source.ask("SCAN", command, 1))
 
     async def _handle_batch(self, batch: Batch, handle: BatchHandler) -> None:
-        whole = len(self.slots) == SLOT_COUNT or self.slots.issuperset(batch.slots)
-        wanted = batch if whole else batch.only([slot in self.slots for slot in batch.slots])
+        if len(self.slots) == SLOT_COUNT or self.slots.issuperset(batch.slots):
+            wanted = batch
+        else:
+            wanted = batch.only([slot in self.slots for slot in batch.slots])
         self.keys += len(wanted.keys)
         self.skipped += len(batch.keys) - len(wanted.keys)
         if wanted.keys:
@@ -233,24 +328,17 @@ class Scan:
 
     async def ask(self, batch: Batch, *names: str) -> list[RawReply]:
         """Send these commands for each key in turn, and return all replies."""
-
-        async def wait_for_turn(index: int, size: int) -> None:
-            if size > _BIG_VALUE_BYTES:
-                if self._big_reader is not batch.source:
-                    await self._turn.acquire()
-                    self._big_reader = batch.source
-                raise_problems([big_key_refusal(batch.keys[index // len(names)], size)])
-
-        if not batch.keys:
-            return []
         with self.origin.rewording_errors():
-            commands = b"".join(encode_per_key(names, batch.keys))
-            replies = await batch.source.ask(
-                names[0], commands, len(names) * len(batch.keys), on_big_reply=wait_for_turn
-            )
+            replies = await batch.reader.ask(batch.keys, names, self._wait_for_turn)
             if any_rejected(replies):
                 self._handle_rejections(batch, replies)
         return replies
+
+    async def _wait_for_turn(self, reader: KeyReader) -> None:
+        """Wait until no other worker has a big value. The turn lasts until this reader's batch is done."""
+        if self._big_reader is not reader:
+            await self._turn.acquire()
+            self._big_reader = reader
 
     async def split_batch(self, batch: Batch) -> list[Batch]:
         """Split a batch into parts that are small enough to read in one request.
@@ -262,10 +350,10 @@ class Scan:
         if len(batch.keys) < 2 * size:
             return [batch]
         parts = zip(batches(batch.keys, size), batches(batch.slots, size), strict=True)
-        return [batch._replace(keys=[*keys], slots=[*slots]) for keys, slots in parts]
+        return [batch._replace(keys=list(keys), slots=list(slots)) for keys, slots in parts]
 
     def _handle_rejections(self, batch: Batch, replies: list[RawReply]) -> None:
-        raise_errors(batch.source.node, *replies)
+        raise_errors(batch.origin.view.name, *replies)
 
 
 def restart_problem(name: str) -> Problem:
@@ -277,6 +365,7 @@ def restart_problem(name: str) -> Problem:
 
 def expect_strings(source: RawConnection, replies: list[RawReply]) -> list[bytes]:
     """Return the replies as strings. Raises NodeFailed if any has another type."""
-    if {*map(type, replies)} != {bytes}:
-        raise_errors(source.node, *replies, Rejected("its reply has the wrong type", command="SCAN"))
+    if set(map(type, replies)) != {bytes}:
+        wrong_type = Rejected("its reply has the wrong type", command="SCAN")
+        raise_errors(source.node, *replies, wrong_type)  # the server's own error comes first
     return cast("list[bytes]", replies)

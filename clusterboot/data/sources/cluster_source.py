@@ -38,7 +38,8 @@ class ClusterSource:
 
     async def origins(self) -> list[Origin]:
         """Return the primaries. Raises unless all slots can be read."""
-        session, views = self._session, await self.look()
+        session = self._session
+        views = await self.look()
         still_open = _open_slots(views)
 
         async def recheck_open_slots() -> Slots:
@@ -48,27 +49,36 @@ class ClusterSource:
             return still_open
 
         with session.rewording_errors():
-            seconds = min(_MOVE_SECONDS, session.deadline.remaining() / 2)
-            if still_open and await poll_while(recheck_open_slots, seconds):
+            if still_open:
+                seconds = min(_MOVE_SECONDS, session.deadline.remaining() / 2)
+                await poll_while(recheck_open_slots, seconds)
+            if still_open:
                 raise_problems([_open_slots_refusal(still_open, views)])
-            owners = slot_owners(views)
-            origins = [session.origin(await session.with_info(view), view.me.slots) for view in owners]
+            origins = []
+            for owner in slot_owners(views):
+                latest = await session.with_info(owner)
+                origins.append(session.origin(latest, owner.me.slots))
             await session.refuse_unreadable(origins)
         return origins
 
-    async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
+    async def for_each_batch(self, handle: BatchHandler, max_keys: int) -> KeyTotals:
         """Call `handle` for each batch of keys, one primary at a time, until all slots have been read."""
-        read_keys, unread, keys = ScanPass(), ALL_SLOTS, 0
+        read_keys = ScanPass()
+        unread = ALL_SLOTS
+        keys = 0
         self.skipped = 0
         while unread:
-            views, before = await self.look(), unread
+            views = await self.look()
+            unread_before = unread
             stable = unread - _open_slots(views)
             for view in slot_owners(views):
                 if slots := view.me.slots & stable & unread:
-                    scan = await self._scan(view, slots, read_keys, target, handle)
-                    unread, keys = unread - Slots.from_numbers(scan.slots), keys + scan.keys
+                    scan = await self._scan(view, slots, read_keys, handle, max_keys)
+                    unread = unread - Slots.from_numbers(scan.slots)
+                    keys += scan.keys
                     self.skipped += scan.skipped
-            await self._wait_for(unread if unread == before else NO_SLOTS)
+            stuck = unread if unread == unread_before else NO_SLOTS
+            await self._wait_for(stuck)
         return KeyTotals(keys)
 
     async def _wait_for(self, slots: Slots) -> None:
@@ -81,26 +91,28 @@ class ClusterSource:
         await asyncio.sleep(_POLL_SECONDS if slots else 0)
 
     async def _scan(
-        self, view: View, slots: Slots, read_keys: ScanPass, target: Views, handle: BatchHandler
+        self, view: View, slots: Slots, read_keys: ScanPass, handle: BatchHandler, max_keys: int
     ) -> NodeScan:
         """Read slots from a primary. The result's `slots` are the ones that were read completely."""
         session = self._session
-        scan = NodeScan(session.origin(view, slots), read_keys)
+        scan = NodeScan(session.origin(view, slots), read_keys)  # the result if the node fails at once
         try:
             with session.rewording_errors():
                 # Read INFO before the slots. INFO lists the databases that have keys, and that list holds
                 # only for slots that the node still owns afterward.
                 view = await session.with_info(view)
-                view = with_peers(session.fleet, view, "", *await session.fleet.ask(view.name, CLUSTER_NODES))
-            scan = NodeScan(session.origin(view, slots & stable_slots(view)), read_keys)
-            await session.read(scan, target, handle)
+                [nodes] = await session.fleet.ask(view.name, CLUSTER_NODES)
+                view = with_peers(session.fleet, view, "", nodes)
+            origin = session.origin(view, slots & stable_slots(view))
+            scan = NodeScan(origin, read_keys)
+            await session.read(scan, handle, max_keys)
         except NodeFailed as failed:
             if not failed.problems[0].source:
                 raise
             # The failure is harmless if the node has handed over these slots. It may have been stopped or
             # restarted right afterward.
-            later = (await self.look()).get(view.name)
-            if later and later.me.slots & slots:
+            later = await self.look()
+            if view.name in later and later[view.name].me.slots & slots:
                 raise
             scan.slots.clear()
         scan.record_read_keys()
@@ -111,9 +123,12 @@ class ClusterSource:
         self._unreached.clear()
         with self._session.rewording_errors():
             views, away = await self._look_at_members(self._session)
-        lines = (next(iter(listed.values())) for listed in views.outside_lines.values())
-        unknown = {line.id: unreached_member_problem(line.address) for line in lines}
-        return views, [*(unknown | away).values()]
+        problems = {}
+        for listed in views.outside_lines.values():
+            line = next(iter(listed.values()))  # any member's line about the node has its address
+            problems[line.id] = unreached_member_problem(line.address)
+        problems.update(away)
+        return views, list(problems.values())
 
     async def look(self) -> Views:
         """Return the members that answer. Raises unless each slot has exactly one owner among them."""
@@ -131,18 +146,23 @@ class ClusterSource:
         known = [views[first.name], *views.values()]
         reached, failures = await reach_members(session.fleet, first.host, known, skipped)
         self._unreached |= failures.keys()
-        if (reached.keys() | failures.keys()) - away.keys():
+        unlisted = (reached.keys() | failures.keys()) - away.keys()
+        if unlisted:
             self._session.lists_all_members = False
         views = views.with_views({view.name: view for _, view in reached.values()})
         # A member that was just reached at its announced address may also be in the topology, under an
         # address that does not work. Drop such entries.
-        complete = reached and views.served_slots == ALL_SLOTS
-        unknown = away.keys() - views.outside_lines.keys() if complete else ()
-        dropped = {away.pop(id_).node for id_ in unknown if away[id_].cause in Cause.MAY_CLEAR}
+        dropped = set()
+        if reached and views.served_slots == ALL_SLOTS:
+            for node_id in away.keys() - views.outside_lines.keys():
+                if away[node_id].cause in Cause.MAY_CLEAR:
+                    dropped.add(away[node_id].node)
+                    del away[node_id]
         nodes = [node for node in session.topology.nodes if node.name not in dropped]
         nodes += [Node(view.name, *address) for address, view in reached.values()]
         session.topology = session.topology._replace(nodes=tuple(nodes))
-        return views, {id_: problem for id_, problem in failures.items() if id_ in with_slots} | away
+        failed_owners = {node_id: problem for node_id, problem in failures.items() if node_id in with_slots}
+        return views, failed_owners | away
 
 
 def _open_slots(views: Views) -> Slots:

@@ -28,9 +28,11 @@ _TAR_SUFFIXES = {".tar", ".txz", ".tzst", ".tbz", ".tbz2"}
 _COMMANDS = re.compile(rb"(#TS:\d+\r\n)?\*\d+\r\n\$\d+\r\n")
 # Before Redis 7.0, an AOF is one file, which may begin with an RDB preamble. Since then it is a directory
 # with a base file, which has the keys as of the last rewrite, and files with the later writes.
-AOF_PREAMBLE, _AOF_BASE = b"\xfa\x0caof-preamble\xc0\x01", b"\xfa\x08aof-base\xc0\x01"
+AOF_PREAMBLE = b"\xfa\x0caof-preamble\xc0\x01"
+_AOF_BASE = b"\xfa\x08aof-base\xc0\x01"
 _AOF_PART = re.compile(r"(.+)\.(?:\d+\.(?:base|incr)\.(?:rdb|aof)|manifest)")
-_DEFAULT_AOF, _DEFAULT_AOF_DIRECTORY = "appendonly.aof", "appendonlydir"
+_DEFAULT_AOF = "appendonly.aof"
+_DEFAULT_AOF_DIRECTORY = "appendonlydir"
 # The header says when a save began. Unlike the time of the file, that does not change in a copy.
 _SAVED_AT = re.compile(rb"\xfa\x05ctime\xc2(.{4})", re.DOTALL)
 
@@ -43,8 +45,11 @@ def other_format_problem(path: Path, head: bytes, *, gzipped: bool) -> Problem |
         return with_aof_hint(_unreadable(path, "an AOF"), path, gzipped=gzipped)
     for signature, (kind, command) in _PACKED.items():
         if re.match(signature, head, re.DOTALL):
-            is_tar = "-dc" in command and _TAR_SUFFIXES.intersection(path.suffixes)
-            unpack = command.partition(">")[0] + "| tar -xvf - -C unpacked" if is_tar else command
+            unpack = command
+            is_compressor = "-dc" in command
+            if is_compressor and _TAR_SUFFIXES.intersection(path.suffixes):
+                decompress, _, _ = command.partition(">")
+                unpack = decompress + "| tar -xvf - -C unpacked"
             hint = "unpack it, and name the RDB files or the backup in 'unpacked' as the source:"
             line = f"mkdir -m 700 unpacked && {unpack.format(quote(str(path)))}"
             return _unreadable(path, kind).with_hint(hint, extra_lines=(line,))
@@ -87,13 +92,17 @@ def aof_base_refusal(path: Path, head: bytes) -> Problem | None:
 
 def aof_warnings(path: Path, head: bytes) -> Iterator[Problem]:
     """Yield a warning if an AOF may have later writes than an RDB file."""
-    saved_at = int.from_bytes(field[1], "little") if (field := _SAVED_AT.search(head)) else 0
+    field = _SAVED_AT.search(head)
+    saved_at = int.from_bytes(field[1], "little") if field else 0
     if _is_aof_base(path, head) and not aof_name(path.parent):
         message = f"{path} is the base of an AOF, so it lacks any writes since the last rewrite."
         yield warning("aof-is-newer", message, hint="if you have the AOF's directory, name it as the source")
-    for name, pattern in ((_DEFAULT_AOF_DIRECTORY, "/*"), (_DEFAULT_AOF, "")):
-        written = _last_write(path.parent, name + pattern) or 0
-        if path.name == "dump.rdb" and int(written) > saved_at:
+    if path.name != "dump.rdb":
+        return
+    files_by_aof = {_DEFAULT_AOF_DIRECTORY: f"{_DEFAULT_AOF_DIRECTORY}/*", _DEFAULT_AOF: _DEFAULT_AOF}
+    for name, pattern in files_by_aof.items():
+        written = _last_write(path.parent, pattern) or 0
+        if int(written) > saved_at:
             message = f"the AOF next to {path} may have later writes."
             yield with_aof_hint(warning("aof-is-newer", message), path.parent / name)
 
@@ -105,16 +114,15 @@ def _is_aof_base(path: Path, head: bytes) -> bool:
 def _last_write(directory: Path, pattern: str) -> float | None:
     """Return when the matching files were last written, or None if they are all empty."""
     with suppress(OSError):
-        files = map(Path.stat, directory.glob(pattern))
-        return max((status.st_mtime for status in files if status.st_size), default=None)
+        statuses = [path.stat() for path in directory.glob(pattern)]
+        return max((status.st_mtime for status in statuses if status.st_size), default=None)
     return None
 
 
 def with_aof_hint(problem: Problem, aof: Path, *, gzipped: bool = False) -> Problem:
     """Return the problem with the commands that turn an AOF, a file or a directory, into an RDB file."""
     # The server gets a copy, because it may truncate or rewrite an AOF.
-    name, source = aof_name(aof), quote(str(aof))
-    copy = f"{'gzip -dc' if gzipped else 'cat'} {source} > aof/{_DEFAULT_AOF}"
+    name = aof_name(aof)
     if name:
         files = quote(str(aof / name))
         # Without its manifest, a server would ignore the other files and start empty.
@@ -123,9 +131,13 @@ def with_aof_hint(problem: Problem, aof: Path, *, gzipped: bool = False) -> Prob
         copy = f"mkdir aof/{_DEFAULT_AOF_DIRECTORY} && cp {files}.* aof/{_DEFAULT_AOF_DIRECTORY}"
     elif aof.is_dir():
         return problem.with_hint("unpack all files of the AOF, and name their directory as the source")
+    else:
+        read = "gzip -dc" if gzipped else "cat"
+        copy = f"{read} {quote(str(aof))} > aof/{_DEFAULT_AOF}"
     # Writes to a database that the server lacks would silently go to another one.
     server = "redis-server --dir aof --appendonly yes --databases 1024 --port 0 --unixsocket socket"
-    server += f" --appendfilename {quote(name)}" if name and name != _DEFAULT_AOF else ""
+    if name and name != _DEFAULT_AOF:
+        server += f" --appendfilename {quote(name)}"
     hint = "load a copy with redis-server or valkey-server, and press Ctrl-C once it is ready. "
     hint += "Then name aof/dump.rdb as the source:"
     return problem.with_hint(hint, extra_lines=(f"mkdir -m 700 aof && {copy} && {server}",))

@@ -12,7 +12,7 @@ from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.slots import Slots
 from clusterboot.core.nodes.parsing import parse_info
-from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.nodes.views import View, to_int
 from clusterboot.core.observe.survey import sentinel_problem
 from clusterboot.core.safety.absent_nodes import with_status_first_hint
 from clusterboot.data.counts import (
@@ -79,8 +79,10 @@ class LiveSession(Session):
         needs_status = problem.kind is Kind.FOR_STATUS or problem.cause is Cause.CLUSTER_DOWN
         if problem.advice and not needs_status:
             problem = self._with_source_hint(problem)
-        if (stopped := with_status_first_hint(problem, self.views)) != problem:
-            problem, needs_status = stopped, True
+        stopped = with_status_first_hint(problem, self.views)
+        if stopped != problem:
+            problem = stopped
+            needs_status = True
         if needs_status and self._has_file and not self.lists_all_members:
             # `status` would treat the other members as unlisted nodes, and might suggest retiring them.
             step = f"add the other members to 'nodes' in {self.name}, at the addresses that clients use"
@@ -96,7 +98,8 @@ class LiveSession(Session):
 
         If `status` were given a stopped node, it would not find the cluster, and would advise starting it.
         """
-        member = next((name for name in (self.name, *self.views) if name != problem.node), self.name)
+        others = [name for name in (self.name, *self.views) if name != problem.node]
+        member = others[0] if others else self.name
         return problem.with_command_replaced(STATUS, f"clusterboot status {quote(member)}{self._login}")
 
     def _with_source_hint(self, problem: Problem) -> Problem:
@@ -108,7 +111,8 @@ class LiveSession(Session):
                 f"check '{self._login.strip()}'; a source without a password needs no login"
             )
         # If the very first connection is closed or gets an invalid reply, the port may require TLS.
-        if not (self._has_file or self._first_views) and problem.cause in Cause.NOT_REDIS | Cause.HUNG_UP:
+        is_new_address = not self._has_file and not self._first_views
+        if is_new_address and problem.cause in Cause.NOT_REDIS | Cause.HUNG_UP:
             tls = "tls: {ca: ca.pem}  # add 'cert' and 'key' if it requires a client certificate"
             hint = "check the port; if it uses TLS, put these lines in old.yaml, "
             hint += "and pass that file as the source:"
@@ -134,7 +138,8 @@ class LiveSession(Session):
 
         The other problems are left out because a standalone server always rejects CLUSTER INFO.
         """
-        return [problem for problem in await super().away_problems() if problem.cause in Cause.MAY_CLEAR]
+        problems = await super().away_problems()
+        return [problem for problem in problems if problem.cause in Cause.MAY_CLEAR]
 
     async def with_info(self, view: View) -> View:
         """Return the view with fresh INFO. Raises if the server has restarted since the first query."""
@@ -142,7 +147,8 @@ class LiveSession(Session):
         raise_problems([sentinel_problem(view.name, reply)])
         info, databases = parse_info(reply)
         view = replace(view, info=info, databases=databases)
-        raise_problems([loading_problem(view.name)] if info.get("loading") == "1" else [])
+        if info.get("loading") == "1":
+            raise_problems([loading_problem(view.name)])
         first = self._first_views.setdefault(view.name, view)
         if first.run_id != view.run_id:
             raise_problems([restart_problem(view.name)])
@@ -156,11 +162,19 @@ class LiveSession(Session):
         """Return the Origin for the source server that holds these slots. Its INFO must be fresh."""
         microseconds = to_int(view.info.get("server_time_usec", ""))
         clock_offset = microseconds / 1e6 - time.time() if microseconds else 0.0
-        return Origin(self.name, self.fleet, view, slots, self.rewording_errors, clock_offset, live=True)
+        return Origin(
+            source=self.name,
+            fleet=self.fleet,
+            view=view,
+            slots=slots,
+            rewording_errors=self.rewording_errors,
+            clock_offset=clock_offset,
+            live=True,
+        )
 
-    async def read(self, scan: Scan, target: Views, handle: BatchHandler) -> None:
+    async def read(self, scan: Scan, handle: BatchHandler, max_keys: int) -> None:
         """Run a scan, and check that the server has not lost keys."""
-        await scan.run(self.run, target, handle)
+        await scan.run(self.run, handle, max_keys)
         before = scan.origin.view
         with self.rewording_errors():
             after = await self.with_info(before)
@@ -172,26 +186,35 @@ class LiveSession(Session):
 
     async def _check_count(self, scan: Scan, after: View) -> None:
         """Warn if a scan listed far fewer keys than the server had at first. Raise if it was flushed."""
-        name, before = after.name, self._first_views[after.name]
-        if before.peers and (scan.slots != {*before.me.slots} or _counts_other_slots(before)):
+        name = after.name
+        before = self._first_views[name]
+        is_cluster_node = bool(before.peers)
+        if is_cluster_node and (scan.slots != set(before.me.slots) or _counts_other_slots(before)):
             return
-        flushed = (await count_flushes(self.fleet, [after]))[name] > self._flushes[name]
-        had, has = (sum(self.selection.databases(view).values()) for view in (before, after))
+        flushes = await count_flushes(self.fleet, [after])
+        flushed = flushes[name] > self._flushes[name]
+        had = sum(self.selection.databases(before).values())
         listed = scan.keys + scan.skipped
-        if self.selection.pattern is not None:  # only the first scan says how many keys match
-            had, listed = (had, has) if flushed else (self._matches.setdefault(name, listed), listed)
+        if self.selection.pattern is not None:  # INFO also counts the keys that do not match
+            if flushed:
+                listed = sum(self.selection.databases(after).values())
+            else:  # only the first scan says how many keys match
+                had = self._matches.setdefault(name, listed)
+        explained = increase(before, after, *EXPIRY_COUNTERS, "evicted_keys")
         # A replica counts no expired keys, because its primary deletes them.
-        explained = expiring_keys(before) if before.info.get("role") == "slave" and not flushed else 0
-        explained += increase(before, after, *EXPIRY_COUNTERS, "evicted_keys")
+        if before.info.get("role") == "slave" and not flushed:
+            explained += expiring_keys(before)
         if is_wide_gap(had - listed - explained, had):
-            raise_problems([flush_problem([name])] if flushed else [])
+            if flushed:
+                raise_problems([flush_problem([name])])
             message = f"{name} had {had:,} keys when the copy began, but only {listed:,} were found."
             hint = "check whether clients deleted the others on purpose"
             self.warn([warning("keys-missing", message, name, hint=hint)])
 
     async def refuse_unreadable(self, origins: Iterable[Origin]) -> None:
         """Raise NodeFailed unless the user may read all keys on these servers."""
-        needed, selects = [], []
+        needed = []
+        selects = []
         for origin in origins:
             name = origin.view.name
             needed += [(name, (command,)) for command in ("SCAN", "DUMP", origin.expiry_command)]
@@ -207,16 +230,16 @@ class WatchedSession(LiveSession):
         by_address = [
             side for side in self.run.sources if isinstance(side, LiveSession) and not side._has_file
         ]
-        if self._login and by_address[1:] and problem.cause is Cause.WRONG_LOGIN:
+        if self._login and len(by_address) > 1 and problem.cause is Cause.WRONG_LOGIN:
             return problem.with_hint(
                 "the login applies to both addresses; if theirs differ, name a topology file for one"
             )
         is_usual = self.side == "target" and self._has_file  # a cluster that clusterboot manages
         return problem if is_usual else super()._with_source_hint(problem)
 
-    async def read(self, scan: Scan, target: Views, handle: BatchHandler) -> None:
+    async def read(self, scan: Scan, handle: BatchHandler, max_keys: int) -> None:
         """Run a scan."""
-        await scan.run(self.run, target, handle)
+        await scan.run(self.run, handle, max_keys)
 
 
 def _counts_other_slots(view: View) -> bool:

@@ -25,7 +25,7 @@ async def live_source(session: LiveSession) -> ServerSource | ClusterSource:
     first, *others = session.topology.nodes
     if not others:
         with session.rewording_errors():
-            view = await session.with_info(View(first.name, "", ()))
+            view = await session.with_info(View(name=first.name, ip="", peers=()))
         if view.info.get("cluster_enabled") != "1":
             return ServerSource(session, view)
     return ClusterSource(session)
@@ -45,10 +45,12 @@ class ServerSource:
         """Return the server. Raises if its keys cannot be read."""
         session = self._session
         with session.rewording_errors():
-            origin = session.origin(await session.with_info(self._view), ALL_SLOTS)
+            view = await session.with_info(self._view)
+            origin = session.origin(view, ALL_SLOTS)
             await session.refuse_unreadable([origin])
             if not origin.view.in_sync:
-                name, hint = origin.view.name, "use its primary as the source, if the primary is running"
+                name = origin.view.name
+                hint = "use its primary as the source, if the primary is running"
                 message = f"{name} is a replica that is not in sync, so its keys may be outdated or missing."
                 if not origin.view.key_count:
                     raise Refused(refusal("replica-behind", message, name, hint=hint))
@@ -63,8 +65,11 @@ class ServerSource:
 
     async def members(self) -> tuple[Views, list[Problem]]:
         """Return the server and its replicas, and a problem for each replica that cannot be reached."""
-        session, views, problems = self._session, Views(), list[Problem]()
-        names = [self._view.name]
+        session = self._session
+        views = Views()
+        problems: list[Problem] = []
+        server = self._view.name
+        names = [server]
         for name in names:  # it grows, because a replica may have replicas
             try:
                 [reply] = await ask_or_raise(session.fleet, name, ("INFO",))
@@ -74,44 +79,58 @@ class ServerSource:
                 problems += failed.problems
                 continue
             info, databases = parse_info(reply)
-            view = as_cluster_node(View(name, "", (), info, databases=databases))
+            view = as_cluster_node(View(name=name, ip="", peers=(), info=info, databases=databases))
             # Behind NAT, a replica's address may lead to an unrelated server, or back to the primary.
-            if views and not (view.me.is_replica and _history(view) == _history(views[names[0]])):
-                problems.append(
-                    node_problem("replica-behind", f"{name} is not in sync with {names[0]}.", name)
-                )
+            if name != server and not _replicates(view, views[server]):
+                problems.append(node_problem("replica-behind", f"{name} is not in sync with {server}.", name))
                 continue
             views = views.with_views({name: view})
             for address in _replica_addresses(parse_fields(reply), session.topology.nodes[0].host):
-                session.fleet.add(Node(str(address), *address))
-                if str(address) in names:
-                    problems.append(unreached_member_problem(str(address)))
+                replica = str(address)
+                session.fleet.add(Node(replica, *address))
+                if replica in names:
+                    problems.append(unreached_member_problem(replica))
                 else:
-                    names.append(str(address))
+                    names.append(replica)
         return views, problems
 
-    async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
+    async def for_each_batch(self, handle: BatchHandler, max_keys: int) -> KeyTotals:
         """Call `handle` for each batch of keys, in all databases."""
-        scan = Scan(*await self.origins())
-        await self._session.read(scan, target, handle)
+        [origin] = await self.origins()
+        scan = Scan(origin)
+        await self._session.read(scan, handle, max_keys)
         return KeyTotals(scan.keys)
 
 
 def as_cluster_node(view: View, *, as_owner: bool = False) -> View:
     """Return a standalone server's view as that of a cluster node, which owns all slots or is a replica."""
     owns = as_owner or view.info.get("role") == "master"
-    flags = frozenset(("myself", "master" if owns else "slave"))
-    line = Peer(view.run_id, "", 0, 0, flags, None, 0, True, ALL_SLOTS if owns else NO_SLOTS)
+    role = "master" if owns else "slave"
+    line = Peer(
+        id=view.run_id,
+        ip="",
+        port=0,
+        bus_port=0,
+        flags=frozenset(("myself", role)),
+        primary_id=None,
+        epoch=0,
+        connected=True,
+        slots=ALL_SLOTS if owns else NO_SLOTS,
+    )
     return replace(view, peers=(line,))
 
 
-def _history(view: View) -> str:
-    return view.info.get("master_replid", "")
+def _replicates(view: View, server: View) -> bool:
+    """Return whether a node is a replica with the same replication history as `server`."""
+    return view.me.is_replica and view.info.get("master_replid", "") == server.info.get("master_replid", "")
 
 
 def _replica_addresses(info: Mapping[str, str], host: str) -> Iterator[Endpoint]:
     """Yield the replicas in the INFO of a server on `host`. Tools that only read its writes have port 0."""
     for field, value in info.items():
-        if field.startswith("slave") and (match := re.match(r"ip=([^,]+),port=([1-9]\d{0,4}),", value)):
-            is_on_host = is_loopback_address(match[1]) and not is_loopback(host)
-            yield Endpoint(host if is_on_host else match[1], int(match[2]))
+        if not field.startswith("slave"):
+            continue
+        if match := re.match(r"ip=([^,]+),port=([1-9]\d{0,4}),", value):
+            ip, port = match.groups()
+            is_on_host = is_loopback_address(ip) and not is_loopback(host)
+            yield Endpoint(host if is_on_host else ip, int(port))

@@ -52,19 +52,26 @@ def spare_memory() -> int:
 
 
 def _available() -> int:
-    return 1024 * to_int(parse_fields(_read(_ROOT / "proc/meminfo")).get("MemAvailable", "").strip(" kB"))
+    fields = parse_fields(_read(_ROOT / "proc/meminfo"))
+    kilobytes = to_int(fields.get("MemAvailable", "").strip(" kB"))
+    return 1024 * kilobytes
 
 
 def _free_in_cgroups() -> Iterator[int]:
     for line in _read(_ROOT / "proc/self/cgroup").splitlines():
-        controller, _, path = line.partition(":")[2].partition(":/")
+        # A line looks like "4:memory:/path". In cgroup v2, the controller is empty.
+        _, _, controller_and_path = line.partition(":")
+        controller, _, path = controller_and_path.partition(":/")
         # The limits of all parents apply too, and a container may see its own group as the root.
         for group in (Path(path), *Path(path).parents):
             directory = _ROOT / "sys/fs/cgroup" / controller / group
             for limit_file, usage_file in _CGROUP_FILES:
-                if (limit := _read(directory / limit_file)).isdecimal():
-                    cached = sum(map(int, _CACHED_FILES.findall(_read(directory / "memory.stat"))))
-                    yield max(0, int(limit) - to_int(_read(directory / usage_file)) + cached)
+                limit = _read(directory / limit_file)
+                if limit.isdecimal():
+                    statistics = _read(directory / "memory.stat")
+                    cached = sum(int(size) for size in _CACHED_FILES.findall(statistics))
+                    usage = to_int(_read(directory / usage_file))
+                    yield max(0, int(limit) - usage + cached)
 
 
 def _read(path: Path) -> str:

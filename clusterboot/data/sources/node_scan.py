@@ -9,6 +9,7 @@ from __future__ import annotations
 from array import array
 from collections import defaultdict
 from itertools import accumulate
+from typing import NamedTuple
 
 from clusterboot.base.slots import Slots
 from clusterboot.core.nodes.views import View
@@ -22,6 +23,8 @@ from clusterboot.wire.replies import Rejected, raise_errors
 _UNMEASURED_KEYS = 20
 _REDIRECT_ERRORS = ("MOVED ", "ASK ", "TRYAGAIN ", "CLUSTERDOWN Hash slot not served")
 _CLUSTER_NODES = encode_command(b"CLUSTER", b"NODES")
+# In a line of CLUSTER NODES, the epoch and the slots follow this many fields.
+_FIELDS_BEFORE_EPOCH = 6
 
 
 class ScanPass:
@@ -31,9 +34,24 @@ class ScanPass:
         self.hashes: defaultdict[tuple[int, int], set[int]] = defaultdict(set)  # by database and slot
 
 
+class _DoneKeys(NamedTuple):
+    """The slot and the hash of each finished key. Arrays need only ten bytes per key."""
+
+    slots: array[int]
+    hashes: array[int]
+
+
 def stable_slots(view: View) -> Slots:
     """Return the slots that a node owns and that are not being moved."""
     return view.me.slots - view.me.open_slots
+
+
+def _own_line(nodes: bytes) -> bytes:
+    """Return a node's own line in its reply to CLUSTER NODES, without splitting all the others."""
+    flags_start = max(0, nodes.find(b" myself,"))
+    line_start = nodes.rfind(b"\n", 0, flags_start) + 1
+    line, _, _ = nodes[line_start:].partition(b"\n")
+    return line
 
 
 class NodeScan(Scan):
@@ -42,19 +60,20 @@ class NodeScan(Scan):
     def __init__(self, origin: Origin, read_keys: ScanPass) -> None:
         super().__init__(origin)
         self._read_keys = read_keys
-        self._own_line = b""
+        self._own_state = b""
         self._finished_batches = 0  # with --match, most batches have no keys
         self._redirected: set[tuple[int, int]] = set()
-        # The slot and hash of each finished key, by database. This needs ten bytes per key.
-        self._done = defaultdict[int, "tuple[array[int], array[int]]"](lambda: (array("H"), array("q")))
+        self._done: dict[int, _DoneKeys] = {}  # by database
 
     async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
         # Send both commands in one packet, so that a slot cannot leave and come back between them.
-        *listed, nodes = expect_strings(source, await source.ask("SCAN", command + _CLUSTER_NODES, 2))
-        flags = nodes.find(b" myself,")
-        line = nodes[nodes.rfind(b"\n", 0, max(0, flags)) + 1 :].partition(b"\n")[0]
-        if (state := line.split(b" ", 6)[-1]) != self._own_line:  # ignore the ping times
-            origin, self._own_line = self.origin, state
+        replies = await source.ask("SCAN", command + _CLUSTER_NODES, 2)
+        *listed, nodes = expect_strings(source, replies)
+        line = _own_line(nodes)
+        state = line.split(b" ", _FIELDS_BEFORE_EPOCH)[-1]  # without the ping times, which keep changing
+        if state != self._own_state:
+            self._own_state = state
+            origin = self.origin
             view = with_peers(origin.fleet, origin.view, "", line.decode(errors="replace"))
             self.slots.difference_update(origin.slots - stable_slots(view))
         return listed
@@ -62,13 +81,16 @@ class NodeScan(Scan):
     async def _handle_batch(self, batch: Batch, handle: BatchHandler) -> None:
         async def handle_and_record(wanted: Batch) -> None:
             await handle(wanted)
-            slots, hashes = self._done[wanted.database]
-            slots.extend(wanted.slots)
-            hashes.extend(map(hash, wanted.keys))
+            if wanted.database not in self._done:
+                self._done[wanted.database] = _DoneKeys(slots=array("H"), hashes=array("q"))
+            done = self._done[wanted.database]
+            done.slots.extend(wanted.slots)
+            done.hashes.extend(map(hash, wanted.keys))
 
         if read := self._read_keys.hashes:
+            database = batch.database
             pairs = zip(batch.keys, batch.slots, strict=True)
-            unread = [hash(key) not in read.get((batch.database, slot), ()) for key, slot in pairs]
+            unread = [hash(key) not in read.get((database, slot), ()) for key, slot in pairs]
             self.skipped += unread.count(False)
             batch = batch.only(unread)
         await super()._handle_batch(batch, handle_and_record)
@@ -82,11 +104,14 @@ class NodeScan(Scan):
             return await super().split_batch(batch)
         with self.origin.rewording_errors():
             commands = b"".join(encode_per_key(["MEMORY USAGE"], batch.keys))
-            replies = await batch.source.ask("MEMORY USAGE", commands, len(batch.keys))
+            replies = await batch.reader.connection.ask("MEMORY USAGE", commands, len(batch.keys))
         limit = self.origin.batch_bytes
         sizes = (size if isinstance(size, int) else limit // _UNMEASURED_KEYS for size in replies)
-        indexes = [total // limit for total in accumulate(sizes)]
-        return [batch.only([index == part for index in indexes]) for part in dict.fromkeys(indexes)]
+        part_of_each_key = [total // limit for total in accumulate(sizes)]
+        parts = []
+        for number in sorted(set(part_of_each_key)):
+            parts.append(batch.only([part == number for part in part_of_each_key]))
+        return parts
 
     def _note_progress(self, session: Session) -> None:
         # Count only keys beyond what earlier scans of the same slots reached. Otherwise slots that keep
@@ -97,18 +122,23 @@ class NodeScan(Scan):
 
     def _handle_rejections(self, batch: Batch, replies: list[RawReply]) -> None:
         per_key = len(replies) // len(batch.keys)
+        database = batch.database
+        node = self.origin.view.name
         for index, reply in enumerate(replies):
             if isinstance(reply, Rejected) and reply.startswith(_REDIRECT_ERRORS):
-                self.slots.discard(batch.slots[index // per_key])
-                self._redirected.add((batch.database, hash(batch.keys[index // per_key])))
+                key_index = index // per_key
+                self.slots.discard(batch.slots[key_index])
+                self._redirected.add((database, hash(batch.keys[key_index])))
             else:
-                raise_errors(batch.source.node, reply)
+                raise_errors(node, reply)
 
     def record_read_keys(self) -> None:
         """Record which keys were already read in the slots that moved, so that the next scan skips them."""
         self.keys -= len(self._redirected)
-        if dropped := {*self.origin.slots} - self.slots:
-            for database, (slots, hashes) in self._done.items():
-                for slot, key_hash in zip(slots, hashes, strict=True):
-                    if slot in dropped and (database, key_hash) not in self._redirected:
-                        self._read_keys.hashes[database, slot].add(key_hash)
+        dropped = set(self.origin.slots) - self.slots
+        if not dropped:
+            return
+        for database, done in self._done.items():
+            for slot, key_hash in zip(done.slots, done.hashes, strict=True):
+                if slot in dropped and (database, key_hash) not in self._redirected:
+                    self._read_keys.hashes[database, slot].add(key_hash)

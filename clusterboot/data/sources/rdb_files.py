@@ -14,7 +14,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from itertools import combinations
 from pathlib import Path
-from typing import BinaryIO, NamedTuple
+from typing import BinaryIO, NamedTuple, NoReturn
 
 from clusterboot.base import manifest
 from clusterboot.base.manifest import MANIFEST_FILE, Shard
@@ -28,8 +28,9 @@ _CHUNK_BYTES = 4 * 2**20
 # An RDB file ends with this byte and, since format 5, a checksum. 'redis-cli --rdb -' cannot truncate a pipe,
 # so it leaves the end mark of a diskless sync there too. Servers ignore that, as they do an added newline.
 _ENDING = re.compile(rb"\xff.{8}(?:[0-9a-f]{40})?\n?\Z", re.DOTALL)
-_HEADERS = re.compile(rb"REDIS\d{4}\xfa"), re.compile(rb"VALKEY\d{3}\xfa")  # faster than one pattern
-_CHECKSUM_SINCE, _TAIL_BYTES = 5, 64
+_CHECKSUM_SINCE = 5
+_TAIL_BYTES = 64  # enough for the longest ending
+_HEADERS = (re.compile(rb"REDIS\d{4}\xfa"), re.compile(rb"VALKEY\d{3}\xfa"))  # faster than one pattern
 # The field "used-mem" is a 32-bit integer, or a length and digits.
 _USED_MEMORY = re.compile(rb"\xfa\x08used-mem(?:\xc2(.{4})|[\x01-\x14](\d+))", re.DOTALL)
 RECOPY_HINT = "copy the backup here again, or use another backup"
@@ -71,9 +72,12 @@ def rdb_files(sources: Sequence[Path]) -> list[RdbFile]:
     """
     files: list[RdbFile] = []
     for source in sources:
-        is_backup = os.path.isdir(source)  # noqa: PTH112 - pathlib raises on long names
-        files += _backup_files(source) if is_backup else [_rdb_file(source, _manifest_entry(source))]
-    for first, second in combinations((file for file in files if file.shard), 2):
+        if os.path.isdir(source):  # noqa: PTH112 - pathlib raises on long names
+            files += _backup_files(source)
+        else:
+            files.append(_rdb_file(source, _manifest_entry(source)))
+    in_manifests = [file for file in files if file.shard]
+    for first, second in combinations(in_manifests, 2):
         if both := first.slots & second.slots:
             message = f"{first.path} and {second.path} both contain {both.phrase}."
             raise Refused(refusal("backup-overlaps", message, hint="restore one backup at a time"))
@@ -82,24 +86,7 @@ def rdb_files(sources: Sequence[Path]) -> list[RdbFile]:
 
 def _backup_files(directory: Path) -> list[RdbFile]:
     if not os.path.lexists(directory / MANIFEST_FILE):
-        with _explain_read_errors(directory):
-            inside = [path for path in directory.iterdir() if os.path.lexists(path / MANIFEST_FILE)]
-        if inside:
-            message = f"{directory} is not a backup itself, but contains {count_of(len(inside), 'backup')}."
-            newest = shlex.quote(str(max(sorted(inside), key=_creation_time)))
-            hint = (
-                f"name one as the source; the newest is {newest}"
-                if inside[1:]
-                else f"name {newest} as the source"
-            )
-            raise Refused(refusal("backup-incomplete", message, hint=hint))
-        raise_problems([file_formats.aof_directory_refusal(directory)])
-        if os.path.lexists(packed := directory / f"{MANIFEST_FILE}.gz"):
-            message, hint = f"cannot read {packed}: it is compressed.", "unpack only this file with gunzip"
-            raise UsageError.of("backup-unreadable", message, hint=hint)
-        message = f"{directory} is not a complete backup: it has no {MANIFEST_FILE}, which is written last."
-        hint = "use another backup; to restore RDB files from elsewhere, pass the files, not the directory"
-        raise Refused(refusal("backup-incomplete", message, hint=hint))
+        _refuse_directory(directory)
     shards = _read_manifest(directory / MANIFEST_FILE)
     files: list[RdbFile] = []
     problems: list[Problem] = []
@@ -116,11 +103,36 @@ def _backup_files(directory: Path) -> list[RdbFile]:
     return files
 
 
+def _refuse_directory(directory: Path) -> NoReturn:
+    """Raise the error that fits a directory without a manifest."""
+    with _explain_read_errors(directory):
+        backups = [path for path in directory.iterdir() if os.path.lexists(path / MANIFEST_FILE)]
+    if backups:
+        message = f"{directory} is not a backup itself, but contains {count_of(len(backups), 'backup')}."
+        backups.sort()  # the name decides if the times are equal
+        newest = shlex.quote(str(max(backups, key=_creation_time)))
+        if len(backups) > 1:
+            hint = f"name one as the source; the newest is {newest}"
+        else:
+            hint = f"name {newest} as the source"
+        raise Refused(refusal("backup-incomplete", message, hint=hint))
+    raise_problems([file_formats.aof_directory_refusal(directory)])
+    packed = directory / f"{MANIFEST_FILE}.gz"
+    if os.path.lexists(packed):
+        message = f"cannot read {packed}: it is compressed."
+        hint = "unpack only this file with gunzip"
+        raise UsageError.of("backup-unreadable", message, hint=hint)
+    message = f"{directory} is not a complete backup: it has no {MANIFEST_FILE}, which is written last."
+    hint = "use another backup; to restore RDB files from elsewhere, pass the files, not the directory"
+    raise Refused(refusal("backup-incomplete", message, hint=hint))
+
+
 def _creation_time(backup: Path) -> str:
     """Return when a backup began, or "" if that is unknown. File times change when a backup is copied."""
-    unreadable = suppress(UsageError, LookupError, TypeError, RecursionError)
-    with unreadable, _open_regular_file(backup / MANIFEST_FILE) as stream:
-        return str(json.loads(stream.read(_MAX_MANIFEST_BYTES))["created"])
+    with suppress(UsageError, LookupError, TypeError, RecursionError):
+        with _open_regular_file(backup / MANIFEST_FILE) as stream:
+            fields = json.loads(stream.read(_MAX_MANIFEST_BYTES))
+        return str(fields["created"])
     return ""
 
 
@@ -133,15 +145,21 @@ def backup_senders(directory: Path) -> set[str]:
 
 def with_partial_hint(problem: Problem, files: Sequence[RdbFile]) -> Problem:
     """Add a remark to the problem about one file, explaining how to restore only the other `files`."""
+    if not files:
+        return problem
     paths = shlex.join(str(file.path) for file in files)
-    return problem.with_remarks(paths and f"to restore only the other shards, pass their files: {paths}")
+    return problem.with_remarks(f"to restore only the other shards, pass their files: {paths}")
 
 
 def _manifest_entry(path: Path) -> Shard | None:
     """Return the manifest entry for a file that was passed on its own, if a manifest next to it lists it."""
     listing = path.parent / MANIFEST_FILE
-    shards = _read_manifest(listing) if os.path.isfile(listing) else []  # noqa: PTH113 - as in `rdb_files`
-    return next((shard for shard in shards if path.name in (shard.file, f"{shard.file}.gz")), None)
+    if not os.path.isfile(listing):  # noqa: PTH113 - as in `rdb_files`
+        return None
+    for shard in _read_manifest(listing):
+        if path.name in (shard.file, f"{shard.file}.gz"):
+            return shard
+    return None
 
 
 def _read_manifest(path: Path) -> list[Shard]:
@@ -159,14 +177,18 @@ def _read_manifest(path: Path) -> list[Shard]:
 
 def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
     if shard and not os.path.lexists(path):
-        if os.path.lexists(gzipped := Path(f"{path}.gz")):
+        gzipped = Path(f"{path}.gz")
+        if os.path.lexists(gzipped):
             return _rdb_file(gzipped, shard)
         message = f"{path} is missing. It holds the keys in {shard.slots.phrase}."
         raise Refused(refusal("backup-incomplete", message, hint=RECOPY_HINT))
     with _open_unpacked(path) as stream:
-        head, status = stream.read(file_formats.HEAD_BYTES), os.fstat(stream.fileno())
-        tail = os.pread(stream.fileno(), _TAIL_BYTES, max(0, status.st_size - _TAIL_BYTES))
-    version, packed = manifest.rdb_format(head), isinstance(stream, gzip.GzipFile)
+        head = stream.read(file_formats.HEAD_BYTES)
+        status = os.fstat(stream.fileno())
+        tail_start = max(0, status.st_size - _TAIL_BYTES)
+        tail = os.pread(stream.fileno(), _TAIL_BYTES, tail_start)
+    version = manifest.rdb_format(head)
+    packed = isinstance(stream, gzip.GzipFile)
     if version is None:
         raise_problems([file_formats.other_format_problem(path, head, gzipped=packed)])
     if shard and not packed and status.st_size != shard.bytes:
@@ -176,8 +198,17 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
         if shard or path.suffix == ".rdb":
             raise Refused(damage_refusal(path, "it has no RDB header"))
         raise _unreadable_error(path, "it is not a backup directory, an RDB file or a topology (.yaml)")
-    version = max(version, shard.rdb if shard else 0)
-    file = RdbFile(path, version, status.st_size, status.st_mtime_ns, shard, head, packed)
+    if shard:
+        version = max(version, shard.rdb)
+    file = RdbFile(
+        path=path,
+        format=version,
+        size=status.st_size,
+        mtime_ns=status.st_mtime_ns,
+        shard=shard,
+        head=head,
+        gzipped=packed,
+    )
     raise_problems([file_formats.aof_base_refusal(path, head)])
     if not (shard or packed):
         _check_ending(file, tail)
@@ -186,10 +217,11 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
 
 def _check_ending(file: RdbFile, tail: bytes) -> None:
     """Raise Refused unless a file, whose last bytes are `tail`, ends where its RDB data ends."""
-    complete = _ENDING.search(tail) or (file.format < _CHECKSUM_SINCE and tail.endswith(b"\xff"))
+    ends_without_checksum = file.format < _CHECKSUM_SINCE and tail.endswith(b"\xff")
+    complete = _ENDING.search(tail) is not None or ends_without_checksum
     # A server would load only the RDB part of an AOF, and miss the commands that follow it.
     signs_of_aof = (file_formats.AOF_PREAMBLE in file.head, not complete, tail.endswith(b"\r\n"))
-    if sum(signs_of_aof) > 1:
+    if signs_of_aof.count(True) >= 2:
         problem = refusal("backup-damaged", f"cannot read {file.path}: it is an AOF.")
         raise Refused(file_formats.with_aof_hint(problem, file.path, gzipped=file.gzipped))
     if not complete:
@@ -198,7 +230,8 @@ def _check_ending(file: RdbFile, tail: bytes) -> None:
 
 def read_verified(file: RdbFile) -> Iterator[bytes]:
     """Yield a file's RDB data in chunks. Raises Refused at the end if it is truncated or was changed."""
-    sha256, tail = hashlib.sha256(), b""
+    sha256 = hashlib.sha256()
+    tail = b""
     with _open_unpacked(file.path) as stream:
         while chunk := stream.read(_CHUNK_BYTES):
             if file.shard:
@@ -215,10 +248,12 @@ def read_verified(file: RdbFile) -> Iterator[bytes]:
 
 def _refuse_joined_files(path: Path, data: bytes) -> None:
     """Raise Refused if another file follows the end of one in `data`. A server would load only the first."""
-    for start in (header.start() for pattern in _HEADERS for header in pattern.finditer(data)):
-        if _ENDING.search(data, max(0, start - _TAIL_BYTES), start):
-            problem = damage_refusal(path, "it has several RDB files joined together")
-            raise Refused(problem.with_hint("pass the original files, each on its own"))
+    for pattern in _HEADERS:
+        for header in pattern.finditer(data):
+            tail_start = max(0, header.start() - _TAIL_BYTES)
+            if _ENDING.search(data, tail_start, header.start()):
+                problem = damage_refusal(path, "it has several RDB files joined together")
+                raise Refused(problem.with_hint("pass the original files, each on its own"))
 
 
 def verify_checksum(file: RdbFile) -> Iterator[int]:
@@ -227,14 +262,19 @@ def verify_checksum(file: RdbFile) -> Iterator[int]:
     Raises Refused if they differ. Without a manifest, only the server checks the checksum inside the file.
     A gzip file is checked when it is unpacked.
     """
-    return map(len, () if file.gzipped else read_verified(file))
+    if file.gzipped:
+        return
+    for chunk in read_verified(file):
+        yield len(chunk)
 
 
 def memory_when_saved(file: RdbFile) -> int | None:
     """Return how many bytes of memory the server used when it wrote a file, if the file says so."""
-    if (field := _USED_MEMORY.search(file.head)) is None:
+    field = _USED_MEMORY.search(file.head)
+    if field is None:
         return None
-    return int.from_bytes(field[1], "little") if field[1] else int(field[2])
+    binary, digits = field.groups()
+    return int.from_bytes(binary, "little") if binary else int(digits)
 
 
 def damage_refusal(path: Path, reason: str) -> Problem:
@@ -245,7 +285,8 @@ def damage_refusal(path: Path, reason: str) -> Problem:
 @contextmanager
 def _open_unpacked(path: Path) -> Iterator[BinaryIO | gzip.GzipFile]:
     with _open_regular_file(path) as stream:
-        gzipped = os.pread(stream.fileno(), len(manifest.GZIP_MAGIC), 0) == manifest.GZIP_MAGIC
+        signature = os.pread(stream.fileno(), len(manifest.GZIP_MAGIC), 0)
+        gzipped = signature == manifest.GZIP_MAGIC
         try:
             yield gzip.GzipFile(fileobj=stream) if gzipped else stream
         except (gzip.BadGzipFile, EOFError, zlib.error):

@@ -34,7 +34,8 @@ from clusterboot.wire.traffic import OnExchange
 
 # With "relaxed", Valkey 9 and later read the RDB formats of Redis.
 VERSION_CHECK = "rdb-version-check"
-_SOCKET, _RDB = "socket", "dump.rdb"
+_SOCKET = "socket"
+_RDB = "dump.rdb"
 # Use 1,024 databases, because a server rejects a file that uses a database it does not have.
 _CONFIGURATION = f"""port 0
 unixsocket {_SOCKET}
@@ -61,8 +62,16 @@ _LOG_NO_MODULE = re.compile(r"(?i)The RDB file contains .*module.*")
 # Files stay loaded together only within this share of the free memory. The rest is left to other processes,
 # which may include the target's primaries and replicas.
 _MEMORY_SHARE = 0.2
-# Max servers that run, and that load, at one time; and the memory that a server needs besides `used_memory`.
-_MAX_SERVERS, _MAX_LOADING, _PROCESS_BYTES = 32, 4, 8 * 2**20
+# Max servers that run at one time.
+_MAX_SERVERS = 32
+# Max servers that load at one time.
+_MAX_LOADING = 4
+# The memory that a server needs besides `used_memory`.
+_PROCESS_BYTES = 8 * 2**20
+
+
+class _OverBudget(Exception):
+    """The files that are loading need too much memory to stay loaded together."""
 
 
 class Loader(NamedTuple):
@@ -88,12 +97,18 @@ def max_key_bytes(samples: Iterable[tuple[int, int]]) -> int:
     between the last sample with fewer than N keys and the first with more. It cannot be larger than the
     growth between the two. Fewer samples only make the result larger.
     """
-    growth = start = last_keys = last_size = 0
+    growth = 0
+    start = 0  # the lowest size since just before the key that is being built
+    last_keys = 0
+    last_size = 0
     for keys, size in samples:
-        growth, start = max(growth, size - start), min(start, size)
-        if keys > last_keys:
-            growth, start = max(growth, size - last_size), min(last_size, size)
-        last_keys, last_size = keys, size
+        growth = max(growth, size - start)
+        start = min(start, size)
+        if keys > last_keys:  # the next key may have begun right after the previous sample
+            growth = max(growth, size - last_size)
+            start = min(last_size, size)
+        last_keys = keys
+        last_size = size
     # A sample may include a buffer or an expired key, which hides that much growth once it is freed.
     return 2 * growth
 
@@ -104,7 +119,8 @@ class RdbServer:
     def __init__(self, file: RdbFile, number: int, loader: Loader, guardian: GuardianClient) -> None:
         self._file = file
         self._number = number
-        self._binary, self._settings = loader
+        self._binary = loader.binary
+        self._settings = loader.settings
         self._guardian = guardian
         self._directory = guardian.directory / str(number)
         self._fleet: Fleet | None = None
@@ -118,8 +134,11 @@ class RdbServer:
         """Start the server and wait for its keys. `progress` is called with the bytes read so far."""
         file = self._file
         await self._prepare_directory()
-        topology = Topology((Node(self.name, self._start(stack), 0),))  # it needs no user or password
-        fleet = self._fleet = Fleet(topology, lambda node: (None, None), on_exchange=on_exchange)
+        socket_path = self._start(stack)
+        node = Node(name=self.name, host=socket_path, port=0)
+        # The server needs no user or password.
+        fleet = Fleet(Topology((node,)), lambda node: (None, None), on_exchange=on_exchange)
+        self._fleet = fleet
         fields: dict[str, str] = {}
         samples = []
         while fields.get("loading") != "0":
@@ -128,13 +147,14 @@ class RdbServer:
                 raise self.exit_error()
             with suppress(NodeFailed):  # it is not listening yet, or is busy with a big key
                 [reply] = await fleet.ask(self.name, ("INFO",))
-                fields, (info, databases) = parse_fields(reply), parse_info(reply)
+                fields = parse_fields(reply)
+                info, databases = parse_info(reply)
                 self.used_memory = to_int(fields.get("used_memory", ""))
                 # The overhead has the table of all keys, which is allocated in one piece, like a big key.
                 size = self.used_memory - to_int(fields.get("used_memory_overhead", ""))
                 samples.append((sum(databases.values()), size))
                 progress(to_int(fields.get("loading_loaded_bytes", "")))
-        view = View(self.name, "", (), info, databases=databases)
+        view = View(name=self.name, ip="", peers=(), info=info, databases=databases)
         log = self._read_log()
         (self._directory / _RDB).unlink(missing_ok=True)
         if not file.is_unchanged:
@@ -145,8 +165,9 @@ class RdbServer:
             raise self._load_error("it started without loading the file", hint)
         if to_int(info.get("maxmemory", "")) and info.get("maxmemory_policy") != "noeviction":
             raise self._load_error("it may evict keys", "remove 'maxmemory' from your --server script")
-        in_file = sum(map(int, _LOG_KEY_COUNTS.findall(log)))
-        self.loaded = LoadedFile(fleet, view, max(view.key_count, in_file), max_key_bytes(samples))
+        in_file = sum(int(count) for count in _LOG_KEY_COUNTS.findall(log))
+        keys = max(view.key_count, in_file)
+        self.loaded = LoadedFile(fleet, view, keys, max_key_bytes=max_key_bytes(samples))
         return self.loaded
 
     async def _prepare_directory(self) -> None:
@@ -167,7 +188,8 @@ class RdbServer:
     def _start(self, stack: ExitStack) -> str:
         """Start a server with the file, and return the path of its socket."""
         self._guardian.send("start", self._number)
-        if len(os.fsencode(path := self._directory / _SOCKET)) <= _MAX_PATH_BYTES:
+        path = self._directory / _SOCKET
+        if len(os.fsencode(path)) <= _MAX_PATH_BYTES:
             return str(path)
         descriptor = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
         stack.callback(os.close, descriptor)
@@ -185,26 +207,31 @@ class RdbServer:
             await self._fleet.close()
             self._guardian.send("stop", self._number)
             await poll_while(self._is_running, pause=_POLL_SECONDS)
-        self._fleet = self.loaded = None
+        self._fleet = None
+        self.loaded = None
 
     async def has_exited(self) -> bool:
         """Return whether the server has exited. Call this after it has failed to answer."""
-        return not await poll_while(self._is_running, _EXIT_SECONDS)
+        still_running = await poll_while(self._is_running, _EXIT_SECONDS)
+        return not still_running
 
     def exit_error(self) -> ClusterbootError:
         """Return an error that explains why the server exited."""
-        status, log, path = self._guardian.server_exits[self._number], self._read_log(), self._file.path
+        status = self._guardian.server_exits[self._number]
+        log = self._read_log()
+        path = self._file.path
         reason = last_lines(log) or f"it exited with status {status}"
         hint = "choose another server with --server"
         if VERSION_CHECK in self._settings and _LOG_FOREIGN_TYPE.search(log):
             message = f"{path} has data that Valkey cannot read, such as hashes with field TTLs."
             hint = "to see which keys, set --server to the Redis version that wrote the file"
             return Refused(refusal("versions-cannot-load", message, hint=hint))
+        damage = [line for line in log.splitlines() if _LOG_DAMAGE.search(line)]
         if module := _LOG_NO_MODULE.search(log):
             reason = last_lines(module[0])
             hint = "set --server to a script that starts the server with that module"
-        elif self.loaded is None and (damage := next(filter(_LOG_DAMAGE.search, log.splitlines()), None)):
-            return Refused(damage_refusal(path, f'{self._binary.title} reports "{last_lines(damage)}"'))
+        elif damage and self.loaded is None:
+            return Refused(damage_refusal(path, f'{self._binary.title} reports "{last_lines(damage[0])}"'))
         elif status < 0:
             reason = f"it was killed by signal {-status}"
             hint = "this machine may be out of memory; free some, or run the command on another machine"
@@ -239,10 +266,12 @@ class RdbServers:
     async def preload(self, files: Sequence[RdbFile]) -> None:
         """Load all files in parallel if they easily fit in memory, so that none has to be loaded twice."""
         budget = _MEMORY_SHARE * spare_memory() - len(files) * _PROCESS_BYTES
+        # A file that does not say how much memory it needs may need any amount.
         expected = sum(memory_when_saved(file) or inf for file in files)
-        if expected > budget or not 1 < len(files) <= _MAX_SERVERS:
+        if expected > budget or len(files) < 2 or len(files) > _MAX_SERVERS:
             return
-        waiting = iter(dict.fromkeys(files))
+        distinct_files = dict.fromkeys(files)  # a file may have been named twice
+        waiting = iter(distinct_files)  # shared, so that each file goes to one worker
 
         async def worker() -> None:
             for file in waiting:
@@ -250,25 +279,27 @@ class RdbServers:
 
         try:
             await run_all(worker() for _ in range(_MAX_LOADING))
-        except (MemoryError, UsageError):
+        except (_OverBudget, UsageError):
             await self.stop()  # one server at a time may still work, and reports its error if not
 
     async def load(self, file: RdbFile) -> LoadedFile:
         """Return a loaded file. If it is not loaded yet, it takes the place of the previous one."""
-        if (server := self.running.get(file)) and server.loaded:
+        server = self.running.get(file)
+        if server and server.loaded:
             return server.loaded
         await self.stop()
         return await self._load(file, inf)
 
     async def _load(self, file: RdbFile, budget: float) -> LoadedFile:
         self._started += 1
-        server = self.running[file] = RdbServer(file, self._started, self._loader, self._guardian)
+        server = RdbServer(file, number=self._started, loader=self._loader, guardian=self._guardian)
+        self.running[file] = server
 
         def progress(size: int) -> None:
             self._deadline.note_progress(size, key=server)
             # Keys may need more memory here than where they were saved, because settings decide the encoding.
             if sum(other.used_memory for other in self.running.values()) > budget:
-                raise MemoryError
+                raise _OverBudget
 
         return await server.load(self._stack, self._on_exchange, progress)
 
@@ -295,7 +326,10 @@ async def rdb_servers(
             yield servers
         except NodeFailed as failed:
             for server in servers.running.values():
-                if failed.problems[0].node == server.name and await server.has_exited():
+                if server.name != failed.problems[0].node:
+                    continue
+                has_exited = await server.has_exited()
+                if has_exited:
                     raise server.exit_error() from failed
             raise
         await servers.stop()

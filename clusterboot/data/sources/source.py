@@ -7,7 +7,6 @@ from typing import NamedTuple, Protocol
 
 from clusterboot.base.slots import ALL_SLOTS, SLOT_COUNT, Slots, union
 from clusterboot.base.wording import with_verb
-from clusterboot.core.nodes.views import Views
 from clusterboot.data.counts import is_wide_gap
 from clusterboot.data.session import Session
 from clusterboot.data.sources.batches import Batch, BatchHandler, Origin, Scan
@@ -16,8 +15,10 @@ from clusterboot.data.sources.rdb_files import RdbFile
 from clusterboot.data.sources.rdb_server import LoadedFile, RdbServers
 from clusterboot.errors import Problem, warning
 
-# A range of slots without keys is reported if it is this wide, and this unlikely to be empty by chance.
-_MIN_GAP_SLOTS, _GAP_CHANCE = 100, 1e-15
+# A range of slots without keys is reported only if it is this wide.
+_MIN_GAP_SLOTS = 100
+# It must also be this unlikely to be empty by chance.
+_GAP_CHANCE = 1e-15
 
 
 class KeyTotals(NamedTuple):
@@ -39,8 +40,8 @@ class Source(Protocol):
     async def origins(self) -> list[Origin]:
         """Return the servers that currently hold its keys, one per shard."""
 
-    async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
-        """Call `handle` for each batch of its keys."""
+    async def for_each_batch(self, handle: BatchHandler, max_keys: int) -> KeyTotals:
+        """Call `handle` for each batch of its keys. For `max_keys`, see `max_batch_keys`."""
 
 
 class FileSource:
@@ -57,20 +58,23 @@ class FileSource:
         """Return the local server, with the file loaded."""
         loaded = await self.load()
         self._session.warn(_incomplete_file_warnings(self.file, loaded.keys))
-        return [Origin(self.name, loaded.fleet, loaded.view, self.file.slots)]
+        return [Origin(source=self.name, fleet=loaded.fleet, view=loaded.view, slots=self.file.slots)]
 
-    async def for_each_batch(self, target: Views, handle: BatchHandler) -> KeyTotals:
+    async def for_each_batch(self, handle: BatchHandler, max_keys: int) -> KeyTotals:
         """Call `handle` for each batch of keys in the file's slots."""
-        scan = Scan(*await self.origins())
+        [origin] = await self.origins()
+        scan = Scan(origin)
 
         async def record_and_handle(batch: Batch) -> None:
             self.used_slots.update(batch.slots)
             await handle(batch)
 
-        await scan.run(self._session, target, handle if self.file.shard else record_and_handle)
+        handler = handle if self.file.shard else record_and_handle
+        await scan.run(self._session, handler, max_keys)
         if self._session.selection.is_partial:  # the server does not say which keys had expired
-            return KeyTotals(scan.keys, scan.skipped)
-        return KeyTotals((await self.load()).keys - scan.skipped, scan.skipped)
+            return KeyTotals(keys=scan.keys, outdated=scan.skipped)
+        loaded = await self.load()
+        return KeyTotals(keys=loaded.keys - scan.skipped, outdated=scan.skipped)
 
     async def load(self) -> LoadedFile:
         """Load the file, unless it is still loaded."""
@@ -91,17 +95,21 @@ def _incomplete_file_warnings(file: RdbFile, keys: int) -> Iterator[Problem]:
 def empty_slot_warnings(sources: Sequence[Source]) -> Iterator[Problem]:
     """Yield a warning if files without a manifest, which have all been read, seem to leave out a shard."""
     files = [source for source in sources if isinstance(source, FileSource)]
+    if len(files) != len(sources):
+        return
     loose = [source for source in files if not source.file.shard]
     used = union(Slots.from_numbers(source.used_slots) for source in loose)
-    empty = ALL_SLOTS - used - union(source.file.slots for source in files if source.file.shard)
-    if len(files) == len(sources) and (gaps := unlikely_gaps(empty, len(used))):
-        message = f"{with_verb([source.name for source in loose], 'has')} no keys in {gaps.phrase}."
-        yield warning(
-            "slots-without-keys", message, hint="to restore a whole cluster, pass one file per shard"
-        )
+    in_manifests = union(source.file.slots for source in files if source.file.shard)
+    if gaps := unlikely_gaps(ALL_SLOTS - used - in_manifests, len(used)):
+        names = [source.name for source in loose]
+        message = f"{with_verb(names, 'has')} no keys in {gaps.phrase}."
+        hint = "to restore a whole cluster, pass one file per shard"
+        yield warning("slots-without-keys", message, hint=hint)
 
 
 def unlikely_gaps(empty: Slots, used_count: int) -> Slots:
     """Return the ranges in `empty` that keys in `used_count` random slots would hardly ever leave empty."""
-    min_width = max(_MIN_GAP_SLOTS, SLOT_COUNT * (1 - _GAP_CHANCE ** (1 / max(1, used_count))))
+    # The chance that all used slots miss a given share of the slots is (1 - share) ** used_count.
+    share = 1 - _GAP_CHANCE ** (1 / max(1, used_count))
+    min_width = max(_MIN_GAP_SLOTS, SLOT_COUNT * share)
     return Slots.of((low, high) for low, high in empty.ranges if high - low >= min_width)

@@ -165,10 +165,14 @@ def test_a_huge_key_that_keeps_being_rewritten_waits_until_it_is_quiet_or_writes
 def test_it_is_ready_once_a_round_fits_in_a_quarter_of_the_pause_and_gives_up_if_rounds_stop_shrinking():
     attempt = CatchUp(0.5, 0)
     for now, seconds in enumerate([64, 32, 16, 8, 4, 2, 1, *[0.95] * 9]):
-        assert not attempt.is_ready(seconds, {}, now)
+        attempt.record_round(seconds, {}, now)
+        assert not attempt.is_ready
         assert not attempt.is_hopeless(now)
     assert attempt.is_hopeless(16)
-    assert (attempt.is_ready(0.1, {b"k": 0.1}, 17), attempt.is_ready(0.1, {}, 18)) == (False, True)
+    attempt.record_round(0.1, {b"k": 0.1}, 17)
+    assert not attempt.is_ready
+    attempt.record_round(0.1, {}, 18)
+    assert attempt.is_ready
 
 
 def test_the_reason_for_giving_up_names_the_slowest_key_or_the_lag():
