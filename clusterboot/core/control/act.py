@@ -25,22 +25,24 @@ _WITHOUT_ARGUMENTS = {steps.BumpEpoch: "BUMPEPOCH", steps.Failover: "FAILOVER", 
 def command_for(step: steps.CommandStep, views: Mapping[str, View]) -> Command:
     """Return the command for a step; `views` provide IDs and versions."""
     match step:
-        case steps.SetEpoch(_, epoch):
+        case steps.SetEpoch(epoch=epoch):
             words = ["SET-CONFIG-EPOCH", str(epoch)]
         case steps.AddSlots(node, slots):
             words = _add_slots_arguments(slots, views[node])
-        case steps.DropSlots(_, _, slots):
+        case steps.DropSlots(slots=slots):
             words = ["DELSLOTS", *map(str, slots)]
-        case steps.Meet(_, _, host, port, bus_port):
-            words = ["MEET", host, str(port), *([str(bus_port)] if bus_port else [])]
-        case steps.Replicate(_, primary):
+        case steps.Meet(host=host, port=port, bus_port=bus_port):
+            words = ["MEET", host, str(port)]
+            if bus_port:
+                words.append(str(bus_port))
+        case steps.Replicate(primary=primary):
             words = ["REPLICATE", views[primary].id]
-        case steps.Detach(_, _, by):
+        case steps.Detach(by=by):
             words = by.split()
         case steps.TakeOver():
             # FORCE needs a majority vote, so it cannot split the cluster in two.
             words = ["FAILOVER", "FORCE" if step.votes else "TAKEOVER"]
-        case steps.Forget(_, _, node_id):
+        case steps.Forget(id=node_id):
             words = ["FORGET", node_id]
         case _:
             words = _WITHOUT_ARGUMENTS[type(step)].split()
@@ -49,7 +51,10 @@ def command_for(step: steps.CommandStep, views: Mapping[str, View]) -> Command:
 
 def _add_slots_arguments(slots: Slots, view: View) -> list[str]:
     if view.kind == "valkey" or view.version.major >= 7:
-        return ["ADDSLOTSRANGE", *(str(end) for pair in slots.ranges for end in pair)]
+        words = ["ADDSLOTSRANGE"]
+        for first, last in slots.ranges:
+            words += [str(first), str(last)]
+        return words
     return ["ADDSLOTS", *map(str, slots)]
 
 
@@ -87,6 +92,7 @@ class Actor:
         by_node = group_pairs((step.node, step) for step in plan)
         refused: set[steps.CommandStep] = set()
         fatal: list[Problem] = []
+        permissions_unchecked = again or extra
 
         async def send_to(node: str, planned: Sequence[steps.CommandStep]) -> None:
             for start in range(0, len(planned), _MAX_PIPELINED):
@@ -98,18 +104,19 @@ class Actor:
                     self.unreachable[node] = error.problems[0]
                     return
                 self.unreachable.pop(node, None)
-                for step, reply in zip(batch, replies, strict=False):
+                for step, reply in zip(batch, replies, strict=False):  # drops the replies to `then`
                     self.rejections.pop(step, None)
                     if not isinstance(reply, Rejected):
-                        self.done.append(StepDone(step, resent=again, extra=extra))
-                        self._report(self.done[-1])
-                    elif reply.transient or ((again or extra) and reply.denied_or_unknown):
+                        step_done = StepDone(step, resent=again, extra=extra)
+                        self.done.append(step_done)
+                        self._report(step_done)
+                    elif reply.transient or (permissions_unchecked and reply.denied_or_unknown):
                         refused.add(step)
                         self.rejections[step] = explain_reply(reply, node)
                     else:
                         fatal.append(explain_reply(reply, node))
 
-        await asyncio.gather(*(send_to(*planned) for planned in by_node.items()))
+        await asyncio.gather(*(send_to(node, planned) for node, planned in by_node.items()))
         if fatal:
             raise NodeFailed(*fatal)
         return refused

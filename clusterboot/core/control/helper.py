@@ -28,34 +28,50 @@ _SHORT_RUN_SECONDS = 1.0
 _MAX_WAIT_SECONDS = 1e8  # a timeout that select accepts on every platform
 # Ctrl-C, a closed terminal and SIGTERM are meant for clusterboot, not for the helper.
 _IGNORED_SIGNALS = (
-    *(signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGPIPE),
-    *(signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM, signal.SIGTSTP),
+    signal.SIGINT,
+    signal.SIGTERM,
+    signal.SIGHUP,
+    signal.SIGQUIT,
+    signal.SIGPIPE,
+    signal.SIGUSR1,
+    signal.SIGUSR2,
+    signal.SIGALRM,
+    signal.SIGTSTP,
 )
+_STDIN = 0
+_STDOUT = 1
 
 
 def main() -> None:
     """Wait for clusterboot to exit, then revert any settings that it left lowered."""
     for signum in _IGNORED_SIGNALS:
         signal.signal(signum, signal.SIG_IGN)
-    os.write(1, READY)
+    os.write(_STDOUT, READY)
     try:
-        sys.path[:], seconds, pickled = marshal.load(sys.stdin.buffer)  # noqa: S302 (from our own parent)
+        parent_path, seconds, pickled = marshal.load(sys.stdin.buffer)  # noqa: S302 (from our own parent)
     except EOFError:
         return  # clusterboot exited before it lowered anything
+    sys.path[:] = parent_path
     revert = None
-    if not _wait_for_eof(_SHORT_RUN_SECONDS):
+    has_exited = _wait_for_eof(_SHORT_RUN_SECONDS)
+    if not has_exited:
         with suppress(Exception):  # retried below
             revert = _prepare_revert(pickled)
-        _wait_for_eof(min(seconds, _MAX_WAIT_SECONDS))
-    (revert or _prepare_revert(pickled))()
+        _wait_for_eof(min(seconds, _MAX_WAIT_SECONDS))  # an exit and a silence both mean that it is dead
+    if revert is None:
+        revert = _prepare_revert(pickled)
+    revert()
 
 
 def _wait_for_eof(seconds: float) -> bool:
     """Return True when clusterboot exits, or False after `seconds` without a HEARTBEAT."""
-    while select.select([0], [], [], seconds)[0]:
-        if not os.read(0, len(HEARTBEAT)):
+    while True:
+        readable, _, _ = select.select([_STDIN], [], [], seconds)
+        if not readable:
+            return False
+        received = os.read(_STDIN, len(HEARTBEAT))
+        if not received:
             return True
-    return False
 
 
 def _prepare_revert(pickled: bytes) -> Callable[[], None]:
@@ -71,7 +87,8 @@ def _prepare_revert(pickled: bytes) -> Callable[[], None]:
 
     async def revert() -> None:
         try:
-            await Reverter(fleet, credentials).run(retry_seconds=_RETRY_SECONDS)
+            reverter = Reverter(fleet, names=credentials.keys())
+            await reverter.run(retry_seconds=_RETRY_SECONDS)
         finally:
             await fleet.close()
 

@@ -62,23 +62,27 @@ class HelperClient:
 
     def kill_if_unused(self) -> None:
         """Kill the helper if it was launched but `start` was never called."""
-        launched, self._launched = self._launched, None
+        launched = self._launched
+        self._launched = None
         _kill(launched)
 
     async def start(self) -> None:
         """Start the helper if necessary, and wait until it is ready. Raises OSError if it cannot start."""
         if self._process is not None:
             return
-        process, self._launched = self._launched or _popen(), None
+        process = self._launched or _popen()
+        self._launched = None
         assert process.stdin is not None
         assert process.stdout is not None
         try:
             with process.stdout as ready:
                 await _wait_readable(ready.fileno())
-                if ready.read(1) != READY:
+                answer = ready.read(len(READY))
+                if answer != READY:
                     raise OSError("it never became ready")
             # Send passwords only through the pipe, because other users can read arguments and environment.
-            marshal.dump((sys.path, self._seconds, pickle.dumps(self._arguments)), process.stdin)
+            pickled = pickle.dumps(self._arguments)
+            marshal.dump((sys.path, self._seconds, pickled), process.stdin)
             process.stdin.flush()
         except BaseException:
             process.kill()
@@ -99,13 +103,14 @@ class HelperClient:
         """Kill the helper once everything is reverted. A normal exit can take seconds on a busy machine."""
         if self._heartbeat_task is not None:
             self._heartbeat_task.cancel()
-        process, self._process = self._process, None
+        process = self._process
+        self._process = None
         _kill(process)
 
 
 def _kill(process: subprocess.Popen[bytes] | None) -> None:
     if process is not None:
-        with process:
+        with process:  # on exit, this closes the pipes and waits for the process
             process.kill()
 
 

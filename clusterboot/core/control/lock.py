@@ -35,8 +35,10 @@ from clusterboot.wire.replies import Command, FilteredCommand
 # How many nodes carry the lock. These arbiters are the members with the lowest IDs. One would not be enough,
 # because it may restart or leave the cluster during the run.
 _ARBITER_COUNT = 3
-# A competing run may be about to back off, so check up to _ATTEMPTS times, _RETRY_SECONDS apart.
-_ATTEMPTS, _RETRY_SECONDS = 3, 0.1
+# A competing run may be about to back off, so check up to this many times.
+_ATTEMPTS = 3
+# Seconds between those checks.
+_RETRY_SECONDS = 0.1
 # Seconds between checks of the name. The checks also keep the connection from being closed as idle, because
 # a server's `timeout` is at least one second.
 _KEEP_ALIVE_SECONDS = 0.5
@@ -62,9 +64,19 @@ def parse_clients(reply: str) -> tuple[Client, ...]:
     clients = []
     for line in reply.splitlines():
         fields = dict(field.split("=", 1) for field in line.split(" ") if "=" in field)
-        if named := re.fullmatch(rf"{_PREFIX}:(wants|moves):(.*)", fields.get("name", "")):
-            id_, age, idle = (to_int(fields.get(key, "")) for key in ("id", "age", "idle"))
-            clients.append(Client(id_, fields.get("addr", "?"), named[1], named[2], age, idle))
+        run_name = re.fullmatch(rf"{_PREFIX}:(wants|moves):(.*)", fields.get("name", ""))
+        if run_name is None:
+            continue
+        state, token = run_name.groups()
+        client = Client(
+            id=to_int(fields.get("id", "")),
+            address=fields.get("addr", "?"),
+            state=state,
+            token=token,
+            age=to_int(fields.get("age", "")),
+            idle=to_int(fields.get("idle", "")),
+        )
+        clients.append(client)
     return tuple(clients)
 
 
@@ -75,9 +87,17 @@ def clients_with_priority(clients: Sequence[Client], token: str, state: State) -
     `moves` also has priority. Client IDs increase with every connection, so two runs always agree on which
     connected first, and never yield to each other in the same check.
     """
-    first = min((client.id for client in clients if client.token == token), default=0)
-    others = [client for client in clients if client.token != token]
-    return [client for client in others if client.id < first or (state, client.state) == ("wants", "moves")]
+    own_ids = [client.id for client in clients if client.token == token]
+    own_first_id = min(own_ids, default=0)
+    rivals = []
+    for client in clients:
+        if client.token == token:
+            continue
+        connected_earlier = client.id < own_first_id
+        is_ahead = state == "wants" and client.state == "moves"
+        if connected_earlier or is_ahead:
+            rivals.append(client)
+    return rivals
 
 
 class Lock:
@@ -94,26 +114,31 @@ class Lock:
     async def acquire(self) -> None:
         """Take the lock. Raises Refused if another run is active, and NodeFailed if a node is away."""
         for node in self.nodes:
-            if not await self._acquire(node):
+            acquired = await self._acquire(node)
+            if not acquired:
                 # This run cannot list the connections on this node. Its name is already set on the nodes
                 # before this one, so other runs can see this run even though it cannot see them.
-                self.nodes = self.nodes[: self.nodes.index(node)]
+                position = self.nodes.index(node)
+                self.nodes = self.nodes[:position]
                 break
         # Check all nodes once more. While this run was setting its name on one node, it may have lost the
         # name on the other nodes, and another run may have taken the lock.
-        if (other_run := await _find_active_run(self._fleet, self.nodes, self.token)) is not None:
+        other_run = await _find_active_run(self._fleet, self.nodes, self.token)
+        if other_run is not None:
             raise Refused(other_run)
 
     async def renew(self) -> None:
         """Set the name again wherever it is missing. Raises Refused if another run has become active."""
         async with self._renewing:
             nodes = self.nodes
-            named = dict(zip(nodes, await asyncio.gather(*map(self._is_named, nodes)), strict=True))
-            if not any(named.values()):
+            named = await asyncio.gather(*(self._is_named(node) for node in nodes))
+            if not any(named):
                 await self.acquire()
                 return
             # Some nodes still have the name, so no other run can have taken the lock.
-            for node in (node for node, is_named in named.items() if not is_named):
+            for node, is_named in zip(nodes, named, strict=True):
+                if is_named:
+                    continue
                 with suppress(NodeFailed):  # it may be restarting
                     await self._fleet.ask(node, self._setname_command("moves"))
 
@@ -125,7 +150,8 @@ class Lock:
         """Keep the name on a node until canceled. Raises Refused if another run has become active."""
         while True:
             await asyncio.sleep(_KEEP_ALIVE_SECONDS)
-            if not await self._is_named(node):
+            is_named = await self._is_named(node)
+            if not is_named:
                 with suppress(NodeFailed):  # the nodes cannot be checked right now
                     await self.renew()
 
@@ -134,7 +160,7 @@ class Lock:
             [name] = await self._fleet.ask(node, ("CLIENT", "GETNAME"))
         except NodeFailed:
             return False
-        return name == self._setname_command("moves")[-1]
+        return name == self._connection_name("moves")
 
     async def _acquire(self, node: str) -> bool:
         """Set the name on one node. If the ACL user cannot list connections, warn and return False."""
@@ -147,7 +173,8 @@ class Lock:
                 if not rivals:
                     break
                 if state == "moves" or attempt == _ATTEMPTS - 1:
-                    raise Refused(await self._rival_refusal(node, rivals[0]))
+                    problem = await self._rival_refusal(node, rivals[0])
+                    raise Refused(problem)
                 self.waited = True
                 await asyncio.sleep(_RETRY_SECONDS)
         return True
@@ -156,7 +183,8 @@ class Lock:
         """Return the refusal that describes `rival`'s run, which is usually connected to all arbiters."""
         clients = {node: rival}
         with suppress(NodeFailed):
-            for name, client in await _list_clients(self._fleet, self.nodes):
+            connections = await _list_clients(self._fleet, self.nodes)
+            for name, client in connections:
                 if client.token == rival.token:
                     clients.setdefault(name, client)
         return _other_run_refusal(clients)
@@ -175,7 +203,10 @@ class Lock:
         return parse_clients(as_text(listed))
 
     def _setname_command(self, state: State) -> Command:
-        return ("CLIENT", "SETNAME", f"{_PREFIX}:{state}:{self.token}")
+        return ("CLIENT", "SETNAME", self._connection_name(state))
+
+    def _connection_name(self, state: State) -> str:
+        return f"{_PREFIX}:{state}:{self.token}"
 
 
 @asynccontextmanager
@@ -215,11 +246,14 @@ async def _keep_alive(lock: Lock) -> AsyncIterator[None]:
     try:
         yield
     except BaseException as error:
-        # If a signal also arrived, the block was canceled twice.
-        if lost and not block.uncancel():
-            # Keep the block's own problems too, such as settings that it could not revert.
-            raise Refused(*lost[0].problems, *getattr(error, "problems", ())) from None
-        raise
+        if not lost:
+            raise
+        other_cancellations = block.uncancel()
+        if other_cancellations:  # a signal also arrived, so the block was canceled twice
+            raise
+        # Keep the block's own problems too, such as settings that it could not revert.
+        own_problems = getattr(error, "problems", ())
+        raise Refused(*lost[0].problems, *own_problems) from None
     finally:
         for task in tasks:
             task.cancel()
@@ -231,22 +265,29 @@ async def find_other_run(fleet: Asker, views: Views, own: Lock | None = None) ->
     While another run is active, its temporary settings and migration jobs are in use. They must not be
     cleaned up as if a killed run had left them.
     """
-    return await _find_active_run(fleet, _arbiters(views), "" if own is None else own.token)
+    own_token = "" if own is None else own.token
+    return await _find_active_run(fleet, _arbiters(views), own_token)
 
 
 async def _find_active_run(fleet: Asker, nodes: Sequence[str], token: str) -> Problem | None:
     """Return the refusal if any of `nodes` lists a run in state `moves` whose token is not `token`."""
-    others = [(name, client) for name, client in await _list_clients(fleet, nodes) if client.token != token]
-    moving = next((client.token for _, client in others if client.state == "moves"), None)
-    clients = {name: client for name, client in others if client.token == moving}
-    return _other_run_refusal(clients) if moving else None
+    connections = await _list_clients(fleet, nodes)
+    others = [(name, client) for name, client in connections if client.token != token]
+    active_token = next((client.token for _, client in others if client.state == "moves"), None)
+    if not active_token:
+        return None
+    clients = {name: client for name, client in others if client.token == active_token}
+    return _other_run_refusal(clients)
 
 
 async def _list_clients(fleet: Asker, nodes: Sequence[str]) -> list[tuple[str, Client]]:
     """Return all runs' connections to `nodes`, each with the name of its node."""
     replies = await asyncio.gather(*(fleet.ask(name, _LIST_RUNS) for name in nodes))
-    lists = zip(nodes, replies, strict=True)
-    return [(name, client) for name, [reply] in lists for client in parse_clients(as_text(reply))]
+    connections = []
+    for name, [reply] in zip(nodes, replies, strict=True):
+        for client in parse_clients(as_text(reply)):
+            connections.append((name, client))
+    return connections
 
 
 def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:

@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Iterable, Sequence
-from itertools import chain
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
@@ -33,9 +32,13 @@ _AOF_BUFFER_SECONDS = 2.5
 
 async def failed_save_refusals(fleet: Asker, nodes: Iterable[View]) -> list[Problem]:
     """Return a refusal for each of these nodes that would have to save, but whose last save has failed."""
-    failing = (view for view in nodes if view.info.get("rdb_last_bgsave_status") == "err")
-    disks = [await read_persistence(fleet, view) for view in failing]
-    return [unsaved_keys.failed_save_refusal(disk) for disk in disks if disk.needs_bgsave]
+    refusals = []
+    for view in nodes:
+        if view.info.get("rdb_last_bgsave_status") == "err":
+            disk = await read_persistence(fleet, view)
+            if disk.needs_bgsave:
+                refusals.append(unsaved_keys.failed_save_refusal(disk))
+    return refusals
 
 
 class Saver:
@@ -54,11 +57,16 @@ class Saver:
 
     async def read_disks(self, nodes: Iterable[View]) -> list[Persistence]:
         """Return the state of those nodes that `save` has work on. Warns if that cannot be known."""
-        disks = await asyncio.gather(*map(self._read_disk, nodes))
-        if unknown := [disk for disk in disks if disk.hides_persistence]:
+        disks = await asyncio.gather(*(self._read_disk(view) for view in nodes))
+        unknown = [disk for disk in disks if disk.hides_persistence]
+        if unknown:
             self._warn([unsaved_keys.unknown_persistence_warning(unknown, self._fleet.tls)])
-        persistent = [disk for disk in disks if disk.has_aof or disk.needs_bgsave]
-        self.done |= {disk.view.name for disk in disks} - {disk.view.name for disk in persistent}
+        persistent = []
+        for disk in disks:
+            if disk.has_aof or disk.needs_bgsave:
+                persistent.append(disk)
+            else:
+                self.done.add(disk.view.name)
         return persistent
 
     async def _read_disk(self, view: View) -> Persistence:
@@ -77,9 +85,11 @@ class Saver:
 
         async def save_in_turn(neighbors: Sequence[Persistence]) -> None:
             # A failure stops the host's other saves. They would most likely fail too, and stop more writes.
-            for disk in sorted(neighbors, key=lambda disk: disk.view.me.is_replica):
+            primaries_first = sorted(neighbors, key=lambda disk: disk.view.me.is_replica)
+            for disk in primaries_first:
                 await self._catch_up(disk.view, views)
-                if not await self._run_bgsave(disk):
+                saved = await self._run_bgsave(disk)
+                if not saved:
                     rejected.append(disk)
                 self.done.add(disk.view.name)
 
@@ -91,11 +101,11 @@ class Saver:
         by_host = group_pairs((disk.view.ip, disk) for disk in disks if disk.needs_bgsave)
         saves = [save_in_turn(neighbors) for neighbors in by_host.values()]
         rewrites = [finish_aof(disk) for disk in disks if disk.has_aof]
-        failures = await asyncio.gather(*map(_problems_of, (*saves, *rewrites)))
-        self._report(Note(""))
+        failures = await asyncio.gather(*(_problems_of(work) for work in saves + rewrites))
+        self._report(Note(""))  # clears the last note about a save
         if rejected:
             self._warn([unsaved_keys.rejected_save_warning(rejected, self._fleet.tls)])
-        problems = [*chain(*failures)]
+        problems = [problem for failure in failures for problem in failure]
         self.failed = {problem.node for problem in problems if problem.commands}
         raise_problems(problems)
 
@@ -107,9 +117,8 @@ class Saver:
             await wait_for_replicas(self._fleet, primary, Views({view.name: view}))
         except NodeFailed as failed:
             [problem] = failed.problems
-            if (
-                problem.cause is Cause.OTHER
-            ):  # its hint is for a move, and each command resumes in its own way
+            if problem.cause is Cause.OTHER:
+                # The problem's hint is for a move, and each command resumes in its own way.
                 raise NodeFailed(problem.with_hint(f"check the shard with '{STATUS}'")) from failed
             raise
 
@@ -124,7 +133,8 @@ class Saver:
                 if reply.denied_or_unknown:
                     return False
                 await self._check_node(disk)
-                if "in progress" not in reply and "Another child" not in reply:
+                is_busy = "in progress" in reply or "Another child" in reply
+                if not is_busy:
                     raise NodeFailed(unsaved_keys.failed_save_problem(disk))  # it could not fork
                 await asyncio.sleep(POLL_SECONDS)
                 continue
@@ -134,18 +144,20 @@ class Saver:
             if fields.get("rdb_last_bgsave_status") != "ok":
                 raise NodeFailed(unsaved_keys.failed_save_problem(disk))
             # A canceled save, as after BGSAVE CANCEL, leaves both the status and the time unchanged.
-            started = to_int(parse_fields(server).get("server_time_usec", "")) // 10**6
+            started_usec = to_int(parse_fields(server).get("server_time_usec", ""))
+            started = started_usec // 10**6
             if to_int(fields.get("rdb_last_save_time", "")) >= started:
                 return True
 
     async def _wait_for_aof(self, disk: Persistence) -> None:
         async def holds_writes_back() -> bool:
-            fields = parse_fields(*await self._fleet.ask(disk.view.name, INFO_PERSISTENCE))
-            return fields.get("aof_buffer_length", "0") != "0"
+            replies = await self._fleet.ask(disk.view.name, INFO_PERSISTENCE)
+            return parse_fields(*replies).get("aof_buffer_length", "0") != "0"
 
         await wait_for_aof(self._fleet, disk.view, self._report)
         await poll_while(holds_writes_back, _AOF_BUFFER_SECONDS)
-        if (await self._check_node(disk)).get("aof_last_write_status") == "err":
+        fields = await self._check_node(disk)
+        if fields.get("aof_last_write_status") == "err":
             raise NodeFailed(unsaved_keys.failed_aof_problem(disk.view.name))
 
     async def _check_node(self, disk: Persistence) -> dict[str, str]:

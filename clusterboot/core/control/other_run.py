@@ -15,19 +15,32 @@ from clusterboot.wire.ask import Asker, now
 # Max seconds for the query. The problems are worth showing even without their explanation.
 _QUERY_SECONDS = 1.0
 # Warnings that are false during another run, which is still using these keys and settings.
-_FALSE = {"keys-unserved", "lowered-timers-found"}
+_MISLEADING = {"keys-unserved", "lowered-timers-found"}
 # Warnings that describe its unfinished work. Scripts may wait for them to clear.
 _UNFINISHED = {
-    *("primary-without-slots", "shares-differ", "slots-moving", "slots-open", "failed-over"),
-    *("primaries-differ", "replica-moved", "replicas-fewer", "retire-pending", "settings-differ"),
+    "primary-without-slots",
+    "shares-differ",
+    "slots-moving",
+    "slots-open",
+    "failed-over",
+    "primaries-differ",
+    "replica-moved",
+    "replicas-fewer",
+    "retire-pending",
+    "settings-differ",
 }
 
 
 def beside_other_run(warnings: Iterable[Problem]) -> Iterator[Problem]:
     """Yield the warnings that are true while another run is active, without hints that compete with it."""
+    dropped = _MISLEADING | {"rebalance-running"}
     for warning in warnings:
-        if not is_hidden({*_FALSE, "rebalance-running"}, warning):
-            yield warning.with_hint(None) if is_hidden(_UNFINISHED, warning) else warning
+        if is_hidden(dropped, warning):
+            continue
+        if is_hidden(_UNFINISHED, warning):
+            yield warning.with_hint(None)
+        else:
+            yield warning
 
 
 async def other_run_warning(
@@ -41,13 +54,15 @@ async def other_run_warning(
     # Advice that saves keys must not be delayed, or contradicted by advice to wait.
     if views.fresh or any(error.urgency is Urgency.KEYS_IN_DANGER for error in errors):
         return None
-    if not errors and not any(is_hidden(_FALSE | _UNFINISHED, problem) for problem in problems):
-        return None
-    hint = "wait for it to finish"
     if errors:
         hint = "check that run's output before you act: it may be restarting a node or changing roles"
+    elif any(is_hidden(_MISLEADING | _UNFINISHED, problem) for problem in problems):
+        hint = "wait for it to finish"
+    else:
+        return None
     with suppress(NodeFailed, TimeoutError):
         async with asyncio.timeout_at(min(until, now() + _QUERY_SECONDS)):
-            if refusal := await find_other_run(fleet, views):
+            refusal = await find_other_run(fleet, views)
+            if refusal:
                 return refusal.with_hint(hint)._replace(exit=Exit.DONE)
     return None

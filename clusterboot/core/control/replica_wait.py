@@ -24,7 +24,8 @@ RESUME_HINT = "rerun the same command to resume"
 
 async def read_replication(fleet: Asker, name: str) -> dict[str, str]:
     """Return a node's INFO replication fields, or none if it rejects the command."""
-    return parse_fields(*await fleet.ask(name, ask.INFO_REPLICATION))
+    replies = await fleet.ask(name, ask.INFO_REPLICATION)
+    return parse_fields(*replies)
 
 
 async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
@@ -47,7 +48,8 @@ async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
         raise role_changed_error(target.name, "a primary")
     primary = replace(target, info=fields)
     waits = [_wait_for_replica(fleet, primary, replica, _STALL_SECONDS) for replica in replicas]
-    if not any(await asyncio.gather(*waits)):
+    caught_up = await asyncio.gather(*waits)
+    if not any(caught_up):
         raise role_changed_error(replicas[0].name, f"a replica of {target.name}")
     return now() - start
 
@@ -72,8 +74,11 @@ async def _wait_for_replica(fleet: Asker, primary: View, replica: View, stall_se
         offset = await _replica_offset(fleet, replica.name, primary.info)
         if offset >= written:
             return True
-        if offset < 0 and await _follows_another(fleet, replica, primary):
-            return False
+        if offset < 0:
+            has_left = await _follows_another(fleet, replica, primary)
+            if has_left:
+                return False
+        # Progress extends both this wait and the deadline of the whole run.
         deadline.note_progress(offset)
         note_progress(offset, key=("replicate", replica.name))
         if deadline.expired:
@@ -95,7 +100,7 @@ async def _follows_another(fleet: Asker, replica: View, primary: View) -> bool:
     [reply] = await fleet.ask(replica.name, ask.CLUSTER_NODES)
     if isinstance(reply, Rejected):  # it is loading a full sync
         return False
-    [own_line] = parse_peers(reply, replica, replica)
+    [own_line] = parse_peers(reply, replica, replica)  # the replica's line about itself
     return own_line.primary_id not in (None, primary.id)
 
 
@@ -115,8 +120,9 @@ def parse_peers(reply: Reply, view: View, *nodes: View) -> list[Peer]:
     """Return the lines for `nodes` in the reply of `view` to CLUSTER NODES."""
     raise_errors(view.name, reply)
     ids = tuple(node.id for node in nodes)
+    lines = [line for line in as_text(reply).splitlines() if line.startswith(ids)]
     try:
-        return [*parse_nodes("\n".join(line for line in as_text(reply).splitlines() if line.startswith(ids)))]
+        return list(parse_nodes("\n".join(lines)))
     except ValueError as error:
         raise node_changed_error(view, str(error)) from error
 

@@ -31,8 +31,10 @@ FLUSH_FUNCTIONS: Command = ("FUNCTION", "FLUSH")
 _STUCK_SECONDS = 45.0
 # Max seconds for a server to repeat an AOF rewrite that has failed. After three failures, it pauses a minute.
 _RETRY_SECONDS = 5.0
-# A wait is reported after _QUIET_SECONDS, and its progress every _PROGRESS_SECONDS.
-_QUIET_SECONDS, _PROGRESS_SECONDS = 1.0, 5.0
+# Seconds until a wait is first reported.
+_QUIET_SECONDS = 1.0
+# Seconds between reports of its progress.
+_PROGRESS_SECONDS = 5.0
 
 
 async def read_persistence(fleet: Asker, view: View) -> Persistence:
@@ -42,8 +44,9 @@ async def read_persistence(fleet: Asker, view: View) -> Persistence:
     if not isinstance(info, Rejected):
         fields, databases = parse_info(info)
         # The caller's run ID stays, so that a restart since its look can be noticed.
-        view = replace(view, info={**view.info, **fields, "run_id": view.run_id}, databases=databases)
-    return Persistence(view, parse_fields(info, stats), parse_config(*config))
+        current_info = {**view.info, **fields, "run_id": view.run_id}
+        view = replace(view, info=current_info, databases=databases)
+    return Persistence(view=view, info=parse_fields(info, stats), config=parse_config(*config))
 
 
 def commands_after_reset(disk: Persistence) -> list[Command]:
@@ -51,9 +54,13 @@ def commands_after_reset(disk: Persistence) -> list[Command]:
 
     They are rejected while the node is saving, so call `wait_for_saves` before and `persist` afterward.
     """
+    commands: list[Command] = []
     # With keys, the node may be a promoted replica that needs its functions. The rewrite drops them instead.
-    functions = [FLUSH_FUNCTIONS] if disk.has_functions and not disk.view.key_count else []
-    return [*functions, *((command,) for command in disk.commands_after_reset)]
+    if disk.has_functions and not disk.view.key_count:
+        commands.append(FLUSH_FUNCTIONS)
+    for name in disk.commands_after_reset:
+        commands.append((name,))
+    return commands
 
 
 async def wait_for_saves(fleet: Asker, view: View, report: Reporter = lambda event: None) -> dict[str, str]:
@@ -61,7 +68,11 @@ async def wait_for_saves(fleet: Asker, view: View, report: Reporter = lambda eve
 
     Raises NodeFailed if the node does not answer, or if its save is stuck.
     """
-    return await _wait_while(lambda fields: is_saving(fields) or is_writing_aof(fields), fleet, view, report)
+    return await _wait_while(_is_writing_files, fleet, view, report)
+
+
+def _is_writing_files(fields: Mapping[str, str]) -> bool:
+    return is_saving(fields) or is_writing_aof(fields)
 
 
 async def wait_for_aof(fleet: Asker, view: View, report: Reporter) -> bool:
@@ -80,9 +91,14 @@ async def _wait_while(
 ) -> dict[str, str]:
     deadline = Deadline(_STUCK_SECONDS, bounded=False)
     report_at = now() + _QUIET_SECONDS
-    while is_busy(fields := parse_fields(*await fleet.ask(view.name, INFO_PERSISTENCE))):
-        if deadline.note_progress(*save_progress(view, fields)):
-            note_progress()
+    while True:
+        replies = await fleet.ask(view.name, INFO_PERSISTENCE)
+        fields = parse_fields(*replies)
+        if not is_busy(fields):
+            return fields
+        has_advanced = deadline.note_progress(*save_progress(view, fields))
+        if has_advanced:
+            note_progress()  # for the deadline of the whole run
         keeps_failing = fields.get("aof_last_bgrewrite_status") == "err" and not is_saving(fields)
         if keeps_failing and deadline.idle_seconds > _RETRY_SECONDS:
             raise NodeFailed(failed_aof_problem(view.name))
@@ -95,7 +111,6 @@ async def _wait_while(
             report(Note(describe_save(view.name, fields)))
             report_at = now() + _PROGRESS_SECONDS
         await asyncio.sleep(POLL_SECONDS)
-    return fields
 
 
 async def persist(
@@ -106,20 +121,27 @@ async def persist(
     SAVE blocks, so it is only for empty nodes. Raises NodeFailed if the node does not answer, or if it cannot
     write its AOF.
     """
-    view, rejected = disk.view, dict[str, Rejected]()
+    view = disk.view
+    rejected: dict[str, Rejected] = {}  # the error replies of the last try, by command
 
     async def must_retry() -> bool:
         await wait_for_saves(fleet, view, report)
-        replies = zip(commands, await fleet.ask(view.name, *((name,) for name in commands)), strict=True)
+        to_send = [(name,) for name in commands]
+        replies = await fleet.ask(view.name, *to_send)
         rejected.clear()
-        rejected.update({name: reply for name, reply in replies if isinstance(reply, Rejected)})
+        for name, reply in zip(commands, replies, strict=True):
+            if isinstance(reply, Rejected):
+                rejected[name] = reply
         return any("already in progress" in reply for reply in rejected.values())
 
     if commands:
         await poll_while(must_retry)
-    if (required := REWRITE_AOF if disk.has_aof else SAVE) in rejected:
+    required = REWRITE_AOF if disk.has_aof else SAVE
+    if required in rejected:
         return [outdated_disk_warning(disk, f"it rejected {required}", fleet.tls)]
-    persistence = await wait_for_saves(fleet, view, report) if REWRITE_AOF in commands else {}
+    if REWRITE_AOF not in commands:
+        return ()
+    persistence = await wait_for_saves(fleet, view, report)
     if persistence.get("aof_last_bgrewrite_status") == "err":
         problem = outdated_disk_warning(disk, "the rewrite of its AOF failed", fleet.tls)
         steps = f"check the log and disk of {view.name}"
