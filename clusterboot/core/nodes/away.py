@@ -56,23 +56,28 @@ class AwayNode(NamedTuple):
 
     def is_only_copy(self, views: Views) -> bool:
         """Whether it is a primary without replicas, so that no node would sync from it."""
-        owns = bool(self.lines) and all(line.slots for line in self.lines)
-        rivals = any(line.slots & views.served_slots for line in self.lines)
-        return owns and not rivals and not any(line.primary_id == self.id for line in views.lines)
+        owns_slots = bool(self.lines) and all(line.slots for line in self.lines)
+        has_rivals = any(line.slots & views.served_slots for line in self.lines)
+        if not owns_slots or has_rivals:
+            return False
+        return not any(line.primary_id == self.id for line in views.lines)
 
     def was_replaced(self, views: Views) -> bool:
         """Whether it was a primary whose slots now belong to other nodes."""
-        owns = any(line.is_replica or line.slots - views.served_slots for line in self.lines)
-        return is_lost_to_all(self.lines) and not owns and bool(views.served_slots)
+        if any(line.is_replica for line in self.lines):
+            return False
+        has_unserved_slots = any(line.slots - views.served_slots for line in self.lines)
+        return is_lost_to_all(self.lines) and not has_unserved_slots and bool(views.served_slots)
 
     def replicas_at_risk(self, views: Views) -> list[View]:
         """Return the replicas with keys that would sync from any server started at this node's address."""
-        return [
-            view
-            for view in views.values()
-            if view.key_count and not view.in_sync
-            if view.me.primary_id == self.id or any(may_dial(view, line) for line in self.lines)
-        ]
+        at_risk = []
+        for view in views.values():
+            if not view.key_count or view.in_sync:
+                continue
+            if view.me.primary_id == self.id or any(may_dial(view, line) for line in self.lines):
+                at_risk.append(view)
+        return at_risk
 
     def stranded_replicas(self, views: Views) -> list[str]:
         """Return this node's replicas that have keys, but would get no slots if they were promoted.
@@ -80,14 +85,23 @@ class AwayNode(NamedTuple):
         They list no slots under this node. Such a replica is a former primary. It was cut off
         from the cluster, and learned that this node had replaced it only after this node had died.
         """
-        owns = self.unserved_slots(views) and is_lost_to_all(self.lines)
-        lines = ((view.name, view.line_for(self.id)) for view in self.replicas_at_risk(views))
-        return [name for name, line in lines if owns and line and not line.slots]
+        if not self.unserved_slots(views) or not is_lost_to_all(self.lines):
+            return []
+        stranded = []
+        for view in self.replicas_at_risk(views):
+            line = view.line_for(self.id)
+            if line is not None and not line.slots:
+                stranded.append(view.name)
+        return stranded
 
     def is_outdated(self, views: Views) -> bool:
         """Whether it is a replica that was in sync when it stopped, and its primary has kept running."""
         primaries = {views.name_by_id.get(line.primary_id or "") for line in self.lines}
-        if len(primaries) != 1 or (name := primaries.pop()) is None or not views[name].me.slots:
+        if len(primaries) != 1:
             return False
-        delay = to_int(views[name].config.get(SYNC_DELAY, ""))
-        return views[name].last_heard.get(self.id, 0) > delay + _MAX_SYNC_SECONDS
+        [name] = primaries
+        if name is None or not views[name].me.slots:
+            return False
+        primary = views[name]
+        delay = to_int(primary.config.get(SYNC_DELAY, ""))
+        return primary.last_heard.get(self.id, 0) > delay + _MAX_SYNC_SECONDS

@@ -21,7 +21,7 @@ from clusterboot.topology import Auth, Node, Tls
 
 # A link that is this many milliseconds old is stable, so no two servers share its ID.
 _STABLE_LINK_MS = 500
-_TIME_UNITS = (("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1))
+_SECONDS_PER_UNIT = {"day": 86_400, "hour": 3_600, "minute": 60}
 
 
 def stable_link_ids(links: Iterable[object], server: Mapping[str, str]) -> frozenset[str] | None:
@@ -30,9 +30,11 @@ def stable_link_ids(links: Iterable[object], server: Mapping[str, str]) -> froze
     `links` is its reply to CLUSTER LINKS. `server` has the fields of INFO server, including its clock.
     """
     now_ms = to_int(server.get("server_time_usec", "")) // 1000
+    if not now_ms:
+        return None
     cutoff = now_ms - _STABLE_LINK_MS
     stable = (link for link in parse_links(links, "to") if to_int(link.get("create-time", "")) <= cutoff)
-    return frozenset(link.get("node", "") for link in stable) if now_ms else None
+    return frozenset(link.get("node", "") for link in stable)
 
 
 def has_overflowed_links(view: View) -> bool:
@@ -42,7 +44,8 @@ def has_overflowed_links(view: View) -> bool:
 
 def listed_addresses(node: Node, view: View) -> Iterator[Endpoint]:
     """Yield every address under which others may list a node."""
-    yield Endpoint(*meet_address(node, view)[:2])
+    host, port, _ = meet_address(node, view)
+    yield Endpoint(host, port)
     yield Endpoint(view.ip, node.port)
     yield Endpoint(view.ip, view.me.port)
     if view.me.ip:
@@ -60,25 +63,29 @@ def same_id_refusal(
 
     Servers at the `hidden` addresses do not answer clusterboot, or answer without a run_id.
     """
-    silent = [at for at in hidden if at not in clones]
-    servers = [_describe_server(str(name), view) for name, view in [(node.name, node), *clones.items()]]
-    servers += [f"{at} (does not answer clusterboot)" for at in silent]
-    copies = [str(at) for at in (*clones, *silent)]
+    silent = [address for address in hidden if address not in clones]
+    servers = [_describe_server(node.name, node)]
+    servers += [_describe_server(str(address), view) for address, view in clones.items()]
+    servers += [f"{address} (does not answer clusterboot)" for address in silent]
+    copies = [str(address) for address in (*clones, *silent)]
     # If both have as many keys, keep the server that is in the topology. Uptime cannot decide, because an
     # original that has restarted has a lower uptime than its copy.
-    other = next(
-        (at for at, view in clones.items() if view.key_count <= node.key_count), next(iter(silent), None)
-    )
-    stop, where = call_line([node.name], "SHUTDOWN SAVE"), f"List {copies[0]} in its place. "
-    if other is not None:
-        stop, where = f"{redis_cli_line(other.host, other.port, auth, tls)} SHUTDOWN SAVE", ""
+    smaller = [address for address, view in clones.items() if view.key_count <= node.key_count]
+    stoppable = smaller + silent
+    if stoppable:
+        client = redis_cli_line(stoppable[0].host, stoppable[0].port, auth, tls)
+        stop = f"{client} SHUTDOWN SAVE"
+        replacement = ""
+    else:
+        stop = call_line([node.name], "SHUTDOWN SAVE")
+        replacement = f"List {copies[0]} in its place. "
     return refusal(
         "same-id",
         f"{join_words(servers)} have the same node ID {node.id}, so other nodes and clients switch back and "
         "forth between them. This can happen when nodes.conf or a whole data directory is copied.",
         node.name,
         copies[0],
-        f"save and stop the copy, because clients may have written to both. {where}To inspect the keys "
+        f"save and stop the copy, because clients may have written to both. {replacement}To inspect the keys "
         "that only the copy has, start it on another port with '--cluster-enabled no'",
         server_steps="make sure that the command below stops the copy (usually the server that started "
         "later), and that no service unit restarts it",
@@ -89,7 +96,14 @@ def same_id_refusal(
 
 
 def _describe_server(name: str, view: View) -> str:
-    seconds = view.uptime
-    unit, size = next(((unit, size) for unit, size in _TIME_UNITS if seconds >= 2 * size), _TIME_UNITS[-1])
-    uptime = "running" if seconds < 0 else f"up for {count_of(seconds // size, unit)}"
-    return f"{name} ({uptime}, {count_of(view.key_count, 'key')})"
+    return f"{name} ({_describe_uptime(view.uptime)}, {count_of(view.key_count, 'key')})"
+
+
+def _describe_uptime(seconds: int) -> str:
+    """Return an uptime in the largest unit that fits twice. A negative uptime is unknown."""
+    if seconds < 0:
+        return "running"
+    for unit, size in _SECONDS_PER_UNIT.items():
+        if seconds >= 2 * size:
+            return f"up for {count_of(seconds // size, unit)}"
+    return f"up for {count_of(seconds, 'second')}"

@@ -21,7 +21,8 @@ from clusterboot.core.nodes.views import View, to_int
 from clusterboot.errors import Kind, Problem, warning
 from clusterboot.topology import Tls
 
-SAVE, REWRITE_AOF = "SAVE", "BGREWRITEAOF"
+SAVE = "SAVE"
+REWRITE_AOF = "BGREWRITEAOF"
 STOP_WRITES = "stop-writes-on-bgsave-error"
 
 
@@ -45,8 +46,9 @@ class Persistence(NamedTuple):
     @property
     def hides_persistence(self) -> bool:
         """Whether it may keep its keys in dump.rdb, but does not allow the commands that would tell."""
-        known = "aof_enabled" in self.info and "save" in self.config
-        return not (known or self.has_aof or self.config.get("save") == "")
+        if self.has_aof or self.config.get("save") == "":
+            return False
+        return "aof_enabled" not in self.info or "save" not in self.config
 
     @property
     def has_functions(self) -> bool:
@@ -106,7 +108,10 @@ def has_aof_move_bug(view: View) -> bool:
     Before 7.0, Redis logs them with relative TTLs, which start again at every restart. Valkey 9 leaves the
     keys of a running import out of a rewrite, unless the rewrite has the RDB preamble.
     """
-    faulty = view.version.major < 7 if view.kind == "redis" else view.version.major >= 9
+    if view.kind == "redis":
+        faulty = view.version.major < 7
+    else:
+        faulty = view.version.major >= 9
     return faulty and view.info.get("aof_enabled") == "1"
 
 
@@ -127,7 +132,9 @@ def with_admin_commands(
     """Return the problem with the lines by which an administrator writes these nodes' files."""
     lines = []
     for disk in disks:
-        client = redis_cli_line(disk.view.ip, peer_port(disk.view, tls=tls is not None), None, tls)
-        lines.append(f"{client} {REWRITE_AOF if disk.has_aof else 'BGSAVE'}")
+        port = peer_port(disk.view, tls=tls is not None)
+        client = redis_cli_line(disk.view.ip, port, auth=None, tls=tls)
+        command = REWRITE_AOF if disk.has_aof else "BGSAVE"
+        lines.append(f"{client} {command}")
     hint = f"{when}, run this, with an administrator's login (--user NAME --askpass) if needed:"
     return problem.with_hint(hint, commands=tuple(lines))

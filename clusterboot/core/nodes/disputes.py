@@ -6,10 +6,11 @@ the slot. Since Redis 7.0.13, nodes accept any owner for a slot that the former 
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator
 from typing import NamedTuple
 
 from clusterboot.base.slots import Slots
-from clusterboot.core.nodes.views import Views, group_pairs
+from clusterboot.core.nodes.views import Peer, View, Views
 
 _FIXED_SINCE = (7, 0, 13)
 
@@ -29,16 +30,35 @@ def find_disputes(views: Views) -> list[Dispute]:
     if not old:
         return []
     primaries = {view.id: view for view in views.primaries}
-    listed = (line for line in views.lines if line.id in primaries)
-    outdated = [(line, primaries[line.id]) for line in listed if line.slots != primaries[line.id].me.slots]
-    dissenters = group_pairs(
-        ((owner.name, former.name, slots), view.name)
-        for line, former in outdated
-        for owner in primaries.values()
-        if owner.me.epoch < line.epoch and (owner_line := former.line_for(owner.id))
-        if (slots := (line.slots - former.me.slots) & owner.me.slots & owner_line.slots)
-        for view in old
-        if line in view.peers
-    )
-    # Use the topology's order, so that equal looks give equal disputes.
-    return [Dispute(*key, tuple(views.only({*names}))) for key, names in dissenters.items()]
+    dissenters_by_move: dict[tuple[str, str, Slots], set[str]] = {}
+    for line in views.lines:
+        if line.id not in primaries:
+            continue
+        former = primaries[line.id]
+        if line.slots == former.me.slots:
+            continue
+        for owner, slots in _rejected_owners(line, former, primaries.values()):
+            for view in old:
+                if line in view.peers:
+                    move = (owner.name, former.name, slots)
+                    dissenters_by_move.setdefault(move, set()).add(view.name)
+    disputes = []
+    for (owner_name, former_name, slots), names in dissenters_by_move.items():
+        # Use the topology's order, so that equal looks give equal disputes.
+        dissenters = tuple(name for name in views if name in names)
+        disputes.append(Dispute(owner=owner_name, former=former_name, slots=slots, dissenters=dissenters))
+    return disputes
+
+
+def _rejected_owners(line: Peer, former: View, primaries: Iterable[View]) -> Iterator[tuple[View, Slots]]:
+    """Yield the new owners whose epoch is too low to correct a `line` about `former`, with their slots."""
+    given_up = line.slots - former.me.slots
+    for owner in primaries:
+        if owner.me.epoch >= line.epoch:
+            continue
+        owner_line = former.line_for(owner.id)
+        if owner_line is None:
+            continue
+        slots = given_up & owner.me.slots & owner_line.slots
+        if slots:
+            yield owner, slots

@@ -6,7 +6,7 @@ former primary's disk is outdated: it still has every key that clients have dele
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 
 from clusterboot.core.nodes.replication_history import VOTES, took_over
 from clusterboot.core.nodes.views import View, Views, to_int
@@ -25,26 +25,42 @@ def last_copy_reason(former: Collection[str], views: Views) -> str | None:
     """
     epoch = min(line.epoch for line in views.lines if line.id in former)
     newest_first = sorted(views.lines, key=lambda line: -line.epoch)
-    candidates = [*dict.fromkeys(line.id for line in newest_first if line.slots and line.epoch > epoch)]
-    if not views.name_by_id.keys() >= {*candidates}:
+    newer_owners = [line.id for line in newest_first if line.slots and line.epoch > epoch]
+    candidates = list(dict.fromkeys(newer_owners))  # without repeats, in order
+    if any(node_id not in views.name_by_id for node_id in candidates):
         return "a node that may have replaced it is down"
     latest = candidates[: len(former)]
     for view in views.values():
         # A replica counts too: it may have been the new primary, and have passed on what a restart left it.
-        heard = (view.last_heard.get(node_id, _AT_START_SECONDS) for node_id in former)
-        if (view.id in candidates or view.me.primary_id in latest) and min(heard) < _AT_START_SECONDS:
-            return f"{view.name} has restarted since it last heard from it"
-    reassigned = any("given_slots" in views[views.name_by_id[node_id]].info for node_id in candidates)
-    new = [views[views.name_by_id[node_id]] for node_id in latest]
-    # Clients may have emptied the shard, but a copy of the directory is cheap.
-    empty = not all(view.key_count for view in new) and any(view.key_count for view in views.values())
-    # With few keys, other shards are empty as well.
-    sparse = any(view.me.slots and not view.key_count for view in views.primaries if view.id not in latest)
-    empty = empty and not (sparse and all(map(was_elected, new)))
-    have_data = all(took_over_with_data(view, views) for view in new)
-    if reassigned or empty or len(new) < len(former) or not have_data:
+        if view.id in candidates or view.me.primary_id in latest:
+            heard = [view.last_heard.get(node_id, _AT_START_SECONDS) for node_id in former]
+            if min(heard) < _AT_START_SECONDS:
+                return f"{view.name} has restarted since it last heard from it"
+    candidate_views = [views[views.name_by_id[node_id]] for node_id in candidates]
+    successors = candidate_views[: len(former)]
+    reassigned = any("given_slots" in view.info for view in candidate_views)
+    too_few = len(successors) < len(former)
+    have_data = all(took_over_with_data(view, views) for view in successors)
+    if reassigned or too_few or _is_suspiciously_empty(successors, views) or not have_data:
         return "no running node is known to have taken over its data"
     return None
+
+
+def _is_suspiciously_empty(successors: Sequence[View], views: Views) -> bool:
+    """Whether one of the new primaries has no keys, although the cluster has some.
+
+    Clients may have emptied the shard, but a copy of the directory is cheap.
+    """
+    if all(view.key_count for view in successors):
+        return False
+    if not any(view.key_count for view in views.values()):
+        return False
+    successor_ids = {view.id for view in successors}
+    other_owners = [view for view in views.primaries if view.me.slots and view.id not in successor_ids]
+    # With few keys, other shards are empty as well.
+    is_sparse = any(not view.key_count for view in other_owners)
+    all_elected = all(was_elected(view) for view in successors)
+    return not (is_sparse and all_elected)
 
 
 def took_over_with_data(primary: View, views: Views) -> bool:
@@ -60,7 +76,7 @@ def was_elected(primary: View) -> bool:
     Redis 6.2 does not count CLUSTER FAILOVER, so there the offset has to show that it had synced.
     """
     voted = VOTES in primary.cluster
-    automatic = not primary.info.keys() & {"told_to_fail_over", "stats_reset"}
+    automatic = "told_to_fail_over" not in primary.info and "stats_reset" not in primary.info
     checked = primary.config.get("cluster-replica-validity-factor", "0") != "0"
     synced = primary.version.major >= 7 or to_int(primary.info.get("second_repl_offset", "")) > 1
     return voted and automatic and checked and synced
@@ -73,8 +89,13 @@ def _has_empty_slots(primary: View, views: Views) -> bool:
     """
     slots = len(primary.me.slots)
     others = [view for view in views.primaries if view.me.slots and view is not primary]
-    return bool(others) and all(
-        slots > _IMBALANCE_FACTOR * len(other.me.slots)
-        and _IMBALANCE_FACTOR * primary.key_count * len(other.me.slots) < other.key_count * slots
-        for other in others
-    )
+    if not others:
+        return False
+    for other in others:
+        other_slots = len(other.me.slots)
+        has_more_slots = slots > _IMBALANCE_FACTOR * other_slots
+        # This compares the keys per slot without a division.
+        is_sparser = _IMBALANCE_FACTOR * primary.key_count * other_slots < other.key_count * slots
+        if not (has_more_slots and is_sparser):
+            return False
+    return True

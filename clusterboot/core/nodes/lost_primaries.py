@@ -9,6 +9,7 @@ because clusterboot cannot tell a dead primary from a network partition.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
+from math import inf
 from typing import NamedTuple
 
 from clusterboot.base.slots import Slots, union
@@ -49,8 +50,9 @@ def find_lost_primaries(views: Views) -> Iterator[LostPrimary]:
     for node_id, lines in views.outside_lines.items():
         slots = union(line.slots for line in lines.values()) - views.served_slots
         if slots and not any(line.healthy for line in lines.values()):
+            # Prefer a line that has an address, and then the newest.
             best = max(lines.values(), key=lambda line: (bool(line.ip), line.epoch))
-            yield LostPrimary(best, slots, successor_of(node_id, views))
+            yield LostPrimary(line=best, slots=slots, successor=successor_of(node_id, views))
 
 
 def successor_of(node_id: str, views: Views) -> View | None:
@@ -66,14 +68,23 @@ def successor_of(node_id: str, views: Views) -> View | None:
     the same replication ID as the replica that heard from the primary last.
     """
     replicas = [view for view in views.values() if view.me.primary_id == node_id]
-    empty = [view for view in replicas if not (view.key_count or view.in_sync) and view.repl_offset]
-    candidates = [view for view in replicas if view.shard_keys] or empty
+    candidates = [view for view in replicas if view.shard_keys]
+    if not candidates:
+        candidates = [
+            view for view in replicas if view.repl_offset and not view.key_count and not view.in_sync
+        ]
     if not candidates:
         return None
-    last = min(candidates, key=lambda view: (link_down_seconds(view) is None, link_down_seconds(view) or 0))
-    replid = last.info.get("master_replid")
+    heard_last = min(candidates, key=_silence_seconds)
+    replid = heard_last.info.get("master_replid")
     comparable = (view for view in candidates if view.info.get("master_replid") == replid)
     return max(comparable, key=lambda view: (view.repl_offset, view.shard_keys, not is_barred(view)))
+
+
+def _silence_seconds(replica: View) -> float:
+    """Return `link_down_seconds` for sorting: a replica that has never heard from its primary comes last."""
+    seconds = link_down_seconds(replica)
+    return inf if seconds is None else seconds
 
 
 def link_down_seconds(view: View) -> int | None:
@@ -93,10 +104,12 @@ def is_electable(view: View, views: Views) -> bool:
     if view.config.get("cluster-replica-no-failover") == "yes" or members_unaware_of(view, views):
         return False
     factor = to_int(view.config.get("cluster-replica-validity-factor", "10"))
+    if not factor:
+        return True  # the age of its data does not matter
     seconds = link_down_seconds(view)
     # Servers subtract one timeout from the replica's data age, since detecting the failure takes that long.
     max_data_age = (factor + 1) * view.node_timeout + _PING_SECONDS
-    return not factor or (seconds is not None and seconds <= max_data_age)
+    return seconds is not None and seconds <= max_data_age
 
 
 def has_majority(views: Views, gone: int) -> bool:
@@ -106,8 +119,10 @@ def has_majority(views: Views, gone: int) -> bool:
 
 def _voter_ids(views: Views) -> set[str]:
     """Return the IDs of the primaries with slots that either answer or are seen by a member."""
-    lines = {peer.id for peer in views.lines if peer.slots and peer.healthy and not peer.is_replica}
-    return (lines - views.name_by_id.keys()) | {view.id for view in views.primaries if view.me.slots}
+    seen = {peer.id for peer in views.lines if peer.slots and peer.healthy and not peer.is_replica}
+    seen_only = seen - views.name_by_id.keys()
+    answering = {view.id for view in views.primaries if view.me.slots}
+    return seen_only | answering
 
 
 def takeover_order(views: Views, dead: Collection[str]) -> Iterator[tuple[LostPrimary, bool]]:
@@ -118,9 +133,12 @@ def takeover_order(views: Views, dead: Collection[str]) -> Iterator[tuple[LostPr
     server may be answering at its address, because its replicas would sync from that server.
     """
     lost = list(find_lost_primaries(views))
+    # A node gets the flag noaddr when another server answers at its address. False sorts first.
     lost.sort(key=lambda gone: ("noaddr" not in gone.line.flags, gone.slots.ranges))
-    voters, missing = len(_voter_ids(views)), len(lost)
+    voters = len(_voter_ids(views))
+    missing = len(lost)
     for primary in lost:
         if primary.id in dead and primary.successor is not None:
             yield primary, voters > missing
-            voters, missing = voters + 1, missing - 1
+            voters += 1
+            missing -= 1

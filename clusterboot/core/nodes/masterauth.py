@@ -35,55 +35,77 @@ def _lacks_auth(name: str, primary: str, views: Views) -> bool:
 
 def _partners(pairs: _Pairs, views: Views) -> dict[str, str]:
     """Return, for each node, the node whose password it needs: its primary, a replica, or else itself."""
-    pairs = primary_by_replica(views) | {**pairs}
-    partners = {primary: name for name, primary in pairs.items()} | pairs
+    primary_of = {**primary_by_replica(views), **pairs}
+    replica_of = {primary: name for name, primary in primary_of.items()}
+    partners = replica_of | primary_of  # a node that has both needs its primary's password
     return {name: partners.get(name, name) for name in views}
 
 
 def _missing_auth_remedy(pairs: _Pairs, views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
     # A primary without a password rejects a replica that sends one.
-    lacking = {name: peer for name, peer in _partners(pairs, views).items() if _lacks_auth(name, peer, views)}
-    users = filter(None, (view.config.get("masteruser") for view in views.values()))
-    return _login_remedy(lacking, views, nodes, next(users, None))
+    partners = _partners(pairs, views)
+    lacking = {name: partner for name, partner in partners.items() if _lacks_auth(name, partner, views)}
+    return _login_remedy(lacking, views, nodes, _replication_user(views))
+
+
+def _replication_user(views: Views) -> str | None:
+    """Return the first masteruser that any node has set."""
+    for view in views.values():
+        user = view.config.get("masteruser")
+        if user:
+            return user
+    return None
 
 
 def masterauth_remedy(views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
     """Return the problem fields (hint, commands) that give all nodes their primary's password."""
-    return _login_remedy(_partners({}, views), views, nodes, None)
+    return _login_remedy(_partners({}, views), views, nodes, user=None)
 
 
 def _login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: str | None) -> dict[str, Any]:
     """Return problem fields that make nodes log in to their `partners` as `user` or the default user."""
     auths = {node.name: node.auth for node in nodes if node.auth}
     logins = {name: auths.get(partner, Auth()) for name, partner in partners.items()}
-    passwords = {name: _shell_password(auth, user or "default") for name, auth in logins.items()}
+    username = user or "default"
+    passwords = {name: _shell_password(auth, username) for name, auth in logins.items()}
+    # The logins for which the topology names no variable or file.
     unnamed = {logins[name] for name, password in passwords.items() if password is None}
     if len({auth.password for auth in unnamed}) > 1:  # one variable cannot hold several passwords
         return {"hint": "set masterauth on each node to the password of the other nodes in its shard"}
-    whose = f" of the user {user or 'default'}" if user or any(auth.username for auth in unnamed) else ""
-    first = f"set the environment variable {_AUTH_VARIABLE} to the password{whose}, " if unnamed else ""
-    settings = [(f"masteruser {quote(user)}", name) for name in partners if user]
-    settings += [(f"masterauth {password or _FROM_VARIABLE}", name) for name, password in passwords.items()]
+    first = ""
+    if unnamed:
+        has_named_user = bool(user) or any(auth.username for auth in unnamed)
+        whose = f" of the user {username}" if has_named_user else ""
+        first = f"set the environment variable {_AUTH_VARIABLE} to the password{whose}, "
+    settings = []
+    if user:
+        for name in partners:
+            settings.append((f"masteruser {quote(user)}", name))
+    for name, password in passwords.items():
+        settings.append((f"masterauth {password or _FROM_VARIABLE}", name))
     # If a node requires a password and answered without `auth` in the topology, the password was typed.
     typed = any(name not in auths and views[name].config.get("requirepass") == "set" for name in partners)
     which = "all" if len(partners) == len(views) else "these"
     hint = f"{first}run this, and make the same change in the config files of {which} nodes:"
-    commands = tuple(
-        call_line(() if len(names) == len(views) else names, f"CONFIG SET {setting}", ask_pass=typed)
-        for setting, names in group_pairs(settings).items()
-    )
-    return {"hint": hint, "commands": commands}
+    commands = []
+    for setting, names in group_pairs(settings).items():
+        recipients = [] if len(names) == len(views) else names  # no names means all nodes
+        commands.append(call_line(recipients, f"CONFIG SET {setting}", ask_pass=typed))
+    return {"hint": hint, "commands": tuple(commands)}
 
 
 def _shell_password(auth: Auth, user: str) -> str | None:
     """Return the shell expression for the password of `user`, if the topology says where it is."""
-    return password_in_shell(auth) if (auth.username or "default") == user else None
+    username = auth.username or "default"
+    return password_in_shell(auth) if username == user else None
 
 
 def masterauth_refusals(primary_of: _Pairs, views: Views, nodes: Iterable[Node]) -> Iterator[Problem]:
     """Yield a refusal for each current or planned replica that has no password for its primary."""
     pairs = {name: primary for name, primary in primary_of.items() if _lacks_auth(name, primary, views)}
-    remedy = _missing_auth_remedy(primary_of, views, nodes) if pairs else {}
+    if not pairs:
+        return
+    remedy = _missing_auth_remedy(primary_of, views, nodes)
     for name, primary in pairs.items():
         message = f"{name} has no masterauth, but its primary requires a password."
         yield refusal("masterauth-missing", message, name, primary, kind=Kind.CANNOT_SYNC, **remedy)
@@ -93,7 +115,8 @@ def masterauth_warnings(primary_of: _Pairs, views: Views, nodes: Iterable[Node])
     """Yield a warning about primaries that could not replicate their replicas after a failover."""
     pairs = {primary: name for name, primary in primary_of.items() if _lacks_auth(primary, name, views)}
     if pairs:
-        primaries, replicas = list(pairs), list(pairs.values())
+        primaries = list(pairs)
+        replicas = list(pairs.values())
         message = f"{with_verb(primaries, 'has')} no masterauth, so after a failover "
         message += f"{inflect('it', primaries)} cannot replicate {join_few(replicas)}, "
         message += f"which {inflect('requires', replicas)} a password."

@@ -11,16 +11,23 @@ from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.errors import Problem, warning
 from clusterboot.topology import Topology
 
-# Both are shares of maxmemory. At NEARLY_FULL_PERCENT, there is still time to move slots, which itself needs
-# some memory, before a server rejects writes or evicts keys. Balancing is suggested only if it would leave
-# every primary at or below SAFE_PERCENT, with room to grow. Above that, only more memory helps.
-NEARLY_FULL_PERCENT, SAFE_PERCENT = 90, 80
-# A client's buffers and one write may use this many bytes, but at most this fraction of maxmemory.
-_WRITE_BYTES, _WRITE_FRACTION = 1_000_000, 0.02
+# At this share of maxmemory, there is still time to move slots, which itself needs some memory, before a
+# server rejects writes or evicts keys.
+NEARLY_FULL_PERCENT = 90
+# Balancing is suggested only if it would leave every primary at or below this share, with room to grow. Above
+# that, only more memory helps.
+SAFE_PERCENT = 80
+# A client's buffers and one write may use this many bytes.
+_WRITE_BYTES = 1_000_000
+# On a small node, they use at most this fraction of maxmemory.
+_WRITE_FRACTION = 0.02
 # Memory that a server uses besides its keys and their tables. `used_memory_dataset` also omits the tables.
 _OVERHEAD_FIELDS = (
-    *("used_memory_startup", "mem_replication_backlog", "mem_aof_buffer"),
-    *("mem_clients_normal", "mem_clients_slaves"),
+    "used_memory_startup",
+    "mem_replication_backlog",
+    "mem_aof_buffer",
+    "mem_clients_normal",
+    "mem_clients_slaves",
 )
 
 
@@ -30,20 +37,25 @@ def memory_and_limit(view: View) -> tuple[int | None, int | None]:
     Used memory is the figure that the server compares with maxmemory (getMaxmemoryState). Both values are
     None if the node rejects INFO. The second is also None if there is no limit.
     """
-    names = ("used_memory", "mem_not_counted_for_evict", "maxmemory")
-    used, not_counted, limit = (to_int(view.info.get(name, "")) for name in names)
-    return max(0, used - not_counted) or None, limit or None
+    total = to_int(view.info.get("used_memory", ""))
+    not_counted = to_int(view.info.get("mem_not_counted_for_evict", ""))
+    used = max(0, total - not_counted)
+    limit = to_int(view.info.get("maxmemory", ""))
+    return used or None, limit or None
 
 
 def free_memory(view: View) -> float:
     """Return the bytes that a node has left below its maxmemory; infinite if there is no limit."""
     used, limit = memory_and_limit(view)
-    return limit - (used or 0) if limit else inf
+    if not limit:
+        return inf
+    return limit - (used or 0)
 
 
 def write_margin(view: View) -> float:
     """Return the bytes below its maxmemory that a node needs for a client's buffers and one write."""
-    return min(_WRITE_BYTES, _WRITE_FRACTION * (memory_and_limit(view)[1] or 0))
+    _, limit = memory_and_limit(view)
+    return min(_WRITE_BYTES, _WRITE_FRACTION * (limit or 0))
 
 
 def is_full(view: View) -> bool:
@@ -52,26 +64,32 @@ def is_full(view: View) -> bool:
     This mirrors performEvictions in evict.c. Replicas ignore their maxmemory. False if the node rejects INFO.
     """
     used, limit = memory_and_limit(view)
+    if not used or not limit:
+        return False
     # Once a rejected client disconnects and its buffers are freed, the node is just below its limit.
     margin = write_margin(view) if "errorstat_OOM" in view.info else 0
-    if not (used and limit and used > limit - margin and view.me.slots):
+    if used <= limit - margin or not view.me.slots:
         return False
     # After slots have moved away, Redis deletes their keys in the background, in one of two ways.
-    lazy_free, active_trim = "lazyfree_pending_objects", "cluster_slot_migration_active_trim_running"
-    if to_int(view.info.get(lazy_free, "")) or to_int(view.cluster.get(active_trim, "")):
+    pending_frees = to_int(view.info.get("lazyfree_pending_objects", ""))
+    running_trims = to_int(view.cluster.get("cluster_slot_migration_active_trim_running", ""))
+    if pending_frees or running_trims:
         return False
     policy = view.info.get("maxmemory_policy", "")
     if policy.startswith("volatile-"):
         # A database line looks like "keys=3,expires=0,avg_ttl=0".
         databases = [line for name, line in view.info.items() if name.startswith("db")]
         return all(",expires=0," in line for line in databases)
-    return policy == "noeviction" or (policy.startswith("allkeys-") and not view.key_count)
+    if policy.startswith("allkeys-"):
+        return not view.key_count
+    return policy == "noeviction"
 
 
 def data_size(info: Mapping[str, str]) -> int:
     """Return the bytes used by a node's keys and their tables, according to its INFO."""
-    used, *others = (to_int(info.get(name, "")) for name in ("used_memory", *_OVERHEAD_FIELDS))
-    return max(0, used - sum(others))
+    used = to_int(info.get("used_memory", ""))
+    overhead = sum(to_int(info.get(name, "")) for name in _OVERHEAD_FIELDS)
+    return max(0, used - overhead)
 
 
 def without_keys(view: View) -> View:
@@ -98,24 +116,32 @@ def percent_full(used: float, limit: int) -> int:
 
 def uneven_memory_warnings(topology: Topology, views: Views) -> Iterator[Problem]:
     """Yield a warning if a primary is nearly full, but would not be if memory were balanced by weight."""
-    serving = {view.name: memory_and_limit(view) for view in views.primaries if view.me.slots}
-    limited = {name: (used, limit) for name, (used, limit) in serving.items() if used and limit}
+    serving = [view for view in views.primaries if view.me.slots]
     # Retiring members give up their slots anyway.
-    if topology.slots == "none" or topology.leaving or len(limited) < max(2, len(serving)):
+    if topology.slots == "none" or topology.leaving or len(serving) < 2:
         return
-    full = {name: percent_full(used, limit) for name, (used, limit) in limited.items()}
-    weights = {node.name: node.weight for node in topology.nodes if node.name in limited}
-    share = sum(used for used, _ in limited.values()) / sum(weights.values())
-    if_balanced = max(percent_full(share * weight, limited[name][1]) for name, weight in weights.items())
-    *_, second, first = sorted(full, key=full.__getitem__)
+    total_used = 0
+    limits = {}
+    percent = {}
+    for view in serving:
+        used, limit = memory_and_limit(view)
+        if not used or not limit:
+            return
+        total_used += used
+        limits[view.name] = limit
+        percent[view.name] = percent_full(used, limit)
+    weights = {node.name: node.weight for node in topology.nodes if node.name in limits}
+    used_per_weight = total_used / sum(weights.values())
+    if_balanced = max(percent_full(used_per_weight * weights[name], limits[name]) for name in weights)
+    *_, runner_up, fullest = sorted(percent, key=lambda name: percent[name])
     # A primary that already rejects writes is reported as not Ready instead, with the same hint.
-    if full[first] < NEARLY_FULL_PERCENT or if_balanced > SAFE_PERCENT or is_full(views[first]):
+    if percent[fullest] < NEARLY_FULL_PERCENT or if_balanced > SAFE_PERCENT or is_full(views[fullest]):
         return
     hint = f"run '{REBALANCE}' to balance memory use"
     if topology.balance != "memory":
         explicit_slots = any(node.slots is not None for node in topology.nodes)
         without = ", remove 'slots' from its nodes" if explicit_slots else ""
         hint = f"set 'balance: memory' in the topology file{without}, then {hint}"
-    usage = f"{first} uses {full[first]}% of its maxmemory"
-    message = f"{usage}, but no other primary uses more than {full[second]}%."
-    yield warning("memory-uneven", message, first, hint=hint)
+    usage = f"{fullest} uses {percent[fullest]}% of its maxmemory"
+    message = f"{usage}, but no other primary uses more than {percent[runner_up]}%."
+    yield warning("memory-uneven", message, fullest, hint=hint)

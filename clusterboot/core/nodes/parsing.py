@@ -23,21 +23,70 @@ _MAX_PONG_MS = 2000
 _MAX_CACHED_LINES = 100_000
 # The fields of INFO that clusterboot uses.
 _INFO_FIELDS = {
-    *("redis_version", "valkey_version", "run_id", "uptime_in_seconds", "tcp_port", "loading", "module"),
-    *("role", "master_host", "master_port", "master_link_status", "master_link_down_since_seconds"),
-    *("master_sync_in_progress", "master_sync_read_bytes", "min_slaves_good_slaves"),
-    *("master_replid", "master_replid2", "second_repl_offset", "slave_repl_offset"),
-    *("used_memory", "used_memory_dataset", "used_memory_startup", "evicted_keys"),
-    *("maxmemory", "maxmemory_policy", "errorstat_OOM", "lazyfree_pending_objects"),
-    *("mem_replication_backlog", "mem_aof_buffer", "mem_clients_normal", "mem_clients_slaves"),
-    *("mem_not_counted_for_evict", "mem_cluster_slot_export"),
-    *("rdb_last_bgsave_status", "aof_last_write_status", "aof_enabled", "aof_base_size"),
-    *("aof_current_size", "rdb_last_load_keys_loaded", "rdb_bgsave_in_progress", "aof_rewrite_in_progress"),
-    *("master_repl_offset", "connected_slaves", "server_time_usec", "instantaneous_ops_per_sec"),
-    *("rdb_changes_since_last_save", "rdb_last_save_time", "total_net_repl_input_bytes", "process_id"),
-    *("repl_backlog_active", "repl_backlog_size", "cluster_enabled", "number_of_libraries", "sync_full"),
-    *("expired_keys", "expired_subkeys", "expired_fields", "unexpected_error_replies"),
+    # Server
+    "redis_version",
+    "valkey_version",
+    "run_id",
+    "process_id",
+    "tcp_port",
+    "uptime_in_seconds",
+    "server_time_usec",
+    "cluster_enabled",
+    "module",
+    # Replication
+    "role",
+    "master_host",
+    "master_port",
+    "master_link_status",
+    "master_link_down_since_seconds",
+    "master_sync_in_progress",
+    "master_sync_read_bytes",
+    "master_replid",
+    "master_replid2",
+    "master_repl_offset",
+    "second_repl_offset",
+    "slave_repl_offset",
+    "connected_slaves",
+    "min_slaves_good_slaves",
+    "repl_backlog_active",
+    "repl_backlog_size",
+    # Memory
+    "used_memory",
+    "used_memory_dataset",
+    "used_memory_startup",
+    "maxmemory",
+    "maxmemory_policy",
+    "lazyfree_pending_objects",
+    "mem_replication_backlog",
+    "mem_aof_buffer",
+    "mem_clients_normal",
+    "mem_clients_slaves",
+    "mem_not_counted_for_evict",
+    "mem_cluster_slot_export",
+    "number_of_libraries",
+    # Persistence
+    "loading",
+    "rdb_bgsave_in_progress",
+    "rdb_changes_since_last_save",
+    "rdb_last_bgsave_status",
+    "rdb_last_load_keys_loaded",
+    "rdb_last_save_time",
     "current_save_keys_total",
+    "aof_enabled",
+    "aof_base_size",
+    "aof_current_size",
+    "aof_last_write_status",
+    "aof_rewrite_in_progress",
+    # Statistics
+    "instantaneous_ops_per_sec",
+    "total_net_repl_input_bytes",
+    "sync_full",
+    "evicted_keys",
+    "expired_keys",
+    "expired_subkeys",
+    "expired_fields",
+    "errorstat_OOM",
+    "unexpected_error_replies",
 }
 
 # A cache of lines, keyed by all fields except the ping and pong times, which differ in every reply.
@@ -57,18 +106,21 @@ def parse_nodes(text: str, cache: LineCache | None = None) -> tuple[Peer, ...]:
         cache.clear()
     peers: list[Peer] = []
     for line in text.split("\n"):
+        # The parts are: id, address, flags, primary, ping, pong, and the rest of the line.
         fields = line.split(" ", 6)
-        key = (*fields[:4], *fields[6:])
+        key = (*fields[:4], *fields[6:])  # all but ping and pong
         peer = cache.get(key)
         if peer is None:
             if not line.strip():
                 continue
-            peer = cache[key] = _parse_peer(line.rstrip("\r").split(" "))
+            peer = _parse_peer(line.rstrip("\r").split(" "))
+            cache[key] = peer
         peers.append(peer)
         if len(peers) > _MAX_LINES:
             raise ValueError(f"CLUSTER NODES has more than {_MAX_LINES} lines")
-    if (myself := sum("myself" in peer.flags for peer in peers)) != 1:
-        raise ValueError(f"CLUSTER NODES has {myself} lines with the flag myself instead of one")
+    own_lines = sum("myself" in peer.flags for peer in peers)
+    if own_lines != 1:
+        raise ValueError(f"CLUSTER NODES has {own_lines} lines with the flag myself instead of one")
     if len({peer.id for peer in peers}) != len(peers):
         raise ValueError("CLUSTER NODES has two lines with the same node ID")
     return tuple(peers)
@@ -90,7 +142,9 @@ def link_states(links: Iterable[object]) -> Iterator[tuple[str, bool]]:
 def parse_links(links: Iterable[object], direction: str) -> Iterator[dict[str, str]]:
     """Yield the fields of each link "to" or "from" a peer in a node's CLUSTER LINKS reply."""
     for link in links:
-        words = [str(word) for word in link] if isinstance(link, list) else []
+        if not isinstance(link, list):
+            continue
+        words = [str(word) for word in link]  # names and values alternate
         fields = dict(zip(words[::2], words[1::2], strict=False))
         if fields.get("direction") == direction:
             yield fields
@@ -103,7 +157,9 @@ def with_silent(peers: tuple[Peer, ...], reply: str, cluster: Mapping[str, str])
     takes a few seconds to detect a node that was dialed but never answered.
     """
     isolated = cluster.get("cluster_stats_messages_received") == "0"
-    return with_disconnected(peers, {peer.id for peer in peers} if isolated else silent_ids(reply))
+    if isolated:
+        return with_disconnected(peers, {peer.id for peer in peers})
+    return with_disconnected(peers, silent_ids(reply))
 
 
 def silent_ids(reply: str) -> set[str]:
@@ -123,7 +179,10 @@ def recently_heard_ids(reply: str) -> set[str]:
 
 def _server_time(reply: str) -> int:
     """Approximate the server's clock, in milliseconds. This works because it pings some node every second."""
-    return max((int(time) for times in _PING_PONG.findall(reply) for time in times[1:]), default=0)
+    times = []
+    for _, sent, pong in _PING_PONG.findall(reply):
+        times += [int(sent), int(pong)]
+    return max(times, default=0)
 
 
 def never_answered_ids(reply: str) -> set[str]:
@@ -141,25 +200,33 @@ def last_pong_times(reply: str, view: View) -> dict[str, float]:
     clock = to_int(view.info.get("server_time_usec", "")) / 10**6
     if not (lost and clock):
         return {}
-    answers = ((id_, int(pong) / 1000) for id_, _, pong in _PING_PONG.findall(reply) if id_ in lost)
-    return {id_: time - (int(clock) - view.uptime) for id_, time in answers}
+    started = int(clock) - view.uptime
+    pong_times = {}
+    for id_, _, pong_ms in _PING_PONG.findall(reply):
+        if id_ in lost:
+            pong_times[id_] = int(pong_ms) / 1000 - started
+    return pong_times
 
 
 def with_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[Peer, ...]:
     """Return `peers`, flagged as disconnected if their ID is in `lost`."""
-    return tuple(
-        peer._replace(connected=False) if peer.connected and peer.id in lost and not peer.myself else peer
-        for peer in peers
-    )
+    flagged = []
+    for peer in peers:
+        if peer.connected and peer.id in lost and not peer.myself:
+            flagged.append(peer._replace(connected=False))
+        else:
+            flagged.append(peer)
+    return tuple(flagged)
 
 
 def _parse_peer(fields: list[str]) -> Peer:
     if len(fields) < 8:
         raise ValueError(f"a line of CLUSTER NODES has {len(fields)} fields instead of 8")
-    node_id, addresses, flag_text, primary, _, _, epoch, link, *slot_fields = fields
+    node_id, address_field, flag_text, primary, _, _, epoch, link, *slot_fields = fields
     if not _ID.fullmatch(node_id):
         raise ValueError("a line of CLUSTER NODES does not start with a node ID")
-    addresses, _, more = addresses.partition(",")
+    addresses, _, extras = address_field.partition(",")
+    hostname, _, _ = extras.partition(",")
     address, _, bus = addresses.partition("@")
     ip, _, port = address.rpartition(":")
     flags = frozenset(flag_text.split(","))
@@ -175,14 +242,19 @@ def _parse_peer(fields: list[str]) -> Peer:
         slots=union(Slots.parse(field) for field in slot_fields if not field.startswith("[")),
         migrating=_open_slots(slot_fields, "->-"),
         importing=_open_slots(slot_fields, "-<-"),
-        hostname=more.partition(",")[0],
+        hostname=hostname,
     )
 
 
 def _open_slots(fields: list[str], arrow: str) -> tuple[tuple[int, str], ...]:
     """Return the slot and the other node's ID for every open slot, such as `[93->-ID]`."""
-    entries = (field.strip("[]").partition(arrow) for field in fields if field.startswith("["))
-    return tuple((to_int(slot), other) for slot, sign, other in entries if sign)
+    open_slots = []
+    for field in fields:
+        if field.startswith("["):
+            slot, has_arrow, other_id = field.strip("[]").partition(arrow)
+            if has_arrow:
+                open_slots.append((to_int(slot), other_id))
+    return tuple(open_slots)
 
 
 def _lines(replies: Iterable[object]) -> list[str]:
@@ -198,13 +270,22 @@ def parse_fields(*replies: object) -> dict[str, str]:
 def has_succeeded(stats: Mapping[str, str], command: str) -> bool:
     """Return whether the fields of INFO commandstats show a call of `command` that did not fail."""
     line = stats.get(f"cmdstat_{command}", "")
-    counts = dict(pair.partition("=")[::2] for pair in line.split(","))
+    counts = _parse_assignments(line.split(","))
     return to_int(counts.get("calls", "")) > to_int(counts.get("failed_calls", ""))
 
 
 def parse_client(line: str) -> dict[str, str]:
     """Return the fields in a line of CLIENT LIST."""
-    return dict(field.partition("=")[::2] for field in line.split(" "))
+    return _parse_assignments(line.split(" "))
+
+
+def _parse_assignments(assignments: Iterable[str]) -> dict[str, str]:
+    """Return the values in `name=value` texts, by name."""
+    values = {}
+    for assignment in assignments:
+        name, _, value = assignment.partition("=")
+        values[name] = value
+    return values
 
 
 def parse_info(*replies: object) -> tuple[dict[str, str], dict[int, int]]:
@@ -217,7 +298,14 @@ def parse_info(*replies: object) -> tuple[dict[str, str], dict[int, int]]:
     fields = parse_fields(*replies)
     if "module" in fields:
         fields["module"] = "\n".join(line for line in _lines(replies) if line.startswith("module:"))
-    names = (name for name in fields if name.startswith("db") and name[2:].isdigit())
-    databases = {name: fields[name] for name in names if fields[name].startswith("keys=")}
-    keys = {to_int(name[2:]): to_int(value[5:].partition(",")[0]) for name, value in databases.items()}
-    return {name: value for name, value in fields.items() if name in _INFO_FIELDS} | databases, keys
+    used_fields = {name: value for name, value in fields.items() if name in _INFO_FIELDS}
+    key_counts = {}
+    for name, value in fields.items():
+        if not name.startswith("db"):
+            continue
+        database = name.removeprefix("db")
+        if database.isdigit() and value.startswith("keys="):
+            count, _, _ = value.removeprefix("keys=").partition(",")
+            key_counts[to_int(database)] = to_int(count)
+            used_fields[name] = value
+    return used_fields, key_counts

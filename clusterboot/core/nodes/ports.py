@@ -20,9 +20,16 @@ def peer_port(node: View, *, tls: bool) -> int:
     If CONFIG is refused, the fallback is `me.port` from CLUSTER NODES. That is the port for clients such as
     clusterboot: the TLS port if they use TLS, and cluster-announce-client-port on Valkey 9.1.
     """
-    announced = node.config.get("cluster-announce-tls-port" if tls else "cluster-announce-port", "")
-    listening = node.config.get("tls-port", "") if tls else node.info.get("tcp_port", "")
-    return to_int(announced) or to_int(listening) or node.me.port
+    setting = "cluster-announce-tls-port" if tls else "cluster-announce-port"
+    announced = to_int(node.config.get(setting, ""))
+    return announced or _listening_port(node, tls=tls) or node.me.port
+
+
+def _listening_port(node: View, *, tls: bool) -> int:
+    """Return the port on which a node accepts clients with or without TLS; 0 if unknown."""
+    if tls:
+        return to_int(node.config.get("tls-port", ""))
+    return to_int(node.info.get("tcp_port", ""))
 
 
 def dialed_port(caller: View, node: View, link: Literal["cluster", "replication"]) -> int:
@@ -31,9 +38,9 @@ def dialed_port(caller: View, node: View, link: Literal["cluster", "replication"
     The caller's tls-replication and tls-cluster decide this (getNodeDefaultReplicationPort and
     getNodeDefaultClientPort in cluster_legacy.c). Before Redis 7.2, tls-cluster decides both.
     """
-    if syncs_by_tls_cluster(caller):
-        link = "cluster"
-    return peer_port(node, tls=caller.config.get(f"tls-{link}") == "yes")
+    setting = "tls-cluster" if syncs_by_tls_cluster(caller) else f"tls-{link}"
+    uses_tls = caller.config.get(setting) == "yes"
+    return peer_port(node, tls=uses_tls)
 
 
 def syncs_by_tls_cluster(node: View) -> bool:
@@ -48,41 +55,60 @@ def bus_has_tls(node: View) -> bool:
 
 def default_bus_port(node: View, *, tls: bool) -> int:
     """Return the bus port that a node opens if it starts with or without tls-cluster; 0 if unknown."""
-    listening = to_int(node.config.get("tls-port", "") if tls else node.info.get("tcp_port", ""))
-    return listening and listening + BUS_OFFSET
+    listening = _listening_port(node, tls=tls)
+    return listening + BUS_OFFSET if listening else 0
 
 
 def redis_cli_line(host: str, port: int, auth: Auth | None, tls: Tls | None = None) -> str:
     """Return the start of a redis-cli command line for a node outside the topology."""
-    client = f"redis-cli {cli_options({'-h': host, '-p': port}, tls)}"
+    options = cli_options({"-h": host, "-p": port}, tls)
+    client = f"redis-cli {options}"
     if auth is None:
         return client
     password = password_in_shell(auth) or '"${PASSWORD:?set it to the password in the topology}"'
-    return f"REDISCLI_AUTH={password} {client}{f' --user {quote(auth.username)}' if auth.username else ''}"
+    if auth.username:
+        client += f" --user {quote(auth.username)}"
+    return f"REDISCLI_AUTH={password} {client}"
 
 
 def cli_options(options: dict[str, object], tls: Tls | None) -> str:
     """Return shell-quoted redis-cli options, including TLS. None omits an option; "" gives a bare flag."""
     if tls is not None:
-        options |= {"--tls": "", "--cacert": tls.ca, "--cert": tls.cert, "--key": tls.key}
-        options |= {"--insecure": None if tls.verify else "", "--sni": tls.server_name}
-    given = {flag: value for flag, value in options.items() if value is not None}
-    return " ".join(flag if value == "" else f"{flag} {quote(str(value))}" for flag, value in given.items())
+        options |= {
+            "--tls": "",
+            "--cacert": tls.ca,
+            "--cert": tls.cert,
+            "--key": tls.key,
+            "--insecure": None if tls.verify else "",
+            "--sni": tls.server_name,
+        }
+    words = []
+    for flag, value in options.items():
+        if value == "":
+            words.append(flag)
+        elif value is not None:
+            words += [flag, quote(str(value))]
+    return " ".join(words)
 
 
 def password_in_shell(auth: Auth) -> str | None:
     """Return the shell expression that reads a password from its variable or file; None if it has neither."""
     if auth.password_file:
         return f'"$(cat {quote(str(auth.password_file))})"'
-    return f'"${{{auth.password_env}:?}}"' if auth.password_env else None
+    if auth.password_env:
+        return f'"${{{auth.password_env}:?}}"'  # "${NAME:?}" stops the shell if the variable is not set
+    return None
 
 
 def is_dialing(replica: View, node: View) -> bool:
     """Whether a replica looks for its primary at the address of `node`, regardless of that node's ID."""
     host, port = replica.sync_source
-    # The last two are fallbacks for when CONFIG is refused.
-    ports = dialed_port(replica, node, "replication"), node.me.port, to_int(node.info.get("tcp_port", ""))
-    return replica.me.is_replica and host in (node.ip, node.me.ip) and port in (0, *ports)
+    if not replica.me.is_replica or host not in (node.ip, node.me.ip):
+        return False
+    if port in (0, dialed_port(replica, node, "replication")):
+        return True
+    # These are fallbacks for when CONFIG is refused.
+    return port in (node.me.port, _listening_port(node, tls=False))
 
 
 def may_dial(replica: View, line: Peer) -> bool:
@@ -91,8 +117,8 @@ def may_dial(replica: View, line: Peer) -> bool:
     If clients use a different port than replicas, `line` shows the clients' port, so only hosts are compared.
     """
     host, port = replica.sync_source
-    listed = replica.me.port == dialed_port(replica, replica, "replication")
-    return host == line.ip and (port == line.port or not listed)
+    has_separate_ports = replica.me.port != dialed_port(replica, replica, "replication")
+    return host == line.ip and (port == line.port or has_separate_ports)
 
 
 def dials_old_address(replica: View, primary: View) -> bool:

@@ -24,8 +24,8 @@ def was_promoted(view: View) -> bool:
     also counts the slots that it imports in a task as received. So after a task, the promotion must have left
     a trace. `observe/survey` records "ran_slot_task" and "promoted_by_command".
     """
-    second_id = to_int(view.info.get("second_repl_offset", "")) > 0
-    if view.info.get("role") != "master" or not second_id:
+    has_second_id = to_int(view.info.get("second_repl_offset", "")) > 0
+    if view.info.get("role") != "master" or not has_second_id:
         return False
     if view.kind == "redis" and "ran_slot_task" in view.info:
         return has_replicated(view) and (VOTES in view.cluster or "promoted_by_command" in view.info)
@@ -35,7 +35,8 @@ def was_promoted(view: View) -> bool:
 def was_demoted(before: View, after: View) -> bool:
     """Return whether a primary has been a replica in between. Each promotion sets master_replid2."""
     previous_id = after.info.get("master_replid2", "")
-    is_new = previous_id.strip("0") != "" and previous_id != before.info.get("master_replid2")
+    is_set = previous_id.strip("0") != ""  # all zeros means that there is none
+    is_new = is_set and previous_id != before.info.get("master_replid2")
     return is_new and not before.me.is_replica
 
 
@@ -93,16 +94,22 @@ def bytes_ahead(replica: View, primary: View) -> float:
 
     Returns inf if this cannot be known because they share no history, for example after one has restarted.
     """
+    if not replica.key_count:
+        return 0
     info = primary.info
-    ends = {
+    # For each replication ID of the primary, the last offset that it has under that ID.
+    last_offsets = {
         info.get("master_replid2"): to_int(info.get("second_repl_offset", "")) - 1,
         info.get("master_replid"): to_int(info.get("master_repl_offset", "")),
     }
-    shared_offset = ends.get(replica.info.get("master_replid", ""), -inf)
-    return replica.repl_offset - shared_offset if replica.key_count else 0
+    replid = replica.info.get("master_replid", "")
+    if replid not in last_offsets:
+        return inf
+    return replica.repl_offset - last_offsets[replid]
 
 
 def bytes_ahead_of_replica(replica: View, other: View) -> float:
     """Return how many replicated bytes `replica` has that the replica `other` lacks; inf if unknown."""
-    common = replica.info.get("master_replid") == other.info.get("master_replid")
-    return replica.repl_offset - other.repl_offset if common else inf
+    if replica.info.get("master_replid") != other.info.get("master_replid"):
+        return inf
+    return replica.repl_offset - other.repl_offset

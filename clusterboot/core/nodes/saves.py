@@ -27,15 +27,19 @@ def is_writing_aof(persistence: Mapping[str, str]) -> bool:
     INFO does not tell the rewrite after a full sync from later ones. But if that one fails, it is scheduled
     again, whereas a later one that fails leaves a complete AOF (backgroundRewriteDoneHandler).
     """
-    return "1" in map(persistence.get, ("aof_rewrite_in_progress", "aof_rewrite_scheduled"))
+    is_running = persistence.get("aof_rewrite_in_progress") == "1"
+    is_scheduled = persistence.get("aof_rewrite_scheduled") == "1"
+    return is_running or is_scheduled
 
 
 def describe_save(name: str, persistence: Mapping[str, str]) -> str:
     """Return what a run is waiting for while a node saves or rewrites its AOF, and how far that has got."""
     if persistence.get("rdb_bgsave_in_progress") == "1":
-        goal, seconds = "saved its keys", persistence.get("rdb_current_bgsave_time_sec", "")
+        goal = "saved its keys"
+        seconds = persistence.get("rdb_current_bgsave_time_sec", "")
     else:
-        goal, seconds = "written its AOF", persistence.get("aof_current_rewrite_time_sec", "")
+        goal = "written its AOF"
+        seconds = persistence.get("aof_current_rewrite_time_sec", "")
     done = to_int(persistence.get("current_save_keys_processed", ""))
     total = to_int(persistence.get("current_save_keys_total", ""))
     progress = f": {done:,} of {total:,} keys after {to_int(seconds)} s" if total else ""
@@ -50,9 +54,13 @@ def save_progress(node: View, persistence: Mapping[str, str]) -> list[int]:
     view `node`, because otherwise the periodic saves of a growing node would keep setting new records.
     """
     keys = min(to_int(persistence.get("current_save_keys_processed", "")), node.key_count)
-    max_seconds = (memory_and_limit(node)[0] or 0) // _MIN_BYTES_PER_SECOND
+    used_memory, _ = memory_and_limit(node)
+    max_seconds = (used_memory or 0) // _MIN_BYTES_PER_SECOND
     counters: list[int] = []
     for running, age in _CHILD_PROCESS_FIELDS.items():
-        seconds = min(to_int(persistence.get(age, "")), max_seconds)
-        counters += (keys, seconds) if persistence.get(running) == "1" else (0, 0)
+        if persistence.get(running) == "1":
+            seconds = min(to_int(persistence.get(age, "")), max_seconds)
+            counters += [keys, seconds]
+        else:
+            counters += [0, 0]  # each counter keeps its position
     return counters

@@ -11,13 +11,16 @@ from __future__ import annotations
 # Every timeout that a run sets ends in these digits, to distinguish it from one that a user has set since.
 # The digits alone prove nothing, because a user's timeout may end in them too.
 TIMEOUT_SUFFIX = 37
-# Setting this timeout for this long makes a node ping all other nodes. A node decides every 100 ms which
-# nodes to ping (clusterCron).
-NUDGE_TIMEOUT_MS, NUDGE_SECONDS = 1000 + TIMEOUT_SUFFIX, 0.15
+# Setting this timeout for a moment makes a node ping all other nodes.
+NUDGE_TIMEOUT_MS = 1000 + TIMEOUT_SUFFIX
+# How long that moment is. A node decides every 100 ms which nodes to ping (clusterCron).
+NUDGE_SECONDS = 0.15
 
 # Up to this many nodes open their links fast enough for a low timeout, unless they are busy.
 _FEW_NODES = 80
-_MIN_TIMEOUT_MS, _MAX_TIMEOUT_MS = 14_000, 60_000
+# The range of a high timeout.
+_MIN_TIMEOUT_MS = 14_000
+_MAX_TIMEOUT_MS = 60_000
 # The shortest lifetime of a handshake, in seconds.
 _MIN_HANDSHAKE_SECONDS = 1.0
 # Lowering a node's timers takes this many times as long as opening a link (measured).
@@ -26,12 +29,19 @@ _LINKS_PER_LOWERING = 8
 
 def high_timeout(node_count: int) -> int:
     """Return the initial timeout for `node_count` nodes; 0 if there are few enough for a low timeout."""
-    return _clamp(node_count**2 // 3) if node_count > _FEW_NODES else 0
+    if node_count <= _FEW_NODES:
+        return 0
+    # At 6 links per millisecond, all links are open within half of this timeout.
+    links = node_count**2
+    return _clamp(links // 3)
 
 
 def raised_timeout(timeout: int, answer_seconds: float) -> int | None:
     """Return a higher timeout if the nodes' replies are too slow for `timeout`, otherwise None."""
-    return _clamp(4 * timeout) if answer_seconds > max(timeout / 2000, _MIN_HANDSHAKE_SECONDS) else None
+    half_timeout_seconds = timeout / 2000
+    if answer_seconds > max(half_timeout_seconds, _MIN_HANDSHAKE_SECONDS):
+        return _clamp(4 * timeout)
+    return None
 
 
 def expected_answer_seconds(node_count: int, lowering_seconds: float) -> float:
@@ -43,9 +53,12 @@ def expected_answer_seconds(node_count: int, lowering_seconds: float) -> float:
 
 
 def _clamp(timeout: int) -> int:
-    return min(max(timeout, _MIN_TIMEOUT_MS), _MAX_TIMEOUT_MS) // 1000 * 1000 + TIMEOUT_SUFFIX
+    clamped = min(max(timeout, _MIN_TIMEOUT_MS), _MAX_TIMEOUT_MS)
+    whole_seconds = clamped // 1000
+    return whole_seconds * 1000 + TIMEOUT_SUFFIX
 
 
 def relaxed_timeout(timeout: int) -> int:
     """Return four times `timeout` (in ms), for nodes that are too busy for `timeout`."""
-    return timeout // 100 * 400 + TIMEOUT_SUFFIX
+    without_suffix = timeout - timeout % 100
+    return 4 * without_suffix + TIMEOUT_SUFFIX

@@ -180,7 +180,8 @@ class View:
     @property
     def cannot_save(self) -> bool:
         """Whether its last save, or its last write to the AOF, has failed."""
-        return "err" in map(self.info.get, ("rdb_last_bgsave_status", "aof_last_write_status"))
+        info = self.info
+        return info.get("rdb_last_bgsave_status") == "err" or info.get("aof_last_write_status") == "err"
 
     @property
     def writable(self) -> bool:
@@ -189,8 +190,9 @@ class View:
         Such a slot owner rejects writes. Such a replica exits on the next write since Redis 7.0
         (processCommand). Older replicas still answer PING, so they count as writable.
         """
-        me = self.me
-        return not (self.misconf.startswith("MISCONF") if me.is_replica else self.misconf and me.slots)
+        if self.me.is_replica:
+            return not self.misconf.startswith("MISCONF")
+        return not (self.misconf and self.me.slots)
 
     @property
     def replica_quorum(self) -> tuple[int, int]:
@@ -243,7 +245,9 @@ class View:
     def version(self) -> Version:
         """Its version; zeros if unknown."""
         text = self.info.get(f"{self.kind}_version", "")
-        major, minor, patch, *_ = *map(to_int, text.split(".")), 0, 0, 0
+        numbers = [to_int(part) for part in text.split(".")]
+        numbers += [0, 0]  # in case the minor or patch number is missing
+        major, minor, patch, *_ = numbers
         return Version(major, minor, patch)
 
     @property
@@ -255,7 +259,8 @@ class View:
     @property
     def node_timeout(self) -> float:
         """Its cluster-node-timeout in seconds; the default of 15 if CONFIG is refused."""
-        return (to_int(self.config.get("cluster-node-timeout", "")) or 15_000) / 1000
+        milliseconds = to_int(self.config.get("cluster-node-timeout", "")) or 15_000
+        return milliseconds / 1000
 
     @property
     def accessible_slots(self) -> Slots:
@@ -282,9 +287,10 @@ class View:
         On Valkey, only the source shows a move, by the memory that the move uses from its snapshot onward. On
         Redis, a failed move still counts on its target, which retries it, but not on its source.
         """
-        exported = self.info.get("mem_cluster_slot_export")
-        tasks = self.cluster.get("cluster_slot_migration_active_tasks", exported)
-        return None if tasks is None else to_int(tasks) > 0
+        activity = self.cluster.get("cluster_slot_migration_active_tasks")  # Redis
+        if activity is None:
+            activity = self.info.get("mem_cluster_slot_export")  # Valkey
+        return None if activity is None else to_int(activity) > 0
 
     @property
     def just_restarted(self) -> bool:
@@ -306,7 +312,8 @@ class View:
 
         Only Valkey 8.0 and later has such addresses, one for each family (clusterNodeIp).
         """
-        return bool(self.config.get(f"cluster-announce-client-{'ipv6' if ':' in ip else 'ipv4'}"))
+        family = "ipv6" if ":" in ip else "ipv4"
+        return bool(self.config.get(f"cluster-announce-client-{family}"))
 
     def line_for(self, node_id: str) -> Peer | None:
         """Return its line for `node_id`, or None."""
@@ -342,7 +349,8 @@ class Views(dict[str, View]):
     @cached_property
     def lines(self) -> Collection[Peer]:
         """Every distinct line from all nodes; equal lines share one `Peer` (see `parsing.parse_nodes`)."""
-        return {id(peer): peer for view in self.values() for peer in view.peers}.values()
+        by_identity = {id(peer): peer for view in self.values() for peer in view.peers}
+        return by_identity.values()
 
     @cached_property
     def outside_lines(self) -> Mapping[str, Mapping[str, Peer]]:
@@ -366,16 +374,23 @@ class Views(dict[str, View]):
 
     def lines_about(self, node_id: str) -> dict[str, Peer]:
         """Return the lines about a node, by the name of the lister."""
-        return {name: line for name, view in self.items() if (line := view.line_for(node_id)) is not None}
+        lines = {}
+        for name, view in self.items():
+            line = view.line_for(node_id)
+            if line is not None:
+                lines[name] = line
+        return lines
 
     def primary_of(self, view: View) -> View:
         """Return the view of a replica's primary, or `view` itself if it has no primary among these nodes."""
-        return self.get(self.name_by_id.get(view.me.primary_id or "", ""), view)
+        name = self.name_by_id.get(view.me.primary_id or "")
+        return view if name is None else self[name]
 
     def shard_of(self, view: View) -> set[str]:
         """Return the names of a node's primary and of that primary's replicas."""
         primary = self.primary_of(view)
-        return {primary.name, *(name for name, other in self.items() if other.me.primary_id == primary.id)}
+        replicas = [name for name, other in self.items() if other.me.primary_id == primary.id]
+        return {primary.name, *replicas}
 
     def with_views(self, newer: Mapping[str, View]) -> Views:
         """Return these views, with the `newer` ones replacing them or added."""

@@ -42,10 +42,18 @@ def waiting_replicas(views: Views) -> Mapping[str, list[View]]:
     waiting: dict[str, list[View]] = {}
     for view in views.values():
         if view.me.is_replica and not view.in_sync:
-            dialed = (name for name, other in views.items() if is_dialing(view, other))
-            if source := views.name_by_id.get(view.me.primary_id or "") or next(dialed, None):
+            source = _sync_source_name(view, views)
+            if source:
                 waiting.setdefault(source, []).append(view)
     return waiting
+
+
+def _sync_source_name(replica: View, views: Views) -> str | None:
+    """Return the name of a replica's primary, or else of the server at the address that it dials."""
+    primary = views.name_by_id.get(replica.me.primary_id or "")
+    if primary:
+        return primary
+    return next((name for name, other in views.items() if is_dialing(replica, other)), None)
 
 
 def kept_running(primary: View, replica: View) -> bool:
@@ -77,7 +85,9 @@ def is_unchanged_since_load(view: View) -> bool:
 
     A save resets the server's count of writes, so this is False once it has saved.
     """
-    started = to_int(view.info.get("server_time_usec", "")) // 10**6 - view.uptime
+    clock = to_int(view.info.get("server_time_usec", "")) // 10**6
+    started = clock - view.uptime
+    # Until the first save, this field has the time of the start.
     unsaved = to_int(view.info.get("rdb_last_save_time", "")) <= started + 2
     return unsaved and view.info.get("rdb_changes_since_last_save") == "0" and not history.was_promoted(view)
 
@@ -87,10 +97,13 @@ def is_contained_in(replica: View, source: View) -> bool:
 
     A primary that restarted from an RDB file keeps that file's replication ID as its second ID.
     """
-    own, other = (to_int(view.info.get("second_repl_offset", "")) for view in (replica, source))
+    if bytes_ahead(replica, source) <= 0:
+        return True
+    replica_offset = to_int(replica.info.get("second_repl_offset", ""))
+    source_offset = to_int(source.info.get("second_repl_offset", ""))
     same_origin = replica.info.get("master_replid2") == source.info.get("master_replid2")
-    older_file = same_origin and 0 < own <= other and not history.has_replicated(replica)
-    return bytes_ahead(replica, source) <= 0 or (older_file and is_unchanged_since_load(replica))
+    older_file = same_origin and 0 < replica_offset <= source_offset and not history.has_replicated(replica)
+    return older_file and is_unchanged_since_load(replica)
 
 
 def may_be_newer(replica: View, source: View) -> bool:
@@ -103,16 +116,22 @@ def may_be_newer(replica: View, source: View) -> bool:
         return False
     if has_hold_delay(source) or replica.shard_keys or replica.reassigned_keys:
         return True
-    restarted = source.info.get("aof_enabled") == "0" and not kept_running(source, replica)
-    return restarted or (bytes_ahead(replica, source) < inf and replica.uptime < 2 * replica.node_timeout)
+    if source.info.get("aof_enabled") == "0" and not kept_running(source, replica):
+        return True  # the source has restarted without an AOF
+    common_history = bytes_ahead(replica, source) < inf
+    return common_history and replica.uptime < 2 * replica.node_timeout
 
 
 def is_newer_than(replica: View, primary: View) -> bool:
     """Whether a replica is newer than its primary, which has had no writes since it loaded its RDB file."""
-    ahead, link_down = bytes_ahead(replica, primary), link_down_seconds(replica)
-    # Without a common history, the replica is newer if it stayed connected until the primary stopped.
-    connected = ahead == inf and link_down is not None and link_down >= primary.uptime - 1
-    is_newer = 0 < ahead < inf or (connected and primary.info.get("aof_enabled") == "0")
+    ahead = bytes_ahead(replica, primary)
+    if ahead < inf:
+        is_newer = ahead > 0
+    else:
+        # Without a common history, the replica is newer if it stayed connected until the primary stopped.
+        link_down = link_down_seconds(replica)
+        stayed_connected = link_down is not None and link_down >= primary.uptime - 1
+        is_newer = stayed_connected and primary.info.get("aof_enabled") == "0"
     return is_newer and is_unchanged_since_load(primary)
 
 
@@ -130,4 +149,6 @@ def is_sync_lossless(replica: View, source: View) -> bool:
 def newest_replica(replicas: list[View]) -> View:
     """Return the replica that most likely has every other replica's writes; only a comparison proves it."""
     common_history = len({replica.info.get("master_replid") for replica in replicas}) == 1
-    return max(replicas, key=lambda view: (view.repl_offset if common_history else 0, view.key_count))
+    if common_history:
+        return max(replicas, key=lambda view: (view.repl_offset, view.key_count))
+    return max(replicas, key=lambda view: view.key_count)
