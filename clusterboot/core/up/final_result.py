@@ -37,6 +37,9 @@ from clusterboot.wire.ask import Asker, ask_or_raise, now
 
 # Max seconds for the last look, before the reasons are investigated.
 _LOOK_SECONDS = 0.5
+# The reasons are investigated for the rest of the grace period, but within these bounds.
+_MIN_INVESTIGATION_SECONDS = 0.2
+_MAX_INVESTIGATION_SECONDS = 1.0
 # Max seconds to wait for nodes that an earlier version of clusterboot left lowered.
 _RECORDED_SECONDS = 5.0
 # Max seconds for refreshing the key counts and memory use in a result.
@@ -46,44 +49,68 @@ _USAGE_SECONDS = 5.0
 def preview(run: Run, goal: Goal) -> UpResult:
     """Return what `up` would do to reach the goal."""
     run.warn(borrowed_setting_warnings(goal.views))
-    reason = boost_skip_reason(run, goal)
-    lowers = reason is None and bool(goal.plan.steps)
-    owned = {view.name: view.me.slots for view in goal.views.primaries}
-    contents, forecast = run.rebalance.contents, run.rebalance.takeover_forecast or forecast_for(run, goal)
+    boost = _planned_boost(run, goal)
+    forecast = run.rebalance.takeover_forecast or forecast_for(run, goal)
     result = result_so_far(run, goal.full_plan)
     verdict = with_reasons(result.verdict, goal.judge, goal.views, run.away)
     verdict = with_memory_problems(verdict, goal.judge, goal.views)
+    served = served_slots(goal.views, verdict.nodes, away={})
     # Omit the lost nodes named by --take-over, which the topology may still list.
     nodes = tuple(node for node in result.topology.nodes if node.name in goal.views)
     places = {name: place for name, place in goal.target.places.items() if name in goal.views}
+    open_slots = len(half_moved_slots(goal.views)) if run.rebalance.has_stages else 0
+    balanced = None
+    contents = run.rebalance.contents
+    if contents and contents.keys:
+        owned = {view.name: view.me.slots for view in goal.views.primaries}
+        balanced = balance_totals(owned, forecast.steps, contents)
+    joined = None
+    if run.mesh_only:
+        joined = sum(node.name in forecast.before for node in nodes)
     return result._replace(
         topology=result.topology._replace(nodes=nodes),
         target=goal.target._replace(places=places),
-        verdict=verdict._replace(served=served_slots(goal.views, verdict.nodes, {})),
-        boost=BoostReport(lowers, {}, reason=reason) if lowers or reason else None,
-        open_slots=len(half_moved_slots(goal.views)) if run.rebalance.has_stages else 0,
-        balanced=balance_totals(owned, forecast.steps, contents) if contents and contents.keys else None,
+        verdict=verdict._replace(served=served),
+        boost=boost,
+        open_slots=open_slots,
+        balanced=balanced,
         forecast=None if run.mesh_only else forecast,
-        joined=sum(node.name in forecast.before for node in nodes) if run.mesh_only else None,
+        joined=joined,
     )
+
+
+def _planned_boost(run: Run, goal: Goal) -> BoostReport | None:
+    """Return whether `up` would lower the timers, or why not. None means that it would not need to."""
+    reason = boost_skip_reason(run, goal)
+    if reason:
+        return BoostReport(used=False, settings={}, reason=reason)
+    if goal.plan.steps:
+        return BoostReport(used=True, settings={})
+    return None
 
 
 async def final_result(run: Run, goal: Goal) -> UpResult:
     """Return the result of `up` once nothing is left to do. A node with full memory makes it Not Ready."""
     # Search for clones again, because moving the slots may have taken hours since the first search.
-    if run.rebalance.moved.slots and (clones := await find_clones(run.fleet, run.topology, goal.views)):
-        raise error_from(problem._replace(exit=Exit.NODE) for problem in clones)
+    if run.rebalance.moved.slots:
+        clones = await find_clones(run.fleet, run.topology, goal.views)
+        if clones:
+            raise error_from(problem._replace(exit=Exit.NODE) for problem in clones)
     result = result_so_far(run, run.initial_plan)
-    if full := [view.name for view in goal.views.values() if is_full(view)]:
+    full = [view.name for view in goal.views.values() if is_full(view)]
+    if full:
         # The views of these nodes may be old, so check that their memory is still full.
-        views = goal.views.with_views((await look_at(run.fleet, full)).views)
-        result = result._replace(verdict=with_memory_problems(result.verdict, goal.judge, views))
+        look = await look_at(run.fleet, full)
+        views = goal.views.with_views(look.views)
+        verdict = with_memory_problems(result.verdict, goal.judge, views)
+        result = result._replace(verdict=verdict)
     # Refresh the key counts, because replicas may have synced since INFO was read. An empty cluster has none.
     if any(view.key_count for view in goal.views.values()):
         # Use only half the remaining time, so that a node that stalls now cannot make a Ready run fail.
         until = now() + min(_USAGE_SECONDS, run.deadline.remaining() / 2)
-        rows = (_with_current_usage(run.fleet, row, goal.views.get(row.name), until) for row in result.nodes)
-        result = result._replace(nodes=tuple(await asyncio.gather(*rows)))
+        reads = [_with_current_usage(run.fleet, row, goal.views.get(row.name), until) for row in result.nodes]
+        rows = await asyncio.gather(*reads)
+        result = result._replace(nodes=tuple(rows))
     return result
 
 
@@ -97,9 +124,9 @@ async def _with_current_usage(fleet: Asker, row: NodeRow, view: View | None, unt
     except (NodeFailed, TimeoutError):
         return row._replace(keys=None, memory=None, maxmemory=None)
     info, databases = parse_info(reply)
-    view = replace(view, info=info, databases=databases)
-    used, limit = memory_and_limit(view)
-    return row._replace(keys=view.key_count, memory=used, maxmemory=limit)
+    current = replace(view, info=info, databases=databases)
+    used, limit = memory_and_limit(current)
+    return row._replace(keys=current.key_count, memory=used, maxmemory=limit)
 
 
 async def final_error(run: Run, error: BaseException) -> BaseException:
@@ -115,7 +142,8 @@ async def final_error(run: Run, error: BaseException) -> BaseException:
     if run.rebalance.moved.slots and run.goal is not None:
         # The last look is from before the slots moved, and the move has since finished the slots in flight.
         look = await look_at(run.fleet, run.names, until=now() + _LOOK_SECONDS)
-        run.set_goal(run.goal._replace(views=run.goal.views.with_views(look.views)))
+        views = run.goal.views.with_views(look.views)
+        run.set_goal(run.goal._replace(views=views))
     return error
 
 
@@ -128,45 +156,56 @@ def add_outcome(run: Run, error: ClusterbootError) -> None:
     error.problems = tuple(with_status_first_hint(problem, run.views) for problem in error.problems)
     error.warnings = tuple(run.warnings)
     changed = run.actor.done or run.rebalance.moved.slots or run.rebalance.stops().stopped
-    done = run.goal is not None and changed
-    error.partial_result = result_so_far(run) if done else run.rebalance.taken_over
+    if run.goal is not None and changed:
+        error.partial_result = result_so_far(run)
+    else:
+        error.partial_result = run.rebalance.taken_over
 
 
 def _describe_wait(run: Run) -> str:
     """Return what the run was waiting for when it was stopped. Uses the last look and queries no node."""
-    verdict, goal = run.verdict, run.goal
+    verdict = run.verdict
+    goal = run.goal
     if isinstance(run.last_event, Note):
         return run.last_event.text
     if isinstance(run.last_event, Looked) and run.last_event.away:
         return f"waiting for {join_few(run.last_event.away)} to answer"
     if verdict is None or goal is None:
         return f"waiting for the first reply from {count_of(len(run.names), 'node')}"
-    missed = Counter(peer for name, health in verdict.nodes.items() for peer in health.unseen if peer != name)
+    missed: Counter[str] = Counter()  # for each node, how many others do not see it
+    for name, health in verdict.nodes.items():
+        missed.update(peer for peer in health.unseen if peer != name)
     if missed:
         most = max(missed.values())
         names = [name for name in run.names if missed[name] == most]
         established = f"{verdict.links} of {verdict.total_links} established"
         return f"waiting for links to {join_few(names)} ({established})"
     reasons = with_reasons(verdict, goal.judge, run.views, run.away).reasons
-    return f"waiting: {reasons[0].message.removesuffix('.')}" if reasons else ""
+    if not reasons:
+        return ""
+    return f"waiting: {reasons[0].message.removesuffix('.')}"
 
 
 async def _deadline_error(run: Run) -> OutOfTime:
     """Return the error for an expired deadline, with every reason why the cluster is not Ready."""
     if run.verdict is None:
         return OutOfTime(headline_problem(run), *run.away.values())
-    if (unfinished := run.rebalance.unfinished) is not None:
+    unfinished = run.rebalance.unfinished
+    if unfinished is not None:
         # The cluster has formed; only the work of --rebalance is unfinished.
         away = await find_away(run.fleet, run.names)
-        stages = () if away and run.rebalance.all_moved else (unfinished,)
-        away = [problem._replace(exit=Exit.NOT_READY) for problem in away]
-        return OutOfTime(headline_problem(run), *stages, *away)
+        away_problems = [problem._replace(exit=Exit.NOT_READY) for problem in away]
+        if away and run.rebalance.all_moved:
+            return OutOfTime(headline_problem(run), *away_problems)
+        return OutOfTime(headline_problem(run), unfinished, *away_problems)
     await _refresh_verdict(run)
     if run.verdict.ready and run.goal is not None and not run.goal.stages:
         message = f"the cluster became Ready, but only after the {duration(run.deadline.seconds)} timeout."
         return OutOfTime.of("out-of-time", message, hint="allow more time with --timeout")
-    seconds = max(0.2, min(1.0, run.deadline.end + GRACE_SECONDS - now()))
-    return out_of_time_error(run, await not_ready_reasons(run, seconds))
+    grace_left = run.deadline.end + GRACE_SECONDS - now()
+    seconds = max(_MIN_INVESTIGATION_SECONDS, min(grace_left, _MAX_INVESTIGATION_SECONDS))
+    reasons = await not_ready_reasons(run, seconds)
+    return out_of_time_error(run, reasons)
 
 
 async def _refresh_verdict(run: Run) -> None:
@@ -186,7 +225,7 @@ async def set_marks(fleet: Asker, recorded: Mapping[str, Settings]) -> list[str]
     the same values on the node itself (`nodes/borrowed`), so that any run can revert them. Returns the nodes
     whose records are no longer needed.
     """
-    views = (await look_at(fleet, recorded, until=now() + _RECORDED_SECONDS)).views
+    look = await look_at(fleet, recorded, until=now() + _RECORDED_SECONDS)
     configurator = Configurator(fleet)
     marked = []
 
@@ -196,8 +235,11 @@ async def set_marks(fleet: Asker, recorded: Mapping[str, Settings]) -> list[str]
             return
         with suppress(NodeFailed):  # the next run tries again
             await configurator.read(name)  # detects whether the server accepts several settings per command
-            if not change or (await configurator.write(name, change))[1] is None:
-                marked.append(name)
+            if change:
+                _, refused = await configurator.write(name, change)
+                if refused is not None:
+                    return
+            marked.append(name)
 
-    await asyncio.gather(*(set_mark(name, view) for name, view in views.items()))
+    await asyncio.gather(*(set_mark(name, view) for name, view in look.views.items()))
     return marked

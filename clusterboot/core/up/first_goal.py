@@ -38,7 +38,8 @@ async def first_goal(run: Run) -> Goal:
     """Look at all nodes once they answer, and return what is missing. Raises problems that block the run."""
     run.report(Phase("look", count_of(len(run.names), "node")))
     with run.deadline.extended(2 * _OVERTIME_SECONDS):  # extra time to name the nodes that did not answer
-        if (goal := await run.rebalance.take_over_goal()) is not None:
+        goal = await run.rebalance.take_over_goal()
+        if goal is not None:
             return goal
         try:
             goal = await _examine_all(run)
@@ -51,7 +52,7 @@ async def first_goal(run: Run) -> Goal:
     await check_before_changes(run, goal)
     await warn_about_setups(run, goal)
     if not run.rebalance.has_work(goal):  # a rebalance calls `adopt_lowered` itself once it has the lock
-        await adopt_lowered(run, None)
+        await adopt_lowered(run, seconds=None)
     return goal
 
 
@@ -64,43 +65,56 @@ async def _examine_all(run: Run) -> Goal:
     """
     # Let the connection and reply timeouts expire first, because their errors say more about a node.
     until = run.deadline.end + _OVERTIME_SECONDS
-    listed, fleet = run.members.listed, run.fleet
-    wait, recorded = run.request.wait, run.request.recorded_settings
+    fleet = run.fleet
+    recorded = run.request.recorded_settings
+    look = await _wait_for_all(run, until)
+    # Resolve after the look, because in a container network a hostname resolves only once its node runs.
+    listed = await _resolve_hosts(run, run.members.listed, look.views)
+    run.members, views = await find_members(fleet, listed, look.views, gone=run.rebalance.gone, until=until)
+    run.record_look(with_marks(views, recorded), away={})
+    if run.views.fresh:
+        return goal_for(run, run.views)
+    compared = await with_replica_diffs(fleet, run.views, until)
+    urgent = await find_urgent_problems(fleet, run.topology, compared, ids={}, away={}, until=until)
+    raise_problems(problem for problem in urgent if not problem.transient)
+    find_goal = partial(goal_for, run)
+    goal = await examine_closely(fleet, run.topology, run.views, find_goal, recorded, until=run.deadline.end)
+    if goal.clones:
+        raise error_from((*goal.clones, *goal.refusals))
+    return goal
+
+
+async def _wait_for_all(run: Run, until: float) -> Look:
+    """Return a look in which all nodes answer. `until` limits the first look, and the deadline the rest."""
+    listed = run.members.listed
     # While waiting, reconnect the nodes that answer, unless this is a dry run or extra MEETs are turned off.
-    rejoin = partial(_rejoin, run) if listed.extra_meets and not run.dry_run else None
-    names = listed.names
-    look = await look_at(fleet, names, until=until, wait=wait, report=run.report, while_waiting=rejoin)
+    rejoin = None
+    if listed.extra_meets and not run.dry_run:
+        rejoin = partial(_rejoin, run)
+    look = await look_at(
+        run.fleet, listed.names, until=until, wait=run.request.wait, report=run.report, while_waiting=rejoin
+    )
     _check_away(run, look)
-    if look.away:
+    if look.away:  # these nodes are loading their data
         run.report(waiting_note(look.away))
         async with asyncio.timeout_at(run.deadline.end):
             while look.away:
                 await asyncio.sleep(RETRY_SECONDS)
-                look = await look_at(fleet, names)
+                look = await look_at(run.fleet, listed.names)
                 _check_away(run, look)
-    # Resolve after the look, because in a container network a hostname resolves only once its node runs.
-    listed = await _resolve_hosts(run, listed, look.views)
-    run.members, views = await find_members(fleet, listed, look.views, gone=run.rebalance.gone, until=until)
-    run.record_look(with_marks(views, recorded), {})
-    if run.views.fresh:
-        return goal_for(run, run.views)
-    compared = await with_replica_diffs(fleet, run.views, until)
-    urgent = await find_urgent_problems(fleet, run.topology, compared, {}, {}, until=until)
-    raise_problems(problem for problem in urgent if not problem.transient)
-    find_goal, until = partial(goal_for, run), run.deadline.end
-    goal = await examine_closely(fleet, run.topology, run.views, find_goal, recorded, until=until)
-    if goal.clones:
-        raise error_from((*goal.clones, *goal.refusals))
-    return goal
+    return look
 
 
 def _check_away(run: Run, look: Look) -> None:
     """Store a look in `run`. Raises NodeFailed if a node is away for any reason other than loading."""
     run.record_look(look.views, look.away)
     if any(problem.cause is not Cause.LOADING for problem in look.away.values()):
-        ids = away_node_ids(run.members.listed, look.views, look.away, run.fleet.ip)
-        away = with_start_advice(look.away, ids, look.views, has_retire=bool(run.members.listed.retire))
-        raise NodeFailed(*prioritize((*rescue.urgent_problems(look.views, ids, look.away), *away.values())))
+        listed = run.members.listed
+        ids = away_node_ids(listed, look.views, look.away, run.fleet.ip)
+        away = with_start_advice(look.away, ids, look.views, has_retire=bool(listed.retire))
+        urgent = rescue.urgent_problems(look.views, ids, look.away)
+        problems = prioritize((*urgent, *away.values()))
+        raise NodeFailed(*problems)
 
 
 async def _rejoin(run: Run, views: Views) -> None:
@@ -110,31 +124,39 @@ async def _rejoin(run: Run, views: Views) -> None:
     all the members.
     """
     listed = run.members.listed
-    present = listed._replace(nodes=tuple(node for node in listed.nodes if node.name in views))
-    ids = away_node_ids(listed, views, {*listed.names} - views.keys(), run.fleet.ip)
-    nodes = {node.name: node for node in present.nodes}
+    nodes = {node.name: node for node in listed.nodes if node.name in views}
+    present = listed._replace(nodes=tuple(nodes.values()))
+    missing = set(listed.names) - views.keys()
+    ids = away_node_ids(listed, views, missing, run.fleet.ip)
     if not know_only_members(views, ids) or preflight.node_refusals(present, views, views.outside_lines):
         return
-    # Leave clones alone. The first look reports them once the missing nodes answer.
-    if not new_address_meets(nodes, views) or await find_clones(run.fleet, present, views):
+    if not new_address_meets(nodes, views):
         return
+    clones = await find_clones(run.fleet, present, views)
+    if clones:
+        return  # Leave clones alone. The first look reports them once the missing nodes answer.
     try:
-        present = await _resolve_hosts(run, present, views)
+        resolved = await _resolve_hosts(run, present, views)
     except NodeFailed:
         return  # The hostname may resolve later.
-    meets = run.meets.due_extra(new_address_meets({node.name: node for node in present.nodes}, views))
+    resolved_nodes = {node.name: node for node in resolved.nodes}
+    meets = run.meets.due_extra(new_address_meets(resolved_nodes, views))
     run.meets.record_extra(meets)
     await run.actor.send(meets, views, extra=True)
     if meets:
-        names = join_few(list(dict.fromkeys(meet.node for meet in meets)))
+        senders = list(dict.fromkeys(meet.node for meet in meets))  # without repeats, in order
+        names = join_few(senders)
         text = f"{names} had lost contact with nodes that changed address. The new addresses were sent."
         run.warn([warning("rejoined", text)])
 
 
 async def _resolve_hosts(run: Run, topology: Topology, views: Views) -> Topology:
     """Return the topology with an IP address for each node that is announced by hostname."""
-    pairs = ((node, views[node.name]) for node in topology.nodes)
-    hosts = {node.name: (meet_address(node, view)[0], view.ip) for node, view in pairs}
+    hosts = {}
+    for node in topology.nodes:
+        view = views[node.name]
+        announced_host, _, _ = meet_address(node, view)
+        hosts[node.name] = (announced_host, view.ip)
     if all(is_ip_address(host) for host, _ in hosts.values()):
         return topology
     return await resolve_announced(topology, hosts, run.deadline.end)

@@ -4,31 +4,39 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from typing import Literal, Protocol
 
 from clusterboot.base.deadline import Deadline
 from clusterboot.core.goal.examine import Goal
+from clusterboot.core.nodes.parsing import parse_fields
 from clusterboot.core.nodes.ports import dials_old_address
-from clusterboot.core.nodes.views import Views, handshake_addresses
+from clusterboot.core.nodes.saves import save_progress
+from clusterboot.core.nodes.views import Views, handshake_addresses, to_int
+from clusterboot.core.nodes.waiting_replicas import waiting_replicas
 from clusterboot.core.observe.watch import Watch
 from clusterboot.core.plan.steps import Meet, Replicate, connected_groups
 from clusterboot.core.up.extra_meets import joining_nodes, new_address_meets, newcomer_meets
 from clusterboot.core.up.meets import BACKOFF_SECONDS
 from clusterboot.core.up.nudges import Nudges
 from clusterboot.core.up.run import Run
-from clusterboot.core.up.slow_syncs import SlowSyncs
 from clusterboot.core.up.standstill import Standstill
+from clusterboot.errors import NodeFailed
 from clusterboot.events import Looked, Phase, PhaseName
-from clusterboot.wire.ask import ANSWER_SECONDS, now
+from clusterboot.wire.ask import ANSWER_SECONDS, INFO_PERSISTENCE, now
 
 # Bounds, in seconds, for the pause between rounds. The pause is as long as the round took, or twice as long
 # in a large cluster, so that the nodes get time for their own work instead of answering polls.
-_MIN_POLL_SECONDS, _MAX_POLL_SECONDS = 0.02, 0.5
+_MIN_POLL_SECONDS = 0.02
+_MAX_POLL_SECONDS = 0.5
 # Seconds between extra MEETs for two nodes that list old addresses, in a large cluster. The pause is long
 # because views of a large cluster lag behind, and the two nodes have most likely connected already.
 _LARGE_BACKOFF_SECONDS = 60.0
 # How many nodes of a large cluster are read in full per round while a node is joining.
 _JOIN_SAMPLE_SIZE = 32
+# Nodes are asked about slow syncs only once the run has used up this share of its time without any other
+# progress.
+_IDLE_FRACTION = 0.25
 
 StopReason = Literal["ready", "stuck", "changed"]
 """The cluster is Ready, progress has stalled, or a node is back or has changed role."""
@@ -56,24 +64,36 @@ async def follow_plan(
     while True:
         away = set(watch.away)
         # While hundreds of nodes on one host are establishing links, a reply can take ten seconds.
-        watch.timeout = max(ANSWER_SECONDS, run.boost.high_timeout_ms / 2000)
+        half_timeout_seconds = run.boost.high_timeout_ms / 2000
+        watch.timeout = max(ANSWER_SECONDS, half_timeout_seconds)
         await watch.look(may_be_ready=not attacher.pending)
         _report(run, watch, phases, attaching=bool(attacher.pending))
         if watch.verdict.ready:
             return "ready"
         returned = away - watch.away.keys()
-        if returned or (not watch.away and _has_role_changed(was_replica, watch)):
+        if returned:
             return "changed"
-        acted = [await hook.after_look(watch) for hook in hooks]
-        progress = watch.verdict.links, watch.verdict.ready_count, -len(attacher.pending), watch.known_total
+        if not watch.away and _has_role_changed(was_replica, watch):
+            return "changed"
+        acted = False
+        for hook in hooks:
+            acted |= await hook.after_look(watch)
+        # Each number must grow with progress, so the count of pending steps is negated.
+        progress = (watch.verdict.links, watch.verdict.ready_count, -len(attacher.pending), watch.known_total)
         deadline.seconds = run.boost.handshake_seconds(max_idle)
         deadline.note_progress(*progress)
         await standstill.check(progress)
         if deadline.expired:
             return "stuck"
-        if not any(acted):
-            pause = (now() - watch.started_at) * (1 if watch.is_small else 2)
-            await asyncio.sleep(min(_MAX_POLL_SECONDS, max(_MIN_POLL_SECONDS, pause)))
+        if not acted:
+            await asyncio.sleep(_pause_seconds(watch))
+
+
+def _pause_seconds(watch: Watch) -> float:
+    """Return how long to pause after the current round."""
+    round_seconds = now() - watch.started_at
+    pause = round_seconds if watch.is_small else 2 * round_seconds
+    return min(_MAX_POLL_SECONDS, max(_MIN_POLL_SECONDS, pause))
 
 
 def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) -> None:
@@ -88,9 +108,18 @@ def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) 
     else:
         # Not every node has been read in full yet, but each has reported how many nodes it knows.
         links = max(links, watch.known_total - len(watch.views))
-    run.report(Looked(verdict._replace(links=min(links, verdict.total_links)), tuple(watch.away)))
-    phase: PhaseName = "mesh" if not verdict.mesh else "replicate" if attaching else "ready"
-    if phase not in phases and (phase == "mesh" or not run.mesh_only):
+    shown_verdict = verdict._replace(links=min(links, verdict.total_links))
+    run.report(Looked(verdict=shown_verdict, away=tuple(watch.away)))
+    phase: PhaseName
+    if not verdict.mesh:
+        phase = "mesh"
+    elif run.mesh_only:
+        return  # such a run has no later phases
+    elif attaching:
+        phase = "replicate"
+    else:
+        phase = "ready"
+    if phase not in phases:
         phases.add(phase)
         run.report(Phase(phase))
 
@@ -108,11 +137,16 @@ def _has_role_changed(was_replica: Mapping[str, bool], watch: Watch) -> bool:
     first, because no plan can be made while two nodes claim the same slots. Slots that have merely moved do
     not need a new plan.
     """
-    verdict, views = watch.verdict, watch.views
-    stale = (name for name in was_replica if (health := verdict.nodes.get(name)) and name in health.stale)
-    if not any(views[name].me.is_replica != was_replica[name] for name in stale):
-        return False
-    return sum(len(view.me.slots) for view in views.values()) == len(verdict.covered)
+    verdict = watch.verdict
+    views = watch.views
+    for name, had_primary in was_replica.items():
+        health = verdict.nodes.get(name)
+        if health is None or name not in health.stale:
+            continue
+        if views[name].me.is_replica != had_primary:
+            claimed_slots = sum(len(view.me.slots) for view in views.values())
+            return claimed_slots == len(verdict.covered)  # no slot is claimed twice
+    return False
 
 
 class LookHook(Protocol):
@@ -128,7 +162,8 @@ class ReplicaAttacher:
     def __init__(self, run: Run, goal: Goal) -> None:
         """Start with the goal's steps."""
         self._run = run
-        self._target, self._ids = goal.target, goal.judge.ids
+        self._target = goal.target
+        self._ids = goal.judge.ids
         self._planned = {step for step in goal.plan.steps if isinstance(step, Replicate)}
         self.pending = set(self._planned)
         self._unknown_count: dict[str, int] = {}  # the nodes that each replica lacked at the last attempt
@@ -139,11 +174,12 @@ class ReplicaAttacher:
         if watch.is_small and not self._run.mesh_only:
             # Point each replica to its primary's new address, but only once.
             # In a large cluster, the next plan includes these steps instead.
-            moved = {*self._new_address_steps(watch.views)} - self._planned
+            moved = set(self._new_address_steps(watch.views)) - self._planned
             self._planned |= moved
             self.pending |= moved
         ready = [step for step in self.pending if self._knows_primary(step, watch)]
-        refused = await actor.send(sorted(ready, key=lambda step: step.node), watch.views)
+        ready.sort(key=lambda step: step.node)
+        refused = await actor.send(ready, watch.views)
         attached = {step for step in ready if step not in refused and step.node not in actor.unreachable}
         if attached:
             self.pending -= attached
@@ -170,7 +206,8 @@ class ReplicaAttacher:
             return peer is not None and not peer.handshake
         # Retry once the replica has learned a quarter of the nodes that it did not know last time.
         unknown = len(self._ids) - view.known_nodes
-        if unknown > 0.75 * self._unknown_count.get(step.node, len(self._ids)) and unknown > 0:
+        unknown_before = self._unknown_count.get(step.node, len(self._ids))
+        if unknown > 0 and unknown > 0.75 * unknown_before:
             return False
         self._unknown_count[step.node] = unknown
         return True
@@ -181,11 +218,12 @@ class ExtraMeets:
 
     def __init__(self, run: Run, attacher: ReplicaAttacher, watch: Watch) -> None:
         self._nodes = {node.name: node for node in run.topology.nodes}
-        self._sent = sent = run.meets
+        self._sent = run.meets
         self._actor = run.actor
         self._attacher = attacher
         # Nodes that joined before the last plan may not be known to all their peers yet.
-        self._joining = sent.joining = sent.joining | joining_nodes(watch.views)
+        run.meets.joining |= joining_nodes(watch.views)
+        self._joining = run.meets.joining
         self._any_moved = bool(new_address_meets(self._nodes, watch.views))
         self._connected = False
         if self._joining:
@@ -202,15 +240,20 @@ class ExtraMeets:
     def _new_address_meets(self, watch: Watch) -> list[Meet]:
         # In a large cluster, checking every round is too expensive, so stop once no such pair is left.
         # The next plan finds any links that are lost later.
-        meets = new_address_meets(self._nodes, watch.views) if self._any_moved or watch.is_small else ()
+        if not watch.is_small and not self._any_moved:
+            return []
+        meets = new_address_meets(self._nodes, watch.views)
         self._any_moved = bool(meets)
+        if not meets:
+            return []
         backoff = BACKOFF_SECONDS if watch.is_small else _LARGE_BACKOFF_SECONDS
-        return self._sent.due_extra(meets, backoff) if meets else []
+        return self._sent.due_extra(meets, backoff)
 
     def _newcomer_meets(self, watch: Watch) -> Iterator[Meet]:
         if not self._joining:
             return
-        views, verdict = watch.views, watch.verdict
+        views = watch.views
+        verdict = watch.verdict
         if not self._connected:
             self._connected = len(connected_groups(views)) == 1
             # The planned MEETs are still forming links, and extra MEETs would abort their handshakes.
@@ -225,3 +268,30 @@ class ExtraMeets:
                 lacks_peers = views[meet.peer].known_nodes < len(self._nodes)
                 if watch.is_small or lacks_peers or meet.node not in verdict.nodes[meet.peer].unseen:
                     yield meet
+
+
+class SlowSyncs:
+    """Counts the slow parts of a full sync as a run's progress: the primary's save and the replica's loading.
+
+    This reads INFO persistence, which the ordinary polls leave out.
+    """
+
+    def __init__(self, run: Run) -> None:
+        self._run = run
+
+    async def after_look(self, watch: Watch) -> bool:
+        """Report how far the syncs of waiting replicas have got. Returns False: nothing is changed."""
+        deadline = self._run.deadline
+        if deadline.bounded or deadline.idle_seconds < _IDLE_FRACTION * deadline.seconds:
+            return False
+        for primary, replicas in waiting_replicas(watch.views).items():
+            # A sync may first wait for another save, and then counts from zero again.
+            started = any(replica.info.get("master_sync_in_progress") == "1" for replica in replicas)
+            for view in (watch.views[primary], *replicas):
+                with suppress(NodeFailed):  # the next look reports it
+                    replies = await self._run.fleet.ask(view.name, INFO_PERSISTENCE)
+                    fields = parse_fields(*replies)
+                    loaded = to_int(fields.get("loading_loaded_bytes", ""))
+                    saved = save_progress(view, fields)
+                    deadline.note_progress(*saved, loaded, key=("sync", view.id, started))
+        return False

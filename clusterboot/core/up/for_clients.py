@@ -17,20 +17,24 @@ async def warn_about_setups(run: Run, goal: Goal) -> None:
     owners = {view.name for view in goal.views.primaries if view.me.slots}
     primary_of = primary_by_replica(goal.views)
     if not run.mesh_only:
-        places, may_get_slots = goal.target.places.items(), run.rebalance.has_stages
-        owners |= {name for name, place in places if place.slots or (may_get_slots and not place.primary)}
+        for name, place in goal.target.places.items():
+            may_get_slots = run.rebalance.has_stages and not place.primary
+            if place.slots or may_get_slots:
+                owners.add(name)
         owners |= {step.node for step in goal.full_plan.steps if isinstance(step, Failover | Detach)}
         detached = {step.node for step in goal.full_plan.steps if isinstance(step, Detach)}
         primary_of = {
             name: primary for name, primary in goal.target.primary_of.items() if name not in detached
         }
-    layout = Layout(owners, primary_of, run.topology.leaving)
-    run.warn(await setup_warnings(run.fleet, run.topology, goal.views, layout, _time_limit(run)))
+    layout = Layout(owners, primary_of, leaving=run.topology.leaving)
+    warnings = await setup_warnings(run.fleet, run.topology, goal.views, layout, _time_limit(run))
+    run.warn(warnings)
 
 
 async def warn_about_access(run: Run, goal: Goal) -> None:
     """Check addresses and certificates at the end, because nodes learn their addresses when they meet."""
-    run.warn(await access_warnings(run.fleet, run.topology, goal.views, _time_limit(run)))
+    warnings = await access_warnings(run.fleet, run.topology, goal.views, _time_limit(run))
+    run.warn(warnings)
 
 
 def _time_limit(run: Run) -> float:

@@ -6,22 +6,23 @@ The caller sets the time limit.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
+from contextlib import suppress
 
 from clusterboot.base.wording import count_of
 from clusterboot.core.goal.examine import Goal, mid_run_problems
 from clusterboot.core.nodes.borrowed import handshake_seconds, no_boost_reason
+from clusterboot.core.nodes.views import Views
 from clusterboot.core.observe.clone_search import find_clones
 from clusterboot.core.observe.look import restarted_since
 from clusterboot.core.plan.steps import Meet, MoveSlots, Plan, Replicate
 from clusterboot.core.safety.ownerless_slots import ownerless_slots_problem
 from clusterboot.core.up.follow import follow_plan
 from clusterboot.core.up.new_primaries import NewPrimaries
-from clusterboot.core.up.new_replicas import pin_new_replicas
 from clusterboot.core.up.replica_listing import ReplicaListing
 from clusterboot.core.up.run import RETRY_SECONDS, Run, poll_goal
 from clusterboot.core.up.standstill import Standstill
-from clusterboot.errors import error_from, raise_problems
+from clusterboot.errors import NodeFailed, error_from, raise_problems
 from clusterboot.events import Phase
 
 
@@ -30,52 +31,93 @@ async def form(run: Run, goal: Goal) -> Goal:
 
     Raises the problems that block the run, or OutOfTime once only the user can fix the remaining problems.
     """
-    boost, skip_reason = run.boost, boost_skip_reason(run, goal)
+    boost = run.boost
+    skip_reason = boost_skip_reason(run, goal)
     if skip_reason is None:
         run.report(Phase("lower", count_of(len(run.names), "node")))
-        wait = handshake_seconds(await boost.lower(goal.views))
+        node_timeout = await boost.lower(goal.views)
     else:
-        wait = handshake_seconds(await boost.skip(skip_reason, goal.views))
+        node_timeout = await boost.skip(skip_reason, goal.views)
+    handshake = handshake_seconds(node_timeout)
     members = [name for name, view in goal.views.items() if len(view.peers) > 1]
-    new_primaries, listing = NewPrimaries(run, goal), ReplicaListing(run, goal)
+    new_primaries = NewPrimaries(run, goal)
+    listing = ReplicaListing(run, goal)
     await new_primaries.lower_timers()
-    again, stuck = False, True
-    standstill = Standstill(run, wait)
+    again = False
+    stuck = True  # so that the first plan's MEETs are all due
+    standstill = Standstill(run, handshake)
     while True:
         goal = await _check_owners(run, goal)
         views = goal.views
         if skip_reason is not None:
-            await pin_new_replicas(run, goal)
+            await _pin_new_replicas(run, goal)
         local_steps = [step for step in goal.plan.steps if not isinstance(step, Meet | Replicate | MoveSlots)]
         await run.actor.send(local_steps, views)
-        min_age = 0.0 if stuck else boost.handshake_seconds(wait)
-        if meets := run.meets.take_due_planned(goal.plan.meets, min_age):
+        min_age = 0.0 if stuck else boost.handshake_seconds(handshake)
+        meets = run.meets.take_due_planned(goal.plan.meets, min_age)
+        if meets:
             run.report(Phase("meet", _describe(meets)))
             await run.actor.send(meets, views, again=again)
         # Sends REPLICATE to each replica as soon as it knows its primary.
-        stop_reason = await follow_plan(run, goal, wait, (new_primaries, listing), standstill)
-        # A clone may have appeared since the first look. Check only the nodes that were already members: new
-        # nodes have no clones, and their new links would look suspicious.
-        check_clones = members and stop_reason != "changed"
-        if check_clones and (clones := await find_clones(run.fleet, run.topology, run.views.only(members))):
-            raise error_from(mid_run_problems({}, views, clones, acted=bool(run.actor.done)))
-        if stop_reason == "ready" and await listing.wait(boosted=boost.report().used and skip_reason is None):
-            run.set_goal(goal._replace(views=run.views))
-            return goal._replace(views=run.views, plan=Plan((), goal.plan.groups))
+        stop_reason = await follow_plan(run, goal, handshake, (new_primaries, listing), standstill)
+        if members and stop_reason != "changed":
+            await _check_clones(run, members, views)
+        if stop_reason == "ready":
+            boosted = boost.report().used and skip_reason is None
+            all_answered = await listing.wait(boosted=boosted)
+            if all_answered:
+                run.set_goal(goal._replace(views=run.views))
+                return goal._replace(views=run.views, plan=Plan(steps=(), groups=goal.plan.groups))
         # "stuck" means that steps were lost: they had no effect within a handshake's lifetime. "changed"
         # means that a role has changed, or that a node is back and may have been replaced. Replan either way.
         stuck = stop_reason == "stuck"
         if not stuck:
-            standstill = Standstill(run, wait)
-        goal, again = await poll_goal(run, stuck=stuck), True
+            standstill = Standstill(run, handshake)
+        goal = await poll_goal(run, stuck=stuck)
+        again = True
         restarted = restarted_since(views, goal.views)
         run.meets.forget(restarted)
         await boost.lower_again(restarted.values())
         # If links are still missing, raise the low timeouts, because the nodes may be too slow for them. With
         # all links up, the nodes may simply have just started, and reject writes for two seconds.
         assert run.verdict is not None, "accept_goal has judged"
-        relaxed = await boost.relax_timeouts() if stuck and not run.verdict.mesh else None
-        wait = wait if relaxed is None else handshake_seconds(relaxed)
+        if stuck and not run.verdict.mesh:
+            relaxed_timeout = await boost.relax_timeouts()
+            if relaxed_timeout is not None:
+                handshake = handshake_seconds(relaxed_timeout)
+
+
+async def _pin_new_replicas(run: Run, goal: Goal) -> None:
+    """Turn off stale reads on the nodes that the plan attaches to a shard with keys.
+
+    Otherwise they would report those keys as missing until they have synced. They include drained primaries
+    without replicas. All are reverted once the cluster is Ready.
+    """
+    boost_allowed = run.request.boost and run.topology.boost
+    if not boost_allowed and not run.rebalance.has_stages:
+        return  # the user wants new nodes' settings left alone
+    for step in goal.plan.steps:
+        if not isinstance(step, Replicate):
+            continue
+        replica = goal.views[step.node]
+        primary = goal.views[step.primary]
+        # A replica that only gets its primary's new address has the right data.
+        if primary.key_count and replica.me.primary_id != primary.id:
+            with suppress(NodeFailed):  # its return leads to a new plan
+                await run.boost.borrow([step.node], stale_reads=True)
+    run.warn(run.boost.warnings)
+
+
+async def _check_clones(run: Run, members: Collection[str], planned_views: Views) -> None:
+    """Raise an error if a clone has appeared since the first look.
+
+    Checks only the nodes that were already `members`: new nodes have no clones, and their new links would
+    look suspicious.
+    """
+    clones = await find_clones(run.fleet, run.topology, run.views.only(members))
+    if clones:
+        problems = mid_run_problems(ids={}, views=planned_views, problems=clones, acted=bool(run.actor.done))
+        raise error_from(problems)
 
 
 async def _check_owners(run: Run, goal: Goal) -> Goal:
@@ -90,12 +132,15 @@ async def _check_owners(run: Run, goal: Goal) -> Goal:
 
 def boost_skip_reason(run: Run, goal: Goal) -> str | None:
     """Return why timers must not be lowered, or None if they may be."""
-    replicas = not run.mesh_only and any(place.primary is not None for place in goal.target.places.values())
+    has_replicas = any(place.primary is not None for place in goal.target.places.values())
+    replicas = has_replicas and not run.mesh_only
     return no_boost_reason(run.topology, goal.views, wanted=run.request.boost, replicas=replicas)
 
 
 def _describe(meets: Sequence[Meet]) -> str:
     """Return a short description of MEETs, such as "5 MEETs around a"."""
-    hubs = {step.node for step in meets}
-    around = f" around {next(iter(hubs))}" if len(hubs) == 1 else ""
-    return f"{count_of(len(meets), 'MEET')}{around}"
+    description = count_of(len(meets), "MEET")
+    senders = {meet.node for meet in meets}
+    if len(senders) == 1:
+        description += f" around {meets[0].node}"
+    return description

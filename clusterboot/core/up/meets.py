@@ -29,23 +29,38 @@ class SentMeets:
         a planned one would, so the returned pairs also start their pause between extra MEETs.
         """
         time = now()
-        chosen = [meet for meet in meets if time - self._planned.get((meet.node, meet.peer), -inf) >= seconds]
-        self._planned |= {(meet.node, meet.peer): time for meet in chosen}
-        self.delay_extra(pair for meet in chosen for pair in ((meet.node, meet.peer), (meet.peer, meet.node)))
-        return chosen
+        due = []
+        for meet in meets:
+            sent_at = self._planned.get((meet.node, meet.peer), -inf)
+            if time - sent_at >= seconds:
+                due.append(meet)
+        pairs: list[Pair] = []
+        for meet in due:
+            self._planned[meet.node, meet.peer] = time
+            pairs += _both_directions(meet)
+        self.delay_extra(pairs)
+        return due
 
     def forget(self, names: Container[str]) -> None:
         """Forget the planned MEETs of nodes that have restarted and therefore lost their handshakes."""
-        self._planned = {pair: time for pair, time in self._planned.items() if pair[0] not in names}
+        for sender, receiver in list(self._planned):
+            if sender in names:
+                del self._planned[sender, receiver]
 
     def delayed_pairs(self, seconds: float = BACKOFF_SECONDS) -> set[Pair]:
         """Return the pairs that must still wait before their next extra MEET. `seconds` is the base pause."""
-        time, history = now(), self._extra.items()
-        return {pair for pair, (last, sent) in history if time - last < backoff_seconds(seconds, sent)}
+        time = now()
+        delayed = set()
+        for pair, (sent_at, count) in self._extra.items():
+            if time - sent_at < backoff_seconds(seconds, count):
+                delayed.add(pair)
+        return delayed
 
     def delay_extra(self, pairs: Iterable[Pair]) -> None:
         """Delay the extra MEETs of `pairs`, because planned MEETs are already linking them."""
-        self._extra |= dict.fromkeys(pairs, (now(), 0))
+        time = now()
+        for pair in pairs:
+            self._extra[pair] = (time, 0)
 
     def due_extra(self, meets: Iterable[steps.Meet], seconds: float = BACKOFF_SECONDS) -> list[steps.Meet]:
         """Return the extra MEETs of pairs whose pause is over."""
@@ -55,5 +70,10 @@ class SentMeets:
     def record_extra(self, meets: Iterable[steps.Meet]) -> None:
         """Record extra MEETs as sent. A MEET in either direction creates a new link, so both must wait."""
         for meet in meets:
-            for pair in ((meet.node, meet.peer), (meet.peer, meet.node)):
-                self._extra[pair] = now(), self._extra.get(pair, (0.0, 0))[1] + 1
+            for pair in _both_directions(meet):
+                _, count = self._extra.get(pair, (0.0, 0))
+                self._extra[pair] = (now(), count + 1)
+
+
+def _both_directions(meet: steps.Meet) -> list[Pair]:
+    return [(meet.node, meet.peer), (meet.peer, meet.node)]

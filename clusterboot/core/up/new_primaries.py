@@ -13,6 +13,7 @@ from __future__ import annotations
 
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.nodes.borrowed import REJOIN_SECONDS
+from clusterboot.core.nodes.views import View
 from clusterboot.core.observe.watch import Watch
 from clusterboot.core.up.run import Run
 from clusterboot.wire.ask import now
@@ -20,19 +21,27 @@ from clusterboot.wire.ask import now
 _MIN_SERVING_PRIMARIES = 3
 
 
+def _find_new_primaries(run: Run, goal: Goal) -> list[View]:
+    """Return the new primaries; none if too few primaries are live or timers must not change."""
+    allowed = run.rebalance.has_stages and run.request.boost and run.topology.boost
+    serving = [view for view in goal.views.values() if view.state_ok and view.me.slots]
+    if not allowed or len(serving) < _MIN_SERVING_PRIMARIES:
+        return []
+    primaries = []
+    for name, place in goal.target.places.items():
+        if place.role == "primary" and not place.slots:
+            view = goal.views[name]
+            if not view.state_ok and not view.key_count:
+                primaries.append(view)
+    return primaries
+
+
 class NewPrimaries:
     """Shortens the wait for the new primaries that join in one stage of a rebalance."""
 
     def __init__(self, run: Run, goal: Goal) -> None:
-        """Find the new primaries. Skip them all if too few primaries are live or timers must not change."""
-        views = goal.views
-        places = goal.target.places.items()
-        slotless = (views[name] for name, place in places if place.role == "primary" and not place.slots)
-        primaries = [view for view in slotless if not (view.state_ok or view.key_count)]
-        serving = sum(view.state_ok and bool(view.me.slots) for view in views.values())
-        allowed = run.rebalance.has_stages and run.request.boost and run.topology.boost
         self._boost = run.boost
-        self._primaries = primaries if allowed and serving >= _MIN_SERVING_PRIMARIES else []
+        self._primaries = _find_new_primaries(run, goal)
         self._waiting_since: dict[str, float] = {}
 
     async def lower_timers(self) -> None:
@@ -50,9 +59,11 @@ class NewPrimaries:
             if views[name].state_ok:
                 del self._waiting_since[name]
             elif not any(peer.healthy and peer.slots for peer in views[name].peers):
+                # Its wait has not begun, because it has not learned any primary's slots yet.
                 self._waiting_since[name] = watch.started_at
             elif now() - since > REJOIN_SECONDS and stable and not watch.verdict.nodes[name].unseen:
-                if not await self._boost.end_rejoin_delay(name):
+                is_reverted = await self._boost.end_rejoin_delay(name)
+                if not is_reverted:
                     # This node may still have the low timeout. Two such nodes could fail over a slow primary.
                     self._waiting_since.clear()
                 elif name in self._waiting_since:

@@ -19,14 +19,17 @@ from clusterboot.core.nodes.timeouts import NUDGE_SECONDS
 from clusterboot.core.observe.watch import Watch
 from clusterboot.wire.ask import now
 
-# Nudging starts once _START_FRACTION of all pairs know each other, or when that fraction has not
-# grown for _STALL_SECONDS. Until then, nudges are not needed, because each new link spreads the changes.
-_START_FRACTION, _STALL_SECONDS = 0.9, 1.0
+# Nudging starts once this fraction of all pairs know each other. Until then, nudges are not needed, because
+# each new link spreads the changes.
+_START_FRACTION = 0.9
+# It also starts when that fraction has not grown for this many seconds.
+_STALL_SECONDS = 1.0
 # Pings in the first batch. Two cores can answer them in a fifth of a second.
 _FIRST_PINGS = 2_000
-# The nodes count as busy if they reply more than _BUSY_SECONDS slower than usual. "Usual" is the fastest
-# response time in the last _RECENT_LOOKS looks.
-_BUSY_SECONDS, _RECENT_LOOKS = 0.25, 5
+# The nodes count as busy if they reply more than this many seconds slower than usual.
+_BUSY_SECONDS = 0.25
+# "Usual" is the fastest response time in this many recent looks.
+_RECENT_LOOKS = 5
 # Min seconds between nudges of one node. A node that is nudged sooner skips the peers that it should ping,
 # because gossip from other nodes has just confirmed that those peers are alive.
 _COOLDOWN_SECONDS = 1.5
@@ -40,32 +43,43 @@ class Nudges:
         self._pings = float(_FIRST_PINGS)  # in the next batch
         self._nudged_at: dict[str, float] = {}
         self._answer_seconds: deque[float] = deque(maxlen=_RECENT_LOOKS)
-        self._known, self._grew_at = 0, now()
+        self._known = 0  # the most pairs that have known each other so far
+        self._grew_at = now()
 
     async def after_look(self, watch: Watch) -> bool:
         """Nudge the next batch unless the nodes are busy; return whether any node was nudged."""
         await self._boost.adapt_timeouts(watch.answer_seconds, watch.away)
         self._answer_seconds.append(watch.answer_seconds)
-        usual, count = min(self._answer_seconds), len(watch.views)
-        if self._is_linking(watch) or watch.away or watch.answer_seconds > usual + _BUSY_SECONDS:
+        usual = min(self._answer_seconds)
+        self._note_growth(watch)
+        is_busy = watch.answer_seconds > usual + _BUSY_SECONDS
+        if self._is_linking(watch) or watch.away or is_busy:
             return False
-        batch = self._due_nodes(watch)[: max(1, round(self._pings / count))]
+        pings_per_node = len(watch.views)
+        batch_size = max(1, round(self._pings / pings_per_node))
+        batch = self._due_nodes(watch)[:batch_size]
         seconds = await self._boost.nudge(batch)
         if seconds is None:
             return False
         self._nudged_at |= dict.fromkeys(batch, now())
         # A nudge ends with two round trips.
         allowed = NUDGE_SECONDS + _BUSY_SECONDS + 2 * min(usual, _BUSY_SECONDS)
-        if seconds > allowed or len(batch) * count >= self._pings / 2:
+        # A small batch that was fast says nothing about how many pings the nodes can take.
+        was_large = len(batch) * pings_per_node >= self._pings / 2
+        if seconds > allowed or was_large:
             self._pings *= allowed / seconds
         return True
 
+    def _note_growth(self, watch: Watch) -> None:
+        if watch.known_total > self._known:
+            self._known = watch.known_total
+            self._grew_at = now()
+
     def _is_linking(self, watch: Watch) -> bool:
         """Return whether the nodes are still finding each other."""
-        if watch.known_total > self._known:
-            self._known, self._grew_at = watch.known_total, now()
         is_growing = now() < self._grew_at + _STALL_SECONDS
-        return is_growing and self._known < _START_FRACTION * len(watch.views) ** 2
+        all_pairs = len(watch.views) ** 2
+        return is_growing and self._known < _START_FRACTION * all_pairs
 
     def _due_nodes(self, watch: Watch) -> list[str]:
         """Return the nodes to nudge, longest wait first, and replicas before primaries.
@@ -73,6 +87,6 @@ class Nudges:
         Replicas come first because their roles are the most recent change, so nudging them is often enough.
         """
         behind = [name for name, health in watch.verdict.nodes.items() if not health.ready]
-        last = {name: self._nudged_at.get(name, -inf) for name in behind}
-        due = [name for name in behind if now() - last[name] >= _COOLDOWN_SECONDS]
-        return sorted(due, key=lambda name: (last[name], not watch.views[name].me.is_replica))
+        nudged_at = {name: self._nudged_at.get(name, -inf) for name in behind}
+        due = [name for name in behind if now() - nudged_at[name] >= _COOLDOWN_SECONDS]
+        return sorted(due, key=lambda name: (nudged_at[name], not watch.views[name].me.is_replica))

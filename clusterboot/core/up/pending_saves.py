@@ -58,7 +58,8 @@ class PendingSaves:
         views = self._run.views
         self._moves.add((source.name, target.name))
         for name in views.shard_of(views[target.name]):
-            if source.key_count and (name in self._saver.done or name not in self._targets):
+            is_unsaved_target = name in self._targets and name not in self._saver.done
+            if source.key_count and not is_unsaved_target:
                 self._targets[name] = views[name]
             self.note_received(name)
 
@@ -75,8 +76,10 @@ class PendingSaves:
     def work_before(self, steps: Sequence[Step], views: Views) -> Work | None:
         """Return the work that saves the nodes which `steps` depend on, or None if there are none."""
         names = keepers(steps, views)
+        if not self._unsaved(names, views):
+            return None
         # A keeper may be a source whose file is the only one with moved keys, so the targets save first.
-        return self.work_for(names | self._receivers, views) if self._unsaved(names, views) else None
+        return self.work_for(names | self._receivers, views)
 
     def work_after_moves(self, views: Views) -> Work | None:
         """Return the work that saves the nodes which have received keys, or None if they have saved."""
@@ -84,7 +87,9 @@ class PendingSaves:
 
     def work_for(self, names: Collection[str], views: Views) -> Work | None:
         """Return the work that saves these nodes, or None if they have saved."""
-        return partial(self._save_and_look, names) if self._unsaved(names, views) else None
+        if not self._unsaved(names, views):
+            return None
+        return partial(self._save_and_look, names)
 
     def _unsaved(self, names: Collection[str], views: Views) -> list[View]:
         """Return those of the nodes that stay in the cluster, have their shard's keys, and have not saved."""
@@ -98,13 +103,16 @@ class PendingSaves:
             waited = await self._save(names, goal.views)
         except NodeFailed as failed:
             self._retries += 1
-            if lasting := [problem for problem in failed.problems if problem.lasting is Lasting.UNTIL_FIXED]:
-                resume = "then rerun the same command"
-                raise NodeFailed(*(problem.with_remarks(resume) for problem in lasting)) from failed
+            lasting = [problem for problem in failed.problems if problem.lasting is Lasting.UNTIL_FIXED]
+            if lasting:
+                advised = [problem.with_remarks("then rerun the same command") for problem in lasting]
+                raise NodeFailed(*advised) from failed
             if self._retries > _MAX_RETRIES:
                 raise
             waited = True
-        return await poll_goal(self._run) if waited else goal
+        if not waited:
+            return goal
+        return await poll_goal(self._run)
 
     async def _save(self, names: Collection[str], views: Views) -> bool:
         """Save those of the nodes that have yet to, and return whether any has files. Raises NodeFailed."""
@@ -114,28 +122,38 @@ class PendingSaves:
             return False
         remaining = {disk.view.name: disk for disk in disks}
         while remaining:
-            rebalance.unfinished = not_rebalanced_problem(f"save the keys of {join_few([*remaining])}")
-            await self._saver.save([remaining.pop(name) for name in self._first(remaining, views)], views)
+            rebalance.unfinished = not_rebalanced_problem(f"save the keys of {join_few(list(remaining))}")
+            batch = []
+            for name in self._first_to_save(remaining, views):
+                batch.append(remaining.pop(name))
+            await self._saver.save(batch, views)
         rebalance.unfinished = None
         return True
 
-    def _first(self, names: Collection[str], views: Views) -> list[str]:
+    def _first_to_save(self, names: Collection[str], views: Views) -> list[str]:
         """Return the nodes that save first. A source waits for its targets, as its save drops moved keys."""
-        senders = (source for source, target in self._moves if target in names and source in views)
-        later = {name for source in senders for name in views.shard_of(views[source])}
-        return [name for name in names if name not in later] or [*names]
+        waiting: set[str] = set()
+        for source, target in self._moves:
+            if target in names and source in views:
+                waiting |= views.shard_of(views[source])
+        first = [name for name in names if name not in waiting]
+        # If keys have moved in a circle, all nodes would wait for each other.
+        return first or list(names)
 
     def check_targets(self, views: Views) -> None:
         """Raise NodeFailed if a target has lost the moved keys in a restart. The sources' files must stay."""
-        unsaved = (view for name, view in self._targets.items() if name not in self._saver.done)
-        restarted = (view for view in unsaved if restarted_from_dump(view, views))
-        raise_problems(
-            moved_keys_lost_problem(view.name, self._sources_of(view, views)) for view in restarted
-        )
+        problems = []
+        for name, view in self._targets.items():
+            if name not in self._saver.done and restarted_from_dump(view, views):
+                sources = self._sources_of(view, views)
+                problems.append(moved_keys_lost_problem(view.name, sources))
+        raise_problems(problems)
 
     def _sources_of(self, target: View, views: Views) -> list[str]:
+        """Return the primaries that have sent keys to a target's shard, or all sources if that is unknown."""
         shard = views.shard_of(views[target.name])
-        return sorted({source for source, name in self._moves if name in shard} or self.sources)
+        sources = {source for source, receiver in self._moves if receiver in shard}
+        return sorted(sources or self.sources)
 
     async def warn_of_unsaved(self) -> None:
         """Warn about the targets that have not saved when the run stops early."""
@@ -148,6 +166,7 @@ class PendingSaves:
                 if disk.needs_bgsave and disk.view.key_count and view.name not in self._saver.failed:
                     unsaved.append(view.name)
 
-        await asyncio.gather(*map(check, self._unsaved(self._targets, Views(self._targets))))
+        targets = self._unsaved(self._targets.keys(), Views(self._targets))
+        await asyncio.gather(*(check(view) for view in targets))
         if unsaved:
             self._run.warn([stopped_early_warning(sorted(unsaved))])

@@ -18,7 +18,8 @@ from clusterboot.wire.permissions import missing_permissions
 
 async def check_before_changes(run: Run, goal: Goal) -> None:
     """Raise all problems that block the plan and can be found only by querying nodes. Changes nothing."""
-    views, steps = goal.views, goal.full_plan.steps
+    views = goal.views
+    steps = goal.full_plan.steps
     lost: Mapping[str, int] = {}
     unchecked: Iterable[Problem] = ()
     try:
@@ -31,19 +32,30 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
     problems += await run.rebalance.other_run_refusals(goal)
     commands = [(step.node, command_for(step, views)) for step in steps if not isinstance(step, MoveSlots)]
     lacking = await missing_permissions(run.fleet, commands, run.rebalance.permission_probes(goal))
-    if run.dry_run and len(commands) == len(steps):
+    has_moves = any(isinstance(step, MoveSlots) for step in steps)
+    if run.dry_run and not has_moves:
         # In a dry run, missing permissions are only warnings, so that a read-only user still gets the plan.
-        # Plans with moves are the exception, because moves have to be measured. One warning per user is
-        # enough, because its hint covers all nodes.
-        by_advice = {problem.advice: problem._replace(exit=Exit.DONE) for problem in reversed(lacking)}
-        run.warn(reversed(by_advice.values()))
+        # Plans with moves are the exception, because moves have to be measured.
+        run.warn(_one_warning_per_user(lacking))
     else:
         problems += lacking
     raise_problems(problems)
     run.warn(unchecked)
-    unserved = [*run.rebalance.unfixed(unserved_warnings(views, lost))]
+    unserved = list(run.rebalance.unfixed(unserved_warnings(views, lost)))
     await warn_of_other_run(run, unserved)
     run.warn(unserved)
+
+
+def _one_warning_per_user(lacking: Iterable[Problem]) -> list[Problem]:
+    """Return missing permissions as warnings. One per user is enough, because its hint covers all nodes.
+
+    Each user's first problem is kept, and takes the position of that user's last problem.
+    """
+    by_advice: dict[str, Problem] = {}
+    for problem in lacking:
+        first = by_advice.pop(problem.advice, problem)
+        by_advice[problem.advice] = first
+    return [problem._replace(exit=Exit.DONE) for problem in by_advice.values()]
 
 
 async def check_other_run(run: Run, goal: Goal) -> None:
@@ -54,13 +66,17 @@ async def check_other_run(run: Run, goal: Goal) -> None:
     if not run.rebalance.has_work(goal):
         pending = (*run.members.leaving.pending_warnings(), *borrowed_setting_warnings(goal.views))
         await warn_of_other_run(run, (*goal.refusals, *goal.warnings, *pending))
-    elif run.dry_run and (other_run := await find_other_run(run.fleet, goal.views, run.lock)):
-        raise Refused(other_run)
+    elif run.dry_run:
+        other_run = await find_other_run(run.fleet, goal.views, run.lock)
+        if other_run:
+            raise Refused(other_run)
 
 
 async def warn_of_other_run(run: Run, problems: Collection[Problem]) -> None:
     """If another active run may have caused `problems`, say so, and give no advice about its work."""
-    until = run.deadline.end
-    if run.lock is None and (other_run := await other_run_warning(run.fleet, run.views, problems, until)):
+    if run.lock is not None:
+        return
+    other_run = await other_run_warning(run.fleet, run.views, problems, until=run.deadline.end)
+    if other_run:
         run.warn((other_run,))
         run.warnings.revise = beside_other_run

@@ -29,7 +29,9 @@ _WAIT: Command = ("WAIT", "9999", "1")
 _CLUSTER_SLOTS: Command = ("CLUSTER", "SLOTS")
 _POLL_SECONDS = 0.02
 # With lowered timers, this many nodes ping each other every 0.2 s, unless they are busy.
-_FEW_NODES, _BOOSTED_SECONDS = 16, 1.5
+_FEW_NODES = 16
+# Max seconds to wait for the pings of such nodes.
+_BOOSTED_SECONDS = 1.5
 # On Redis 7.0, the offset is often a second late (see `_advance`), which is not worth the wait.
 _OLD_REDIS_SECONDS = 0.15
 # With default timers, nodes ping each other about every 7.5 s.
@@ -47,7 +49,8 @@ class ReplicaListing:
 
     async def after_look(self, watch: Watch) -> bool:
         """Advance the offsets that are still 0."""
-        return await self._advance(view for name, view in watch.views.items() if name not in watch.away)
+        answering = [view for name, view in watch.views.items() if name not in watch.away]
+        return await self._advance(answering)
 
     async def _advance(self, views: Iterable[View]) -> bool:
         """Send WAIT before a primary's first replica connects, and again afterward if that had no effect.
@@ -55,22 +58,26 @@ class ReplicaListing:
         The first attempt puts the offset into the snapshot, but does nothing on Redis 7.0. The second one may
         reach the replica a second late, because after a sync the stream waits for an acknowledgment.
         """
-        states = {(view.name, _has_replica(view)) for view in views if _needs_offset(view)} - self._sent
-        due = sorted(name for name, has_replica in states if has_replica or name in self._planned)
+        states = {(view.name, _has_replica(view)) for view in views if _needs_offset(view)}
+        new_states = states - self._sent
+        due = sorted(name for name, has_replica in new_states if has_replica or name in self._planned)
         if self._done or not due:
             return False
-        self._sent |= states
+        self._sent |= new_states
+        # The next look reports the nodes that do not answer.
         replies, _ = await ask_all(due, lambda name: self._run.fleet.ask(name, _WAIT))
         self._done = any(isinstance(reply, Rejected) for [reply] in replies.values())
         return True
 
     async def wait(self, *, boosted: bool) -> bool:
         """Wait briefly, and only once, until all nodes list all replicas. Return False if a node failed."""
-        run, views = self._run, self._run.views
+        run = self._run
+        views = run.views
         owners = {view.id for view in views.primaries if view.me.slots}
         replicas = {view.id for view in views.values() if view.me.primary_id in owners}
         seconds = self._max_seconds(boosted=boosted)
-        behind, failed = [*views], False
+        behind = list(views)
+        failed = False
 
         async def is_pending() -> bool:
             nonlocal behind, failed
@@ -79,14 +86,18 @@ class ReplicaListing:
             failed = bool(away)
             return bool(behind) and not failed
 
+        # Even if there is no wait, advancing the offsets needs some time.
+        wanted_seconds = seconds or _BOOSTED_SECONDS
+        # Leave time for the rest of the run.
+        limit = min(wanted_seconds, run.deadline.remaining() / 2)
         with suppress(TimeoutError):
-            # Leave time for the rest of the run.
-            async with asyncio.timeout(min(seconds or _BOOSTED_SECONDS, run.deadline.remaining() / 2)):
+            async with asyncio.timeout(limit):
                 await self._advance(views.values())
                 if replicas and seconds and not self._done:
                     await poll_while(is_pending, pause=_POLL_SECONDS)
-                    early = (views[name] for name in self._planned if (name, False) in self._sent)
-                    await asyncio.gather(*map(self._wait_for_stream, early))
+                    # These primaries got their WAIT before they had a replica.
+                    early = [views[name] for name in self._planned if (name, False) in self._sent]
+                    await asyncio.gather(*(self._wait_for_stream(primary) for primary in early))
         self._done = True
         return not failed
 
@@ -96,7 +107,8 @@ class ReplicaListing:
         After a diskless sync, the stream can start a second late. A crash in that second would lose every
         write since the run ended.
         """
-        fleet, views = self._run.fleet, self._run.views
+        fleet = self._run.fleet
+        views = self._run.views
         replicas = [name for name, view in views.items() if view.me.primary_id == primary.id]
         with suppress(NodeFailed):  # the cluster was Ready a moment ago
             _, info = await fleet.ask(primary.name, _WAIT, INFO_REPLICATION)
@@ -133,6 +145,12 @@ def _omits_any(reply: Reply, replicas: set[str]) -> bool:
     """Return whether a reply to CLUSTER SLOTS lacks any of these IDs; False for an error reply."""
     if not isinstance(reply, list):
         return False
-    # Each entry has the first slot, the last slot, the primary and the replicas, as [host, port, ID, ...].
-    nodes = (node for entry in reply if isinstance(entry, list) for node in entry[3:])
-    return not replicas <= {str(node[2]) for node in nodes if isinstance(node, list) and len(node) > 2}
+    listed = set()
+    for entry in reply:
+        if not isinstance(entry, list):
+            continue
+        # An entry is [first slot, last slot, primary, replica, ...], and a node is [host, port, ID, ...].
+        for replica in entry[3:]:
+            if isinstance(replica, list) and len(replica) > 2:
+                listed.add(str(replica[2]))
+    return not replicas.issubset(listed)

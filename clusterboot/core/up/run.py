@@ -142,7 +142,7 @@ class Run:
         self.request = request
         self.dry_run = dry_run
         self.mesh_only = request.mesh_only or request.topology.slots == "none"  # only join the nodes
-        self.members = Members(request.topology, request.topology)
+        self.members = Members(listed=request.topology, topology=request.topology)
         self.fleet = request.fleet
         self.deadline = request.deadline
         self.boost = Boost(request.fleet, self.names, request.helper)
@@ -154,7 +154,7 @@ class Run:
         self.away: Mapping[str, Problem] = {}
         self.verdict: Verdict | None = None
         self.goal: Goal | None = None
-        self.initial_plan = Plan((), 1)  # the steps that were missing at the start
+        self.initial_plan = Plan(steps=(), groups=1)  # the steps that were missing at the start
         self.served = request.served  # the slots that had an owner in any look
         self.given_up: tuple[Problem, ...] = ()  # warnings about redundancy that the run gives up
         self.rebalance = NoRebalance(self)
@@ -186,7 +186,8 @@ class Run:
                 self.deadline.note_progress(event.slots, event.keys, key="moves")
             case events.Looked():
                 for view in self.views.values():
-                    if synced := to_int(view.info.get("master_sync_read_bytes", "")):
+                    synced = to_int(view.info.get("master_sync_read_bytes", ""))
+                    if synced:
                         self.deadline.note_progress(synced, key=(view.id, view.me.primary_id))
         self.request.report(event)
 
@@ -194,14 +195,16 @@ class Run:
         """Lock the cluster, unless it is already locked; return whether this had to wait for another run."""
         if self.lock is not None:
             return False
-        leaving = views.keys() - {*self.members.listed.names}
+        leaving = views.keys() - set(self.members.listed.names)
         lock = cluster_lock(self.fleet, views, self.warn, leaving)
         self.lock = await self.exit_stack.enter_async_context(lock)
         return self.lock.waited
 
     def record_look(self, views: Views, away: Mapping[str, Problem], verdict: Verdict | None = None) -> None:
         """Store the results of the last look."""
-        self.views, self.away, self.verdict = views, away, verdict
+        self.views = views
+        self.away = away
+        self.verdict = verdict
 
     def set_goal(self, goal: Goal | None) -> None:
         """Make `goal` the current goal."""
@@ -219,30 +222,37 @@ async def look_again(run: Run) -> Views:
         listed = run.members.listed
         look = await look_at(run.fleet, listed.names)
         if not look.away:
-            away, gone = run.members.away, run.rebalance.gone
+            away = run.members.away
+            gone = run.rebalance.gone
             members, views = await find_members(run.fleet, listed, look.views, away=away, gone=gone)
             # Wait for a retiring member that has just stopped answering, as for any other node.
-            if not members.away - away:
+            newly_away = members.away - away
+            if not newly_away:
                 run.members = members
                 return views
         # Keep the last views of nodes that are away. Without them, the other nodes would seem to lack peers.
         verdict = run.goal.judge.verdict(look.views, look.away)
         run.record_look(run.views.with_views(look.views), look.away, verdict)
-        run.report(events.Looked(verdict, tuple(look.away)))
+        run.report(events.Looked(verdict, away=tuple(look.away)))
         await asyncio.sleep(RETRY_SECONDS)
 
 
 async def poll_goal(run: Run, *, stuck: bool = False) -> Goal:
     """Return the goal from a new look. Raises all problems that prevent the run from continuing."""
-    return accept_goal(run, goal_for(run, await look_again(run)), stuck=stuck)
+    views = await look_again(run)
+    return accept_goal(run, goal_for(run, views), stuck=stuck)
 
 
 def goal_for(run: Run, views: Views, seen_before: Collection[Problem] = ()) -> Goal:
     """Return this run's goal for `views`. `seen_before` has the previous look's unconfirmed refusals."""
-    rebalance, mesh_only = run.rebalance.has_stages, run.mesh_only
-    topology, leaving, contents = run.topology, run.members.leaving, run.rebalance.contents
     return examine(
-        topology, views, leaving, contents, rebalance=rebalance, mesh_only=mesh_only, seen_before=seen_before
+        run.topology,
+        views,
+        run.members.leaving,
+        run.rebalance.contents,
+        rebalance=run.rebalance.has_stages,
+        mesh_only=run.mesh_only,
+        seen_before=seen_before,
     )
 
 
@@ -252,42 +262,57 @@ def accept_goal(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
     `stuck` means that nothing has changed for so long that gossip alone will not help. Raises all problems
     that prevent the run from continuing.
     """
-    views, leaving, first = goal.views, run.members.leaving, run.goal is None
-    if first:
+    views = goal.views
+    leaving = run.members.leaving
+    is_first = run.goal is None
+    if is_first:
         run.warn((*unmarked_setting_warnings(views), *leaving.warnings))
         # Warn only once, because memory use fluctuates.
         run.rebalance.suggest(uneven_memory_warnings(run.topology, views))
-    ids = run.goal.judge.ids if run.goal is not None else {}
-    ids = {name: node_id for name, node_id in ids.items() if name not in run.rebalance.new_ids}
+    earlier_ids = run.goal.judge.ids if run.goal is not None else {}
+    ids = {name: node_id for name, node_id in earlier_ids.items() if name not in run.rebalance.new_ids}
     raise_problems(mid_run_problems(ids, views, goal.refusals, acted=bool(run.actor.done)))
-    if first and run.rebalance.has_work(goal):
+    if is_first and run.rebalance.has_work(goal):
         warn_about_redundancy(run, run.topology, forecast_for(run, goal))
-    covered = {problem.kind for problem in run.given_up} & {Kind.FEW_PRIMARIES}
-    run.warn(problem for problem in run.rebalance.unfixed(goal.warnings) if problem.kind not in covered)
+    warnings = run.rebalance.unfixed(goal.warnings)
+    if any(problem.kind is Kind.FEW_PRIMARIES for problem in run.given_up):
+        # The run has its own warning about that.
+        warnings = [problem for problem in warnings if problem.kind is not Kind.FEW_PRIMARIES]
+    run.warn(warnings)
     if leaving.leavers:
         run.rebalance.suggest(leaving.pending_warnings())
     if stuck and goal.plan.groups == 1:
-        # All nodes are already connected, directly or indirectly, so the minimal plan has no MEETs. Add MEETs
-        # for the pairs in which only one node knows the other.
-        from clusterboot.core.diagnosis.bus import BusView
-
-        unlisted = BusView(run.topology, views).one_sided_pairs()
-        meets = one_sided_meets(run.topology, views, unlisted)
-        raise_problems(preflight.loopback_refusals(run.topology, meets, views))
-        goal = goal._replace(plan=Plan((*goal.plan.steps, *meets), 1))
-    if first or goal.plan.steps:
-        run.report(events.Planned(goal.target, goal.full_plan if first else goal.plan))
+        goal = _with_one_sided_meets(run, goal)
+    if is_first:
+        run.report(events.Planned(target=goal.target, plan=goal.full_plan))
+    elif goal.plan.steps:
+        run.report(events.Planned(target=goal.target, plan=goal.plan))
     run.served |= views.served_slots
-    run.record_look(views, {}, goal.judge.verdict(views))
+    run.record_look(views, away={}, verdict=goal.judge.verdict(views))
     run.set_goal(goal)
     return goal
+
+
+def _with_one_sided_meets(run: Run, goal: Goal) -> Goal:
+    """Return the goal with MEETs for the pairs in which only one node knows the other.
+
+    All nodes are already connected, directly or indirectly, so the minimal plan has no MEETs.
+    """
+    from clusterboot.core.diagnosis.bus import BusView
+
+    unlisted = BusView(run.topology, goal.views).one_sided_pairs()
+    meets = one_sided_meets(run.topology, goal.views, unlisted)
+    raise_problems(preflight.loopback_refusals(run.topology, meets, goal.views))
+    plan = Plan(steps=(*goal.plan.steps, *meets), groups=1)
+    return goal._replace(plan=plan)
 
 
 def forecast_for(run: Run, goal: Goal) -> Forecast:
     """Return the cluster as it is, and as the run will leave it."""
     from clusterboot.core.goal.forecast import forecast_run
 
-    leavers, contents = run.members.leaving.leavers, run.rebalance.contents
+    leavers = run.members.leaving.leavers
+    contents = run.rebalance.contents
     return forecast_run(run.topology, goal, leavers, contents, rebalance=run.rebalance.has_stages)
 
 
@@ -309,7 +334,8 @@ async def adopt_lowered(run: Run, seconds: float | None = _OTHER_RUNS_SECONDS) -
     if lowered_nodes(run.views) and not run.dry_run:
         with suppress(NodeFailed, TimeoutError):
             async with asyncio.timeout(seconds):
-                if await find_other_run(run.fleet, run.views, run.lock) is None:
+                other_run = await find_other_run(run.fleet, run.views, run.lock)
+                if other_run is None:
                     run.boost.adopt_lowered(run.views)
 
 
@@ -318,9 +344,12 @@ def result_so_far(run: Run, plan: Plan | None = None) -> UpResult:
 
     `plan` has the steps that were missing at the start. Call this only after `accept_goal` has set a goal.
     """
-    goal, boost, rebalance = run.goal, run.boost.report(), run.rebalance
+    goal = run.goal
+    boost = run.boost.report()
+    rebalance = run.rebalance
     assert goal is not None, "there is no outcome before the first look"
     assert run.verdict is not None, "the first look ends with a verdict"
+    warnings = dict.fromkeys((*run.given_up, *run.warnings))  # without repeats, in order
     return UpResult(
         topology=run.topology,
         target=goal.target,
@@ -332,7 +361,7 @@ def result_so_far(run: Run, plan: Plan | None = None) -> UpResult:
         seconds=run.deadline.elapsed,
         dry_run=run.dry_run,
         mesh_only=run.mesh_only,
-        warnings=tuple(dict.fromkeys((*run.given_up, *run.warnings))),
+        warnings=tuple(warnings),
         given_up=run.given_up,
         moved=rebalance.moved,
         retired=rebalance.retired,

@@ -19,9 +19,11 @@ from clusterboot.errors import Exit, OutOfTime, Problem, not_ready
 from clusterboot.wire.ask import now
 
 _MAX_REFUSALS_SHOWN = 5
-# Investigate the reasons after _IDLE_SECONDS without any change. Each later wait is _BACKOFF_FACTOR times as
-# long, because an investigation takes a second, during which the run does nothing else.
-_IDLE_SECONDS, _BACKOFF_FACTOR = 2.0, 1.5
+# Investigate the reasons after this many seconds without any change.
+_IDLE_SECONDS = 2.0
+# Each later wait is this many times as long, because an investigation takes a second, during which the run
+# does nothing else.
+_BACKOFF_FACTOR = 1.5
 _MAX_PAUSE_SECONDS = 10.0
 
 
@@ -30,8 +32,11 @@ async def not_ready_reasons(run: Run, seconds: float = INVESTIGATION_SECONDS) ->
     assert run.verdict is not None, "the first look ends with a verdict"
     if run.goal is None:  # replicas are taking over, and not all members agree yet
         answering = (name for name in run.views if name not in run.away)
-        return (*await find_away(run.fleet, answering, seconds / 2), *run.away.values())
-    findings = Findings(run.verdict, run.goal.judge, run.views, tuple(run.away.values()))
+        newly_away = await find_away(run.fleet, answering, seconds / 2)
+        return (*newly_away, *run.away.values())
+    findings = Findings(
+        verdict=run.verdict, judge=run.goal.judge, views=run.views, causes=tuple(run.away.values())
+    )
     met = [(done.step.node, done.step.peer) for done in run.actor.done if isinstance(done.step, Meet)]
     return await find_reasons(
         run.fleet,
@@ -50,12 +55,15 @@ def out_of_time_error(run: Run, problems: Sequence[Problem]) -> OutOfTime:
     assert run.verdict is not None, "the first look ends with a verdict"
     ids = run.goal.judge.ids if run.goal is not None else {}
     away = [problem for problem in problems if problem.exit is Exit.NODE and problem.node in ids]
-    answering = run.views.only(run.views.keys() - {problem.node for problem in away})
+    away_names = {problem.node for problem in away}
+    answering = run.views.only(run.views.keys() - away_names)
     unresponsive = {ids[problem.node]: problem.cause in UNRESPONSIVE for problem in away if problem.node}
     served_text = served_suffix(served_slots(answering, run.verdict.nodes, unresponsive))
-    everything = dict.fromkeys((*step_failures(run), *problems))
-    permanent = seconds_to_confirm_all(everything) < inf
-    return OutOfTime(headline_problem(run, served_text, permanent=permanent), *everything)
+    all_problems = [*step_failures(run), *problems]
+    reasons = list(dict.fromkeys(all_problems))  # without repeats, in order
+    permanent = seconds_to_confirm_all(reasons) < inf
+    headline = headline_problem(run, served_text, permanent=permanent)
+    return OutOfTime(headline, *reasons)
 
 
 def headline_problem(run: Run, served_text: str = "", *, permanent: bool = False) -> Problem:
@@ -64,8 +72,14 @@ def headline_problem(run: Run, served_text: str = "", *, permanent: bool = False
     `served_text` is the phrase from `served_suffix` that says which slots are served. `permanent` means that
     nothing will change until the user fixes the other problems.
     """
-    goal = "a full mesh" if run.mesh_only else "done" if run.rebalance.unfinished else "Ready"
-    limit, elapsed = duration(run.deadline.seconds), duration(run.deadline.elapsed)
+    if run.mesh_only:
+        goal = "a full mesh"
+    elif run.rebalance.unfinished:
+        goal = "done"
+    else:
+        goal = "Ready"
+    limit = duration(run.deadline.seconds)
+    elapsed = duration(run.deadline.elapsed)
     served = "" if run.mesh_only else served_text
     message = f"no progress for {limit}: not {goal}{served}."
     if permanent and not run.deadline.expired:
@@ -87,10 +101,11 @@ def step_failures(run: Run) -> list[Problem]:
     """
     planned = run.goal.plan.steps if run.goal is not None else ()
     refusals = [run.actor.rejections[step] for step in planned if step in run.actor.rejections]
-    shown = [problem for problem in refusals if problem.cause is not Cause.LOADING][:_MAX_REFUSALS_SHOWN]
-    down = Cause.NOT_LISTENING
-    failures = [problem for problem in run.actor.unreachable.values() if problem.cause is not down]
-    return [*failures, *(problem._replace(exit=Exit.NOT_READY) for problem in shown)]
+    not_loading = [problem for problem in refusals if problem.cause is not Cause.LOADING]
+    shown = [problem._replace(exit=Exit.NOT_READY) for problem in not_loading[:_MAX_REFUSALS_SHOWN]]
+    unreachable = run.actor.unreachable.values()
+    not_down = [problem for problem in unreachable if problem.cause is not Cause.NOT_LISTENING]
+    return not_down + shown
 
 
 class Standstill:
@@ -102,7 +117,8 @@ class Standstill:
         self._handshake = handshake
         self._deadline = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
         self._min_idle = _IDLE_SECONDS
-        self._pause, self._next_check_at = _IDLE_SECONDS, 0.0
+        self._pause = _IDLE_SECONDS
+        self._next_check_at = 0.0
 
     async def check(self, progress: tuple[float, ...]) -> None:
         """Raise OutOfTime once all remaining problems need the user to fix them.
@@ -118,12 +134,13 @@ class Standstill:
             return
         problems = await not_ready_reasons(self._run)
         handshake = self._run.boost.handshake_seconds(self._handshake)
-        give_up_after = seconds_to_confirm_all((*step_failures(self._run), *problems), handshake)
+        all_problems = [*step_failures(self._run), *problems]
+        give_up_after = seconds_to_confirm_all(all_problems, handshake)
         if idle >= give_up_after:
             raise out_of_time_error(self._run, problems)
         self._min_idle = min(give_up_after, idle * _BACKOFF_FACTOR)
         if give_up_after == inf:
-            self._deadline.note_progress()
+            self._deadline.note_progress()  # a problem may still clear, so the idle time starts again
             # Back off, so that the queries do not hold up a long sync.
             self._pause = min(self._pause * _BACKOFF_FACTOR, _MAX_PAUSE_SECONDS)
             self._next_check_at = now() + self._pause

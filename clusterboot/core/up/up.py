@@ -63,7 +63,8 @@ async def dry_run(request: UpRequest, stages: type[NoRebalance] = NoRebalance) -
     async with start_run(request, stages, dry_run=True) as run:
         goal = await first_goal(run)
         await warn_about_access(run, goal)
-        return preview(run, await run.rebalance.measure(goal))
+        measured_goal = await run.rebalance.measure(goal)
+        return preview(run, measured_goal)
 
 
 @asynccontextmanager
@@ -78,7 +79,9 @@ async def start_run(
     """
     run = Run(request, dry_run=dry_run)
     run.rebalance = stages(run)
-    reverting = revert_on_failure(run.boost, partial(final_error, run), partial(adopt_lowered, run))
+    reverting = revert_on_failure(
+        run.boost, explain_error=partial(final_error, run), adopt_lowered=partial(adopt_lowered, run)
+    )
     with on_early_exit(partial(add_outcome, run)):
         try:
             async with run.exit_stack, reverting, run.deadline.enforced():
@@ -94,7 +97,8 @@ def next_work(run: Run, goal: Goal) -> Work | None:
     `goal` holds each node's state as last polled, and the steps still needed to match the topology.
     """
     assert run.verdict is not None, "each look ends with a verdict"
-    if work := run.rebalance.before_forming(goal):
+    work = run.rebalance.before_forming(goal)
+    if work:
         return work
     if goal.plan.steps or not run.verdict.ready:
         return partial(form, run)
@@ -111,4 +115,6 @@ async def revert_timers(run: Run, goal: Goal) -> Goal:
     run.report(Phase("restore"))
     stable = await run.boost.revert()
     run.warn(run.boost.warnings)
-    return goal if stable else await poll_goal(run)
+    if stable:
+        return goal
+    return await poll_goal(run)
