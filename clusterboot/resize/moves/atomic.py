@@ -55,7 +55,8 @@ def sources_slowed_by_job_log(moves: Sequence[PlannedMove], views: Views) -> lis
     """
     keys: Counter[str] = Counter()
     for move in moves:
-        keys[move.step.node] += move.keys if move.method == "atomic" else 0
+        if move.method == "atomic":
+            keys[move.step.node] += move.keys
     sources = keys.keys() - {move.step.peer for move in moves}
     return sorted(name for name in sources if keys[name] > _MANY_KEYS and JOB_LOG in views[name].config)
 
@@ -98,13 +99,16 @@ class JobMover:
             if target.kind == "valkey":
                 # INFO does not count a job's keys until the job has finished.
                 arriving = replace(target, databases=source.databases)
-                return sum((await count_keys(self.fleet, arriving, slots)).values())
-            return max(0, sum((await read_keyspace(self.fleet, target)).values()) - sum(before.values()))
+                keys_by_slot = await count_keys(self.fleet, arriving, slots)
+                return sum(keys_by_slot.values())
+            keyspace = await read_keyspace(self.fleet, target)
+            return max(0, sum(keyspace.values()) - sum(before.values()))
 
         async def poll_progress() -> int:
             # A job cannot start until its source has finished a save, which may take minutes.
             [saving] = await self.fleet.ask(source.name, INFO_PERSISTENCE)
-            if saved := to_int(parse_fields(saving).get("current_save_keys_processed", "")):
+            saved = to_int(parse_fields(saving).get("current_save_keys_processed", ""))
+            if saved:
                 note_progress(saved, key=("save", source.name, slots))
             # Keys that clients add on the target must not make a stuck job look alive forever.
             return min(state.expected_keys, await count_arrived())
@@ -119,19 +123,23 @@ class JobMover:
             for part in parts:
                 await self._migrate(source, target, part, state)
 
-        if len(slots.ranges) > (limit := max_ranges(source, target)):
-            await migrate_parts(*(Slots(tuple(ranges)) for ranges in batches(slots.ranges, limit)))
+        range_limit = max_ranges(source, target)
+        if len(slots.ranges) > range_limit:
+            parts = [Slots(tuple(ranges)) for ranges in batches(slots.ranges, range_limit)]
+            await migrate_parts(*parts)
             return
         if source.kind == "redis":
             # A Redis job replaces the target's functions with the source's. The two were compared earlier,
             # but a client may have loaded other functions since.
-            queries = read_libraries(self.fleet, source), read_libraries(self.fleet, target)
-            incoming, present = await asyncio.gather(*queries)
+            incoming, present = await asyncio.gather(
+                read_libraries(self.fleet, source), read_libraries(self.fleet, target)
+            )
             raise_problems(library_refusals(source, incoming, target, present))
         counted = await count_keys(self.fleet, source, slots)
         keys = sum(counted.values())
         state.expected_keys = max(state.expected_keys, keys)
-        if trial := self.pace.trial_slots(target.id, slots, counted):
+        trial = self.pace.trial_slots(target.id, slots, counted)
+        if trial:
             await migrate_parts(trial, slots - trial)
             return
         window = job_window(self.fleet, source, target, slots)
@@ -139,16 +147,20 @@ class JobMover:
         if job.moved:
             state.keys += keys
             return
-        full = "OOM" in job.message
+        is_target_full = "OOM" in job.message
         divisible = window.starved and len(slots) > 1
-        should_copy = not (full or (divisible and keys > _MAX_COPIED_KEYS))
-        sizes = await measure_copy(self.fleet, source, target, slots) if should_copy else KeySizes()
+        should_split = divisible and keys > _MAX_COPIED_KEYS
+        should_copy = not is_target_full and not should_split
+        sizes = KeySizes()
+        if should_copy:
+            sizes = await measure_copy(self.fleet, source, target, slots)
         if should_copy and not sizes.refusals:
             await self._copy(source, target, slots, state, CopyPace(sizes.key_bytes, counted))
         elif divisible:
             # Fewer slots get fewer writes, so a smaller job is more likely to find a break in the writes.
             self.pace.record_starvation(len(slots))
-            await migrate_parts(*slots.take(len(slots) // 2))
+            first_half, second_half = slots.take(len(slots) // 2)
+            await migrate_parts(first_half, second_half)
         else:
             raise NodeFailed(window.failure_problem(job), *sizes.refusals)
 
@@ -162,7 +174,8 @@ class JobMover:
                 self.pace.learn(len(window.slots), keys, job.paused, now() - start)
             if job.moved or window.starved:
                 break
-            if problem := await job_login_problem(self.fleet, window.source, window.target, job.message):
+            problem = await job_login_problem(self.fleet, window.source, window.target, job.message)
+            if problem:
                 raise NodeFailed(problem)
             await asyncio.sleep(pause)
         return job
@@ -178,7 +191,8 @@ class JobMover:
         sizes = await measure_copy(self.fleet, source, target, slots)
         if sizes.refusals:
             raise NodeFailed(*sizes.refusals)  # the run waits for the former primary, and plans again
-        pace = CopyPace(sizes.key_bytes, await count_keys(self.fleet, source, slots))
+        key_counts = await count_keys(self.fleet, source, slots)
+        pace = CopyPace(sizes.key_bytes, key_counts)
         await self._copy(source, target, slots, state, pace)
 
     async def _copy(
@@ -189,7 +203,12 @@ class JobMover:
         while slots:
             batch, slots = slots.take(_MAX_COPIED_SLOTS)
             async with self.reserve_target():  # a job cannot start on a node with open slots
-                copying = CopyMover(self.fleet, self.conflicts, self.report_progress, pace)
+                copying = CopyMover(
+                    fleet=self.fleet,
+                    conflicts=self.conflicts,
+                    report_progress=self.report_progress,
+                    pace=pace,
+                )
                 await copying.move(source, target, batch, state)
 
     async def must_wait(self, source: View, old_target: View, target: View) -> bool:
@@ -202,7 +221,9 @@ class JobMover:
             jobs = await running_jobs(self.fleet, Views({target.name: target}))
             return any(job.source == source.id for job in jobs)
 
-        return target.kind == "valkey" and await poll_while(is_running, _STALE_JOB_SECONDS)
+        if target.kind != "valkey":
+            return False
+        return await poll_while(is_running, _STALE_JOB_SECONDS)
 
     async def confirm_move(self, members: Successors, source: View, target: View, slots: Slots) -> None:
         """Wait until all primaries know the slots' new owner, and its replicas have the keys."""

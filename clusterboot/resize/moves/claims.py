@@ -25,8 +25,10 @@ from clusterboot.resize.moves.slot_owners import GOSSIP_SECONDS, read_peers, sen
 from clusterboot.wire.ask import Asker, now, poll_while
 
 _BUGGY_VERSIONS = ((Version(7, 0, 13), Version(7, 0, 15)), (Version(7, 2, 0), Version(7, 2, 3)))
-# Seconds between requests to send claims, and between polls.
-_RESEND_SECONDS, _POLL_SECONDS = 0.2, 0.02
+# Seconds between requests to send claims.
+_RESEND_SECONDS = 0.2
+# Seconds between polls for whether they have arrived.
+_POLL_SECONDS = 0.02
 
 KeepIdle = Callable[[str], AbstractAsyncContextManager[None]]
 """Keeps a node from importing or exporting slots within the block."""
@@ -46,12 +48,13 @@ async def clear_stale_flags(
     `keep_idle` keeps that primary out of other moves. Does nothing if there is no third primary or all slots
     are open. Raises NodeFailed if `target` does not hear from `source`.
     """
-    third = {view.id: view for view in views.values() if view.id not in (source.id, target.id)}
-    seen = await read_peers(fleet, source, source, *third.values())
-    others = [third[peer.id] for peer in seen if peer.id in third and peer.healthy and not peer.is_replica]
-    if others:
-        async with keep_idle(others[0].name):
-            await _reclaim_one_slot(fleet, source, target, others[0])
+    others = {view.id: view for view in views.values() if view.id not in (source.id, target.id)}
+    peers = await read_peers(fleet, source, source, *others.values())
+    primaries = [peer for peer in peers if peer.id in others and peer.healthy and not peer.is_replica]
+    if primaries:
+        third = others[primaries[0].id]
+        async with keep_idle(third.name):
+            await _reclaim_one_slot(fleet, source, target, third)
 
 
 async def _reclaim_one_slot(fleet: Asker, source: View, target: View, other: View) -> None:
@@ -97,23 +100,28 @@ async def _send_claims(
                 await send_meet(fleet, sender, receiver)
         return True
 
-    if await poll_while(resend_if_unheard, GOSSIP_SECONDS, _POLL_SECONDS):
+    unheard = await poll_while(resend_if_unheard, GOSSIP_SECONDS, _POLL_SECONDS)
+    if unheard:
         raise node_changed_error(senders[-1], f"{receiver.name} does not hear from it")
 
 
 async def send_meet(fleet: Asker, sender: View, receiver: View) -> None:
     """Have `sender` send a MEET to `receiver`. The MEET carries the sender's slot claims."""
-    for peer in await read_peers(fleet, sender, sender, receiver):
+    peers = await read_peers(fleet, sender, sender, receiver)
+    for peer in peers:
         if peer.id == receiver.id:
             # A node may list an announced hostname instead of the IP address, but MEET accepts only IPs.
             ip = peer.ip if is_ip_address(peer.ip) else fleet.ip(receiver.name)
-            bus = [str(peer.bus_port)] if peer.bus_port else []
-            await fleet.ask(sender.name, ("CLUSTER", "MEET", ip, str(peer.port), *bus))
+            address = [ip, str(peer.port)]
+            if peer.bus_port:
+                address.append(str(peer.bus_port))
+            await fleet.ask(sender.name, ("CLUSTER", "MEET", *address))
 
 
 async def _common_slots(fleet: Asker, source: View, target: View) -> Slots:
     """Return the slots of `source` that `target` also lists under `source` and is not importing."""
-    lines = {peer.id: peer for peer in await read_peers(fleet, target, target, source)}
+    peers = await read_peers(fleet, target, target, source)
+    lines = {peer.id: peer for peer in peers}
     if source.id not in lines:
         return Slots()
     importing = Slots.from_numbers(slot for slot, _ in lines[target.id].importing)

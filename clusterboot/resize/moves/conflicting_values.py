@@ -75,7 +75,8 @@ class ConflictingValues:
 
     async def prefer_target(self, source: View, target: View, slots: Slots) -> None:
         """Remove the values that `outdated_keys` finds on `source`, because `target` has newer ones."""
-        for keys in (await outdated_keys(self._fleet, source.name, target.name, slots)).values():
+        keys_by_slot = await outdated_keys(self._fleet, source.name, target.name, slots)
+        for keys in keys_by_slot.values():
             for key in keys:
                 if not await has_same_value(self._fleet, source, target, 0, key):
                     await self.save_and_remove(source, target, 0, key)
@@ -94,13 +95,14 @@ class ConflictingValues:
 
     async def _remove_watched(self, view: View, owner: View, database: int, key: str) -> None:
         ask = partial(node_keys.ask_in_db, self._fleet, view.name, database)
-        done = None
-        while done is None:  # retry if a client changed the key after WATCH
+        delete_reply = None
+        while delete_reply is None:  # EXEC replies nil if a client changed the key after WATCH
             _, dump, ttl = await ask(("WATCH", key), ("DUMP", key), ("PTTL", key), asking=True)
             if dump is None:
                 return  # it has expired
+            raw_dump = as_text(dump).encode(errors="surrogateescape")
             value = {
-                "dump": b64encode(as_text(dump).encode(errors="surrogateescape")).decode(),
+                "dump": b64encode(raw_dump).decode(),
                 "database": database,
                 "key": key,
                 "slot": slot_of(key),
@@ -109,7 +111,7 @@ class ConflictingValues:
             }
             try:
                 if self._save_value is None:
-                    raise Refused
+                    raise Refused  # there is no file, which is handled like one that cannot be written
                 file = self._save_value(value)
             except ClusterbootError as failed:
                 problem = _save_refusal(view, owner, database, key, str(failed), _STATE_DIRECTORY_HINT)
@@ -118,13 +120,14 @@ class ConflictingValues:
                 self._warned = True
                 self._warn(_values_saved_warning(view, file))
             try:
-                *_, done = await ask(node_keys.ASKING, ("MULTI",), ("DEL", key), ("EXEC",))
+                replies = await ask(node_keys.ASKING, ("MULTI",), ("DEL", key), ("EXEC",))
+                delete_reply = replies[-1]
             except NodeFailed as failed:
                 if failed.problems[0].cause is not Cause.OUT_OF_MEMORY:
                     raise
                 # A node that is out of memory rejects commands after MULTI. But it also rejects clients'
                 # writes, so a plain DEL cannot lose one.
-                [done] = await ask(("DEL", key), asking=True)
+                [delete_reply] = await ask(("DEL", key), asking=True)
         note_progress()
 
 
@@ -152,6 +155,11 @@ def _save_refusal(view: View, owner: View, database: int, key: str, reason: str,
 
 def _quote_key(key: str) -> str:
     """Return a key quoted for redis-cli."""
-    raw = key.encode(errors="surrogateescape")
-    plain = (chr(byte) if 32 <= byte < 127 and byte not in b'"\\' else f"\\x{byte:02x}" for byte in raw)
-    return f'"{"".join(plain)}"'
+    quoted = ""
+    for byte in key.encode(errors="surrogateescape"):
+        is_printable = ord(" ") <= byte <= ord("~")
+        if is_printable and byte not in b'"\\':
+            quoted += chr(byte)
+        else:
+            quoted += f"\\x{byte:02x}"
+    return f'"{quoted}"'

@@ -31,30 +31,41 @@ class CopyPace:
     # sources would wait for each other.
     exclusive: ClassVar = True
     # The work per key and per byte, as measured on an idle machine.
-    _KEY_WORK, _BYTE_WORK = 6e-6, 5e-9
-    # The most work in one MIGRATE; in all calls in flight, which a source that has stalled runs in one go;
-    # and in one listing of a slot.
-    _CALL_WORK, _FLIGHT_WORK, _LISTING_WORK = 0.001, 0.006, 0.025
+    _KEY_WORK = 6e-6
+    _BYTE_WORK = 5e-9
+    # The most work in one MIGRATE.
+    _CALL_WORK = 0.001
+    # The most work in all calls in flight, which a source that has stalled runs in one go.
+    _FLIGHT_WORK = 0.006
+    # The most work in one listing of a slot.
+    _LISTING_WORK = 0.025
     # The calls in flight share one timeout. More than two are allowed only if each still gets this long,
     # because a timeout can bring back a deleted key (see `moves/resurrected_keys`).
     _MIN_TIMEOUT_SECONDS = 1.25
-    # Keys are measured again if their slot has so many new keys, or the last calls took so much longer each.
-    _MAX_NEW_KEYS, _MAX_EXCESS_SECONDS = 16, 0.02
-    # Copying a window's keys should take this many seconds, plus this many round trips.
-    _WINDOW_SECONDS, _WINDOW_ROUND_TRIPS = 0.05, 8
+    # Keys are measured again if their slot has more than this many new keys.
+    _MAX_NEW_KEYS = 16
+    # They are also measured again if each of the last calls took this much longer than expected.
+    _MAX_EXCESS_SECONDS = 0.02
+    # Copying a window's keys should take this many seconds.
+    _WINDOW_SECONDS = 0.05
+    # It may take this many round trips on top of that.
+    _WINDOW_ROUND_TRIPS = 8
     # However slow the copying is, a window has this much work. Otherwise its fixed cost would dominate.
     _MIN_WINDOW_WORK = 0.008
     # The maximum number of slots in a window. The target receives all of them together.
     _MAX_SLOTS = 64
-    # If the target's replicas take longer than this to catch up, windows shrink, down to _MIN_SHARE.
-    _MAX_LAG_SECONDS, _MIN_SHARE = 0.25, 0.04
+    # If the target's replicas take longer than this to catch up, windows shrink.
+    _MAX_LAG_SECONDS = 0.25
+    # Windows shrink to no less than this share of their usual work.
+    _MIN_SHARE = 0.04
     # A client may not know a node that had no slots until a MOVED reply sends it there. If an ASK reply sends
     # it there first, redis-py and valkey-py fail. To make that unlikely, the target must own this many slots
     # for each slot in a window.
     _SERVED_PER_SLOT = 20
 
     def __init__(self, key_bytes: Mapping[int, float], key_counts: Mapping[int, int]) -> None:
-        self._key_counts, self._were_calls_slow = key_counts, False
+        self._key_counts = key_counts
+        self._were_calls_slow = False
         self.key_bytes = dict(key_bytes)
         self.round_trip = 0.0
         self._slowness = 1.0  # seconds that a second of work really takes
@@ -69,10 +80,12 @@ class CopyPace:
 
         `keys` maps each nonempty slot to its key count. `served` is the number of slots that the target owns.
         """
-        slots = remaining[: max(1, min(self._MAX_SLOTS, served // self._SERVED_PER_SLOT))]
+        max_slots = min(self._MAX_SLOTS, served // self._SERVED_PER_SLOT)
+        slots = remaining[: max(1, max_slots)]
         seconds = self._WINDOW_SECONDS + self._WINDOW_ROUND_TRIPS * self.round_trip
-        limit = self._share * max(self._MIN_WINDOW_WORK, seconds / self._slowness)
-        return leading_slots(slots, {slot: self.work(slot, keys.get(slot, 0)) for slot in slots}, limit)
+        max_work = self._share * max(self._MIN_WINDOW_WORK, seconds / self._slowness)
+        work_by_slot = {slot: self.work(slot, keys.get(slot, 0)) for slot in slots}
+        return leading_slots(slots, work_by_slot, max_work)
 
     def may_have_grown(self, slot: int, keys: int) -> bool:
         """Return whether a slot that now has so many `keys` may be much larger than when it was measured."""
@@ -87,7 +100,8 @@ class CopyPace:
 
         Most slots fit in one call. Their keys then move together, and clients get no TRYAGAIN.
         """
-        return ceil(keys / ceil(self.work(slot, keys) / self._CALL_WORK))
+        calls = ceil(self.work(slot, keys) / self._CALL_WORK)
+        return ceil(keys / calls)
 
     def depth(self, call_work: float, timeout: float) -> int:
         """Return how many calls of up to `call_work` may be in flight, if they share `timeout` seconds.
@@ -95,19 +109,25 @@ class CopyPace:
         A nearby source gets one full call at a time, which leaves it a pause for its clients. It gets two
         small ones, or the pauses would take longer than the calls.
         """
-        allowed = max(2, min(self._FLIGHT_WORK / call_work, timeout // self._MIN_TIMEOUT_SECONDS))
-        nearby = 2 if 2 * call_work <= self._CALL_WORK else 1
-        return round(min(nearby + self.round_trip / self._CALL_WORK, allowed))
+        allowed_by_work = self._FLIGHT_WORK / call_work
+        allowed_by_timeout = timeout // self._MIN_TIMEOUT_SECONDS
+        allowed = max(2, min(allowed_by_work, allowed_by_timeout))
+        nearby_depth = 2 if 2 * call_work <= self._CALL_WORK else 1
+        calls_per_round_trip = self.round_trip / self._CALL_WORK
+        return round(min(nearby_depth + calls_per_round_trip, allowed))
 
     def record_copy(self, calls: int, work: float, seconds: float) -> None:
         """Adjust the window size after one pipeline of MIGRATEs has taken `seconds`."""
-        self._were_calls_slow = (seconds - work) / calls > self.round_trip + self._MAX_EXCESS_SECONDS
-        self._slowness += (max(1.0, (seconds - self.round_trip) / work) - self._slowness) / 4
+        excess_per_call = (seconds - work) / calls
+        self._were_calls_slow = excess_per_call > self.round_trip + self._MAX_EXCESS_SECONDS
+        slowness = max(1.0, (seconds - self.round_trip) / work)
+        self._slowness += (slowness - self._slowness) / 4  # a moving average
 
     def record_lag(self, seconds: float) -> None:
         """Adjust the window size after the target's replicas took `seconds` to catch up with a window."""
         # Asking the target and then its replicas takes two round trips, even if nothing lags.
-        factor = 0.5 if seconds > self._MAX_LAG_SECONDS + 2 * self.round_trip else 1.25
+        is_lagging = seconds > self._MAX_LAG_SECONDS + 2 * self.round_trip
+        factor = 0.5 if is_lagging else 1.25
         self._share = min(1.0, max(self._MIN_SHARE, self._share * factor))
 
 

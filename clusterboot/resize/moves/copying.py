@@ -13,7 +13,6 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
-from itertools import chain, compress
 from typing import ClassVar
 
 from clusterboot.base.slots import Slots
@@ -54,9 +53,13 @@ class WindowCopy:
     """Copies one window of slots from their owner to the target."""
 
     def __init__(self, sender: KeySender, slots: Slots) -> None:
-        self._sender, self._slots = sender, slots
-        self._fleet, self._source, self._target = sender.fleet, sender.source, sender.target
-        self._state, self._pace = sender.state, sender.pace
+        self._sender = sender
+        self._slots = slots
+        self._fleet = sender.fleet
+        self._source = sender.source
+        self._target = sender.target
+        self._state = sender.state
+        self._pace = sender.pace
         self._handover = Handover(self._fleet, self._source, self._target)
         self._losses = TargetLosses(self._source, self._target, slots)
 
@@ -77,7 +80,8 @@ class WindowCopy:
 
     async def _check_open_slots(self) -> None:
         """Measure the keys of slots that were already open, and add slots with too big a key to `stuck`."""
-        source, target = self._source, self._target
+        source = self._source
+        target = self._target
         if opened := self._slots & (source.me.open_slots | target.me.open_slots):
             keys = await count_keys(self._fleet, source, opened)
             timeout = min(source.node_timeout, target.node_timeout)
@@ -89,21 +93,32 @@ class WindowCopy:
 
     async def _start_import(self) -> None:
         """Open the slots on the target, and note in which of them it has keys. No client goes there yet."""
-        fleet, target, slots = self._fleet, self._target, self._slots
+        fleet = self._fleet
+        target = self._target
+        slots = self._slots
         counting = count_commands(slots)
         queries = [STATS, KEYSPACE, *counting]
         replies = await send_setslot(fleet, target, slots, "IMPORTING", self._source.id, then=queries)
         stats, keyspace, *counts = replies
         raise_errors(target.name, *counts)
         self._losses.update(stats)
-        self._state.prefilled.update(compress(slots, counts))
-        for database in parse_keyspace(keyspace, target).keys() - {0}:
+        self._note_prefilled(counts)
+        other_databases = parse_keyspace(keyspace, target).keys() - {0}
+        for database in other_databases:
             counts = await ask_in_db(fleet, target.name, database, *counting)
-            self._state.prefilled.update(compress(slots, counts))
+            self._note_prefilled(counts)
+
+    def _note_prefilled(self, counts: Sequence[Reply]) -> None:
+        """Note the slots in which the target has keys. `counts` has a key count for each slot."""
+        for slot, count in zip(self._slots, counts, strict=False):
+            if count:
+                self._state.prefilled.add(slot)
 
     async def _move_keys(self) -> None:
         """Open the slots on the source, and move keys until it has none left in any database."""
-        source, slots, rounds = self._source, self._slots, 0
+        source = self._source
+        slots = self._slots
+        rounds = 0
         # From here on, the source redirects clients to the target for keys that it does not have.
         queries = self._listings([0])
         replies = await send_setslot(self._fleet, source, slots, "MIGRATING", self._target.id, then=queries)
@@ -112,9 +127,12 @@ class WindowCopy:
         while True:
             for database, keys in listed.items():
                 await self._sender.send(database, keys)
-            rounds += not any(map(self._is_truncated, listed.values()))
+            if not any(self._is_truncated(keys) for keys in listed.values()):
+                rounds += 1
             queries = self._listings(databases)
-            (keyspace, *replies), [stats] = await self._handover.look([KEYSPACE, *queries], [STATS])
+            from_source, from_target = await self._handover.look([KEYSPACE, *queries], [STATS])
+            keyspace, *replies = from_source
+            [stats] = from_target
             self._losses.update(stats)
             listed = self._parse_listings(queries, replies)
             # On Valkey, clients can start using another database at any time.
@@ -122,14 +140,20 @@ class WindowCopy:
             if not listed and not unlisted:
                 return
             if listed and rounds >= _MAX_ROUNDS:
-                raise NodeFailed(self._never_empty_problem(min(map(min, listed.values()))))
+                first_slot = min(slot for keys_by_slot in listed.values() for slot in keys_by_slot)
+                raise NodeFailed(self._never_empty_problem(first_slot))
             databases |= unlisted
 
     def _listings(self, databases: Iterable[int]) -> list[Command]:
         """Return the commands that list the next keys of each slot."""
-        slots = (slot for slot in self._slots if slot not in self._state.stuck)
-        listings = [*chain(*(getkeys_commands([slot], self._pace.keys_per_listing(slot)) for slot in slots))]
-        return [*chain(*(in_database(database, *listings) for database in databases))]
+        listings: list[Command] = []
+        for slot in self._slots:
+            if slot not in self._state.stuck:
+                listings += getkeys_commands([slot], self._pace.keys_per_listing(slot))
+        commands: list[Command] = []
+        for database in databases:
+            commands += in_database(database, *listings)
+        return commands
 
     def _parse_listings(
         self, commands: Sequence[Command], replies: Sequence[Reply]
@@ -142,14 +166,16 @@ class WindowCopy:
             if command[0] == "SELECT":
                 database = int(command[1])
             elif keys := as_strings(reply):
-                listed.setdefault(database, {})[int(command[2])] = keys
+                slot = int(command[2])  # CLUSTER GETKEYSINSLOT slot count
+                listed.setdefault(database, {})[slot] = keys
         return listed
 
     def _is_truncated(self, listed: Mapping[int, Sequence[str]]) -> bool:
         return any(len(keys) >= self._pace.keys_per_listing(slot) for slot, keys in listed.items())
 
     def _never_empty_problem(self, slot: int) -> Problem:
-        source, target = self._source.name, self._target.name
+        source = self._source.name
+        target = self._target.name
         message = f"{source} still has keys in slot {slot} after {_MAX_ROUNDS} rounds of moving them all to "
         message += f"{target}, because clients keep creating new ones."
         hint = "look for clients that write to this slot in scripts or transactions, then rerun the same "
@@ -172,8 +198,17 @@ class CopyMover:
     async def move(self, source: View, target: View, slots: Slots, state: WindowState) -> None:
         """Move one window with `WindowCopy.move`."""
         address = migrate_address(self.fleet, source, target)
-        sender = KeySender(self.fleet, source, target, address, self.pace, state, self.conflicts)
-        self.pace.round_trip = self.pace.round_trip or await round_trip_seconds(self.fleet, source.name)
+        sender = KeySender(
+            fleet=self.fleet,
+            source=source,
+            target=target,
+            address=address,
+            pace=self.pace,
+            state=state,
+            conflicts=self.conflicts,
+        )
+        if not self.pace.round_trip:
+            self.pace.round_trip = await round_trip_seconds(self.fleet, source.name)
 
         async def moved_keys() -> int:
             return state.keys
@@ -195,4 +230,5 @@ class CopyMover:
                 with suppress(NodeFailed):  # the next look shows whether it worked
                     await send_setslot(self.fleet, members.current(name), slots, "NODE", target.id)
 
-        self.pace.record_lag(await members.confirm_move(target, slots, tell_owner))
+        lag_seconds = await members.confirm_move(target, slots, tell_owner)
+        self.pace.record_lag(lag_seconds)

@@ -15,7 +15,6 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
-from itertools import chain
 
 from clusterboot.base.deadline import note_progress, progress_counter
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, Slots
@@ -54,8 +53,10 @@ from clusterboot.resize.moves.slot_owners import command_calls, send_setslot, wa
 from clusterboot.wire.ask import POLL_SECONDS, Asker, now
 from clusterboot.wire.replies import as_strings
 
-# Seconds to watch for slots that are still moving, and seconds between looks during that time.
-WATCH_SECONDS, _LOOK_SECONDS = 3.0, 0.5
+# Seconds to watch for slots that are still moving.
+WATCH_SECONDS = 3.0
+# Seconds between looks during that time.
+_LOOK_SECONDS = 0.5
 # Max seconds to wait for slot states that change only because gossip is still spreading.
 _MAX_WATCH_SECONDS = 15.0
 
@@ -98,7 +99,7 @@ async def finish_slots(
     keys = await _count_unsettled_keys(fleet, views, unserved_keys)
     todo = plan_settlement(views, keys, mover.merge.nodes)
     raise_problems(todo.problems)
-    with_keys = Slots.from_numbers(chain(*keys.values()))
+    with_keys = Slots.from_numbers(slot for counts in keys.values() for slot in counts)
     raise_problems([ownerless_slots_problem(todo.add_slots, served - with_keys)])
     for give in todo.add_slots:
         await _assign_slots(fleet, views, views[give.node], give.slots)
@@ -114,9 +115,11 @@ async def finish_slots(
     await _drop_leftovers(fleet, views, todo.leftovers, mover)
     for clear in todo.set_stable:
         await send_setslot(fleet, views[clear.node], clear.slots, "STABLE")
-    counts = [await count_keys(fleet, views[move.node], move.slots) for move in todo.moves]
-    moves = zip(todo.moves, counts, strict=True)
-    await mover.run([PlannedMove(move, keys, "copy") for move, keys in moves], views)
+    moves = []
+    for move in todo.moves:
+        keys_by_slot = await count_keys(fleet, views[move.node], move.slots)
+        moves.append(PlannedMove(step=move, keys_by_slot=keys_by_slot, method="copy"))
+    await mover.run(moves, views)
 
 
 async def _reopen(fleet: Asker, source: View, target: View, slots: Slots, mover: Mover) -> None:
@@ -130,9 +133,10 @@ async def _reopen(fleet: Asker, source: View, target: View, slots: Slots, mover:
     # was not a replica, so it may have newer values. Valkey 8 replicates SETSLOT, so on Valkey all slots must
     # be checked. Migrating slots are not set again above, because SETSLOT would count as a write, and
     # `outdated_keys` finds nothing after a write.
-    promoted = slots if source.kind == "valkey" and source.version.major >= 8 else stable
+    replicates_setslot = source.kind == "valkey" and source.version.major >= 8
+    suspect_slots = slots if replicates_setslot else stable
     with suppress(Refused):  # copying will find out again that neither value can be removed
-        await mover.conflicts.prefer_target(source, target, promoted)
+        await mover.conflicts.prefer_target(source, target, suspect_slots)
 
 
 async def _drop_leftovers(fleet: Asker, views: Views, leftovers: Sequence[Leftover], mover: Mover) -> None:
@@ -157,17 +161,21 @@ async def _assign_slots(fleet: Asker, views: Views, view: View, slots: Slots) ->
     its claim (clusterCommand, SETSLOT NODE in cluster_legacy.c).
     """
     importing = Slots.from_numbers(slot for slot, _ in view.me.importing)
-    others = (other.id for other in views.primaries if other is not view and view.line_for(other.id))
-    if other := next(others, None):
-        await send_setslot(fleet, view, slots - importing, "IMPORTING", other)
+    for other in views.primaries:
+        if other is not view and view.line_for(other.id):
+            # Any primary that the node knows will do as the source.
+            await send_setslot(fleet, view, slots - importing, "IMPORTING", other.id)
+            break
     await send_setslot(fleet, view, slots, "NODE", view.id)
 
 
 async def _watch_for_moves(fleet: Asker, names: Collection[str]) -> Views:
     """Watch for three seconds and return the latest views. Raises Refused if slots are moving."""
     views = (await look_at(fleet, names)).all_views
-    before, calls = views, await _migrate_calls(fleet, views)
-    end, latest = now() + WATCH_SECONDS, now() + _MAX_WATCH_SECONDS
+    before = views
+    calls = await _migrate_calls(fleet, views)
+    end = now() + WATCH_SECONDS
+    gossip_deadline = now() + _MAX_WATCH_SECONDS
     moving = open_slots(views) | disputed_slots(views)
     while now() < end:
         await asyncio.sleep(_LOOK_SECONDS)
@@ -175,14 +183,17 @@ async def _watch_for_moves(fleet: Asker, names: Collection[str]) -> Views:
         new_calls = await _migrate_calls(fleet, views)
         sent = any(new_calls[name] != calls[name] for name in new_calls.keys() & calls.keys())
         changed = move_state(views) != move_state(before)
-        if sent or was_slot_opened(before, views) or (changed and now() > latest):
+        keeps_changing = changed and now() > gossip_deadline
+        if sent or was_slot_opened(before, views) or keeps_changing:
             change = f"{(moving | open_slots(views)).phrase} changed within {duration(WATCH_SECONDS)}"
             message = f"another tool or operator is moving slots: {change}."
             hint = "wait for the other move to finish, then rerun the same command"
             raise Refused.of("slots-moving", message, hint=hint)
         if changed:
             # The last changes of a killed run may still be spreading by gossip.
-            before, calls, end = views, new_calls, now() + WATCH_SECONDS
+            before = views
+            calls = new_calls
+            end = now() + WATCH_SECONDS
     return views
 
 
@@ -206,8 +217,11 @@ async def _count_unsettled_keys(
     async def count_on(view: View) -> dict[int, int]:
         view = replace(view, databases=await read_keyspace(fleet, view))
         counts = await count_keys(fleet, view, slots)
-        total = sum(counts.get(slot, 0) for slot in slots - view.accessible_slots)
-        return await count_keys(fleet, view, ALL_SLOTS) if total < unserved_keys.get(view.name, 0) else counts
+        unserved_slots = slots - view.accessible_slots
+        total = sum(counts.get(slot, 0) for slot in unserved_slots)
+        if total < unserved_keys.get(view.name, 0):
+            return await count_keys(fleet, view, ALL_SLOTS)
+        return counts
 
     totals = await asyncio.gather(*map(count_on, views.primaries))
     return {view.name: counts for view, counts in zip(views.primaries, totals, strict=True)}
@@ -215,27 +229,36 @@ async def _count_unsettled_keys(
 
 # The TYPEs of the keys that make up a RediSearch 1 index. Each node has its own, regardless of its slots.
 _INDEX_TYPES = frozenset({"ft_index0", "ft_invidx", "ft_tagidx", "numericdx", "trietype0"})
-# Max slots set to importing at one time, and max keys deleted from a slot in one batch.
-_BATCH_SLOTS, _BATCH_KEYS = 32, 100
+# Max slots set to importing at one time.
+_BATCH_SLOTS = 32
+# Max keys deleted from a slot in one batch.
+_BATCH_KEYS = 100
 
 
 async def drop_leftover(fleet: Asker, views: Views, leftover: Leftover, mover: Mover) -> dict[int, Problem]:
     """Delete the keys of `leftover`. Returns the slots in which a key has to stay, with the reason."""
-    node, valid_on = views[leftover.node], [views[name] for name in leftover.valid_on]
-    outdated = not node.me.importing and await _is_stale_replica(fleet, node, valid_on)
+    node = views[leftover.node]
+    valid_on = [views[name] for name in leftover.valid_on]
+    outdated = False
+    if not node.me.importing:
+        outdated = await _is_stale_replica(fleet, node, valid_on)
+    rescuer = None if outdated else mover  # outdated keys are deleted without merging or saving them
     stuck: dict[int, Problem] = {}
     # The slots have to be set to importing from some node. Avoid naming the owner, because if this run is
     # killed, the slots would look like an unfinished move.
-    others = (view.id for view in views.primaries if view not in (node, *valid_on) and node.line_for(view.id))
-    other = next(others, valid_on[0].id)
-    remaining, note_progress = leftover.slots, progress_counter("drop", node.name, leftover.slots)
+    uninvolved = (view for view in views.primaries if view not in (node, *valid_on))
+    known_ids = (view.id for view in uninvolved if node.line_for(view.id))
+    source_id = next(known_ids, valid_on[0].id)
+    remaining = leftover.slots
+    note_progress = progress_counter("drop", node.name, leftover.slots)
     while remaining:
         batch, remaining = remaining.take(_BATCH_SLOTS)
         try:
             # Otherwise the node would reply MOVED.
-            await send_setslot(fleet, node, batch, "IMPORTING", other)
-            for database in await read_keyspace(fleet, node):
-                stuck |= await _drop_keys(fleet, node, valid_on, database, batch, None if outdated else mover)
+            await send_setslot(fleet, node, batch, "IMPORTING", source_id)
+            databases = await read_keyspace(fleet, node)
+            for database in databases:
+                stuck |= await _drop_keys(fleet, node, valid_on, database, batch, rescuer)
         finally:
             await send_setslot(fleet, node, batch, "STABLE")
         note_progress()
@@ -250,26 +273,30 @@ async def _drop_keys(
     Returns the slots in which a key has to stay, with the reason. RediSearch indexes are kept.
     """
     stuck: dict[int, Problem] = {}
-    remaining = [*slots]
+    remaining = list(slots)
     while remaining:
         replies = await ask_in_db(fleet, node.name, database, *getkeys_commands(remaining, _BATCH_KEYS))
         lists = zip(remaining, replies, strict=True)
         slots_by_key = {key: slot for slot, reply in lists for key in as_strings(reply)}
-        kinds = await ask_per_key(fleet, node.name, database, "TYPE", [*slots_by_key])
+        kinds = await ask_per_key(fleet, node.name, database, "TYPE", list(slots_by_key))
         keys = [key for key, kind in zip(slots_by_key, kinds, strict=True) if kind not in _INDEX_TYPES]
         if mover is not None:
             differing = await _differing_keys(fleet, node, valid_on, database, keys)
             merged = await mover.merge.add(node, valid_on[0], database, differing)
-            for key in (key for key in differing if not (key in merged or slots_by_key[key] in stuck)):
+            for key in differing:
+                if key in merged or slots_by_key[key] in stuck:
+                    continue
                 try:
                     await mover.conflicts.save_and_remove(node, valid_on[0], database, key)
                 except Refused as refused:
                     stuck[slots_by_key[key]] = refused.problems[0]
         keys = [key for key in keys if slots_by_key[key] not in stuck]
-        if 1 in await ask_per_key(fleet, node.name, database, "DEL", keys):
+        deleted = await ask_per_key(fleet, node.name, database, "DEL", keys)
+        if 1 in deleted:
             note_progress()
-        full = Counter(slots_by_key[key] for key in keys)
-        remaining = [slot for slot in remaining if full[slot] >= _BATCH_KEYS]
+        # Only a slot that has filled its batch can have more keys.
+        batch_sizes = Counter(slots_by_key[key] for key in keys)
+        remaining = [slot for slot in remaining if batch_sizes[slot] >= _BATCH_KEYS]
     return stuck
 
 
@@ -279,9 +306,13 @@ async def _is_stale_replica(fleet: Asker, node: View, valid_on: Sequence[View]) 
     If so, the node's secondary replication ID is that primary's current one. The node's offset is also still
     the one at which it was promoted.
     """
-    own, *others = await asyncio.gather(*(read_replication(fleet, view.name) for view in (node, *valid_on)))
-    unchanged = to_int(own.get("master_repl_offset", "")) + 1 == to_int(own.get("second_repl_offset", ""))
-    return unchanged and own.get("master_replid2", "") in [fields.get("master_replid") for fields in others]
+    queries = [read_replication(fleet, view.name) for view in (node, *valid_on)]
+    own, *others = await asyncio.gather(*queries)
+    offset = to_int(own.get("master_repl_offset", ""))
+    promoted_at = to_int(own.get("second_repl_offset", ""))
+    unchanged = offset + 1 == promoted_at
+    current_ids = [fields.get("master_replid") for fields in others]
+    return unchanged and own.get("master_replid2", "") in current_ids
 
 
 async def _differing_keys(
@@ -296,17 +327,22 @@ async def _differing_keys(
     for view in valid_on:
         shared = [key for key in keys if found_on.get(key) is view]
         same |= await small_equal_keys(fleet, node, view, database, shared)
-    return [
-        key
-        for key in keys
-        if key not in same
-        and not (key in found_on and await has_same_value(fleet, found_on[key], node, database, key))
-    ]
+    differing = []
+    for key in keys:
+        if key in same:
+            continue
+        is_duplicate = False
+        if key in found_on:
+            is_duplicate = await has_same_value(fleet, found_on[key], node, database, key)
+        if not is_duplicate:
+            differing.append(key)
+    return differing
 
 
-# A stuck job is canceled after _STUCK_SECONDS. A job that runs for longer than _FOREIGN_JOB_SECONDS must
-# belong to another tool, because a killed run's jobs take only a few seconds.
-_STUCK_SECONDS, _FOREIGN_JOB_SECONDS = 3.0, 20.0
+# A stuck job is canceled after this many seconds.
+_STUCK_SECONDS = 3.0
+# A job that runs for longer must belong to another tool, because a killed run's jobs take only a few seconds.
+_FOREIGN_JOB_SECONDS = 20.0
 
 
 async def wait_for_jobs(fleet: Asker, views: Views, warn: Warn = lambda problem: None) -> bool:
@@ -316,17 +352,23 @@ async def wait_for_jobs(fleet: Asker, views: Views, warn: Warn = lambda problem:
     canceled with a warning. Raises Refused if a job takes too long, or if a new job starts within three
     seconds of the last one. Either means that another tool is moving slots.
     """
-    first_ids = {job.id for job in await running_jobs(fleet, views)}
+    jobs = await running_jobs(fleet, views)
+    first_ids = {job.id for job in jobs}
     if not first_ids:
         return False
-    idle_since = stuck_since = start = now()
+    start = now()
+    idle_since = start
+    stuck_since = start
     while now() - idle_since <= WATCH_SECONDS:
-        if jobs := await running_jobs(fleet, views):
-            idle_since = now()
+        jobs = await running_jobs(fleet, views)
         ids = {job.id for job in jobs}
-        if jobs and (now() - start > _FOREIGN_JOB_SECONDS or not ids <= first_ids):
-            raise error_from(foreign_job_refusals(jobs, views))
-        if ids != {job.id for job in jobs if job.stuck}:
+        if jobs:
+            idle_since = now()
+            has_new_job = bool(ids - first_ids)
+            if has_new_job or now() - start > _FOREIGN_JOB_SECONDS:
+                raise error_from(foreign_job_refusals(jobs, views))
+        stuck_ids = {job.id for job in jobs if job.stuck}
+        if ids != stuck_ids:
             stuck_since = now()  # a stuck job may only be waiting for another job that is still working
         elif now() - stuck_since > _STUCK_SECONDS:
             await cancel_jobs(fleet, jobs, views)

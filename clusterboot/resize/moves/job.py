@@ -18,10 +18,14 @@ from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
 from clusterboot.wire.ask import CLUSTER_NODES, Asker, as_text, now, poll_while
 from clusterboot.wire.replies import Command, Reply, raise_errors
 
-# A job is abandoned once a node has not answered for MAX_SILENT_SECONDS. Retries are _RETRY_SECONDS apart.
-MAX_SILENT_SECONDS, _RETRY_SECONDS = 10.0, 0.1
-# After Ctrl-C, a job gets _GRACE_SECONDS to finish. It is then canceled, and gets _CANCEL_SECONDS to stop.
-_GRACE_SECONDS, _CANCEL_SECONDS = 2.0, 3.0
+# A job is abandoned once a node has not answered for this many seconds.
+MAX_SILENT_SECONDS = 10.0
+# Seconds between retries until then.
+_RETRY_SECONDS = 0.1
+# After Ctrl-C, a job gets this many seconds to finish.
+_GRACE_SECONDS = 2.0
+# It is then canceled, and gets this many seconds to stop.
+_CANCEL_SECONDS = 3.0
 
 
 class JobPace(ABC):
@@ -39,7 +43,8 @@ class JobPace(ABC):
     @staticmethod
     def average_key_bytes(source: View) -> int:
         """Return the average size of a key on `source` in bytes, at least 100."""
-        return max(100, to_int(source.info.get("used_memory_dataset", "")) // max(source.key_count, 1))
+        dataset_bytes = to_int(source.info.get("used_memory_dataset", ""))
+        return max(100, dataset_bytes // max(source.key_count, 1))
 
     @staticmethod
     def ideal_seconds(blocked: float) -> float:
@@ -103,7 +108,8 @@ class Window(ABC):
             raise
         except asyncio.CancelledError:
             with suppress(NodeFailed):
-                if not (await self.wait_for_end(now() + _GRACE_SECONDS)).ended:
+                job = await self.wait_for_end(now() + _GRACE_SECONDS)
+                if not job.ended:
                     await self.cancel()
                     await self.wait_for_end(now() + _CANCEL_SECONDS)
             raise
@@ -142,26 +148,41 @@ class Window(ABC):
         replies: list[Reply] = []
 
         async def try_ask() -> NodeFailed | None:
-            if isinstance(answer := await self.ask_once(node, *commands), NodeFailed):
+            answer = await self.ask_once(node, *commands)
+            if isinstance(answer, NodeFailed):
                 return answer
             replies.extend(answer)
             return None
 
-        if failed := await poll_while(try_ask, MAX_SILENT_SECONDS, _RETRY_SECONDS):
+        failed = await poll_while(try_ask, MAX_SILENT_SECONDS, _RETRY_SECONDS)
+        if failed:
             raise failed
         raise_errors(node.name, *replies)
         return replies
 
     async def infer_outcome(self) -> Job:
         """Infer the outcome of a job that is no longer listed, by checking which node owns its slots now."""
-        peers = parse_nodes(as_text(await self.ask(self.target, CLUSTER_NODES)))
-        moved = any(peer.id == self.target.id and not self.slots - peer.slots for peer in peers)
-        ids = self.source.id, self.target.id
-        return Job("", "", True, "", *ids, "", "the job is no longer listed", ended=True, moved=moved)
+        reply = await self.ask(self.target, CLUSTER_NODES)
+        target_lines = [peer for peer in parse_nodes(as_text(reply)) if peer.id == self.target.id]
+        moved = any(not (self.slots - line.slots) for line in target_lines)
+        return Job(
+            id="",
+            node="",
+            exports=True,
+            slots="",
+            source=self.source.id,
+            target=self.target.id,
+            state="",
+            message="the job is no longer listed",
+            ended=True,
+            moved=moved,
+        )
 
     def failure_problem(self, job: Job) -> Problem:
         """Return the problem for a job that moved nothing."""
-        source, target, reason = self.source.name, self.target.name, (job.message or job.state).rstrip(".")
+        source = self.source.name
+        target = self.target.name
+        reason = (job.message or job.state).rstrip(".")
         hint = f"check the logs of {source} and {target}, then rerun the same command"
         if self.starved:
             reason = "clients never stop writing to the keys being moved"
@@ -172,7 +193,8 @@ class Window(ABC):
 
     def lost_writes_problem(self, job: Job) -> Problem:
         """Return the problem for a job that failed on the source after the target took over the slots."""
-        source, target = self.source.name, self.target.name
+        source = self.source.name
+        target = self.target.name
         message = f"{target} took over {self.slots.phrase} so late that {source} may still have accepted "
         message += f"writes to the moved keys. Any such writes are lost: {job.message}."
         hint = "check the load on both nodes and what clients wrote during those seconds, "

@@ -8,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import chain
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.deadline import note_progress
@@ -67,7 +66,7 @@ class WindowState:
       one of these `copies` or equal to the source's value.
     - `prefilled`: slots in which the target already had keys from a killed run. Clients may have written to
       those keys since, so `copies` in these slots are not automatically `replaceable`.
-    - `unanswered`: the copies that no later MIGRATE has confirmed, in order.
+    - `unanswered`: the copies that no later MIGRATE has confirmed. It is a dict only to keep their order.
     - `keys`: the number of keys moved.
     - `expected_keys`: the number of keys in the window before its job started.
     - `stuck`: slots that stay open because a key is too big, or has two values and neither can be removed.
@@ -91,7 +90,8 @@ def migrate_address(fleet: Asker, source: View, target: View) -> tuple[str, int]
     clients, use the one that the target announces to other nodes, or else the one that clusterboot uses.
     """
     peer = source.line_for(target.id)
-    host = (peer.ip if peer else "") or target.me.ip or fleet.ip(target.name)
+    listed_ip = peer.ip if peer else ""
+    host = listed_ip or target.me.ip or fleet.ip(target.name)
     if target.shows_client_address(source.ip) or bus_incompatibility(source, target):
         host = target.config.get("cluster-announce-ip") or fleet.ip(target.name)
     return host, dialed_port(source, target, "cluster")
@@ -134,44 +134,68 @@ class KeySender:
     async def send(self, database: int, listed: Mapping[int, Sequence[str]]) -> None:
         """Move the keys that are `listed` by slot, or only some if they turn out to be large."""
         pace = self.pace
-        grown = {slot: keys for slot, keys in listed.items() if pace.may_have_grown(slot, len(keys))}
-        sizes = await self._sizes(database, [*chain(*grown.values())])
-        for slot, keys in grown.items():
-            average = sum(sizes.get(key, 0) for key in keys) / len(keys)
-            pace.key_bytes[slot] = max(average, pace.key_bytes.get(slot, 0))
-        # One MIGRATE takes only keys of the same slot.
-        todo = [
-            (batch, pace.work(slot, len(batch)))
-            for slot, keys in listed.items()
-            for batch in batches(keys[: pace.keys_per_listing(slot)], pace.keys_per_call(slot, len(keys)))
-        ]
+        await self._measure_grown_slots(database, listed)
+        # The keys of each MIGRATE, which takes only keys of the same slot, and the work that they cause.
+        todo: list[tuple[Sequence[str], float]] = []
+        for slot, keys in listed.items():
+            keys_to_move = keys[: pace.keys_per_listing(slot)]
+            for batch in batches(keys_to_move, pace.keys_per_call(slot, len(keys))):
+                todo.append((batch, pace.work(slot, len(batch))))
         while todo:
-            depth = pace.depth(max(work for _, work in todo), self._migrate_timeout)
-            calls, start = [keys for keys, _ in todo], now()
+            most_work = max(work for _, work in todo)
+            depth = pace.depth(most_work, self._migrate_timeout)
+            calls = [keys for keys, _ in todo]
+            start = now()
             replies = await self._send_calls(database, calls, depth)
             answers = zip(replies, calls, strict=False)
             failed = [(reply, keys) for reply, keys in answers if isinstance(reply, Rejected)]
-            done, todo = todo[: len(replies)], todo[len(replies) :]
-            pace.record_copy(len(done), sum(work for _, work in done), now() - start)
+            done = todo[: len(replies)]
+            todo = todo[len(replies) :]
+            done_work = sum(work for _, work in done)
+            pace.record_copy(len(done), done_work, now() - start)
             if "OK" in replies:
                 note_progress()  # the reported total does not show it if a failed job has come further
-            self.state.keys += sum(len(keys) for keys, _ in done) - sum(len(keys) for _, keys in failed)
-            # Handle unanswered MIGRATEs first, so that their keys are recorded before another error raises.
-            for reply, keys in sorted(failed, key=lambda answer: not _is_unanswered(answer[0])):
+            sent_keys = sum(len(keys) for keys, _ in done)
+            failed_keys = sum(len(keys) for _, keys in failed)
+            self.state.keys += sent_keys - failed_keys
+            await self._retry_calls(database, failed)
+
+    async def _measure_grown_slots(self, database: int, listed: Mapping[int, Sequence[str]]) -> None:
+        """Update the pace's key sizes for the slots that may have grown since they were measured."""
+        pace = self.pace
+        grown = {slot: keys for slot, keys in listed.items() if pace.may_have_grown(slot, len(keys))}
+        sizes = await self._sizes(database, [key for keys in grown.values() for key in keys])
+        for slot, keys in grown.items():
+            average = sum(sizes.get(key, 0) for key in keys) / len(keys)
+            pace.key_bytes[slot] = max(average, pace.key_bytes.get(slot, 0))
+
+    async def _retry_calls(self, database: int, failed: Sequence[tuple[Rejected, Sequence[str]]]) -> None:
+        """Move the keys of failed MIGRATEs one by one. `failed` has the reply and the keys of each."""
+        # Handle unanswered MIGRATEs first, so that their keys are recorded before another error raises.
+        for reply, keys in failed:
+            if _is_unanswered(reply):
                 self._note_error(reply, database, keys)
-            for reply, keys in failed:
-                # One of these keys was rejected or is large, or the target stalled. Retry them one by one.
-                harmless = await self._harmless_keys(database, keys) if _is_unanswered(reply) else ()
-                for key in keys:
-                    await self._migrate_key(database, key, harmless=key in harmless)
+        for reply, keys in failed:
+            if not _is_unanswered(reply):
+                self._note_error(reply, database, keys)
+        for reply, keys in failed:
+            # One of these keys was rejected or is large, or the target stalled.
+            harmless: set[str] = set()
+            if _is_unanswered(reply):
+                harmless = await self._harmless_keys(database, keys)
+            for key in keys:
+                await self._migrate_key(database, key, harmless=key in harmless)
 
     async def _send_calls(self, database: int, calls: Sequence[Sequence[str]], depth: int) -> list[Reply]:
         """Send a MIGRATE for the first few or all of `calls`, with `depth` in flight. Return the replies."""
-        # Space the calls out, because the source serves no clients between those that arrive together.
-        pacing: Pacing | None = Pacing(1, depth, self.pace.round_trip / depth / 2 if depth > 2 else 0.0)
         if database:
-            # An error would stop the sending, and leave the shared connection in this database.
-            calls, pacing = calls[:depth], None
+            # With pacing, an error would stop the sending, and leave the shared connection in this database.
+            calls = calls[:depth]
+            pacing = None
+        else:
+            # Space the calls out, because the source serves no clients between those that arrive together.
+            interval = self.pace.round_trip / depth / 2 if depth > 2 else 0.0
+            pacing = Pacing(commands=1, depth=depth, interval=interval)
         # Every call in flight may time out, so each gets only a share of the timeout. A retry gets it all.
         seconds = self._migrate_timeout / max(2, depth)
         commands = [self._migrate_command(database, keys, seconds) for keys in calls]
@@ -180,21 +204,30 @@ class KeySender:
         except NodeFailed as error:
             if error.problems[0].cause is Cause.SILENT:
                 # If the source was only paused, it will still move these keys when it resumes.
-                self.state.unanswered |= {(database, key): None for keys in calls for key in keys}
+                for keys in calls:
+                    for key in keys:
+                        self.state.unanswered[database, key] = None
             raise
 
     async def _harmless_keys(self, database: int, keys: Sequence[str]) -> set[str]:
         """After a timeout, return the keys that are too small to have caused it."""
         await self._wait_for_target()
-        return {key for key, size in (await self._sizes(database, keys)).items() if size < _HARMLESS_BYTES}
+        sizes = await self._sizes(database, keys)
+        return {key for key, size in sizes.items() if size < _HARMLESS_BYTES}
 
     async def _sizes(self, database: int, keys: Sequence[str]) -> dict[str, int]:
         """Return the sizes of those keys that the source still has and is willing to measure."""
         if not keys:
             return {}
-        commands = in_database(database, *(("MEMORY", "USAGE", key) for key in keys))
-        pairs = zip(commands, await self.fleet.ask(self.source.name, *commands), strict=True)
-        return {command[-1]: size for command, size in pairs if isinstance(size, int)}
+        queries = [("MEMORY", "USAGE", key) for key in keys]
+        commands = in_database(database, *queries)
+        replies = await self.fleet.ask(self.source.name, *commands)
+        sizes = {}
+        for command, reply in zip(commands, replies, strict=True):
+            if isinstance(reply, int):  # not the reply to a SELECT, an error, or nil for a missing key
+                key = command[-1]
+                sizes[key] = reply
+        return sizes
 
     async def _wait_for_target(self) -> None:
         # Two PINGs: by its second reply, the target has processed everything that it had received before.
@@ -206,9 +239,11 @@ class KeySender:
         waited = 0.0
         for attempt in range(_MAX_ATTEMPTS):
             replaces = (database, key) in self.state.replaceable
-            suspect = (database, key) in self.state.copies and (attempt or not harmless)
-            if suspect and await self._give_up_if_too_big(database, key, waited):
-                return
+            may_be_too_big = attempt > 0 or not harmless
+            if may_be_too_big and (database, key) in self.state.copies:
+                gave_up = await self._give_up_if_too_big(database, key, waited)
+                if gave_up:
+                    return
             start = now()
             command = self._migrate_command(database, [key], self._migrate_timeout, replaces)
             [reply] = await self._ask(database, command)
@@ -219,7 +254,8 @@ class KeySender:
                     self.state.unanswered.pop((database, key), None)
                 self.state.keys += 1
                 return
-            self._note_error(reply, database, [key], last=attempt == _MAX_ATTEMPTS - 1)
+            is_last_attempt = attempt == _MAX_ATTEMPTS - 1
+            self._note_error(reply, database, [key], last=is_last_attempt)
             if _is_unanswered(reply):
                 waited = now() - start
             elif await has_same_value(self.fleet, self.source, self.target, database, key):
@@ -241,12 +277,15 @@ class KeySender:
         """
         await self._wait_for_target()
         cost = await measure_key(self.fleet, self.source.name, database, key)
-        if cost.seconds > self._migrate_timeout / (_SAFETY_FACTOR if waited >= self._migrate_timeout else 1):
+        max_seconds = self._migrate_timeout
+        if waited >= self._migrate_timeout:
+            max_seconds /= _SAFETY_FACTOR
+        if cost.seconds > max_seconds:
             problem = slow_key_refusal(self.source, cost, self._node_timeout, waited, slot_open=True)
         else:
             [limit] = await self.fleet.ask(self.target.name, ("CONFIG", "GET", "proto-max-bulk-len"))
             max_bytes = to_int(parse_config(limit).get("proto-max-bulk-len", ""))
-            if not 0 < max_bytes < cost.size:
+            if not max_bytes or cost.size <= max_bytes:
                 return False
             problem = bulk_limit_refusal(self.source, self.target, cost, max_bytes)
         self.state.stuck[slot_of(key)] = problem
@@ -260,12 +299,14 @@ class KeySender:
 
         Clients can write to the copy only once the source no longer has the key. WATCH detects such a write.
         """
-        location, seconds = (self.fleet, self.target.name, database), self._reply_timeout
-        async with unwatch_on_exit(self.fleet, self.target.name):
-            await ask_in_db(*location, ("WATCH", key), asking=True, timeout=seconds)
+        fleet = self.fleet
+        target = self.target.name
+        seconds = self._reply_timeout
+        async with unwatch_on_exit(fleet, target):
+            await ask_in_db(fleet, target, database, ("WATCH", key), asking=True, timeout=seconds)
             [exists] = await self._ask(database, ("EXISTS", key))
             delete: list[Command] = [("DEL", key)] if exists == 1 else []
-            await ask_in_db(*location, ASKING, ("MULTI",), *delete, ("EXEC",), timeout=seconds)
+            await ask_in_db(fleet, target, database, ASKING, ("MULTI",), *delete, ("EXEC",), timeout=seconds)
         if delete:
             self.state.copies.discard((database, key))
             self.state.replaceable.discard((database, key))
@@ -277,11 +318,13 @@ class KeySender:
         After IOERR, the target may have the keys, and the source still has any that were not confirmed.
         """
         if _is_unanswered(reply):
-            sent = [(database, key) for key in keys]
-            self.state.copies.update(sent)
-            self.state.replaceable |= {copy for copy in sent if slot_of(copy[1]) not in self.state.prefilled}
-            self.state.unanswered |= dict.fromkeys(sent)
-        if last or not ("BUSYKEY" in reply or _is_unanswered(reply)):
+            for key in keys:
+                self.state.copies.add((database, key))
+                if slot_of(key) not in self.state.prefilled:
+                    self.state.replaceable.add((database, key))
+                self.state.unanswered[database, key] = None
+        can_retry = "BUSYKEY" in reply or _is_unanswered(reply)
+        if last or not can_retry:
             raise NodeFailed(self._migrate_problem(reply))
 
     def _migrate_command(
@@ -295,12 +338,15 @@ class KeySender:
 
     async def _ask(self, database: int, *commands: Command, pacing: Pacing | None = None) -> list[Reply]:
         """Query the source in `database`. Raises NodeFailed if it rejects any command other than MIGRATE."""
-        location, seconds = (self.fleet, self.source.name, database), self._reply_timeout
-        return await ask_in_db(*location, *commands, timeout=seconds, pacing=pacing)
+        return await ask_in_db(
+            self.fleet, self.source.name, database, *commands, timeout=self._reply_timeout, pacing=pacing
+        )
 
     def _migrate_problem(self, reply: Rejected) -> Problem:
         if reply.startswith("IOERR"):
-            (host, port), source, target = self.address, self.source.name, self.target.name
+            host, port = self.address
+            source = self.source.name
+            target = self.target.name
             message = f"{source} cannot move keys to {target} at {host}:{port}: {reply}"
             hint = f"check that {source} can reach this address and that {target} answers on it, then rerun "
             hint += "the same command to resume"
@@ -309,5 +355,6 @@ class KeySender:
         _, from_target, answer = reply.partition(_TARGET_ERROR_PREFIX)
         if from_target:
             command = "SELECT" if "'select'" in answer else "RESTORE-ASKING"
-            return explain_reply(Rejected(answer, reply.user, command), self.target.name)
+            target_reply = Rejected(answer, reply.user, command)
+            return explain_reply(target_reply, self.target.name)
         return explain_reply(reply, self.source.name)

@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Sequence
-from itertools import chain
+from collections.abc import Mapping, Sequence
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots, union
@@ -63,7 +62,8 @@ _NOT_STREAMED = frozenset({"flushall", "flushdb", "migrate", "restore-asking"})
 
 def _probes_for(source: View, target: View, method: MoveMethod) -> list[tuple[str, Command]]:
     """Return (node, command) for each command that a method sends."""
-    to_source, to_target = _PROBES[source.kind if method == "atomic" else method]
+    kind = source.kind if method == "atomic" else method
+    to_source, to_target = _PROBES[kind]
     return [(source.name, probe) for probe in to_source] + [(target.name, probe) for probe in to_target]
 
 
@@ -81,46 +81,68 @@ async def measure_moves(
     Raises Refused with all problems that forbid any of the steps. Raises NodeFailed instead if a node does
     not answer or rejects a required command.
     """
-    names = sorted({(step.node, step.peer) for step in steps})
-    pairs = [(views[source], views[target]) for source, target in names]
-    reasons = {pair: await _copy_reason(fleet, *ends, views) for pair, ends in zip(names, pairs, strict=True)}
-    moves = [(source, target, _method(reasons[source.name, target.name])) for source, target in pairs]
-    problems = [problem for move in moves if (problem := move_version_refusal(*move))]
+    pair_names = sorted({(step.node, step.peer) for step in steps})
+    pairs = [(views[source], views[target]) for source, target in pair_names]
+    copy_reasons: dict[tuple[str, str], str] = {}
+    for source, target in pairs:
+        copy_reasons[source.name, target.name] = await _copy_reason(fleet, source, target, views)
+    moves = [(source, target, _method(copy_reasons[source.name, target.name])) for source, target in pairs]
+    problems: list[Problem] = []
+    probes: list[tuple[str, Command]] = []
+    for source, target, method in moves:
+        if problem := move_version_refusal(source, target, method):
+            problems.append(problem)
+        probes += _probes_for(source, target, method)
     denied: list[Problem] = []
     try:
-        denied += await missing_permissions(fleet, [probe for move in moves for probe in _probes_for(*move)])
+        denied += await missing_permissions(fleet, probes)
         for source, target, method in moves:
-            if method == "atomic" and (no_login := await job_login_problem(fleet, source, target)):
-                denied.append(no_login)
+            if method == "atomic":
+                login_problem = await job_login_problem(fleet, source, target)
+                if login_problem:
+                    denied.append(login_problem)
         problems += await _database_refusals(fleet, pairs, views)
+        outgoing = {name: union(step.slots for step in steps if step.node == name) for name, _ in pair_names}
         # A source may still be a replica, which takes over before the slots move.
-        by_id = {view.id: view for view in views.values()}
-        outgoing = {name: union(step.slots for step in steps if step.node == name) for name, _ in names}
-        owners = {name: by_id.get(views[name].me.primary_id or "", views[name]) for name in outgoing}
+        owners = {name: views.primary_of(views[name]) for name in outgoing}
         counts = await asyncio.gather(*(count_keys(fleet, owners[name], outgoing[name]) for name in outgoing))
         keys = dict(zip(outgoing, counts, strict=True))
-        measured, memory = [], contents.memory if contents is not None else {}
-        for step in steps:
-            reason = reasons[step.node, step.peer]
-            size = sum(memory.get(slot, 0) for slot in step.slots) if memory else None
-            measured.append(PlannedMove(step, keys[step.node], _method(reason), reason, size))
+        measured = [
+            _planned_move(step, keys[step.node], copy_reasons[step.node, step.peer], contents)
+            for step in steps
+        ]
         problems += memory_refusals(measured, views)
-        moving = ((owners[step.node], views[step.peer], step.slots) for step in steps)
-        problems += chain(*await asyncio.gather(*(module_refusals(fleet, *move) for move in moving)))
+        checks = [module_refusals(fleet, owners[step.node], views[step.peer], step.slots) for step in steps]
+        refusals_by_step = await asyncio.gather(*checks)
+        for refusals in refusals_by_step:
+            problems += refusals
         problems += await function_copy_problems(fleet, pairs)
         timeout = min(view.node_timeout for view in views.values())
         key_bytes: dict[int, float] = {}
-        for name in dict.fromkeys(planned.step.node for planned in measured if planned.method == "copy"):
+        copying_sources = [move.step.node for move in measured if move.method == "copy"]
+        for name in dict.fromkeys(copying_sources):  # each source once, in order
             sizes = await measure_keys(fleet, owners[name], outgoing[name], keys[name], timeout)
             key_bytes |= sizes.key_bytes
             problems += sizes.refusals
     except NodeFailed as failed:
         # A failed check must not hide the other checks' results. Report a missing permission only once.
-        others = (problem for problem in failed.problems if not (denied and problem.cause in Cause.FORBIDDEN))
+        others = failed.problems
+        if denied:
+            others = tuple(problem for problem in others if problem.cause not in Cause.FORBIDDEN)
         raise error_from((*problems, *denied, *others)) from failed
     if problems or denied:
         raise error_from((*problems, *denied))
     return tuple(move._replace(key_bytes=key_bytes) for move in measured)
+
+
+def _planned_move(
+    step: MoveSlots, keys_by_slot: Mapping[int, int], why_copied: str, contents: SlotUsage | None
+) -> PlannedMove:
+    size = None
+    if contents is not None and contents.memory:
+        memory = contents.memory
+        size = sum(memory.get(slot, 0) for slot in step.slots)
+    return PlannedMove(step, keys_by_slot, method=_method(why_copied), why_copied=why_copied, size=size)
 
 
 def _method(copy_reason: str) -> MoveMethod:
@@ -135,7 +157,8 @@ async def _copy_reason(fleet: Asker, source: View, target: View, views: Views) -
     reason = non_atomic_reason(source, target, views.values())
     if reason or source.kind == "valkey":
         return reason
-    if denied := await missing_permissions(fleet, _probes_for(source, target, "atomic")):
+    denied = await missing_permissions(fleet, _probes_for(source, target, "atomic"))
+    if denied:
         rights = "+cluster|migration, +command|info and +acl|cat"
         return f"{denied[0].message} All members need {rights} for atomic slot migration"
     return await _missing_command_reason(fleet, source, target)
@@ -156,9 +179,13 @@ async def _missing_command_reason(fleet: Asker, source: View, target: View) -> s
     for view in (source, target):
         [reply] = await fleet.ask(view.name, ("COMMAND", "INFO", *names))
         # Each entry starts with the command's original name, or is nil if there is no such command.
-        entries = zip(names, as_list(reply), strict=False)
-        present = {name for name, entry in entries if as_strings(entry)[:1] == [name]}
-        if missing := [name.upper().replace("|", " ") for name in names if name not in present]:
+        present = set()
+        for name, entry in zip(names, as_list(reply), strict=False):
+            fields = as_strings(entry)
+            if fields and fields[0] == name:
+                present.add(name)
+        missing = [name.upper().replace("|", " ") for name in names if name not in present]
+        if missing:
             return f"{view.name} lacks {join_few(missing)}, which atomic slot migration needs"
     return ""
 
@@ -167,13 +194,14 @@ async def measure_copy(fleet: Asker, source: View, target: View, slots: Slots) -
     """Check whether `slots` can be copied if no job can move them. Raises NodeFailed."""
     if problem := move_version_refusal(source, target, "copy"):
         return KeySizes(refusals=[problem])
-    if problems := await missing_permissions(fleet, _probes_for(source, target, "copy")):
-        return KeySizes(refusals=problems)
+    denied = await missing_permissions(fleet, _probes_for(source, target, "copy"))
+    if denied:
+        return KeySizes(refusals=denied)
     problems = await module_refusals(fleet, source, target, slots)
     timeout = min(source.node_timeout, target.node_timeout)
     keys = await count_keys(fleet, source, slots)
     key_bytes, too_big = await measure_keys(fleet, source, slots, keys, timeout)
-    return KeySizes(key_bytes, [*problems, *too_big])
+    return KeySizes(key_bytes, refusals=[*problems, *too_big])
 
 
 async def job_login_problem(fleet: Asker, source: View, target: View, failure: str = "") -> Problem | None:
@@ -188,7 +216,8 @@ async def job_login_problem(fleet: Asker, source: View, target: View, failure: s
     if named := re.search(r"NOPERM User (\S+) has", failure):
         user = named[1]
     else:
-        replies = await fleet.ask(target.name, *(("ACL", "DRYRUN", user, *test) for test in _LOGIN_TESTS))
+        dry_runs = [("ACL", "DRYRUN", user, *test) for test in _LOGIN_TESTS]
+        replies = await fleet.ask(target.name, *dry_runs)
         # The reply is OK or names the missing permission. An error means that we may not run ACL DRYRUN.
         if all(reply == "OK" or isinstance(reply, Rejected) for reply in replies):
             return None
@@ -205,13 +234,15 @@ async def _database_refusals(fleet: Asker, pairs: Sequence[tuple[View, View]], v
     sources = {target.name: source for source, target in by_last_database if source.highest_database}
     needed = databases_needed(views.values())
     checks = (_databases(fleet, source, views[name], needed) for name, source in sources.items())
-    return [*chain(*await asyncio.gather(*checks))]
+    refusals_by_target = await asyncio.gather(*checks)
+    return [problem for refusals in refusals_by_target for problem in refusals]
 
 
 async def _databases(fleet: Asker, source: View, target: View, needed: int) -> list[Problem]:
     """Return a refusal if `target` lacks `source`'s last database. The hint asks for `needed` databases."""
     database = source.highest_database
-    if (reply := await select_rejection(fleet, target.name, database)) is None:
+    reply = await select_rejection(fleet, target.name, database)
+    if reply is None:
         return []
     if reply.denied_or_unknown:
         raise NodeFailed(explain_reply(reply, target.name))

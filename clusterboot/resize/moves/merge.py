@@ -8,8 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Container, Iterable, Sequence
-from itertools import accumulate
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 
 from clusterboot.base.deadline import progress_counter
 from clusterboot.base.slots import slot_of
@@ -18,7 +17,7 @@ from clusterboot.core.control.write_disks import read_persistence
 from clusterboot.core.keys.big_keys import max_dump_bytes
 from clusterboot.core.keys.node_keys import add_missing_keys, ask_in_db, ask_per_key, batches
 from clusterboot.core.nodes.replication_history import has_exchanged_meet, was_promoted
-from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.results import RecordAddedKeys
 from clusterboot.core.safety.held_syncs import OLD_KEYS_CAUTION
 from clusterboot.errors import ClusterbootError, Exit, Kind, Problem, Refused, warning
@@ -26,9 +25,10 @@ from clusterboot.resize.moves.key_sender import BeforeMove, ignore_move
 from clusterboot.wire.ask import Asker
 from clusterboot.wire.replies import Command
 
-# Max keys copied to their owner in one batch, and max bytes per request on top of its first value. Requests
-# and replies count toward a node's maxmemory.
-_BATCH_KEYS, _REQUEST_BYTES = 64, 2**20
+# Max keys copied to their owner in one batch.
+_BATCH_KEYS = 64
+# Max bytes per request on top of its first value. Requests and replies count toward a node's maxmemory.
+_REQUEST_BYTES = 2**20
 
 
 async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -> frozenset[str]:
@@ -48,29 +48,44 @@ async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -
             joined = gave_up and read_file and has_exchanged_meet(view)
         else:
             joined = gave_up or read_file or len(view.peers) == 1
+        if joined:
+            return True
         # With nodes.conf, it loads keys that have moved since its file was written. Before Redis 8.4, it
         # keeps them, and sets their slots to importing. A move's target has received keys since it started.
-        stale = (read_file or disk.has_aof) and not (disk.may_have_received_keys or gave_up)
-        return joined or (stale and (bool(view.me.importing) or view.version.major >= 7))
+        has_loaded_keys = read_file or disk.has_aof
+        if not has_loaded_keys or disk.may_have_received_keys or gave_up:
+            return False
+        return bool(view.me.importing) or view.version.major >= 7
 
-    candidates = [
-        view
-        for view in views.primaries
-        if view.key_count and not was_promoted(view)
-        if view.name in unserved or view.me.importing or not view.me.slots
-    ]
-    answers = zip(candidates, await asyncio.gather(*map(has_keys_from_disk, candidates)), strict=True)
-    return frozenset(view.name for view, merged in answers if merged)
+    candidates = []
+    for view in views.primaries:
+        if not view.key_count or was_promoted(view):
+            continue
+        if view.name in unserved or view.me.importing or not view.me.slots:
+            candidates.append(view)
+    answers = await asyncio.gather(*map(has_keys_from_disk, candidates))
+    return frozenset(view.name for view, from_disk in zip(candidates, answers, strict=True) if from_disk)
 
 
 async def merge_warnings(fleet: Asker, views: Views, unserved: Container[str]) -> list[Problem]:
     """Return a dry run's warning for each node that `nodes_to_merge` finds."""
     warnings = []
-    for name in sorted(await nodes_to_merge(fleet, views, unserved)):
+    names = await nodes_to_merge(fleet, views, unserved)
+    for name in sorted(names):
         message = f"{name} has keys from its own disk, and any that the cluster lacks would be added to it. "
         hint = "the run lists the added keys in a file, for your application to check"
         warnings.append(warning("merge-planned", f"{message}{OLD_KEYS_CAUTION}.", name, hint=hint))
     return warnings
+
+
+def _split_by_size(sizes: Mapping[str, int]) -> list[list[str]]:
+    """Split keys into requests of about _REQUEST_BYTES. `sizes` has the bytes of each key."""
+    requests: dict[int, list[str]] = {}
+    total = 0
+    for key, size in sizes.items():
+        total += size
+        requests.setdefault(total // _REQUEST_BYTES, []).append(key)
+    return list(requests.values())
 
 
 class Merge:
@@ -94,23 +109,27 @@ class Merge:
 
     async def add(self, view: View, owner: View, database: int, keys: Sequence[str]) -> frozenset[str]:
         """Copy those of a node's `keys` that `owner` lacks, and return the keys that `owner` accepted."""
-        fleet, added = self._fleet, set[str]()
+        if not self.includes(view):
+            return frozenset()
+        fleet = self._fleet
+        added: set[str] = set()
         note_progress = progress_counter("merge", view.name)
-        for batch in batches(keys if self.includes(view) else [], _BATCH_KEYS):
+        for batch in batches(keys, _BATCH_KEYS):
             exist = await ask_per_key(fleet, owner.name, database, "EXISTS", batch)
             sizes = await ask_per_key(fleet, view.name, database, "MEMORY USAGE", batch)
-            missing = {
-                key: size
-                for key, exists, size in zip(batch, exist, sizes, strict=True)
-                if exists != 1 and isinstance(size, int) and size <= max_dump_bytes(owner)
-            }
+            missing: dict[str, int] = {}
+            for key, exists, size in zip(batch, exist, sizes, strict=True):
+                if exists != 1 and isinstance(size, int) and size <= max_dump_bytes(owner):
+                    missing[key] = size
             self._record_keys(view, database, missing)
             self._before_move(view, owner)
-            requests = (total // _REQUEST_BYTES for total in accumulate(missing.values()))
-            for part in group_pairs(zip(requests, missing, strict=True)).values():
-                reading: list[Command] = [(command, key) for key in part for command in ("PTTL", "DUMP")]
+            for part in _split_by_size(missing):
+                reading: list[Command] = []
+                for key in part:
+                    reading += [("PTTL", key), ("DUMP", key)]
                 values = await ask_in_db(fleet, view.name, database, *reading, asking=True)
-                added |= (accepted := await add_missing_keys(fleet, owner.name, database, part, values))
+                accepted = await add_missing_keys(fleet, owner.name, database, part, values)
+                added |= accepted
                 self._added[view.name] += len(accepted)
                 note_progress()
         return frozenset(added)
@@ -123,16 +142,20 @@ class Merge:
         except ClusterbootError as failed:
             hint = "a merge lists the keys that it adds, so set CLUSTERBOOT_STATE to a writable directory, "
             hint += "then rerun the same command"
-            raise Refused(failed.problems[0].with_hint(hint)._replace(exit=Exit.REFUSED)) from failed
+            problem = failed.problems[0].with_hint(hint)
+            raise Refused(problem._replace(exit=Exit.REFUSED)) from failed
 
     def report(self, views: Iterable[View], warn: Callable[[Problem], None]) -> None:
         """Warn about the keys that this run, or a killed one, has added from these nodes."""
         for view in filter(self.includes, views):
-            keys, file = self._added.pop(view.name, 0), self._record_added(view.id, ())
+            keys = self._added.pop(view.name, 0)
+            file = self._record_added(view.id, ())  # adds nothing, and returns the file if there is one
             if keys or file:
-                message = f"recovered {count_of(keys, 'key') if keys else 'keys'} that only {view.name} had. "
+                amount = count_of(keys, "key") if keys else "keys"
+                message = f"recovered {amount} that only {view.name} had. "
                 message += "This can include writes that no other node had, but also keys that clients had "
                 message += "deleted."
-                message += f" All added keys are listed in {file}." if file else ""
+                if file:
+                    message += f" All added keys are listed in {file}."
                 hint = "if your application deletes keys, check whether any of them have come back"
                 warn(warning("keys-brought-back", message, view.name, hint=hint, kind=Kind.KEYS_AT_RISK))

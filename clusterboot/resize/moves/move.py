@@ -86,7 +86,7 @@ class Mover:
     @property
     def moved(self) -> MoveReport:
         """The slots and keys moved so far."""
-        return MoveReport(len(self._moved), self.keys, self.seconds)
+        return MoveReport(slots=len(self._moved), keys=self.keys, seconds=self.seconds)
 
     @property
     def _stuck_slots(self) -> Slots:
@@ -113,8 +113,9 @@ class Mover:
             self._report_moved()
             raise
         for move in moves:
+            slots = move.step.slots - self._stuck_slots
+            target = self._members.current(move.step.peer)
             # Include the replicas, because clients also ask them where a slot is.
-            slots, target = move.step.slots - self._stuck_slots, self._members.current(move.step.peer)
             agree = partial(wait_for_agreement, self._fleet, self._members.views, target, slots)
             await self._retry_after_failovers(agree, target)
 
@@ -129,7 +130,9 @@ class Mover:
             try:
                 return await work()
             except NodeFailed:
-                if not await self._members.wait_if_dead(view for view in primaries if view.id != target.id):
+                others = [view for view in primaries if view.id != target.id]
+                replaced = await self._members.wait_if_dead(others)
+                if not replaced:
                     raise
                 self.failed_over = True
 
@@ -146,10 +149,10 @@ class Mover:
             return view.name not in busy and not self._schedule.is_exporting(view.name)
 
         async def is_busy() -> bool:
-            return not (is_idle(first) and any(map(is_idle, others)))
+            return not is_idle(first) or not any(is_idle(view) for view in others)
 
         await poll_while(is_busy, pause=FAST_POLL_SECONDS)
-        other = next(filter(is_idle, others))
+        other = next(view for view in others if is_idle(view))
         async with self._schedule.keep_from_exporting(first.name, other.name):
             yield other
 
@@ -158,7 +161,8 @@ class Mover:
         for (source, _), slots in self._unconfirmed.items():
             # The target may have failed over since, so check every primary outside the source's shard.
             others = (view for name, view in views.items() if not self._members.in_same_shard(name, source))
-            self._moved.update(slots & union(view.me.slots for view in others if not view.me.is_replica))
+            owned_by_others = union(view.me.slots for view in others if not view.me.is_replica)
+            self._moved.update(slots & owned_by_others)
 
     async def _run_sources(self, by_source: Iterable[Sequence[PlannedMove]]) -> None:
         tasks = [asyncio.ensure_future(self._run_source(moves)) for moves in by_source]
@@ -170,34 +174,51 @@ class Mover:
             raise
         finally:
             self._stopping = True
-            if cancelled := await finish_tasks(tasks, _GRACE_SECONDS):
+            cancelled = await finish_tasks(tasks, _GRACE_SECONDS)
+            if cancelled:
                 raise cancelled
+        problems: list[Problem] = []
         errors = [task.exception() for task in tasks if not task.cancelled()]
         for error in errors:
-            if error is not None and not isinstance(error, ClusterbootError):
+            if isinstance(error, ClusterbootError):
+                problems += error.problems
+            elif error is not None:
                 raise error
-        failures = [error for error in errors if isinstance(error, ClusterbootError)]
-        raise_problems(dict.fromkeys(problem for failure in failures for problem in failure.problems))
+        raise_problems(dict.fromkeys(problems))  # without duplicates
 
     async def _run_source(self, moves: Sequence[PlannedMove]) -> None:
         """Move one source's slots, one target at a time."""
         job_pace = pace_for(self._members.current(moves[0].step.node))
         for move in moves:
-            if not await self._run_move(move, self._window_mover(move, job_pace)):
+            mover = self._window_mover(move, job_pace)
+            finished = await self._run_move(move, mover)
+            if not finished:
                 return
             self.report(StepDone(move.step))
 
     def _window_mover(self, move: PlannedMove, job_pace: JobPace) -> CopyMover | JobMover:
         """Return the mover for a move's windows. `job_pace` is the source's pace for migration jobs."""
-        step, shared = move.step, (self._fleet, self.conflicts, self._report_progress)
         if move.method == "copy":
-            return CopyMover(*shared, CopyPace(move.key_bytes, move.keys_by_slot))
-        reserve_target = partial(self._schedule.reserve_target, step.peer)
-        return JobMover(*shared, job_pace, reserve_target, self._members.awaits_former_primary)
+            return CopyMover(
+                fleet=self._fleet,
+                conflicts=self.conflicts,
+                report_progress=self._report_progress,
+                pace=CopyPace(move.key_bytes, move.keys_by_slot),
+            )
+        return JobMover(
+            fleet=self._fleet,
+            conflicts=self.conflicts,
+            report_progress=self._report_progress,
+            pace=job_pace,
+            reserve_target=partial(self._schedule.reserve_target, move.step.peer),
+            awaits_former_primary=self._members.awaits_former_primary,
+        )
 
     async def _run_move(self, move: PlannedMove, mover: CopyMover | JobMover) -> bool:
         """Move slots to one target, highest number first. Returns False if the run stops before the end."""
-        step, keys, members = move.step, move.keys_by_slot, self._members
+        step = move.step
+        keys = move.keys_by_slot
+        members = self._members
         target = members.current(step.peer)
         remaining: Sequence[int] = sorted(step.slots - self._stuck_slots, reverse=True)
 
@@ -205,11 +226,12 @@ class Mover:
             # The schedule keeps using the names in the plan, even after a replica has replaced a node.
             return self._schedule.reserve(source, step.peer, exclusive=mover.pace.exclusive)
 
+        def keep_idle(name: str) -> AbstractAsyncContextManager[None]:
+            return reserve(members.original(name))
+
         async def clear_flags() -> None:
-            source, views = members.current(step.node), Views(members.views)
-            await clear_stale_flags(
-                self._fleet, source, target, views, lambda name: reserve(members.original(name))
-            )
+            source = members.current(step.node)
+            await clear_stale_flags(self._fleet, source, target, Views(members.views), keep_idle)
 
         async def move_window() -> None:
             nonlocal remaining
@@ -217,11 +239,10 @@ class Mover:
                 if self._stopping:
                     return
                 served = self._slot_count(members.current(step.peer))
-                window = (
-                    mover.pace.next_window(remaining, keys, served)
-                    if served
-                    else first_window(remaining, keys)
-                )
+                if served:
+                    window = mover.pace.next_window(remaining, keys, served)
+                else:
+                    window = first_window(remaining, keys)
                 await self._move_window(step, Slots.from_numbers(window), mover)
                 moved = frozenset(window)
                 remaining = [slot for slot in remaining if slot not in moved]
@@ -247,9 +268,13 @@ class Mover:
         safe. If the target died, NodeFailed is raised afterward, because the new primary must get no more
         keys until it has a replica.
         """
-        state, target_lost, remaining, retries = WindowState(), None, slots, 0
+        state = WindowState()
+        target_lost: NodeFailed | None = None
+        remaining = slots
+        retries = 0
         members = self._members
-        source, target = members.current(step.node), members.current(step.peer)
+        source = members.current(step.node)
+        target = members.current(step.peer)
         self._unconfirmed[step.node, step.peer] = slots
         while remaining:
             self._before_move(source, target)
@@ -257,27 +282,29 @@ class Mover:
                 await mover.move(source, target, remaining, state)
                 break
             except NodeFailed as failed:
-                lost_writes = (problem for problem in failed.problems if problem.kind is Kind.KEYS_AT_RISK)
-                for problem in lost_writes:  # warn even if the rest of the window still succeeds
-                    self.warn(problem._replace(exit=Exit.DONE))
-                pair = None
+                self._warn_of_lost_writes(failed)  # even if the rest of the window still succeeds
+                successors = None
                 if state.resumable:
-                    pair = await members.follow_failover(
+                    successors = await members.follow_failover(
                         source, target, remaining, state.copies, reopen=mover.opens_slots
                     )
-                if pair is None:
+                if successors is None:
                     retries += 1
-                    resumes = state.resumable and retries <= _MAX_RETRIES
-                    if resumes and await self._has_recovered(source, target, failed):
-                        continue
+                    if state.resumable and retries <= _MAX_RETRIES:
+                        recovered = await self._has_recovered(source, target, failed)
+                        if recovered:
+                            continue
                     await warn_of_resurrected(self._fleet, source, target, state, self.warn)
                     raise
+                new_source, new_target = successors
                 self.failed_over = True
-                if pair[1].name != target.name:
+                if new_target.name != target.name:
                     target_lost = failed
-                if await mover.must_wait(source, target, pair[1]):
+                must_wait = await mover.must_wait(source, target, new_target)
+                if must_wait:
                     raise
-                source, target = pair
+                source = new_source
+                target = new_target
                 remaining -= target.me.slots
         await warn_of_resurrected(self._fleet, source, target, state, self.warn)
         self.stuck |= state.stuck
@@ -286,11 +313,17 @@ class Mover:
         del self._unconfirmed[step.node, step.peer]
         self._received[target.id] += len(slots)
         self.keys += state.keys
-        await self._retry_after_failovers(partial(mover.confirm_move, members, source, target, slots), target)
+        confirm = partial(mover.confirm_move, members, source, target, slots)
+        await self._retry_after_failovers(confirm, target)
         self.seconds = now() - self._start
         self._report_moved()
         if target_lost is not None:
             raise target_lost
+
+    def _warn_of_lost_writes(self, failed: NodeFailed) -> None:
+        for problem in failed.problems:
+            if problem.kind is Kind.KEYS_AT_RISK:
+                self.warn(problem._replace(exit=Exit.DONE))
 
     async def _has_recovered(self, source: View, target: View, failed: NodeFailed) -> bool:
         """Return whether a window failed only because an uninvolved primary died, and is now replaced.
@@ -299,11 +332,14 @@ class Mover:
         """
         if {problem.cause for problem in failed.problems} != {Cause.CLUSTER_DOWN}:
             return False
-        pair, primaries = (source, target), Views(self._members.views).primaries
+        primaries = Views(self._members.views).primaries
         others = [view for view in primaries if view.id not in (source.id, target.id)]
         self.failed_over |= await self._members.wait_if_dead(others)
         try:
-            return all(await asyncio.gather(*(wait_for_state_ok(self._fleet, view) for view in pair)))
+            serving = await asyncio.gather(
+                wait_for_state_ok(self._fleet, source), wait_for_state_ok(self._fleet, target)
+            )
+            return all(serving)
         except NodeFailed:
             return True  # one of the two has also died, which the window's next attempt handles
 
@@ -324,8 +360,14 @@ class Mover:
             reporting.cancel()
 
     def _report_moved(self, arriving: int = 0) -> None:
-        keys, seconds = self.keys + arriving, now() - self._start
-        self.report(MoveProgress(len(self._moved), self._all_slots, keys, self._all_keys, seconds))
+        progress = MoveProgress(
+            slots=len(self._moved),
+            total_slots=self._all_slots,
+            keys=self.keys + arriving,
+            total_keys=self._all_keys,
+            seconds=now() - self._start,
+        )
+        self.report(progress)
 
     def warn(self, problem: Problem) -> None:
         """Report a warning."""

@@ -40,9 +40,9 @@ _START_SECONDS = 10.0
 _NOT_STARTED_REASON = (
     "the task cannot start while the target has writes paused or is deleting keys from an earlier move"
 )
-# Phrases in a target's error replies. _BUSY_ERRORS: it is already part of another move.
-# _UNKNOWN_OWNER_ERRORS: it has not learned yet which node owns a slot.
+# Phrases in the error replies of a target that is already part of another move.
 _BUSY_ERRORS = ("in progress", "overlapping", "STABLE")
+# Phrases in the error replies of a target that has not learned yet which node owns a slot.
 _UNKNOWN_OWNER_ERRORS = ("no owner", "different source")
 _RETRY_SECONDS = 0.25
 
@@ -54,10 +54,12 @@ async def cancel(fleet: Asker, jobs: Iterable[Job]) -> None:
     the target then took over the slots. So the source is canceled only if canceling on the target succeeded,
     or if the source's task has failed, in which case it already accepts writes.
     """
-    ended: Reply = 0
-    for job in sorted(jobs, key=lambda job: job.exports):
-        if not job.exports or ended == 1 or job.state == TASK_FAILED:
-            [ended] = await fleet.ask(job.node, (*_MIGRATION, "CANCEL", "ID", job.id))
+    canceled_tasks: Reply = 0
+    target_first = sorted(jobs, key=lambda job: job.exports)
+    for job in target_first:
+        is_target = not job.exports
+        if is_target or canceled_tasks == 1 or job.state == TASK_FAILED:
+            [canceled_tasks] = await fleet.ask(job.node, (*_MIGRATION, "CANCEL", "ID", job.id))
 
 
 class TaskWindow(Window):
@@ -72,7 +74,8 @@ class TaskWindow(Window):
         command = (*_MIGRATION, "IMPORT", *bounds)
 
         async def try_start() -> NodeFailed | None:
-            if isinstance(answer := await self.ask_once(self.target, STATS_AND_MEMORY, command), NodeFailed):
+            answer = await self.ask_once(self.target, STATS_AND_MEMORY, command)
+            if isinstance(answer, NodeFailed):
                 # The task may have started anyway. If so, a second one for the same slots is rejected.
                 return answer
             info, reply = answer
@@ -80,7 +83,10 @@ class TaskWindow(Window):
             if not isinstance(reply, Rejected):
                 self._id = str(reply)
                 return None
-            if "already the owner" in reply or await self._read_task(self.target) is not None:
+            if "already the owner" in reply:
+                return None
+            running_task = await self._read_task(self.target)
+            if running_task is not None:
                 return None
             if any(phrase in reply for phrase in _BUSY_ERRORS):
                 raise Refused(slots_moving_refusal(self.target.name, reply))
@@ -90,7 +96,8 @@ class TaskWindow(Window):
             return failed
 
         self._id = ""
-        if failed := await poll_while(try_start, MAX_SILENT_SECONDS, _RETRY_SECONDS):
+        failed = await poll_while(try_start, MAX_SILENT_SECONDS, _RETRY_SECONDS)
+        if failed:
             raise failed
 
     async def wait_for_end(self, end: float = inf) -> Job:
@@ -102,7 +109,7 @@ class TaskWindow(Window):
         start = now()
         start_deadline = start + _START_SECONDS
         while True:
-            task = await self._read_task(self.target) or await self.infer_outcome()
+            task = await self._read_target_task()
             if self._losses.memory_problem or self._losses.rejection_problem(moved=task.moved):
                 await self._abort(task)
             if task.moved:
@@ -128,10 +135,11 @@ class TaskWindow(Window):
         """Cancel the task if it is still running, and raise NodeFailed with what the target has lost."""
         if not task.ended:
             # Do not poll both nodes first, because the task may complete at any moment.
-            await cancel(self.fleet, [task, task._replace(node=self.source.name, exports=True)])
-            task = await self._read_task(self.target) or await self.infer_outcome()
-        problems = self._losses.rejection_problem(moved=task.moved), self._losses.memory_problem
-        raise NodeFailed(*filter(None, problems))
+            at_source = task._replace(node=self.source.name, exports=True)
+            await cancel(self.fleet, [task, at_source])
+            task = await self._read_target_task()
+        problems = [self._losses.rejection_problem(moved=task.moved), self._losses.memory_problem]
+        raise NodeFailed(*(problem for problem in problems if problem))
 
     async def cancel(self) -> None:
         """Cancel the task."""
@@ -141,6 +149,13 @@ class TaskWindow(Window):
                 tasks.append(await self._read_task(view))
         await cancel(self.fleet, [task for task in tasks if task is not None and not task.ended])
 
+    async def _read_target_task(self) -> Job:
+        """Return the task as the target lists it, or its outcome if it is no longer listed."""
+        task = await self._read_task(self.target)
+        if task is None:
+            return await self.infer_outcome()
+        return task
+
     async def _read_task(self, view: View) -> Job | None:
         """Return the task as one node lists it. While its ID is unknown, only a running task matches.
 
@@ -148,17 +163,18 @@ class TaskWindow(Window):
         """
         selector = ("ID", self._id) if self._id else ("ALL",)
         reply, info = await self.ask_all(view, (*_MIGRATION, "STATUS", *selector), STATS_AND_MEMORY)
-        task = next((task for task in parse_tasks(view.name, reply) if self._id or self._is_ours(task)), None)
+        matching = (task for task in parse_tasks(view.name, reply) if self._id or self._is_ours(task))
+        task = next(matching, None)
         if view is self.target:
             self._losses.update(info)
         elif task is not None:
-            fork = to_int(parse_fields(info).get("latest_fork_usec", "")) / 1_000_000
-            task = task._replace(paused=max(fork, task.paused))
+            fork_microseconds = to_int(parse_fields(info).get("latest_fork_usec", ""))
+            task = task._replace(paused=max(fork_microseconds / 1_000_000, task.paused))
         return task
 
     def _is_ours(self, task: Job) -> bool:
-        same = Slots.parse(task.slots.replace(" ", ",")) == self.slots
-        return same and task.target == self.target.id and not task.ended
+        slots = Slots.parse(task.slots.replace(" ", ","))
+        return slots == self.slots and task.target == self.target.id and not task.ended
 
     async def _wait_for_source(self, task: Job) -> Job:
         """Wait until the source knows that the slots have moved; return the task with `paused` filled in.
@@ -189,10 +205,14 @@ class RedisPace(JobPace):
     """
 
     exclusive = True
-    _FIRST_BYTES, _MIN_KEYS = 100_000_000, 1_000
-    # A task with at least _CANCELABLE_KEYS keys runs long enough to be canceled if the target rejects keys.
-    # A smaller one may finish too soon, so about _TRIAL_KEYS move first to test that the target accepts them.
-    _CANCELABLE_KEYS, _TRIAL_KEYS = 5_000, 30
+    # The first task moves about this many bytes.
+    _FIRST_BYTES = 100_000_000
+    # The limit on a task's keys never drops below this.
+    _MIN_KEYS = 1_000
+    # A task with at least this many keys runs long enough to be canceled if the target rejects keys.
+    _CANCELABLE_KEYS = 5_000
+    # A smaller one may finish too soon, so about this many keys move first, to test that they are accepted.
+    _TRIAL_KEYS = 30
 
     def __init__(self, source: View) -> None:
         """Start with the number of keys that `source` should be able to move in about a second."""
@@ -204,7 +224,8 @@ class RedisPace(JobPace):
         """Adjust the pace after a task that took `seconds` and blocked its source for `paused` seconds."""
         ideal_seconds = self.ideal_seconds(paused)
         if keys > self.keys // 2 or seconds > ideal_seconds:
-            factor = min(8.0, max(0.25, ideal_seconds / max(seconds, 0.001)))
+            ideal_factor = ideal_seconds / max(seconds, 0.001)
+            factor = min(8.0, max(0.25, ideal_factor))
             self.keys = max(self._MIN_KEYS, int(self.keys * factor))
 
     def trial_slots(self, target: str, slots: Slots, keys: Mapping[int, int]) -> Slots:

@@ -14,9 +14,12 @@ from clusterboot.resize.moves.key_sender import WindowState
 from clusterboot.resize.moves.slot_owners import command_calls
 from clusterboot.wire.ask import Asker, poll_while
 
-# The target has finished storing keys once _STABLE_POLLS polls in a row show the same count. Polls are
-# _POLL_SECONDS apart, and stop after _MAX_WAIT_SECONDS.
-_STABLE_POLLS, _POLL_SECONDS, _MAX_WAIT_SECONDS = 3, 0.02, 5.0
+# The target has finished storing keys once this many polls in a row show the same count.
+_STABLE_POLLS = 3
+# Seconds between these polls.
+_POLL_SECONDS = 0.02
+# Polling stops after this many seconds.
+_MAX_WAIT_SECONDS = 5.0
 # Max keys in one pipeline.
 _BATCH_KEYS = 1000
 _MAX_KEY_CHARS = 60
@@ -43,14 +46,22 @@ async def warn_of_resurrected(
     async def is_receiving() -> bool:
         """Return whether the target is still storing keys. It does a few per event loop iteration."""
         calls.append(await command_calls(fleet, target.name, "restore-asking"))
-        return len(calls) < _STABLE_POLLS or len({*calls[-_STABLE_POLLS:]}) > 1
+        if len(calls) < _STABLE_POLLS:
+            return True
+        latest_counts = set(calls[-_STABLE_POLLS:])
+        return len(latest_counts) > 1
 
     with suppress(NodeFailed):
         await poll_while(is_receiving, _MAX_WAIT_SECONDS, _POLL_SECONDS)
         keys = await _keys_only_on_target(fleet, source, target, keys)
     if not keys:
         return
-    names = [f'"{key[:_MAX_KEY_CHARS]}"' + (f" in database {db}" if db else "") for db, key in keys]
+    names = []
+    for database, key in keys:
+        name = f'"{key[:_MAX_KEY_CHARS]}"'
+        if database:
+            name += f" in database {database}"
+        names.append(name)
     message = f"{target.name} answered too late while receiving {count_of(len(keys), 'key')} from "
     message += f"{source.name}. If clients deleted any of these keys at that time, they may have come back: "
     message += f"{join_few(names)}."
@@ -67,7 +78,8 @@ async def _keys_only_on_target(
         for batch in batches(in_database, _BATCH_KEYS):
             at_source = await ask_per_key(fleet, source.name, database, "EXISTS", batch, asking=False)
             at_target = await ask_per_key(fleet, target.name, database, "EXISTS", batch)
-            answers = zip(batch, at_source, at_target, strict=True)
-            # Only a reply of 0 proves that the target lacks a key, so any other reply counts as present.
-            moved += [(database, key) for key, stays, arrived in answers if stays != 1 and arrived != 0]
+            for key, on_source, on_target in zip(batch, at_source, at_target, strict=True):
+                # Only a reply of 0 proves that the target lacks a key, so any other reply counts as present.
+                if on_source != 1 and on_target != 0:
+                    moved.append((database, key))
     return tuple(moved)

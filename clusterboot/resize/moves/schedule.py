@@ -35,8 +35,9 @@ class Schedule:
         """
 
         def can_start() -> bool:
-            busy = self._exports[source] or self._imports[source] or self._exports[target]
-            return not (busy or (self._imports[target] and exclusive))
+            if self._exports[source] or self._imports[source] or self._exports[target]:
+                return False
+            return not (exclusive and self._imports[target])
 
         async with self._changed:
             await self._changed.wait_for(can_start)
@@ -58,7 +59,7 @@ class Schedule:
     @asynccontextmanager
     async def keep_from_exporting(self, *names: str) -> AsyncIterator[None]:
         """Let none of these nodes start an export within the block."""
-        self._imports.update(names)
+        self._imports.update(names)  # a node that counts as importing starts no export
         try:
             yield
         finally:
@@ -71,7 +72,7 @@ class Schedule:
         """Within `reserve`, wait until `target` has no other imports, and allow none within the block."""
         self._exports[target] += 1  # keeps other windows from starting
         try:
-            self._imports[target] -= 1
+            self._imports[target] -= 1  # do not wait for the caller's own import
             try:
                 async with self._changed:
                     self._changed.notify_all()

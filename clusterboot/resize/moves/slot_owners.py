@@ -31,15 +31,20 @@ from clusterboot.wire import ask
 from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, ask_or_raise, now, poll_while
 from clusterboot.wire.replies import Command, Rejected, Reply, raise_errors
 
-# Members that do not list the new owner are told again every _RESEND_SECONDS, and the move fails
-# after _AGREE_SECONDS. The new owner must list itself within _RESEND_SECONDS.
-_RESEND_SECONDS, _AGREE_SECONDS = 1.0, 30.0
-# GOSSIP_SECONDS: max seconds for a node to hear from another node.
-# _TRIM_SECONDS: max seconds for Redis to delete the keys of slots that it has migrated atomically.
-GOSSIP_SECONDS, _TRIM_SECONDS = 10.0, 10.0
+# Members that do not list the new owner are told again at this interval. The new owner must list itself
+# within this time.
+_RESEND_SECONDS = 1.0
+# The move fails if a member still does not list the new owner after this many seconds.
+_AGREE_SECONDS = 30.0
+# Max seconds for a node to hear from another node.
+GOSSIP_SECONDS = 10.0
+# Max seconds for Redis to delete the keys of slots that it has migrated atomically.
+_TRIM_SECONDS = 10.0
 _BUMP_EPOCH: Command = ("CLUSTER", "BUMPEPOCH")  # a no-op if the node already has the highest epoch
-# Max SETSLOTs per request (the node serves no clients during one), and that request's timeout in seconds.
-_MAX_SETSLOTS, _SETSLOT_SECONDS = 64, 30.0
+# Max SETSLOTs per request, because the node serves no clients during one.
+_MAX_SETSLOTS = 64
+# The timeout of such a request.
+_SETSLOT_SECONDS = 30.0
 # On servers where each SETSLOT waits for the replicas (see `replicates_setslot`), use several connections if
 # there are at least this many commands.
 _MIN_PARALLEL_SETSLOTS = 12
@@ -62,7 +67,8 @@ async def wait_for_agreement(
     Raises NodeFailed if `target` disagrees for a second, if a member does not answer, or if a member still
     disagrees after half a minute.
     """
-    disagreeing, start = list(names), now()
+    disagreeing = list(names)
+    start = now()
     last_told = start if replicates_setslot(target) else -inf
 
     async def agrees(name: str) -> bool:
@@ -74,7 +80,7 @@ async def wait_for_agreement(
             peers = parse_nodes("\n".join(lines), fleet.peer_cache)
         except ValueError:
             return False
-        return any(peer.id == target.id and not slots - peer.slots for peer in peers)
+        return any(not (slots - peer.slots) for peer in peers if peer.id == target.id)
 
     async def ask_again() -> list[str]:
         nonlocal disagreeing, last_told
@@ -92,7 +98,8 @@ async def wait_for_agreement(
             return await ask_again()
         return disagreeing
 
-    if await poll_while(ask_again, _AGREE_SECONDS, FAST_POLL_SECONDS):
+    timed_out = await poll_while(ask_again, _AGREE_SECONDS, FAST_POLL_SECONDS)
+    if timed_out:
         raise NodeFailed(_disagreement_problem(disagreeing[0], target, slots))
 
 
@@ -105,8 +112,10 @@ def _disagreement_problem(name: str, target: View, slots: Slots) -> Problem:
 
 async def command_calls(fleet: Asker, name: str, command: str) -> str:
     """Return how often a node has run a command, in INFO's format ("calls=7"), or "" if not reported."""
-    stats = parse_fields(*await fleet.ask(name, ask.COMMAND_STATS))
-    return stats.get(f"cmdstat_{command}", "").partition(",")[0]
+    replies = await fleet.ask(name, ask.COMMAND_STATS)
+    stats = parse_fields(*replies).get(f"cmdstat_{command}", "")
+    calls, _, _ = stats.partition(",")
+    return calls
 
 
 def replicates_setslot(node: View) -> bool:
@@ -147,8 +156,10 @@ async def send_setslot(
 
     async def try_send() -> NodeFailed | None:
         try:
-            while batch := commands[:_MAX_SETSLOTS]:
-                queries = then if batch == commands and not spread else ()
+            while commands:
+                batch = commands[:_MAX_SETSLOTS]
+                is_last_batch = len(batch) == len(commands)
+                queries = then if is_last_batch and not spread else ()
                 send = fleet.ask_parallel if spread else fleet.ask
                 replies = await send(node.name, *batch, *queries, timeout=_SETSLOT_SECONDS)
                 raise_errors(node.name, *replies[: len(batch)])
@@ -162,26 +173,33 @@ async def send_setslot(
             return failed
         return None
 
-    if failed := await poll_while(try_send, _TRIM_SECONDS, FAST_POLL_SECONDS):
+    failed = await poll_while(try_send, _TRIM_SECONDS, FAST_POLL_SECONDS)
+    if failed:
         raise failed
-    return answers if len(answers) == len(then) else await fleet.ask(node.name, *then)
+    if len(answers) == len(then):
+        return answers
+    return await fleet.ask(node.name, *then)  # the queries could not share a round trip
 
 
 async def wait_for_state_ok(fleet: Asker, view: View) -> bool:
     """Wait a few seconds for a node to serve clients, and return whether it does."""
 
     async def is_down() -> bool:
-        return parse_fields(*await fleet.ask(view.name, ask.CLUSTER_INFO)).get("cluster_state") != "ok"
+        replies = await fleet.ask(view.name, ask.CLUSTER_INFO)
+        return parse_fields(*replies).get("cluster_state") != "ok"
 
     # A node may report the cluster as down for up to twice its node timeout after a slot's owner is back.
-    return not await poll_while(is_down, 2 * view.node_timeout + _OK_MARGIN_SECONDS)
+    still_down = await poll_while(is_down, 2 * view.node_timeout + _OK_MARGIN_SECONDS)
+    return not still_down
 
 
 class Handover:
     """Makes `target` the owner of slots whose keys it has received from `source`."""
 
     def __init__(self, fleet: Asker, source: View, target: View) -> None:
-        self._fleet, self._source, self._target = fleet, source, target
+        self._fleet = fleet
+        self._source = source
+        self._target = target
 
     async def look(
         self, on_source: Sequence[Command] = (), on_target: Sequence[Command] = ()
@@ -191,25 +209,31 @@ class Handover:
             self._fleet.ask(self._source.name, *on_source, ask.CLUSTER_NODES),
             self._fleet.ask(self._target.name, *on_target, ask.CLUSTER_NODES, ask.CLUSTER_INFO),
         )
-        self._source_nodes, (self._target_nodes, self._target_info) = from_source[-1], from_target[-2:]
-        return from_source[:-1], from_target[:-2]
+        *source_replies, self._source_nodes = from_source
+        *target_replies, self._target_nodes, self._target_info = from_target
+        return source_replies, target_replies
 
     async def finish(self, slots: Slots) -> None:
         """Assign `slots` on the target, and then tell the source. This must directly follow a `look`.
 
         Raises NodeFailed, without changing anything, if the source is no longer migrating these slots.
         """
-        fleet, source, target = self._fleet, self._source, self._target
+        fleet = self._fleet
+        source = self._source
+        target = self._target
 
         async def look_again() -> bool:
             await self.look()
             return self._is_epoch_unknown(slots)
 
-        if self._is_epoch_unknown(slots) and await poll_while(look_again, GOSSIP_SECONDS):
-            raise node_changed_error(source, f"{target.name} disagrees about its role, state or epoch")
+        if self._is_epoch_unknown(slots):
+            still_unknown = await poll_while(look_again, GOSSIP_SECONDS)
+            if still_unknown:
+                raise node_changed_error(source, f"{target.name} disagrees about its role, state or epoch")
         # If the user may not run BUMPEPOCH, the epoch still rises with each importing slot that the target
         # claims.
-        if await self._get_highest_epoch() and target.kind == "redis":
+        has_highest_epoch = await self._get_highest_epoch()
+        if has_highest_epoch and target.kind == "redis":
             await ask_or_raise(fleet, target.name, *_claim_commands(target, slots), timeout=_SETSLOT_SECONDS)
         else:
             await send_setslot(fleet, target, slots, "NODE", target.id)
@@ -225,7 +249,8 @@ class Handover:
 
     def _is_epoch_unknown(self, slots: Slots) -> bool:
         """Return whether the target has yet to learn the source's epoch."""
-        source, target = self._source, self._target
+        source = self._source
+        target = self._target
         migrating = {(slot, target.id) for slot in slots}
         [sender] = parse_peers(self._source_nodes, source, source)
         if sender.is_replica or not migrating <= set(sender.migrating):
@@ -242,8 +267,9 @@ class Handover:
     async def _get_highest_epoch(self) -> bool:
         """Return whether the target gets the highest epoch, or still has it from its last window."""
         fields = parse_fields(self._target_info)
-        own, highest = (to_int(fields.get(f"cluster_{name}_epoch", "")) for name in ("my", "current"))
-        if 0 < own == highest:
+        own = to_int(fields.get("cluster_my_epoch", ""))
+        highest = to_int(fields.get("cluster_current_epoch", ""))
+        if own > 0 and own == highest:
             return True
         [bumped] = await self._fleet.ask(self._target.name, _BUMP_EPOCH)
         return not isinstance(bumped, Rejected)
@@ -257,9 +283,12 @@ def _claim_commands(target: View, slots: Slots) -> list[Command]:
     last causes a broadcast. All commands go in one packet, so that the target does nothing else in between.
     """
     *others, last = slots
-    states = ("STABLE",), ("NODE", target.id)
-    claims = [command for slot in others for state in states for command in setslot_commands([slot], *state)]
-    return [*claims, *setslot_commands([last], "NODE", target.id)]
+    commands: list[Command] = []
+    for slot in others:
+        commands += setslot_commands([slot], "STABLE")
+        commands += setslot_commands([slot], "NODE", target.id)
+    commands += setslot_commands([last], "NODE", target.id)
+    return commands
 
 
 async def read_peers(fleet: Asker, view: View, *nodes: View) -> list[Peer]:

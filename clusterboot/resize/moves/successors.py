@@ -14,7 +14,6 @@ from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, S
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
-from itertools import compress
 
 from clusterboot.base.causes import Cause
 from clusterboot.base.slots import Slots
@@ -75,7 +74,8 @@ class Successors:
         async def own_line(view: View) -> View | None:
             with suppress(NodeFailed, TimeoutError):
                 async with asyncio.timeout(_LOOK_SECONDS):
-                    return replace(view, peers=tuple(await slot_owners.read_peers(self._fleet, view, view)))
+                    peers = await slot_owners.read_peers(self._fleet, view, view)
+                    return replace(view, peers=tuple(peers))
             return None
 
         views = await asyncio.gather(*map(own_line, self.views.values()))
@@ -93,29 +93,30 @@ class Successors:
         nodes. `copies` are keys that the target may have received late, while the source still served them.
         Raises NodeFailed if a node rejects a command, or if a different node answers at its address.
         """
-        before = (source, target)
-        dead = await self._find_dead(before)
+        old_source = source
+        old_target = target
+        dead = await self._find_dead((source, target))
         if not dead:
             return None
-        if before[0] in dead:
+        if old_source in dead:
             outdated = partial(outdated_keys, self._fleet, target=target.name, slots=slots, copies=copies)
             commands = setslot_commands(slots, "MIGRATING", target.id) if reopen else []
             source = await self._wait_for_successor(source, *commands, outdated=outdated)
-            if before[1] not in dead:
+            if old_target not in dead:
                 target = await self._wait_until_loaded(target.name)  # it may own some of the slots by now
-                if reopen and source.id != before[0].id:
+                if reopen and source.id != old_source.id:
                     # Tell the target the new owner. It rejects this until it has heard of the new primary.
                     remaining = slots - target.me.slots
                     await send_setslot(self._fleet, target, remaining, "NODE", source.id, retry_all=True)
-        if before[1] in dead:
+        if old_target in dead:
             # Reopen the slots on the target first. The other order would redirect clients in a loop.
             commands = setslot_commands(slots, "IMPORTING", source.id) if reopen else []
             target = await self._wait_for_successor(target, *commands)
             if reopen:
                 remaining = slots - target.me.slots
                 await send_setslot(self._fleet, source, remaining, "MIGRATING", target.id, retry_all=True)
-        for old, new in zip(before, (source, target), strict=True):
-            self._record_successor(old, new)
+        self._record_successor(old_source, source)
+        self._record_successor(old_target, target)
         return source, target
 
     async def wait_if_dead(self, primaries: Iterable[View]) -> bool:
@@ -126,7 +127,8 @@ class Successors:
         """
         dead = await self._find_dead(tuple(primaries))
         for view in dead:
-            self._record_successor(view, await self._wait_for_successor(view))
+            successor = await self._wait_for_successor(view)
+            self._record_successor(view, successor)
         return bool(dead)
 
     async def confirm_move(self, target: View, slots: Slots, tell: AnnounceOwner | None = None) -> float:
@@ -149,12 +151,18 @@ class Successors:
         if listed - self._member_ids:  # a dead primary under `retire` that could not be forgotten first
             return True
         former = [view for view in self._shards[primary.id] if view.id in listed]
-        latest = await slot_owners.read_peers(self._fleet, primary, primary, *former) if former else []
+        if not former:
+            return False
+        latest = await slot_owners.read_peers(self._fleet, primary, primary, *former)
         return any(not (peer.myself or peer.is_replica) for peer in latest)
 
     def in_same_shard(self, name: str, other: str) -> bool:
         """Return whether two members were in the same shard at the start."""
-        return any({name, other} <= {view.name for view in shard} for shard in self._shards.values())
+        for shard in self._shards.values():
+            names = {view.name for view in shard}
+            if name in names and other in names:
+                return True
+        return False
 
     def _record_successor(self, old: View, new: View) -> None:
         self._shards[new.id] = self._shards.get(old.id, [])
@@ -166,9 +174,12 @@ class Successors:
 
     async def _find_dead(self, primaries: Sequence[View]) -> list[View]:
         """Return the dead nodes among `primaries`, or [] if any of them has no replica to succeed it."""
-        dead = [*compress(primaries, await asyncio.gather(*map(self._has_died, primaries)))]
-        if not all(len(self._shards.get(view.id, ())) > 1 for view in dead):
-            return []
+        answers = await asyncio.gather(*map(self._has_died, primaries))
+        dead = [view for view, has_died in zip(primaries, answers, strict=True) if has_died]
+        for view in dead:
+            shard = self._shards.get(view.id, ())
+            if len(shard) <= 1:
+                return []
         if dead:
             names = " and ".join(view.name for view in dead)
             self._report(Note(f"lost {names}: waiting for a recovery or failover"))
@@ -177,10 +188,12 @@ class Successors:
     async def _has_died(self, view: View) -> bool:
         """Return whether a primary is down, has restarted or has become a replica."""
         try:
-            fields = parse_fields(*await self._fleet.ask(view.name, ("INFO", "server"), INFO_REPLICATION))
+            replies = await self._fleet.ask(view.name, ("INFO", "server"), INFO_REPLICATION)
         except NodeFailed:
             return True
-        return fields.get("run_id", view.run_id) != view.run_id or fields.get("role") != "master"
+        fields = parse_fields(*replies)
+        has_restarted = fields.get("run_id", view.run_id) != view.run_id
+        return has_restarted or fields.get("role") != "master"
 
     async def _wait_for_successor(
         self, dead: View, *setslots: Command, outdated: FindOutdated | None = None
@@ -198,15 +211,18 @@ class Successors:
             for task in waiting:
                 task.cancel()
             await asyncio.gather(*waiting, return_exceptions=True)
-        return await self._wait_until_loaded(next(iter(done)).result())
+        promoted = done.pop().result()
+        return await self._wait_until_loaded(promoted)
 
     async def _wait_until_loaded(self, name: str) -> View:
         """Return a node's view once it has loaded its data."""
-        while name not in (look := await look_at(self._fleet, [name])).views:
+        while True:
+            look = await look_at(self._fleet, [name])
+            if name in look.views:
+                return look.views[name]
             if look.away[name].cause is not Cause.LOADING:
                 raise NodeFailed(look.away[name])
             await asyncio.sleep(FAST_POLL_SECONDS)
-        return look.views[name]
 
     async def _wait_for_promotion(
         self, view: View, setslots: Sequence[Command], outdated: FindOutdated | None
@@ -215,16 +231,19 @@ class Successors:
 
         Raises NodeFailed if another node answers at its address.
         """
-        name, pause = view.name, [_CLIENT_PAUSE] if setslots else []
+        name = view.name
+        pause = [_CLIENT_PAUSE] if setslots else []
         while True:
             with suppress(NodeFailed):  # it may come back
-                *paused, id_, reply = await self._fleet.ask(name, *pause, _MYID, INFO_REPLICATION)
-                if isinstance(id_, str) and not isinstance(id_, Rejected) and id_ != view.id:
+                replies = await self._fleet.ask(name, *pause, _MYID, INFO_REPLICATION)
+                *pause_replies, node_id, replication = replies
+                has_told_id = isinstance(node_id, str) and not isinstance(node_id, Rejected)
+                if has_told_id and node_id != view.id:
                     break
-                if parse_fields(reply).get("role") == "master":
+                if parse_fields(replication).get("role") == "master":
                     if setslots:
                         await self._fleet.ask(name, *setslots)
-                        if outdated is not None and paused == ["OK"]:
+                        if outdated is not None and pause_replies == ["OK"]:
                             await self._delete_outdated(name, outdated)
                         await self._fleet.ask(name, _CLIENT_UNPAUSE)
                     return name
@@ -233,6 +252,7 @@ class Successors:
 
     async def _delete_outdated(self, name: str, outdated: FindOutdated) -> None:
         with suppress(NodeFailed):  # the target may have died too
-            for keys in (await outdated(name)).values():
+            keys_by_slot = await outdated(name)
+            for keys in keys_by_slot.values():
                 # The pause also blocks our own writes, so lift it for the DEL.
                 await self._fleet.ask(name, _CLIENT_UNPAUSE, ("DEL", *keys), _CLIENT_PAUSE)

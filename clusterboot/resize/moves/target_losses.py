@@ -13,9 +13,10 @@ from clusterboot.wire.replies import Command, Reply
 STATS: Command = ("INFO", "stats")
 # Redis 7.0 and later accept both sections in one command.
 STATS_AND_MEMORY: Command = (*STATS, "memory")
-# The first counts error replies to move sources, primaries and replicas, but not to ordinary clients
+# Counts error replies to move sources, primaries and replicas, but not to ordinary clients
 # (afterErrorReply in networking.c).
-_ERRORS, _EVICTED = "unexpected_error_replies", "evicted_keys"
+_ERRORS = "unexpected_error_replies"
+_EVICTED = "evicted_keys"
 
 
 class TargetLosses:
@@ -33,14 +34,20 @@ class TargetLosses:
     def update(self, info: Reply) -> None:
         """Update the counts from an INFO reply."""
         fields = defaultdict(str, parse_fields(info))
-        now = {name: to_int(fields[name]) for name in (_ERRORS, _EVICTED)}
-        last, self._last = self._last or now, now
-        # CONFIG RESETSTAT resets the counters to 0.
-        delta = {name: count - last[name] if count >= last[name] else count for name, count in now.items()}
+        counts = {name: to_int(fields[name]) for name in (_ERRORS, _EVICTED)}
+        previous = self._last or counts  # the first INFO only sets the baseline
+        self._last = counts
+        delta = {}
+        for name, count in counts.items():
+            if count >= previous[name]:
+                delta[name] = count - previous[name]
+            else:
+                delta[name] = count  # CONFIG RESETSTAT has reset the counter to 0
         self._rejected += delta[_ERRORS]
         self._evicted += delta[_EVICTED]
         used = to_int(fields["used_memory"]) - to_int(fields["mem_not_counted_for_evict"])
-        self._full |= 0 < to_int(fields["maxmemory"]) < used
+        if 0 < to_int(fields["maxmemory"]) < used:
+            self._full = True
 
     @property
     def memory_problem(self) -> Problem | None:
@@ -49,9 +56,11 @@ class TargetLosses:
         A Redis task ignores the target's maxmemory, so the target evicts keys afterward. If the source has
         also evicted keys, the cluster is used as a cache in which eviction is normal, and this is None.
         """
-        if not (self._full or self._evicted) or to_int(self._source.info.get(_EVICTED, "")):
+        is_cache = to_int(self._source.info.get(_EVICTED, "")) > 0
+        if not (self._full or self._evicted) or is_cache:
             return None
-        source, target = self._source.name, self._target.name
+        source = self._source.name
+        target = self._target.name
         evicted = f" and evicted {self._evicted:,} of its keys" if self._evicted else ""
         during = f"while receiving {self._slots.phrase} from {source}"
         message = f"{target} reached its maxmemory{evicted} {during}. No more slots will be moved."
@@ -67,7 +76,8 @@ class TargetLosses:
         """
         if not self._rejected:
             return None
-        source, target = self._source.name, self._target.name
+        source = self._source.name
+        target = self._target.name
         message = f"{target} rejected {self._rejected:,} of the commands that moved {self._slots.phrase} from"
         hint = f"search the log of {target} for CRITICAL to find the error, and fix its cause"
         if moved:

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from clusterboot.base.wording import megabytes
 from clusterboot.core.nodes.memory import data_size
-from clusterboot.core.nodes.views import Views, to_int
+from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.core.results import PlannedMove
 from clusterboot.errors import Problem, refusal
 
@@ -19,19 +19,26 @@ def memory_refusals(moves: Sequence[PlannedMove], views: Views) -> list[Problem]
     """Return a refusal for each target that would exceed its maxmemory."""
     needed: defaultdict[str, float] = defaultdict(float)
     for move in moves:
-        step, source = move.step, views[move.step.node]
-        size: float | None = move.size
-        if size is None:
-            share = max(move.keys / max(source.key_count, 1), len(step.slots) / max(len(source.me.slots), 1))
-            # Slots without any keys need no memory.
-            size = data_size(source.info) * min(share, 1.0) if source.key_count else 0
-        needed[step.peer] += _HEADROOM_FACTOR * size
+        needed[move.step.peer] += _HEADROOM_FACTOR * _moved_bytes(move, views[move.step.node])
     problems = []
     for name, extra in needed.items():
-        used, limit = (to_int(views[name].info.get(key, "")) for key in ("used_memory", "maxmemory"))
+        used = to_int(views[name].info.get("used_memory", ""))
+        limit = to_int(views[name].info.get("maxmemory", ""))
         if limit and used + extra > limit:
             usage = f"would use about {megabytes(used + extra)} of memory after the move"
             message = f"{name} {usage}, but its maxmemory is {megabytes(limit)}."
             hint = f"raise maxmemory on {name}, or give it fewer slots ('weight' in the topology)"
             problems.append(refusal("too-little-memory", message, name, hint=hint))
     return problems
+
+
+def _moved_bytes(move: PlannedMove, source: View) -> float:
+    """Return the size of a move's keys. If they were not measured, estimate their share of the source."""
+    if move.size is not None:
+        return move.size
+    if not source.key_count:
+        return 0  # slots without any keys need no memory
+    share_of_keys = move.keys / source.key_count
+    share_of_slots = len(move.step.slots) / max(len(source.me.slots), 1)
+    share = max(share_of_keys, share_of_slots)
+    return data_size(source.info) * min(share, 1.0)

@@ -34,8 +34,10 @@ STARVED_SECONDS = 2.0
 
 # Appears in INFO clients while a job has paused writes on the source.
 _PAUSED = "paused_reason:slot_migration_in_progress"
-# Attempts to start a job are _RETRY_SECONDS apart. Polls of the job list are at least _POLL_SECONDS apart.
-_RETRY_SECONDS, _POLL_SECONDS = 0.25, 0.1
+# Seconds between attempts to start a job.
+_RETRY_SECONDS = 0.25
+# Min seconds between polls of the job list.
+_POLL_SECONDS = 0.1
 # If a job has more slot ranges than this, Valkey 9.0.0 to 9.0.4 write to freed memory in
 # generateSyncSlotsEstablishCommand (fixed by valkey-io/valkey#3283).
 _MAX_RANGES = 7
@@ -43,8 +45,10 @@ _MAX_RANGES = 7
 
 def max_ranges(*nodes: View) -> int:
     """Return the maximum number of slot ranges in a job between two nodes."""
-    has_bug = (view.kind == "valkey" and (9, 0, 0) <= view.version < (9, 0, 5) for view in nodes)
-    return _MAX_RANGES if any(has_bug) else SLOT_COUNT
+    for view in nodes:
+        if view.kind == "valkey" and (9, 0, 0) <= view.version < (9, 0, 5):
+            return _MAX_RANGES
+    return SLOT_COUNT
 
 
 async def cancel(fleet: Asker, jobs: Iterable[Job]) -> None:
@@ -70,17 +74,21 @@ class JobWindow(Window):
 
         async def try_start() -> NodeFailed | None:
             nonlocal was_running
-            if isinstance(answer := await self.ask_once(self.source, command), NodeFailed):
+            answer = await self.ask_once(self.source, command)
+            if isinstance(answer, NodeFailed):
                 # The job may have started anyway. If so, a second one for the same slots is rejected.
                 return answer
             [reply] = answer
             if not isinstance(reply, Rejected):
                 return None
-            running, done = "already migrating" in reply, "not served by this node" in reply
+            running = "already migrating" in reply
+            done = "not served by this node" in reply
             if running or done:
                 job, _ = await self._read_jobs()
-                if job is not None and (job.moved if done else not job.ended):
-                    return None
+                if job is not None:
+                    explains_reply = job.moved if done else not job.ended
+                    if explains_reply:
+                        return None
             if "manually" in reply or (running and was_running):
                 raise Refused(slots_moving_refusal(self.source.name, reply))
             was_running = running  # the job may have finished since this reply; the next reply will show
@@ -89,7 +97,8 @@ class JobWindow(Window):
                 raise failed
             return failed
 
-        if failed := await poll_while(try_start, MAX_SILENT_SECONDS, _RETRY_SECONDS):
+        failed = await poll_while(try_start, MAX_SILENT_SECONDS, _RETRY_SECONDS)
+        if failed:
             raise failed
 
     async def wait_for_end(self, end: float = inf) -> Job:
@@ -99,44 +108,56 @@ class JobWindow(Window):
         takes 50 ms for 1,000 jobs. The returned job's `paused` is the longest interval between two replies
         that showed no pause, so it also covers the time spent forking and deleting the keys.
         """
-        longest, was_paused = 0.0, False
-        start = waiting_since = next_poll = unpaused_at = now()
+        longest_pause = 0.0
+        was_paused = False
+        start = now()
+        waiting_since = start
+        next_poll = start
+        unpaused_at = start
         while True:
-            paused = _PAUSED in as_text(await self.ask(self.source, _INFO_CLIENTS))
+            clients = await self.ask(self.source, _INFO_CLIENTS)
+            paused = _PAUSED in as_text(clients)
             if paused:
                 # An idle target does not claim the slots until its next tick, up to 100 ms later, and writes
                 # stay paused until then. Any request wakes it up.
                 with suppress(NodeFailed):
                     await self.fleet.ask(self.target.name, _INFO_CLIENTS, timeout=1.0)
             else:
-                longest, unpaused_at = max(longest, now() - unpaused_at), now()
+                longest_pause = max(longest_pause, now() - unpaused_at)
+                unpaused_at = now()
             was_paused |= paused
-            if (was_paused and not paused) or now() >= next_poll:
+            has_resumed = was_paused and not paused
+            if has_resumed or now() >= next_poll:
                 polled_at = now()
                 job, jobs = await self._read_jobs()
-                job = job or await self.infer_outcome()
+                if job is None:
+                    job = await self.infer_outcome()
                 if job.ended or now() > end:
-                    return await self._wait_for_target(job._replace(paused=max(longest, now() - unpaused_at)))
-                next_poll = now() + max(_POLL_SECONDS, 4 * (now() - polled_at))
+                    longest_pause = max(longest_pause, now() - unpaused_at)
+                    return await self._wait_for_target(job._replace(paused=longest_pause))
+                listing_seconds = now() - polled_at
+                next_poll = now() + max(_POLL_SECONDS, 4 * listing_seconds)
                 if not job.stuck:
                     waiting_since = now()
                 elif now() - waiting_since > STARVED_SECONDS and self._is_only_job(jobs):
                     self.starved = True
                     await self.ask(self.source, CANCEL_JOBS)
-            # Poll less often after a second: such a job is waiting for a child process, possibly for minutes.
-            interval = FAST_POLL_SECONDS if now() - start < 1 else 4 * FAST_POLL_SECONDS
-            await asyncio.sleep(FAST_POLL_SECONDS / 5 if paused else interval)
+            await asyncio.sleep(_poll_interval(now() - start, paused=paused))
 
     async def cancel(self) -> None:
         """Cancel the job, unless the source is running another job, which would be canceled with it."""
-        if self._is_only_job((await self._read_jobs())[1]):
+        _, jobs = await self._read_jobs()
+        if self._is_only_job(jobs):
             await self.ask(self.source, CANCEL_JOBS)
 
     async def _read_jobs(self) -> tuple[Job | None, list[Job]]:
         """Return the newest job for these slots (None if none is listed) and all of the source's jobs."""
-        jobs = parse_jobs(self.source.name, await self.ask(self.source, LIST_JOBS))
-        own = (job for job in jobs if job.exports and job.slots == self._ranges)
-        return next((job for job in own if job.target == self.target.id), None), jobs
+        reply = await self.ask(self.source, LIST_JOBS)
+        jobs = parse_jobs(self.source.name, reply)
+        for job in jobs:
+            if job.exports and job.slots == self._ranges and job.target == self.target.id:
+                return job, jobs
+        return None, jobs
 
     async def _wait_for_target(self, job: Job) -> Job:
         """Wait until a failed job has also stopped on the target; return it with both nodes' messages.
@@ -145,7 +166,8 @@ class JobWindow(Window):
         """
         end = now() + MAX_SILENT_SECONDS
         while job.ended and not job.moved:
-            jobs = parse_jobs(self.target.name, await self.ask(self.target, LIST_JOBS))
+            reply = await self.ask(self.target, LIST_JOBS)
+            jobs = parse_jobs(self.target.name, reply)
             at_target = next((listed for listed in jobs if listed.id == job.id), None)
             if at_target is None:
                 break
@@ -164,10 +186,25 @@ class JobWindow(Window):
         return len(running) == 1 and running[0].slots == self._ranges
 
 
+def _poll_interval(elapsed: float, *, paused: bool) -> float:
+    """Return the seconds until the next poll of a job that has run for `elapsed` seconds."""
+    if paused:
+        return FAST_POLL_SECONDS / 5
+    if elapsed < 1:
+        return FAST_POLL_SECONDS
+    # Poll less often after a second: such a job is waiting for a child process, possibly for minutes.
+    return 4 * FAST_POLL_SECONDS
+
+
 def _join_messages(source: str, target: str) -> str:
     """Join the source's and the target's messages, omitting any that only point to the other node."""
-    messages = dict.fromkeys(text for text in (source, target) if text and "GETSLOTMIGRATIONS on" not in text)
-    return "; ".join(messages) or source or target
+    messages: list[str] = []
+    for text in (source, target):
+        if text and "GETSLOTMIGRATIONS on" not in text and text not in messages:
+            messages.append(text)
+    if messages:
+        return "; ".join(messages)
+    return source or target
 
 
 class ValkeyPace(JobPace):
@@ -187,36 +224,53 @@ class ValkeyPace(JobPace):
     """
 
     exclusive = False
-    # A small job moves up to _SMALL_SLOTS slots. Large jobs are used instead if that many slots hold, on
-    # average, more than _MANY_KEYS keys or _MANY_BYTES bytes.
-    _SMALL_SLOTS, _MANY_KEYS, _MANY_BYTES = 600, 25_000, 50_000_000
-    # For small and for large jobs: (keys in the first job, seconds for which a job should block its source).
-    _SMALL_JOB, _LARGE_JOB = (8_000, 0.05), (25_000, 0.18)
+    # A small job moves up to this many slots.
+    _SMALL_SLOTS = 600
+    # Large jobs are used instead if that many slots hold, on average, more than this many keys or bytes.
+    _MANY_KEYS = 25_000
+    _MANY_BYTES = 50_000_000
+    # The keys in the first job.
+    _SMALL_JOB_KEYS = 8_000
+    _LARGE_JOB_KEYS = 25_000
+    # The seconds for which a job should block its source.
+    _SMALL_JOB_PAUSE = 0.05
+    _LARGE_JOB_PAUSE = 0.18
     # Deleting this many keys adds little to the fork and the pause.
     _FEW_KEYS = 2_500
     # A starved job (see `Window`) halves the slot limit, which doubles every _RECOVERY_JOBS successful jobs.
     _RECOVERY_JOBS = 8
-    # If a job blocked clients for more than _NOTICEABLE_SECONDS, rest for half as long, at most
-    # _MAX_REST_SECONDS, so that they can catch up.
-    _NOTICEABLE_SECONDS, _MAX_REST_SECONDS = 0.08, 0.25
+    # If a job blocked clients for longer than this, rest for half as long, so that they can catch up.
+    _NOTICEABLE_SECONDS = 0.08
+    # The longest such rest.
+    _MAX_REST_SECONDS = 0.25
 
     def __init__(self, source: View) -> None:
         """Start with a job that is short even on a slow host or with large values."""
-        by_bytes = max(1, self._MANY_BYTES // self.average_key_bytes(source))
-        large = source.key_count * self._SMALL_SLOTS > min(self._MANY_KEYS, by_bytes) * len(source.me.slots)
-        self.slots = self._max_slots = SLOT_COUNT if large else self._SMALL_SLOTS
-        keys, self._ideal_pause = self._LARGE_JOB if large else self._SMALL_JOB
-        self.keys = min(keys, by_bytes)
+        keys_by_bytes = max(1, self._MANY_BYTES // self.average_key_bytes(source))
+        many_keys = min(self._MANY_KEYS, keys_by_bytes)
+        # This compares keys per slot, without dividing by a slot count that may be 0.
+        needs_large_jobs = source.key_count * self._SMALL_SLOTS > many_keys * len(source.me.slots)
+        if needs_large_jobs:
+            self._max_slots = SLOT_COUNT
+            self._ideal_pause = self._LARGE_JOB_PAUSE
+            self.keys = min(self._LARGE_JOB_KEYS, keys_by_bytes)
+        else:
+            self._max_slots = self._SMALL_SLOTS
+            self._ideal_pause = self._SMALL_JOB_PAUSE
+            self.keys = min(self._SMALL_JOB_KEYS, keys_by_bytes)
+        self.slots = self._max_slots
         self._min_keys = max(1, self.keys // 16)
-        self._min_pause, self._had_small_job = inf, False
+        self._min_pause = inf
+        self._had_small_job = False
         self._jobs_since_starved = 0
 
     def next_window(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
         """Return the slots for the next job, spreading the keys in `remaining` evenly over the jobs left."""
         allowed = super().next_window(remaining, keys, served)
         total = sum(keys.get(slot, 0) for slot in remaining)
-        share = total / max(1, ceil(total / self.keys))
-        return allowed[: len(leading_slots(remaining, keys, share)) + 1]
+        jobs_left = max(1, ceil(total / self.keys))
+        even_share = leading_slots(remaining, keys, total / jobs_left)
+        return allowed[: len(even_share) + 1]  # `leading_slots` rounds down, so allow one more slot
 
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
         """Adjust the pace after a job that took `seconds` and blocked its source for `paused` seconds."""
@@ -226,14 +280,20 @@ class ValkeyPace(JobPace):
         if self._jobs_since_starved % self._RECOVERY_JOBS == 0:
             self.slots = min(self._max_slots, 2 * self.slots)
         self._min_pause = min(self._min_pause, paused)
-        self._had_small_job |= keys <= self._FEW_KEYS or slots == 1
+        if keys <= self._FEW_KEYS or slots == 1:
+            self._had_small_job = True
         unavoidable = self._min_pause if self._had_small_job else 0.0
         factor = self.ideal_seconds(unavoidable) / max(seconds, 0.001)
         if keys > self.keys // 4 or factor < 1:  # a job far below the key limit says little about that limit
-            factor = min(factor, max(self._ideal_pause, 1.5 * unavoidable) / max(paused, 0.001))
-            wanted = (keys + keys / slots / 2) * factor  # `next_window` rounds down to whole slots
-            self.keys = max(self._min_keys, self.keys // 4, min(4 * self.keys, int(wanted)))
+            allowed_pause = max(self._ideal_pause, 1.5 * unavoidable)
+            factor = min(factor, allowed_pause / max(paused, 0.001))
+            half_a_slot = keys / slots / 2  # `next_window` rounds down to whole slots
+            wanted = int((keys + half_a_slot) * factor)
+            lowest = max(self._min_keys, self.keys // 4)
+            highest = 4 * self.keys
+            self.keys = max(lowest, min(highest, wanted))
 
     def record_starvation(self, slots: int) -> None:
         """Halve the slot limit after a job with this many `slots` starved (see `Window`)."""
-        self.slots, self._jobs_since_starved = min(self.slots, max(1, slots // 2)), 0
+        self.slots = min(self.slots, max(1, slots // 2))
+        self._jobs_since_starved = 0
