@@ -46,12 +46,16 @@ class DiskUpdate:
 
     async def __call__(self, goal: Goal) -> Goal:
         """Update the files, and return the next goal. If a node is lost, wait for it and stay due."""
-        run, views = self._run, goal.views
+        run = self._run
+        views = goal.views
         start = now()
         try:
             stale = await self._stale_drained_nodes(views)
             # The targets of this run have saved. A killed run may have had others.
-            others = serving_nodes(views) if stale else await self._earlier_targets(views)
+            if stale:
+                others = serving_nodes(views)
+            else:
+                others = await self._earlier_targets(views)
             if work := self._saves.work_for(others, views):
                 return await work(goal)
             await self._rewrite_wrong_aofs(views)
@@ -62,7 +66,9 @@ class DiskUpdate:
                 raise
             return await poll_goal(run)
         self.due = False
-        return await poll_goal(run) if now() - start > _MAX_LOOK_AGE_SECONDS else goal
+        if now() - start > _MAX_LOOK_AGE_SECONDS:
+            return await poll_goal(run)
+        return goal
 
     async def _read(self, nodes: Iterable[View]) -> Sequence[Persistence]:
         return await asyncio.gather(*(read_persistence(self._run.fleet, view) for view in nodes))
@@ -81,7 +87,7 @@ class DiskUpdate:
             unsaved = disk.has_unsaved_writes or "cmdstat_save" not in disk.info
             return views.primary_of(disk.view).name in senders and disk.has_stale_rdb and unsaved
 
-        return [*filter(is_stale, drained)]
+        return [disk for disk in drained if is_stale(disk)]
 
     async def _earlier_targets(self, views: Views) -> set[str]:
         """Return the shards that may have unsaved keys from a run which this one has resumed."""
@@ -98,7 +104,10 @@ class DiskUpdate:
         Nodes fork one at a time, because they may share a host's memory.
         """
         run = self._run
-        for view in filter(has_aof_move_bug, views.only(serving_nodes(views)).values()):
+        serving = views.only(serving_nodes(views))
+        for view in serving.values():
+            if not has_aof_move_bug(view):
+                continue
             disk = await read_persistence(run.fleet, view)
             # Nodes do not report when they last rewrote their AOF, only whether they were ever told to.
             due = self._has_moved or not disk.has_executed("bgrewriteaof")

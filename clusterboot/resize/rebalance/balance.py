@@ -18,8 +18,10 @@ from clusterboot.errors import Kind, NodeFailed, Problem, Refused, refusal, warn
 from clusterboot.events import Note
 from clusterboot.resize.rebalance.slot_survey import describe_top_key, measure_load, read_contents
 
-# Seconds for which load is measured, and seconds between countdown messages.
-_LOAD_SECONDS, _COUNTDOWN_SECONDS = 60, 5
+# Seconds for which load is measured.
+_LOAD_SECONDS = 60
+# Seconds between countdown messages.
+_COUNTDOWN_SECONDS = 5
 # Max oversized slots to warn about, each with one of its keys.
 _MAX_WARNINGS = 3
 _LABELS = {"keys": "all keys", "memory": "the memory", "load": "the load"}
@@ -32,9 +34,11 @@ async def measure_slots(run: Run, goal: Goal) -> Goal:
     only warns that the moves are unknown.
     """
     balance = run.topology.balance
-    if balance == "load" and run.dry_run and (nodes := _nodes_not_counting(_owners(goal))):
-        run.warn([_load_unknown_warning(nodes)])
-        return goal
+    if balance == "load" and run.dry_run:
+        not_counting = _nodes_not_counting(_owners(goal))
+        if not_counting:
+            run.warn([_load_unknown_warning(not_counting)])
+            return goal
     run.report(Note("measuring the contents of the slots"))
     contents = await read_contents(run.fleet, _owners(goal), balance)
     if balance == "load":
@@ -111,11 +115,14 @@ def _load_unknown_warning(nodes: Sequence[View]) -> Problem:
     message += "settings."
     hint = "without --dry-run, load is measured for a minute before any slot moves. To preview the moves, "
     hint += "turn on counting, then repeat the dry run:"
-    values = {
-        view.name: with_cpu_stats(view.config.get(SLOT_STATS, ""), stats_on_value(view)) for view in nodes
-    }
-    lines = config_set_lines({name: {SLOT_STATS: value} for name, value in values.items()})
-    restore = config_set_lines({view.name: {SLOT_STATS: view.config.get(SLOT_STATS, "no")} for view in nodes})
+    counting_settings = {}
+    current_settings = {}
+    for view in nodes:
+        value = with_cpu_stats(view.config.get(SLOT_STATS, ""), stats_on_value(view))
+        counting_settings[view.name] = {SLOT_STATS: value}
+        current_settings[view.name] = {SLOT_STATS: view.config.get(SLOT_STATS, "no")}
+    lines = config_set_lines(counting_settings)
+    restore = config_set_lines(current_settings)
     shown = (*lines, "afterward, restore the setting:", *restore)
     problem = warning("load-unknown", message, nodes[0].name, kind=Kind.LOAD_UNKNOWN)
     return problem.with_hint(hint, commands=lines, extra_lines=shown)
@@ -125,15 +132,17 @@ async def _oversized_warnings(run: Run, goal: Goal, contents: SlotUsage) -> list
     """Warn about slots that are each larger than any primary's share, because no move can balance them."""
     nodes = run.topology.without_leaving.nodes
     weights = [node.weight for node in nodes if goal.target.places[node.name].role == "primary"]
-    share, warnings = 100 * max(weights) / sum(weights), []
+    share = 100 * max(weights) / sum(weights)
+    warnings = []
     for slot in oversized_slots(weights, contents)[:_MAX_WARNINGS]:
         owner = next((view for view in _owners(goal) if slot in view.me.slots), None)
         if owner is None:
             continue  # the owner has just failed
         key = await describe_top_key(run.fleet, owner, slot, contents, read_only=run.dry_run)
         part = 100 * contents.sizes[slot] / sum(contents.sizes.values())
+        key_remark = f"; {key}" if key else ""
         message = f"slot {slot} on {owner.name} alone accounts for {part:.0f}% of {_LABELS[contents.by]}, "
-        message += f"but a primary's share is {share:.0f}%, so moving slots cannot help{key and f'; {key}'}."
+        message += f"but a primary's share is {share:.0f}%, so moving slots cannot help{key_remark}."
         hint = "split this key, rename the keys in this slot, or spread them over several hash tags"
         warnings.append(warning("slot-too-big", message, owner.name, hint=hint))
     return warnings

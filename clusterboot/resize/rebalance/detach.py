@@ -48,8 +48,9 @@ async def detach(
             # Forget the old ID before the reset. In the other order, a run that is killed in between would
             # leave the members with an ID that no later run can match to this node.
             old_id = members.pop(step.node).id
-            await actor.send([Forget(name, step.node, old_id) for name in members], views)
-            if failures := [actor.unreachable[name] for name in members if name in actor.unreachable]:
+            await actor.send([Forget(node=name, peer=step.node, id=old_id) for name in members], views)
+            failures = [actor.unreachable[name] for name in members if name in actor.unreachable]
+            if failures:
                 raise NodeFailed(*failures)
             await _check_spare(fleet, step)
         await send_or_fail(actor, [step], views, seconds=0.0, then=commands_after_reset(disk))
@@ -73,11 +74,12 @@ async def _check_spare(fleet: Asker, step: Detach) -> None:
         # Query the primary last, because it may fail at any moment and its reply is the one that matters.
         replica = await read_replication(fleet, step.node)
         primary = await read_replication(fleet, step.peer)
-        if (replica.get("role"), primary.get("role")) != ("slave", "master"):
+        if replica.get("role") != "slave" or primary.get("role") != "master":
             return f"it is no longer a replica of {step.peer}"
         return None if is_in_sync_with(replica, primary) else f"it is not in sync with {step.peer}"
 
-    if reason := await poll_while(reason_to_keep, _SYNC_SECONDS):
+    reason = await poll_while(reason_to_keep, _SYNC_SECONDS)
+    if reason:
         message = f"{step.node} was not made a primary and still has its keys, because {reason}."
         hint = f"check both nodes with '{STATUS}', then rerun the same command"
         raise NodeFailed.of("replica-not-spare", message, node=step.node, hint=hint)

@@ -36,18 +36,25 @@ async def resolve_disputes(fleet: Asker, actor: Actor, names: Collection[str]) -
     if move_state(views) != move_state(before):
         return
     lasting = (dispute for dispute in find_disputes(views) if dispute in find_disputes(before))
-    for owner, slots in group_pairs((dispute.owner, dispute.slots) for dispute in lasting).items():
-        await _check_claims(fleet, views[owner], union(slots), views)
-        await send_or_fail(actor, [BumpEpoch(owner, union(slots))], views)
+    slots_by_owner = group_pairs((dispute.owner, dispute.slots) for dispute in lasting)
+    for owner, slots in slots_by_owner.items():
+        disputed = union(slots)
+        await _check_claims(fleet, views[owner], disputed, views)
+        await send_or_fail(actor, [BumpEpoch(owner, disputed)], views)
 
 
 async def _check_claims(fleet: Asker, owner: View, disputed: Slots, views: Views) -> None:
     """Raise NodeFailed if a node in another shard claims, or has keys in, any of `owner`'s slots."""
-    for other in (view for view in views.values() if owner.id not in (view.id, view.me.primary_id)):
+    for other in views.values():
+        if owner.id in (other.id, other.me.primary_id):
+            continue  # it is in the owner's shard
+        at_risk = other.me.slots & owner.me.slots
         # There is no way to count the keys that a replica hides.
-        countable = other.key_count and not (other.me.is_replica and other.hides_unowned_keys)
-        with_keys = await count_keys(fleet, other, owner.me.slots) if countable else {}
-        if at_risk := Slots.from_numbers(with_keys) | (other.me.slots & owner.me.slots):
+        hides_keys = other.me.is_replica and other.hides_unowned_keys
+        if other.key_count and not hides_keys:
+            keys_by_slot = await count_keys(fleet, other, owner.me.slots)
+            at_risk |= Slots.from_numbers(keys_by_slot)
+        if at_risk:
             message = f"{owner.name} needs a higher config epoch for {disputed.phrase}, but that would also "
             message += f"apply to {at_risk.phrase}, which {other.name} claims or has keys in."
             hint = f"check {other.name} with '{STATUS}', then rerun the same command"

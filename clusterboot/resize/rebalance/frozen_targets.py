@@ -76,7 +76,8 @@ class FrozenTargets:
         self._candidates[replica.name] = Candidate(replica, target, elected=True)
         with suppress(TimeoutError):
             async with asyncio.timeout(_PROTECT_SECONDS):
-                if await self._protect(replica, target, views):
+                protected = await self._protect(replica, target, views)
+                if protected:
                     return
         self._run.warn([low_epoch_warning(replica.name, target.name)])
 
@@ -86,22 +87,26 @@ class FrozenTargets:
         while others:
             async with self._mover.idle_primary(target, others) as other:
                 with suppress(NodeFailed):
-                    if await self._raise_epoch_twice(elected, other):
+                    raised = await self._raise_epoch_twice(elected, other)
+                    if raised:
                         return True
             others.remove(other)
         return False
 
     async def _is_primary(self, view: View) -> bool:
         try:
-            return (await read_replication(self._run.fleet, view.name)).get("role") == "master"
+            fields = await read_replication(self._run.fleet, view.name)
         except NodeFailed:
             return False
+        return fields.get("role") == "master"
 
     async def _raise_epoch_twice(self, elected: View, other: View) -> bool:
         """Raise the epoch of `other`, and then that of `elected`. Returns whether that has worked."""
         for ahead, behind in ((elected, other), (other, elected)):
             epoch = await self._read_epoch(ahead, "cluster_my_epoch")
-            if await poll_while(partial(self._tell_epoch, ahead, behind, epoch), GOSSIP_SECONDS):
+            tell_epoch = partial(self._tell_epoch, ahead, behind, epoch)
+            unheard = await poll_while(tell_epoch, GOSSIP_SECONDS)
+            if unheard:
                 return False
             if not await self._is_primary(behind):
                 return False
@@ -110,10 +115,12 @@ class FrozenTargets:
 
     async def _tell_epoch(self, sender: View, receiver: View, epoch: int) -> bool:
         """Return whether `receiver` has yet to hear of an epoch, and if so, have `sender` tell it."""
-        if await self._read_epoch(receiver, "cluster_current_epoch") >= epoch:
+        known_epoch = await self._read_epoch(receiver, "cluster_current_epoch")
+        if known_epoch >= epoch:
             return False
         await send_meet(self._run.fleet, sender, receiver)
         return True
 
     async def _read_epoch(self, view: View, field: str) -> int:
-        return to_int(parse_fields(*await self._run.fleet.ask(view.name, CLUSTER_INFO)).get(field, ""))
+        replies = await self._run.fleet.ask(view.name, CLUSTER_INFO)
+        return to_int(parse_fields(*replies).get(field, ""))

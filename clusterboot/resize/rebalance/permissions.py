@@ -8,7 +8,6 @@ state either rejects or runs without changing anything.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import chain
 
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.goal.stages import balances_by_contents
@@ -29,18 +28,44 @@ _MEASURE_SLOTS = acl_probes("CLUSTER GETKEYSINSLOT", "MEMORY USAGE", "SCAN")
 _MEASURE_LOAD = acl_probes("CLUSTER SLOT-STATS", "CONFIG SET")
 _RUN_JOBS = acl_probes("CLUSTER MIGRATESLOTS", "CLUSTER GETSLOTMIGRATIONS")
 _COPY_KEYS = acl_probes(
-    *("CLUSTER SETSLOT", "CLUSTER GETKEYSINSLOT", "MIGRATE"),
-    *("SELECT", "RESTORE-ASKING"),  # MIGRATE sends these two to the target
+    "CLUSTER SETSLOT",
+    "CLUSTER GETKEYSINSLOT",
+    "MIGRATE",
+    # MIGRATE sends these two to the target.
+    "SELECT",
+    "RESTORE-ASKING",
     # For keys with conflicting values, and in case a source or target dies.
-    *("CLIENT PAUSE", "DEL", "WATCH", "MULTI", "EXEC", "ASKING"),
-    *("TYPE", "EXISTS", "PTTL", "DUMP", "STRLEN", "LLEN", "ZCARD", "HLEN", "GETRANGE", "LRANGE", "ZRANGE"),
-    *("HSCAN", "HGET", "SSCAN", "SISMEMBER", "SCARD", "MEMORY USAGE", "SCAN"),
+    "CLIENT PAUSE",
+    "DEL",
+    "WATCH",
+    "MULTI",
+    "EXEC",
+    "ASKING",
+    "TYPE",
+    "EXISTS",
+    "PTTL",
+    "DUMP",
+    "STRLEN",
+    "LLEN",
+    "ZCARD",
+    "HLEN",
+    "GETRANGE",
+    "LRANGE",
+    "ZRANGE",
+    "HSCAN",
+    "HGET",
+    "SSCAN",
+    "SISMEMBER",
+    "SCARD",
+    "MEMORY USAGE",
+    "SCAN",
 )
 
 
 def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tuple[str, Command]]:
     """Yield (node, probe) for each command needed. `unserved` means that clients cannot reach some keys."""
-    stages, views = goal.stages, goal.views
+    stages = goal.stages
+    views = goal.views
     kinds = {type(step) for stage in stages for step in stage}
     detaches = [step for stage in stages for step in stage if isinstance(step, Detach)]
     measured = balances_by_contents(run.topology, views)
@@ -52,20 +77,31 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
     # Redis needs no job permissions: if the user may not start migration tasks, slots are copied instead.
     valkeys = (view for view in views.values() if view.kind == "valkey")
     job_nodes = {view.name for view in valkeys if not non_atomic_reason(view, view)}
-    common = (
-        ((("INFO",),), any(view.me.is_replica for view in views.values())),
-        (_COUNT_KEYS, any(view.key_count for view in views.values())),
-        (_FAILOVER, measured or kinds & {Failover, Replicate, Detach}),
-        (_LEAVE, run.members.leaving.leavers or any(step.changes_id for step in detaches)),
-        (_JOIN, not all(step.stays_member for step in detaches)),
-        (_COPY_FUNCTIONS, moves),
-        (_MEASURE_SLOTS, measured),
-        (_COPY_KEYS, copies or (moves and job_nodes != views.keys())),
-        ((("SELECT", "x"),), any(view.databases.keys() - {0} for view in views.values())),
-    )
+    common: list[Command] = []
+    if any(view.me.is_replica for view in views.values()):
+        common.append(("INFO",))
+    if any(view.key_count for view in views.values()):
+        common += _COUNT_KEYS
+    if measured or kinds & {Failover, Replicate, Detach}:
+        common += _FAILOVER
+    if run.members.leaving.leavers or any(step.changes_id for step in detaches):
+        common += _LEAVE
+    if not all(step.stays_member for step in detaches):
+        common += _JOIN
+    if moves:
+        common += _COPY_FUNCTIONS
+    if measured:
+        common += _MEASURE_SLOTS
+    if copies or (moves and job_nodes != views.keys()):
+        common += _COPY_KEYS
+    if any(view.databases.keys() - {0} for view in views.values()):
+        common.append(("SELECT", "x"))
     by_load = measured and run.topology.balance == "load"
     for name, view in views.items():
-        starts_counting = by_load and not has_cpu_stats(view.config)
-        own = (_RUN_JOBS, moves and name in job_nodes), (_MEASURE_LOAD, starts_counting)
-        commands = chain(*(commands for commands, needed in (*common, *own) if needed))
-        yield from ((name, command) for command in commands)
+        commands = list(common)
+        if moves and name in job_nodes:
+            commands += _RUN_JOBS
+        if by_load and not has_cpu_stats(view.config):
+            commands += _MEASURE_LOAD
+        for command in commands:
+            yield name, command

@@ -103,7 +103,11 @@ class Rebalance(NoRebalance):
         self._begun = False
         request = run.request
         self._mover = Mover(
-            run.fleet, self._report, request.save_value, request.record_added, self._before_move
+            fleet=run.fleet,
+            report=self._report,
+            save_value=request.save_value,
+            record_added=request.record_added,
+            before_move=self._before_move,
         )
         self._failed_stages = 0
         self._saves = PendingSaves(run)
@@ -141,8 +145,11 @@ class Rebalance(NoRebalance):
 
     async def take_over_goal(self) -> Goal | None:
         """Return the goal in which replicas replace lost nodes, or None if no takeover is needed."""
-        # This happens only once. Afterward, the lost nodes are left out of the topology.
-        return await self._takeover_stage.goal() if self._takeover_stage and not self.gone else None
+        if self._takeover_stage is None:
+            return None
+        if self.gone:
+            return None  # a takeover happens only once; afterward, the topology leaves out the lost nodes
+        return await self._takeover_stage.goal()
 
     async def _take_over(self, goal: Goal) -> Goal:
         """Replace lost primaries with their replicas, and start over with the remaining members."""
@@ -169,8 +176,10 @@ class Rebalance(NoRebalance):
         self._retired_servers.check_command()
         if _takeover_steps(goal):
             return self._take_over
-        if self._begun and any(was_interrupted(step, goal.views) for step in _detach_steps(*goal.stages[:1])):
-            return self._run_stage
+        if self._begun and goal.stages:
+            detaches = _detach_steps(goal.stages[0])
+            if any(was_interrupted(step, goal.views) for step in detaches):
+                return self._run_stage
         if not self._begun and self.has_work(goal):
             loaded = open_slots.lone_nodes_with_keys(goal.views)
             self._mover.merge.nodes |= loaded
@@ -196,15 +205,18 @@ class Rebalance(NoRebalance):
 
         Only a dry run needs this. In a real run, `begin` detects other tools.
         """
-        run, views = self._run, goal.views
-        if not (run.dry_run and self.has_work(goal) and (jobs := await running_jobs(run.fleet, views))):
+        run = self._run
+        views = goal.views
+        if not (run.dry_run and self.has_work(goal)):
             return []
-        return foreign_job_refusals(jobs, views)
+        jobs = await running_jobs(run.fleet, views)
+        return foreign_job_refusals(jobs, views) if jobs else []
 
     def permission_probes(self, goal: Goal) -> Iterable[tuple[str, Command]]:
         """Return a harmless form of each command that the members' ACL users must be allowed to run."""
-        unserved = bool(self._unserved)
-        return needed_permissions(self._run, goal, unserved=unserved) if self.has_work(goal) else ()
+        if not self.has_work(goal):
+            return ()
+        return needed_permissions(self._run, goal, unserved=bool(self._unserved))
 
     async def measure(self, goal: Goal) -> Goal:
         """Work out which slots move and how, and return the updated goal. Raises if a move is not allowed."""
@@ -220,10 +232,12 @@ class Rebalance(NoRebalance):
             else:
                 # This run balances by slot count, even if clients start writing.
                 self.contents = SlotUsage(run.topology.balance, {})
-        if moves := _move_steps(chain(*goal.stages)):
+        moves = _move_steps(chain(*goal.stages))
+        if moves:
             receiving = _receiving_nodes(moves, goal, run.topology.leaving)
             raise_problems(await failed_save_refusals(run.fleet, receiving))
-            emptied = {step.node: without_keys(goal.views[step.node]) for step in _detach_steps(*goal.stages)}
+            detaches = _detach_steps(chain(*goal.stages))
+            emptied = {step.node: without_keys(goal.views[step.node]) for step in detaches}
             views = goal.views.with_views(emptied)
             self.planned_moves = await measure_moves(run.fleet, moves, views, self.contents)
         if goal.stages:
@@ -237,18 +251,20 @@ class Rebalance(NoRebalance):
         slots are finished. Does nothing unless the reachable members form one cluster and know no unlisted
         nodes.
         """
-        run, views, own = self._run, self._run.views, self._run.members.listed
+        run = self._run
+        views = run.views
+        listed = run.members.listed
         if run.dry_run:
             return
-        away = {*own.names} - views.keys()
-        present = own._replace(nodes=tuple(node for node in own.nodes if node.name in views))
-        ids = away_node_ids(own, views, away, run.fleet.ip)
+        away = set(listed.names) - views.keys()
+        reachable = listed._replace(nodes=tuple(node for node in listed.nodes if node.name in views))
+        ids = away_node_ids(listed, views, away, run.fleet.ip)
         one_cluster = len(connected_groups(views, connected=False)) == 1 and know_only_members(views, ids)
         is_open = any(view.me.has_open_slots for view in views.primaries)
         successors = (view for view in views.primaries if view.me.importing and was_promoted(view))
-        if any(map(claims_abandoned_imports, successors)):
+        if any(claims_abandoned_imports(view) for view in successors):
             return  # the former target may be among the unreachable members
-        if one_cluster and is_open and not preflight.node_refusals(present, views, ids.values()):
+        if one_cluster and is_open and not preflight.node_refusals(reachable, views, ids.values()):
             with suppress(ClusterbootError):  # the run should report the unreachable members instead
                 await run.acquire_lock(views)
                 await settle_slots(run.fleet, views, views, self._mover)
@@ -258,7 +274,8 @@ class Rebalance(NoRebalance):
 
         Raises Refused if another tool is moving slots, or if a slot cannot be moved.
         """
-        run, self._begun = self._run, True
+        run = self._run
+        self._begun = True
         waited = await run.acquire_lock(goal.views)
         # Another run may have changed the cluster since the first look, so look again. If nodes have to join
         # and we did not wait for the lock, the look that follows the join is enough.
@@ -291,9 +308,14 @@ class Rebalance(NoRebalance):
         if unserved_keys:
             run.report(Note("clients cannot reach some keys: checking whether another tool is moving slots"))
         self._mover.joined = frozenset()
-        if await settle_slots(run.fleet, run.names, goal.views, self._mover, unserved_keys, run.served):
+        had_work = await settle_slots(
+            run.fleet, run.names, goal.views, self._mover, unserved_keys, run.served
+        )
+        if had_work:
             await resolve_disputes(run.fleet, run.actor, run.names)
-            self.planned_moves, self.repaired, self._disk_update.due = (), True, True
+            self.planned_moves = ()
+            self.repaired = True
+            self._disk_update.due = True
             return await poll_goal(run)
         return goal
 
@@ -305,8 +327,8 @@ class Rebalance(NoRebalance):
         """
         stuck = self._mover.stuck
         first = goal.stages[0] if goal.stages else ()
-        if stuck and all(isinstance(step, MoveSlots) and stuck.keys() >= {*step.slots} for step in first):
-            raise error_from(dict.fromkeys(stuck.values()))
+        if stuck and all(self._moves_only_stuck_slots(step) for step in first):
+            raise error_from(dict.fromkeys(stuck.values()))  # without duplicates
         self._saves.check_targets(goal.views)
         if not _move_steps(chain(*goal.stages)):
             if work := self._saves.work_after_moves(goal.views):
@@ -316,6 +338,9 @@ class Rebalance(NoRebalance):
         if goal.stages:
             return self._saves.work_before(first, goal.views) or self._run_stage
         return self._retired_servers.next_work()
+
+    def _moves_only_stuck_slots(self, step: Step) -> bool:
+        return isinstance(step, MoveSlots) and set(step.slots) <= self._mover.stuck.keys()
 
     async def warn_of_unsaved(self) -> None:
         """Warn about moved keys that are not on disk when the run stops early."""
@@ -332,48 +357,64 @@ class Rebalance(NoRebalance):
         new look shows no change that would explain it, raises that step's NodeFailed. Also raises any
         refusals from the new look.
         """
-        run, stage = self._run, goal.stages[0]
+        run = self._run
+        stage = goal.stages[0]
         if self._unserved_task is not None:
-            task, self._unserved_task = self._unserved_task, None
+            task = self._unserved_task
+            self._unserved_task = None
             unserved_keys = None
             with suppress(NodeFailed):  # `settle_slots` asks again
                 unserved_keys = await task
             if unserved_keys != {}:
                 return await self._settle(goal, unserved_keys)
-        run.report(Phase("retire" if isinstance(stage[0], Forget | Reset) else "move", describe_stage(stage)))
-        before, moved = _identities(goal.views), self._mover.moved.slots
+        if isinstance(stage[0], Forget | Reset):
+            run.report(Phase("retire", describe_stage(stage)))
+        else:
+            run.report(Phase("move", describe_stage(stage)))
+        identities = _identities(goal.views)
+        moved_before = self._mover.moved.slots
         try:
             try:
                 await self._run_steps(stage, goal.views)
             finally:
-                moved = self._mover.moved.slots - moved
+                moved = self._mover.moved.slots - moved_before
                 self.unfinished = unfinished_problem(goal.stages, moved)
-                self.all_moved = len(goal.stages) == 1 and slot_count(stage) == moved > 0
+                self.all_moved = len(goal.stages) == 1 and moved > 0 and moved == slot_count(stage)
         except Refused as refused:
-            # The cause may be that another tool has started moving slots.
-            jobs: list[Problem] = []
-            with suppress(NodeFailed):  # a primary that has died must not hide the refusal
-                jobs = foreign_job_refusals(await running_jobs(run.fleet, goal.views), goal.views)
-            raise error_from(jobs or [*self._mover.stuck.values()] or refused.problems) from refused
+            raise error_from(await self._refusal_causes(refused, goal.views)) from refused
         except NodeFailed as failed:
             views = await look_again(run)
             self._mover.count_arrived(views)
             self._frozen_targets.check(views)
             self._failed_stages += 1
             # SETSLOT is rejected if another tool is moving, or has moved, the same slots.
-            setslots = _SETSLOT_KINDS & {problem.kind for problem in failed.problems}
-            changed = await running_jobs(run.fleet, views) or _identities(views) != before or setslots
+            setslot_rejected = any(problem.kind in _SETSLOT_KINDS for problem in failed.problems)
+            jobs = await running_jobs(run.fleet, views)
+            changed = jobs or _identities(views) != identities or setslot_rejected
             if not changed or self._failed_stages > _MAX_FAILED_STAGES:
                 raise failed from failed.__cause__
-            return await self._settle(accept_goal(run, goal_for(run, views)))
+            goal = accept_goal(run, goal_for(run, views))
+            return await self._settle(goal)
         goal = await poll_goal(run)
         self.unfinished = None
         # A failover may have left keys on a node that does not own their slots.
         unsettled = self._mover.failed_over or open_slots.slotless_nodes_with_keys(goal.views)
         return await self._settle(goal) if unsettled else goal
 
+    async def _refusal_causes(self, refused: Refused, views: Views) -> Sequence[Problem]:
+        """Return the problems that best explain why a stage was refused."""
+        # The cause may be that another tool has started moving slots.
+        with suppress(NodeFailed):  # a primary that has died must not hide the refusal
+            jobs = await running_jobs(self._run.fleet, views)
+            if refusals := foreign_job_refusals(jobs, views):
+                return refusals
+        if self._mover.stuck:
+            return list(self._mover.stuck.values())
+        return refused.problems
+
     async def _run_steps(self, stage: Sequence[Step], views: Views) -> None:
-        run, first = self._run, stage[0]
+        run = self._run
+        first = stage[0]
         await check_new_owners(run, stage, views)  # again, because earlier stages may have taken hours
         if isinstance(first, Failover):
             await fail_over(run.fleet, run.actor, first, views, self._report_waiting)
@@ -384,7 +425,8 @@ class Rebalance(NoRebalance):
             steps = _replicate_steps(stage)
             for step in steps:
                 self._saves.note_received(step.node)
-            progress, boosted = run.deadline.note_progress, run.request.boost and run.topology.boost
+            progress = run.deadline.note_progress
+            boosted = run.request.boost and run.topology.boost
             await move_replicas(run.fleet, run.actor, run.boost, steps, views, progress, skip_delay=boosted)
         elif isinstance(first, MoveSlots):
             await self._move(_move_steps(stage), views)
@@ -397,22 +439,30 @@ class Rebalance(NoRebalance):
         self._run.deadline.note_progress()
 
     async def _move(self, steps: list[MoveSlots], views: Views) -> None:
-        run, self._disk_update.due = self._run, True
+        run = self._run
+        self._disk_update.due = True
         # Reuse the result of `measure` from just before the first stage, if it has the same steps.
-        moves, self.planned_moves = self.planned_moves, ()
+        moves = self.planned_moves
+        self.planned_moves = ()
         if [move.step for move in moves] != steps:
             # This may repeat the first check. That counts as progress once, and again after slots have moved.
             run.deadline.note_progress(self._mover.moved.slots, key="measure")
             moves = await measure_moves(run.fleet, steps, views, self.contents)
-        for source, target in dict.fromkeys((step.node, step.peer) for step in steps):
+        pairs = [(step.node, step.peer) for step in steps]
+        for source, target in dict.fromkeys(pairs):  # each pair once, in order
             await wait_for_aof(run.fleet, views[target], run.report)  # the source's AOF drops each moved key
             await copy_functions(run.fleet, views[source], views[target])
         # A primary that loses its last slot would start replicating the node that got that slot, and so would
         # its replicas. To prevent that, turn off replica migration on these nodes during the move.
         outgoing = group_pairs((step.node, step.slots) for step in steps)
-        emptied = [name for name, slots in outgoing.items() if not views[name].me.slots - union(slots)]
-        ids = {views[name].id for name in emptied}
-        pinned = [*emptied, *(name for name, view in views.items() if view.me.primary_id in ids)]
+        emptied = []
+        for name, slots in outgoing.items():
+            kept_slots = views[name].me.slots - union(slots)
+            if not kept_slots:
+                emptied.append(name)
+        emptied_ids = {views[name].id for name in emptied}
+        replicas = [name for name, view in views.items() if view.me.primary_id in emptied_ids]
+        pinned = emptied + replicas
         await run.boost.borrow(pinned, migration=True)
         if run.request.boost and run.topology.boost:
             # Shorten the job logs. They are reverted only once the cluster is Ready, because a source may die
@@ -448,9 +498,9 @@ def _move_steps(steps: Iterable[Step]) -> list[MoveSlots]:
     return [step for step in steps if isinstance(step, MoveSlots)]
 
 
-def _replicate_steps(*stages: Iterable[Step]) -> list[Replicate]:
-    return [step for step in chain(*stages) if isinstance(step, Replicate)]
+def _replicate_steps(steps: Iterable[Step]) -> list[Replicate]:
+    return [step for step in steps if isinstance(step, Replicate)]
 
 
-def _detach_steps(*stages: Iterable[Step]) -> list[Detach]:
-    return [step for step in chain(*stages) if isinstance(step, Detach)]
+def _detach_steps(steps: Iterable[Step]) -> list[Detach]:
+    return [step for step in steps if isinstance(step, Detach)]

@@ -14,11 +14,14 @@ def describe_stage(stage: Sequence[Step], moved: int = 0) -> str:
     """Describe what a stage has left to do. `moved` is the number of its slots that have already moved."""
     first = stage[0]
     nodes = (step.peer if isinstance(step, Forget | MoveSlots) else step.node for step in stage)
-    names = join_few(list(dict.fromkeys(nodes)))
+    distinct_nodes = list(dict.fromkeys(nodes))
+    names = join_few(distinct_nodes)
     if isinstance(first, MoveSlots):
         slots = slot_count(stage) - moved
-        amount = f"{slots:,} slot{'s' if slots > 1 else ''}"
-        return f"{amount} to {names}" if slots else f"confirm the move to {names}"
+        if not slots:
+            return f"confirm the move to {names}"
+        unit = "slots" if slots > 1 else "slot"
+        return f"{slots:,} {unit} to {names}"
     if isinstance(first, Failover):
         return f"{first.node} takes over from {first.peer}"
     if isinstance(first, Replicate):
@@ -30,11 +33,13 @@ def describe_stage(stage: Sequence[Step], moved: int = 0) -> str:
 
 def unfinished_problem(stages: Sequence[Sequence[Step]], moved: int = 0) -> Problem:
     """Return the problem that lists the remaining work. The first stage has already moved `moved` slots."""
-    stages_left = [
-        ("retire " if isinstance(stage[0], Forget | Reset) else "")
-        + describe_stage(stage, 0 if at else moved)
-        for at, stage in enumerate(stages)
-    ]
+    stages_left = []
+    for index, stage in enumerate(stages):
+        already_moved = moved if index == 0 else 0
+        description = describe_stage(stage, already_moved)
+        if isinstance(stage[0], Forget | Reset):
+            description = f"retire {description}"
+        stages_left.append(description)
     return not_rebalanced_problem(", ".join(stages_left))
 
 

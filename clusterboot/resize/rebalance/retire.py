@@ -13,8 +13,7 @@ was paused.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Collection, Iterable, Mapping, Sequence
 
 from clusterboot.base.wording import count_of, duration, join_few
 from clusterboot.core.control import write_disks
@@ -37,10 +36,12 @@ from clusterboot.wire.replies import Command, Reply
 # If the cluster has Valkey nodes, a removal is done only after no node has listed the removed nodes for this
 # many seconds, because they could rejoin (see above).
 _QUIET_SECONDS = 1.0
-# A retiring node counts as unused once it has redirected no client for _IDLE_SECONDS. If its server is not
-# stopped, a client that stays behind keeps failing, so the wait is longer. Clients get _MAX_DRAIN_SECONDS to
-# leave: redis-py refreshes its slot map only on every fifth MOVED.
-_IDLE_SECONDS, _IDLE_SECONDS_WITHOUT_STOP, _MAX_DRAIN_SECONDS = 3.0, 5.0, 10.0
+# A retiring node counts as unused once it has redirected no client for this many seconds.
+_IDLE_SECONDS = 3.0
+# If its server is not stopped, a client that stays behind keeps failing, so the wait is longer.
+_IDLE_SECONDS_WITHOUT_STOP = 5.0
+# Clients get this many seconds to leave: redis-py refreshes its slot map only on every fifth MOVED.
+_MAX_DRAIN_SECONDS = 10.0
 # Max seconds for removing all retiring nodes. This fits within the 60 s ban.
 _RETIRE_SECONDS = 50.0
 # A retiring primary's replicas are reset first. The primary's own reset waits at most this many seconds.
@@ -59,32 +60,34 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
     are not retiring, or is in another cluster. Raises NodeFailed if a node does not answer, rejects a
     command, or keeps rejoining.
     """
-    fleet, actor = run.fleet, run.actor
+    fleet = run.fleet
+    actor = run.actor
     leavers, staying = _split_members(run, steps)
     look = await _look_and_check(fleet, staying, leavers)
     names = {leaver.id: leaver.name for leaver in leavers}
     running = _running_leavers(leavers)
     ids = {leaver.name: leaver.id for leaver in running if look.views[leaver.name].id == leaver.id}
-    saving = [view for view in look.views.only(ids).values() if is_saving(view.info)]
-    await asyncio.gather(*(write_disks.wait_for_saves(fleet, view, run.report) for view in saving))
-    idle = _IDLE_SECONDS if run.request.stop else _IDLE_SECONDS_WITHOUT_STOP
-    # Waiting for clients must not use up a short --timeout.
-    limit = min(_MAX_DRAIN_SECONDS + idle, run.deadline.remaining() / 2)
-    waited = await wait_until_unused(fleet, ids, quiet_seconds=idle, max_seconds=limit, report=run.report)
-    if waited or saving:
+    waited = await _wait_until_idle(run, ids, look.views)
+    if waited:
         # A retiring replica may have been promoted during the wait, so check again.
         look = await _look_and_check(fleet, staying, leavers)
-    quiet_seconds = _QUIET_SECONDS if any(view.kind == "valkey" for view in look.views.values()) else 0.0
-    start = quiet_since = now()
+    has_valkey = any(view.kind == "valkey" for view in look.views.values())
+    quiet_seconds = _QUIET_SECONDS if has_valkey else 0.0
+    start = now()
+    quiet_since = start
     disks: dict[str, Persistence] = {}
     while True:
-        reason = next((problem.message for problem in look.away.values()), None)
-        reason = reason or _remaining_link(staying, ids, names, look.views)
+        reason: str | None
+        if look.away:
+            reason = next(iter(look.away.values())).message
+        else:
+            reason = _remaining_link(staying, ids, names, look.views)
         if reason is None and disks:
             # Clients fail until these servers stop, so this does not wait for the quiet time.
             await servers.empty_and_stop(disks)
             ids = {name: ids[name] for name in ids if name not in run.members.away}
-            disks, start = {}, now()
+            disks = {}
+            start = now()
         elif reason is None:
             if now() - quiet_since >= quiet_seconds:
                 break
@@ -108,27 +111,43 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
     return tuple(leaver.name for leaver in leavers)
 
 
+async def _wait_until_idle(run: Run, names: Collection[str], views: Views) -> bool:
+    """Wait until these nodes have finished saving and their clients have left. Return whether any had to."""
+    saving = [view for view in views.only(names).values() if is_saving(view.info)]
+    await asyncio.gather(*(write_disks.wait_for_saves(run.fleet, view, run.report) for view in saving))
+    idle = _IDLE_SECONDS if run.request.stop else _IDLE_SECONDS_WITHOUT_STOP
+    # Waiting for clients must not use up a short --timeout.
+    limit = min(_MAX_DRAIN_SECONDS + idle, run.deadline.remaining() / 2)
+    had_clients = await wait_until_unused(
+        run.fleet, names, quiet_seconds=idle, max_seconds=limit, report=run.report
+    )
+    return had_clients or bool(saving)
+
+
 def _split_members(run: Run, steps: Iterable[Step]) -> tuple[list[Leaver], list[str]]:
     """Return the members that `steps` remove, and the names of the others, which may retire later."""
     ids = {step.id for step in steps if isinstance(step, Forget | Reset)}
     leavers = [leaver for leaver in run.members.leaving.leavers if leaver.id in ids]
-    leavers.sort(key=lambda leaver: leaver.node is None)
+    leavers.sort(key=lambda leaver: leaver.node is None)  # the running ones first
     names = {leaver.name for leaver in leavers}
     return leavers, [name for name in run.names if name not in names]
 
 
 async def _look_and_check(fleet: Asker, staying: Sequence[str], leavers: Sequence[Leaver]) -> Look:
     """Look at all members. Raises as `retire` does if a member does not answer or must not be removed."""
-    look = await look_at(fleet, (*staying, *(leaver.name for leaver in _running_leavers(leavers))))
+    running = [leaver.name for leaver in _running_leavers(leavers)]
+    look = await look_at(fleet, (*staying, *running))
     if problems := _removal_refusals(staying, leavers, look.all_views):
         raise Refused(*problems)
     # A replica that has just come from another cluster may have the last copy of that cluster's keys.
     own = look.views.only(staying)
     loaded = [view for view in look.views.values() if view.me.is_replica and view.key_count]
     unsynced = look.views.only({view.name for view in loaded if not view.in_sync} - own.keys())
-    losing = await nodes_losing_keys(fleet, own, unsynced) if unsynced else ()
-    if unsynced and (problems := [*merged_cluster_problems(own, unsynced, losing)]):
-        raise Refused(*problems)
+    if unsynced:
+        losing = await nodes_losing_keys(fleet, own, unsynced)
+        problems = list(merged_cluster_problems(own, unsynced, losing))
+        if problems:
+            raise Refused(*problems)
     return look
 
 
@@ -136,19 +155,23 @@ def _removal_refusals(staying: Sequence[str], leavers: Sequence[Leaver], views: 
     """Return every reason why these nodes must not be removed."""
     problems = []
     for leaver in leavers:
-        name, node_id = leaver.name, leaver.id
+        name = leaver.name
+        node_id = leaver.id
         lines = views.lines_about(node_id).items()
-        if owners := [member for member, line in lines if line.slots or line.has_open_slots]:
+        owners = [member for member, line in lines if line.slots or line.has_open_slots]
+        if owners:
             message = f"cannot remove {name}: it still has slots, according to {join_few(owners)}."
             hint = "rerun the same command, which moves the remaining slots first"
             problems.append(refusal("still-has-slots", message, node=name, hint=hint))
-        if replicas := [other for other in staying if views[other].me.primary_id == node_id]:
+        replicas = [other for other in staying if views[other].me.primary_id == node_id]
+        if replicas:
             message = f"cannot remove {name}: it is still the primary of {join_few(replicas)}."
             hint = "rerun the same command, which moves its replicas to another primary first"
             problems.append(refusal("still-followed", message, node=name, hint=hint))
     members = {views[name].id for name in staying}
     for leaver in _running_leavers(leavers):
-        name, view = leaver.name, views[leaver.name]
+        name = leaver.name
+        view = views[leaver.name]
         if view.id != leaver.id or _is_alone(view):
             continue
         if view.key_count and not view.me.is_replica:
@@ -182,25 +205,29 @@ def _remaining_link(
                 return f"{member} still lists {names[peer.id]}"
             if peer.handshake:
                 return f"{member} still has a handshake in progress with {peer.address}"
-    return next((f"{name} still knows other nodes" for name in leaving if not _is_alone(views[name])), None)
+    for name in leaving:
+        if not _is_alone(views[name]):
+            return f"{name} still knows other nodes"
+    return None
 
 
 async def _forget(
     actor: Actor, views: Views, staying: Sequence[str], leaving: Iterable[str], names: Mapping[str, str]
 ) -> None:
     """Make every node forget the retiring IDs. Raises NodeFailed if that fails on a remaining member."""
-    steps = [
-        Forget(name, peer, node_id)
-        for name in (*staying, *leaving)
-        for node_id, peer in names.items()
-        # A node cannot forget itself or its own primary. If its primary is retiring, so is the node.
-        if name in views
-        and views[name].line_for(node_id) is not None
-        and node_id not in (views[name].id, views[name].me.primary_id)
-    ]
+    steps = []
+    for name in (*staying, *leaving):
+        if name not in views:
+            continue
+        view = views[name]
+        for node_id, peer in names.items():
+            # A node cannot forget itself or its own primary. If its primary is retiring, so is the node.
+            if view.line_for(node_id) is not None and node_id not in (view.id, view.me.primary_id):
+                steps.append(Forget(node=name, peer=peer, id=node_id))
     await actor.send(steps, views)
-    if failures := dict.fromkeys(actor.unreachable[name] for name in staying if name in actor.unreachable):
-        raise NodeFailed(*failures)
+    failures = [actor.unreachable[name] for name in staying if name in actor.unreachable]
+    if failures:
+        raise NodeFailed(*dict.fromkeys(failures))  # without duplicates
 
 
 async def _reset(
@@ -214,25 +241,30 @@ async def _reset(
     new_ids: dict[str, str] = {}
 
     async def reset(name: str) -> None:
-        disk = None
-        with suppress(NodeFailed):
+        try:
             disk = await write_disks.read_persistence(fleet, views[name])
+        except NodeFailed:
+            return
         # Check the ID, because another server may have taken this address since the look.
-        if disk and await _ask_or_none(fleet, name, _MYID) == ids[name]:
-            disk = disks.setdefault(name, disk)
-            # Disconnect the clients, and delete the functions, because clusterboot would refuse to add a node
-            # with old functions to a cluster. If the user may not run these commands, the functions stay, and
-            # clients have to notice the reset on their own.
-            await _ask_or_none(fleet, name, _KILL_CLIENTS, write_disks.FLUSH_FUNCTIONS)
-            await actor.send([Reset(name, ids[name])], views, then=write_disks.commands_after_reset(disk))
-            new_id = await _ask_or_none(fleet, name, _MYID)
-            if new_id not in (None, ids[name]):
-                new_ids[name] = str(new_id)
+        current_id = await _ask_or_none(fleet, name, _MYID)
+        if current_id != ids[name]:
+            return
+        first_disk = disks.setdefault(name, disk)
+        # Disconnect the clients, and delete the functions, because clusterboot would refuse to add a node
+        # with old functions to a cluster. If the user may not run these commands, the functions stay, and
+        # clients have to notice the reset on their own.
+        await _ask_or_none(fleet, name, _KILL_CLIENTS, write_disks.FLUSH_FUNCTIONS)
+        await actor.send([Reset(name, ids[name])], views, then=write_disks.commands_after_reset(first_disk))
+        new_id = await _ask_or_none(fleet, name, _MYID)
+        if new_id not in (None, ids[name]):
+            new_ids[name] = str(new_id)
 
     replicas = [name for name in ids if views[name].me.primary_id in ids.values()]
-    if resetting := [asyncio.ensure_future(reset(name)) for name in replicas]:
-        await asyncio.wait(resetting, timeout=_REPLICA_RESET_SECONDS)
-    await asyncio.gather(*resetting, *(reset(name) for name in ids if name not in replicas))
+    replica_resets = [asyncio.ensure_future(reset(name)) for name in replicas]
+    if replica_resets:
+        await asyncio.wait(replica_resets, timeout=_REPLICA_RESET_SECONDS)
+    other_resets = [reset(name) for name in ids if name not in replicas]
+    await asyncio.gather(*replica_resets, *other_resets)
     return new_ids
 
 

@@ -71,15 +71,19 @@ async def fail_over(
         await asyncio.sleep(1.0)
     for _ in range(_FAILOVER_ATTEMPTS):
         await _wait_until_fit(fleet, step, views[step.node], report_waiting)
-        if await actor.send([step], views):
+        rejected = await actor.send([step], views)
+        if rejected:
             raise NodeFailed(actor.rejections[step])
         if step.node in actor.unreachable:
             raise NodeFailed(actor.unreachable[step.node])
-        if not await poll_while(lambda: _is_replica(fleet, step.node), _failover_timeout(views[step.node])):
+        failover_seconds = _failover_timeout(views[step.node])
+        still_replica = await poll_while(lambda: _is_replica(fleet, step.node), failover_seconds)
+        if not still_replica:
             timeout = max(view.node_timeout for view in views.values())
             # Roles spread through pings, and a node pings every other node within half the node timeout.
-            seconds = 2 * timeout + _STALL_SECONDS
-            return await _wait_or_fail(lambda: _disagreement(fleet, views, step), step, seconds)
+            agree_seconds = 2 * timeout + _STALL_SECONDS
+            await _wait_or_fail(lambda: _disagreement(fleet, views, step), step, agree_seconds)
+            return
     tries = f"{_FAILOVER_ATTEMPTS} attempts of {duration(_failover_timeout(views[step.node]))}"
     message = f"{step.node} did not take over from {step.peer} in {tries}: the servers aborted the failover."
     hint = f"{_retry_hint(views[step.node], 'shard')}. If it fails again, check both nodes' logs and "
@@ -97,7 +101,8 @@ async def _wait_until_fit(
             report_waiting(event.text)
 
     await _wait_or_fail(lambda: _lag_reason(fleet, step), step, _LAG_SECONDS)
-    if await wait_for_aof(fleet, replica, report):
+    waited = await wait_for_aof(fleet, replica, report)
+    if waited:
         await _wait_or_fail(lambda: _lag_reason(fleet, step), step, _LAG_SECONDS)
 
 
@@ -114,7 +119,9 @@ def _election_interval(view: View) -> float:
 async def _failover_delay(fleet: Asker, step: Failover, replica: View) -> tuple[float, str]:
     """Return how many seconds a failover has to wait, and what for."""
     link_age = await _link_age(fleet, step.node)
-    election = 0.0 if link_age is None else await _election_delay(fleet, replica, link_age)
+    election = 0.0
+    if link_age is not None:
+        election = await _election_delay(fleet, replica, link_age)
     # The uptime would include loading, when the server still rejects clients. The link comes up after that.
     clients = await reconnect_delay(fleet, step.peer, link_age or 0)
     if election >= clients:
@@ -126,8 +133,10 @@ async def _link_age(fleet: Asker, name: str) -> int | None:
     """Return a lower bound on the age of a replica's link to its primary, in seconds, or None if unknown."""
     [link] = await fleet.ask(name, ("CLIENT", "LIST", "TYPE", "master"))
     age = re.search(r" age=(\d+) ", as_text(link))
+    if age is None:
+        return None
     # The age is the difference of two whole seconds, so it can be up to a second too high.
-    return max(0, int(age[1]) - 1) if age else None
+    return max(0, int(age[1]) - 1)
 
 
 async def _election_delay(fleet: Asker, view: View, link_age: int) -> float:
@@ -152,7 +161,8 @@ async def _election_delay(fleet: Asker, view: View, link_age: int) -> float:
 
 async def _wait_or_fail(check: Callable[[], Awaitable[str | None]], step: Failover, seconds: float) -> None:
     """Poll `check` until it returns None. After `seconds`, raise NodeFailed with the last reason."""
-    if reason := await poll_while(check, seconds):
+    reason = await poll_while(check, seconds)
+    if reason:
         message = f"gave up waiting after {duration(seconds)}: {reason}."
         hint = f"check the logs of {step.node} and {step.peer}, then rerun the same command"
         raise NodeFailed.of("failover-incomplete", message, node=step.node, hint=hint)
@@ -160,8 +170,9 @@ async def _wait_or_fail(check: Callable[[], Awaitable[str | None]], step: Failov
 
 async def _lag_reason(fleet: Asker, step: Failover) -> str | None:
     """Return why a replica is not ready to take over, or None if it is."""
-    names = step.node, step.peer
-    replica, primary = await asyncio.gather(*(read_replication(fleet, name) for name in names))
+    replica, primary = await asyncio.gather(
+        read_replication(fleet, step.node), read_replication(fleet, step.peer)
+    )
     if not is_in_sync_with(replica, primary):  # it would otherwise take over whichever shard it is in by now
         return f"{step.node} is not in sync with {step.peer}"
     lag = to_int(primary.get("master_repl_offset", "")) - to_int(replica.get("slave_repl_offset", ""))
@@ -173,19 +184,23 @@ def _failover_timeout(view: View) -> float:
 
     That is 5 s (CLUSTER_MF_TIMEOUT, configurable since Valkey 8.1), plus 1 s for the server to notice.
     """
-    return (to_int(view.config.get("cluster-manual-failover-timeout", "")) or 5000) / 1000 + 1
+    milliseconds = to_int(view.config.get("cluster-manual-failover-timeout", "")) or 5000
+    return milliseconds / 1000 + 1
 
 
 async def _is_replica(fleet: Asker, name: str) -> bool:
-    return (await read_replication(fleet, name)).get("role") != "master"
+    fields = await read_replication(fleet, name)
+    return fields.get("role") != "master"
 
 
 async def _disagreement(fleet: Asker, views: Views, step: Failover) -> str | None:
     """Return None once all nodes see the failover and the old primary is in sync, or else the reason."""
-    new_id, old_id = views[step.node].id, views[step.peer].id
+    new_id = views[step.node].id
+    old_id = views[step.peer].id
     look = await look_at(fleet, views)
     if look.away:
-        return next(iter(look.away.values())).message.removesuffix(".")
+        problem = next(iter(look.away.values()))
+        return problem.message.removesuffix(".")
     if look.views[step.node].me.is_replica:
         # The replica won with the votes from an earlier election, which `_election_delay` could not detect.
         message = f"{step.node} took over from {step.peer} without a new vote, so the other nodes gave the "
@@ -193,7 +208,8 @@ async def _disagreement(fleet: Asker, views: Views, step: Failover) -> str | Non
         hint = _retry_hint(views[step.node], "replica")
         raise NodeFailed.of("failover-undone", message, node=step.node, hint=hint)
     for name, view in look.views.items():
-        new, old = view.line_for(new_id), view.line_for(old_id)
+        new = view.line_for(new_id)
+        old = view.line_for(old_id)
         if new is None or old is None or new.is_replica or old.primary_id != new_id or old.slots:
             return f"{name} does not yet know that {step.node} took over from {step.peer}"
     if not look.views[step.peer].in_sync:
@@ -220,9 +236,11 @@ async def move_replicas(
     `progress` is called whenever more data has arrived. Raises NodeFailed if a node rejects the command or a
     sync makes no progress.
     """
-    migrants, moved = _possible_migrants(steps, views), set[str]()
+    migrants = _possible_migrants(steps, views)
     await boost.borrow(migrants, migration=True)
-    for primary, group in group_pairs((step.primary, step) for step in steps).items():
+    moved: set[str] = set()
+    steps_by_primary = group_pairs((step.primary, step) for step in steps)
+    for primary, group in steps_by_primary.items():
         names = [step.node for step in group]
         moved.update(names)
         # A drained primary takes its remaining replicas along.
@@ -230,11 +248,8 @@ async def move_replicas(
         followers = [name for name, view in views.items() if view.me.primary_id in ids and name not in moved]
         await boost.borrow([*names, *followers], elections=True, stale_reads=True)
         # Several replicas need the delay to share one snapshot.
-        if (
-            skip_delay
-            and len(names + followers) == 1
-            and views[primary].config.get(SYNC_DELAY) == DEFAULTS[SYNC_DELAY]
-        ):
+        is_alone = len(names) + len(followers) == 1
+        if skip_delay and is_alone and views[primary].config.get(SYNC_DELAY) == DEFAULTS[SYNC_DELAY]:
             # The second setting keeps the mark valid if the user changes the delay to put syncs on hold.
             await boost.borrow([primary], sync_delay=True, migration=True)
         await send_or_fail(actor, group, views)
@@ -248,21 +263,25 @@ def _possible_migrants(steps: Sequence[Replicate], views: Views) -> list[str]:
 
     Only a shard with several replicas gives one up (clusterHandleSlaveMigration).
     """
-    moving, targets = {step.node for step in steps}, {views[step.primary].id for step in steps}
-    shards = group_pairs((view.me.primary_id, name) for name, view in views.items() if view.me.is_replica)
-    if not any(
-        view.me.slots and view.id in shards and moving >= {*shards[view.id]} for view in views.values()
-    ):
+    moving = {step.node for step in steps}
+    target_ids = {views[step.primary].id for step in steps}
+    replicas = group_pairs((view.me.primary_id, name) for name, view in views.items() if view.me.is_replica)
+    owners_with_replicas = [view for view in views.values() if view.me.slots and view.id in replicas]
+    leaves_an_orphan = any(moving.issuperset(replicas[view.id]) for view in owners_with_replicas)
+    if not leaves_an_orphan:
         return []
-    crowded = {name for id_, names in shards.items() if len(names) > 1 or id_ in targets for name in names}
-    return [name for name, view in views.items() if view.config and name in crowded | moving]
+    migrants = set(moving)
+    for primary_id, names in replicas.items():
+        if len(names) > 1 or primary_id in target_ids:
+            migrants.update(names)
+    return [name for name, view in views.items() if view.config and name in migrants]
 
 
 def needs_sync_first(goal: Goal) -> bool:
     """Whether a move cannot be checked yet, because one of its nodes is a replica that answers MASTERDOWN."""
     moves = (step for stage in goal.stages for step in stage if isinstance(step, MoveSlots))
     views = (goal.views[name] for step in moves for name in (step.node, step.peer))
-    return any(map(rejects_reads, views)) and not needs_settling(goal.views)
+    return any(rejects_reads(view) for view in views) and not needs_settling(goal.views)
 
 
 async def send_or_fail(
@@ -276,7 +295,7 @@ async def send_or_fail(
 
     For `then`, see `Actor.send`.
     """
-    refused: set[CommandStep] = {*steps}
+    refused = set(steps)
 
     async def send() -> set[CommandStep]:
         nonlocal refused
@@ -320,7 +339,8 @@ async def wait_for_resync(fleet: Asker, replica: View, views: Views, helper: Hel
     loss. If the primary changes or the sync stalls, this returns, so that the next look finds out why.
     The replica rejects reads while this waits, because it may have restarted empty or from an old file.
     """
-    primary = views.get(views.name_by_id.get(replica.me.primary_id or "", ""))
+    primary_name = views.name_by_id.get(replica.me.primary_id or "", "")
+    primary = views.get(primary_name)
     if primary is None or not replica.key_count:
         return
     step = Replicate(replica.name, primary.name)
@@ -330,8 +350,9 @@ async def wait_for_resync(fleet: Asker, replica: View, views: Views, helper: Hel
     async def is_syncing() -> bool:
         reason, stage, counters = await _sync_state(fleet, step, primary)
         deadline.note_progress(*counters, key=stage)
-        history = (await read_replication(fleet, primary.name)).get("master_replid")
-        unchanged = stage != "elsewhere" and history == primary.info.get("master_replid")
+        fields = await read_replication(fleet, primary.name)
+        same_history = fields.get("master_replid") == primary.info.get("master_replid")
+        unchanged = stage != "elsewhere" and same_history
         return reason is not None and unchanged and not deadline.expired
 
     async def same_error(error: BaseException) -> BaseException:
@@ -360,9 +381,12 @@ async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str
     except NodeFailed as failed:
         return failed.problems[0].message.removesuffix("."), "no answer", [0]
     fields = parse_fields(link, load)
-    own_lines = (line.split(" ") for line in as_text(nodes).splitlines() if "myself" in line)
-    if any(line[3:4] != [primary.id] for line in own_lines):
-        return f"it does not follow {step.primary}", "elsewhere", [0]
+    for line in as_text(nodes).splitlines():
+        if "myself" not in line:
+            continue
+        words = line.split(" ")  # ID, address, flags, the primary's ID, and more
+        if len(words) < 4 or words[3] != primary.id:
+            return f"it does not follow {step.primary}", "elsewhere", [0]
     if fields.get("master_link_status") == "up" and not isinstance(nodes, Rejected):
         return None, "done", []
     # A replica gets no data while its primary saves, so the save counts as progress too. Until the sync has

@@ -43,11 +43,14 @@ _MAX_SLOTS = 500
 _PIPELINE_DEPTH = 200
 # Max bytes per key that MEMORY USAGE omits: the key's share of the key and expiry tables.
 _MAX_OVERHEAD_BYTES = 100
-# How far the estimate may differ from a node's total memory before all its keys are measured: this fraction
-# of the total, plus this many bytes per key.
-_TOLERATED_SHARE, _TOLERATED_KEY_BYTES = 0.1, 30
-# Max characters of a key name to show, and seconds spent finding the hottest key.
-_MAX_KEY_CHARS, _HOTKEYS_SECONDS = 100, 2
+# The estimate may differ from a node's total memory by this fraction before all its keys are measured.
+_TOLERATED_SHARE = 0.1
+# It may differ by this many bytes per key on top of that.
+_TOLERATED_KEY_BYTES = 30
+# Max characters of a key name to show.
+_MAX_KEY_CHARS = 100
+# Seconds spent finding the hottest key.
+_HOTKEYS_SECONDS = 2
 _INFO_MEMORY: Command = ("INFO", "memory")
 _HOTKEYS: Command = ("HOTKEYS", "GET")  # since Redis 8.6
 
@@ -56,29 +59,34 @@ async def read_contents(fleet: Asker, owners: Sequence[View], by: Balance) -> Sl
     """Return the key count and memory, but not the load, of the slots of `owners`. Raises NodeFailed."""
     nodes = await asyncio.gather(*(_sample_node(fleet, view) for view in owners))
     overhead = _min_overhead(nodes)
-    await asyncio.gather(*(_measure_all_keys(fleet, node) for node in nodes if node.is_inaccurate(overhead)))
-    overhead = _min_overhead(nodes)
+    inaccurate = [node for node in nodes if node.is_inaccurate(overhead)]
+    await asyncio.gather(*(_measure_all_keys(fleet, node) for node in inaccurate))
+    overhead = _min_overhead(nodes)  # again, from the better sizes
     keys: Counter[int] = Counter()
     memory: Counter[int] = Counter()
     for node in nodes:
         memory.update(node.sizes)
         for counts in node.keys.values():
             keys.update(counts)
-            memory.update({slot: overhead * key_count for slot, key_count in counts.items() if node.used})
+            if node.used:
+                memory.update({slot: overhead * key_count for slot, key_count in counts.items()})
     return SlotUsage(by, keys, memory)
 
 
 async def slot_stats(fleet: Asker, view: View) -> dict[int, dict[str, int]]:
     """Return a node's statistics for each of its slots, or nothing if it has none. Raises NodeFailed."""
-    starts = ((low, end) for start, end in view.me.slots.ranges for low in range(start, end + 1, _MAX_SLOTS))
-    ranges = ((str(low), str(min(low + _MAX_SLOTS - 1, end))) for low, end in starts)
-    commands = (("CLUSTER", "SLOT-STATS", "SLOTSRANGE", *bounds) for bounds in ranges)
+    commands: list[Command] = []
+    for start, end in view.me.slots.ranges:
+        for low in range(start, end + 1, _MAX_SLOTS):
+            high = min(low + _MAX_SLOTS - 1, end)
+            commands.append(("CLUSTER", "SLOT-STATS", "SLOTSRANGE", str(low), str(high)))
+    replies = await fleet.ask(view.name, *commands, pacing=Pacing(commands=1))
     stats: dict[int, dict[str, int]] = {}
-    for reply in await fleet.ask(view.name, *commands, pacing=Pacing(1)):
+    for reply in replies:
         for entry in as_list(reply):
             match entry:
                 case [int() as slot, list() as fields]:
-                    pairs = zip(fields[::2], fields[1::2], strict=False)
+                    pairs = zip(fields[::2], fields[1::2], strict=False)  # names and values alternate
                     stats[slot] = {as_text(name): value for name, value in pairs if isinstance(value, int)}
     return stats
 
@@ -89,16 +97,21 @@ async def measure_load(
     """Return each slot's CPU time in µs while `wait()` is awaited. Raises Refused or NodeFailed."""
 
     async def read_cpu_times() -> list[dict[int, int]]:
-        stats = await asyncio.gather(*(slot_stats(fleet, view) for view in owners))
-        for view, slots in zip(owners, stats, strict=True):
-            if not any("cpu-usec" in fields for fields in slots.values()):
+        stats_by_owner = await asyncio.gather(*(slot_stats(fleet, view) for view in owners))
+        times_by_owner = []
+        for view, stats in zip(owners, stats_by_owner, strict=True):
+            if not any("cpu-usec" in fields for fields in stats.values()):
                 raise Refused(no_stats_refusal(view))
-        return [{slot: fields.get("cpu-usec", 0) for slot, fields in slots.items()} for slots in stats]
+            times_by_owner.append({slot: fields.get("cpu-usec", 0) for slot, fields in stats.items()})
+        return times_by_owner
 
     before = await read_cpu_times()
     await wait()
-    pairs = zip(before, await read_cpu_times(), strict=True)
-    grown = {slot: time - old.get(slot, 0) for old, new in pairs for slot, time in new.items()}
+    after = await read_cpu_times()
+    grown = {}
+    for old_times, new_times in zip(before, after, strict=True):
+        for slot, time in new_times.items():
+            grown[slot] = time - old_times.get(slot, 0)
     return {slot: time for slot, time in grown.items() if time > 0}
 
 
@@ -109,15 +122,22 @@ async def describe_top_key(
 
     With `read_only`, hot key tracking is not started on the server. Raises NodeFailed.
     """
-    slots, best = Slots(((slot, slot),)), ("", 0)
-    if contents.by == "load" and not read_only and (hottest := await _hottest_key(fleet, view.name, slot)):
-        return f"its hottest key is {hottest[:_MAX_KEY_CHARS]!r}"
-    for database, keys in (await count_keys_by_db(fleet, view, slots)).items():
+    if contents.by == "load" and not read_only:
+        hottest = await _hottest_key(fleet, view.name, slot)
+        if hottest:
+            return f"its hottest key is {hottest[:_MAX_KEY_CHARS]!r}"
+    slots = Slots.from_numbers([slot])
+    key = ""
+    size = 0
+    keys_by_database = await count_keys_by_db(fleet, view, slots)
+    for database, keys in keys_by_database.items():
         async for batch in iter_key_sizes(fleet, view.name, database, slots, keys):
-            best = max((best, *batch), key=lambda key_and_size: key_and_size[1])
-            if contents.by != "memory" and best[0]:
-                break
-    key, size = best
+            for candidate, candidate_size in batch:
+                if candidate_size > size:
+                    key = candidate
+                    size = candidate_size
+            if contents.by != "memory" and key:
+                break  # any key will do
     if contents.by == "memory" and size > contents.memory[slot] / 10:
         return f"its biggest key is {key[:_MAX_KEY_CHARS]!r} ({size / 1e6:,.1f} MB)"
     return f"one of its keys is {key[:_MAX_KEY_CHARS]!r}" if key else ""
@@ -158,7 +178,8 @@ class _NodeSizes:
     @property
     def overhead(self) -> int:
         """The bytes that each key needs on top of its reported size, capped at a plausible value."""
-        return min(_MAX_OVERHEAD_BYTES, max(0, self.used - self.sizes.total()) // max(1, self._key_count))
+        unexplained_bytes = max(0, self.used - self.sizes.total())
+        return min(_MAX_OVERHEAD_BYTES, unexplained_bytes // max(1, self._key_count))
 
     def is_inaccurate(self, overhead: int) -> bool:
         """Return whether the sample has missed a big key or is not representative."""
@@ -178,14 +199,20 @@ def _min_overhead(nodes: Sequence[_NodeSizes]) -> int:
 
 async def _sample_node(fleet: Asker, view: View) -> _NodeSizes:
     """Sample a few keys from each slot."""
-    keys, stats = await count_keys_by_db(fleet, view, view.me.slots), await slot_stats(fleet, view)
-    if exact := {slot: fields["memory-bytes"] for slot, fields in stats.items() if "memory-bytes" in fields}:
-        return _NodeSizes(view, keys, Counter(exact), 0)
+    keys = await count_keys_by_db(fleet, view, view.me.slots)
+    stats = await slot_stats(fleet, view)
+    exact = {slot: fields["memory-bytes"] for slot, fields in stats.items() if "memory-bytes" in fields}
+    if exact:
+        return _NodeSizes(view, keys, sizes=Counter(exact), used=0)
     sizes: Counter[int] = Counter()
     for database, counts in keys.items():
         sizes.update(await _estimate_sizes(fleet, view.name, database, counts))
     [info] = await fleet.ask(view.name, _INFO_MEMORY)
-    return _NodeSizes(view, keys, sizes, data_size(parse_info(info)[0]) if sizes else 0)
+    used = 0
+    if sizes:
+        fields, _ = parse_info(info)
+        used = data_size(fields)
+    return _NodeSizes(view, keys, sizes, used)
 
 
 async def _measure_all_keys(fleet: Asker, node: _NodeSizes) -> None:
@@ -200,10 +227,12 @@ async def _estimate_sizes(fleet: Asker, name: str, database: int, keys: Mapping[
     """Estimate how many bytes each slot's keys use. `keys` has the key count of each slot."""
     samples: list[tuple[int, int]] = []
     note_progress = progress_counter("sample", name, database)
-    for slots in batches([*keys], _MAX_SLOTS):
+    for slots in batches(list(keys), _MAX_SLOTS):
         commands = getkeys_commands(slots, _SAMPLE_KEYS)
         lists = await ask_in_db(fleet, name, database, *commands, pacing=Pacing(_PIPELINE_DEPTH))
-        listed = [(slot, key) for slot, reply in zip(slots, lists, strict=True) for key in as_strings(reply)]
+        listed: list[tuple[int, str]] = []
+        for slot, reply in zip(slots, lists, strict=True):
+            listed += [(slot, key) for key in as_strings(reply)]
         for batch in batches(listed, _PIPELINE_DEPTH):
             key_names = (key for _, key in batch)
             sizes = await ask_per_key(fleet, name, database, "MEMORY USAGE", key_names, asking=False)
@@ -219,4 +248,5 @@ def _extrapolate(samples: Sequence[int], key_count: int) -> int:
     if len(samples) >= key_count:
         return sum(samples)
     usual = [size for size in samples if size <= _OUTLIER_FACTOR * median(samples)]
-    return sum(samples) + sum(usual) * (key_count - len(samples)) // len(usual)
+    unsampled_keys = key_count - len(samples)
+    return sum(samples) + sum(usual) * unsampled_keys // len(usual)

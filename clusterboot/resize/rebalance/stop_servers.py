@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 from math import inf
 
 from clusterboot.base.causes import Cause
@@ -41,7 +42,8 @@ class RetiredServers:
     """The servers that this run or an earlier one has reset."""
 
     def __init__(self, run: Run) -> None:
-        self._run, self._command = run, run.request.stop
+        self._run = run
+        self._command = run.request.stop
         self._nodes = {node.name: node for node in addressed_entries(run.request.topology)}
         self._handled: dict[str, str] = {}  # how to refer to each server, by name
         self._stopped: set[str] = set()
@@ -52,9 +54,11 @@ class RetiredServers:
         """Return which servers were stopped, which still run, and for which the command is due."""
         labels = {name: name for name in self._run.members.leaving.empty} | self._handled
         running = tuple(label for name, label in labels.items() if name not in self._stopped)
-        due = (name for group in self._groups() for name in group)
-        lines = {name: self._command.shown(self._nodes[name]) for name in due if self._command}
-        return StopReport(tuple(name for name in self._nodes if name in self._stopped), running, lines)
+        due = {}
+        if self._command is not None:
+            due = {name: self._command.shown(self._nodes[name]) for name in chain(*self._groups())}
+        stopped = tuple(name for name in self._nodes if name in self._stopped)
+        return StopReport(stopped, running, due)
 
     def check_command(self) -> None:
         """Refuse a command that would stop a member, and warn about the servers that it has to spare."""
@@ -66,10 +70,9 @@ class RetiredServers:
             # The topology may have two names for one machine.
             return [node._replace(host=run.fleet.ip(node.name)) for node in nodes]
 
-        retiring = resolved(self._nodes[name] for group in self._groups() for name in group)
-        raise_problems(
-            shared_command_refusals(self._command.argv, retiring, resolved(run.members.listed.nodes))
-        )
+        retiring = resolved(self._nodes[name] for name in chain(*self._groups()))
+        members = resolved(run.members.listed.nodes)
+        raise_problems(shared_command_refusals(self._command.argv, retiring, members))
         run.warn(_occupied_warning(name) for name in run.members.leaving.occupied if name in self._nodes)
 
     def next_work(self) -> Work | None:
@@ -89,35 +92,44 @@ class RetiredServers:
             return []
         leaving = self._run.members.leaving
         self._occupied.update(leaving.occupied)  # later looks skip a server that did not answer
-        ours = {*leaving.empty, *self._handled, *(leaver.name for leaver in leaving.leavers if leaver.node)}
+        retired = {*leaving.empty, *self._handled}
+        retired.update(leaver.name for leaver in leaving.leavers if leaver.node)
         by_line = group_pairs((tuple(self._command.argv(node)), name) for name, node in self._nodes.items())
-        safe = (names for names in by_line.values() if self._occupied.isdisjoint(names))
-        groups = ([name for name in names if name in ours and name not in self._stopped] for names in safe)
-        return [group for group in groups if group]
+        groups = []
+        for names in by_line.values():
+            if self._occupied.intersection(names):
+                continue  # the command could also stop a server that is not the retired one
+            due = [name for name in names if name in retired and name not in self._stopped]
+            if due:
+                groups.append(due)
+        return groups
 
     async def empty_and_stop(self, disks: Mapping[str, Persistence]) -> None:
         """Empty the disks, and stop each server as soon as it can be. `disks` are from before the resets.
 
         A failed stop holds up neither the other servers nor the removal. `next_work` raises it afterward.
         """
-        run, groups = self._run, self._groups()
-        due = {name: name for group in groups for name in group}
+        run = self._run
+        groups = self._groups()
+        due = [name for group in groups for name in group]
         leavers = (leaver for leaver in run.members.leaving.leavers if leaver.name in disks)
         addresses = {leaver.name: leaver.node.address for leaver in leavers if leaver.node}
-        self._handled |= {name: name if name in self._nodes else addresses[name] for name in disks} | due
-        others = (
-            persist(run.fleet, disk, disk.commands_after_reset)
-            for name, disk in disks.items()
-            if name not in due
-        )
-        for warnings in await asyncio.gather(*others):
+        for name in disks:
+            self._handled[name] = name if name in self._nodes else addresses[name]
+        for name in due:
+            self._handled[name] = name
+        # `_stop` empties the disks of the servers that are due.
+        other_disks = [disk for name, disk in disks.items() if name not in due]
+        writes = [persist(run.fleet, disk, disk.commands_after_reset) for disk in other_disks]
+        warnings_by_disk = await asyncio.gather(*writes)
+        for warnings in warnings_by_disk:
             run.warn(warnings)
         if self._command:
             # Later looks would wait for these servers to come back.
             run.members = run.members._replace(away=run.members.away.union(due))
-            for problems in await asyncio.gather(
-                *(self._stop(self._command, names, disks) for names in groups)
-            ):
+            stops = [self._stop(self._command, names, disks) for names in groups]
+            problems_by_group = await asyncio.gather(*stops)
+            for problems in problems_by_group:
                 self._problems += problems
             run.deadline.note_progress()
 
@@ -130,24 +142,26 @@ class RetiredServers:
         if any(unwritten):
             return [problem for problem in unwritten if problem]
         look = await look_at(run.fleet, names)
-        if in_use := [name for name in names if name in look.away or not look.views.only([name]).fresh]:
+        in_use = [name for name in names if name in look.away or not look.views.only([name]).fresh]
+        if in_use:
             return [_in_use_problem(name) for name in in_use]
         run.report(Note(f"running the stop command for {join_few(names)}"))
         run.deadline.note_progress()
         seconds = end_of_waiting(inf, run.deadline.end) - now()
-        status = await command.run(command.argv(self._nodes[names[0]]), seconds)
+        argv = command.argv(self._nodes[names[0]])
+        status = await command.run(argv, seconds)
         run.deadline.note_progress()
-        until = end_of_waiting(_EXIT_SECONDS if status == 0 else 0, run.deadline.end)
-        states = await asyncio.gather(
-            *(_why_not_stopped(run.fleet, look.views[name], until) for name in names)
-        )
-        by_name = dict(zip(names, states, strict=True))
-        self._stopped |= {name for name in names if by_name[name] is None}
-        return [
-            _stop_problem(name, state, status, seconds)
-            for name, state in by_name.items()
-            if state or status != 0
-        ]
+        exit_seconds = _EXIT_SECONDS if status == 0 else 0
+        until = end_of_waiting(exit_seconds, run.deadline.end)
+        checks = [_why_not_stopped(run.fleet, look.views[name], until) for name in names]
+        states = await asyncio.gather(*checks)
+        problems = []
+        for name, state in zip(names, states, strict=True):
+            if state is None:
+                self._stopped.add(name)
+            if state or status != 0:
+                problems.append(_stop_problem(name, state, status, seconds))
+        return problems
 
 
 async def _empty_disk(fleet: Asker, name: str, disk: Persistence | None) -> Problem | None:
@@ -155,18 +169,21 @@ async def _empty_disk(fleet: Asker, name: str, disk: Persistence | None) -> Prob
     try:
         if disk:
             problems = await persist(fleet, disk, disk.commands_after_reset)
-        elif (views := (await look_at(fleet, [name])).all_views).fresh:
+        else:
+            views = (await look_at(fleet, [name])).all_views
+            if not views.fresh:
+                return _in_use_problem(name)
             disk = await read_persistence(fleet, views[name])
             problems = await persist(fleet, disk, disk.commands_after_earlier_reset)
-        else:
-            return _in_use_problem(name)
     except NodeFailed as failed:
         problems = failed.problems
-    if (problem := next(iter(problems), None)) is None:
+    problem = next(iter(problems), None)
+    if problem is None:
         return None
     problem = problem._replace(message=f"{problem.message} Its stop command was not run.", exit=Exit.NODE)
     # A rerun could not tell that somebody else has written the files.
-    return problem.with_remarks("then stop it yourself" if problem.kind is Kind.KEYS_AT_RISK else "")
+    remark = "then stop it yourself" if problem.kind is Kind.KEYS_AT_RISK else ""
+    return problem.with_remarks(remark)
 
 
 async def _why_not_stopped(fleet: Asker, before: View, until: float) -> str | None:
@@ -174,7 +191,8 @@ async def _why_not_stopped(fleet: Asker, before: View, until: float) -> str | No
     down_since = inf
     while now() - down_since < _DOWN_SECONDS:
         try:
-            fields = parse_fields(*await fleet.ask(before.name, ("INFO", "server")))
+            replies = await fleet.ask(before.name, ("INFO", "server"))
+            fields = parse_fields(*replies)
             if fields.get("run_id", before.run_id) != before.run_id:
                 return _RESTARTED
             down = False
@@ -188,12 +206,18 @@ async def _why_not_stopped(fleet: Asker, before: View, until: float) -> str | No
 
 
 def _stop_problem(name: str, state: str | None, status: int | None, seconds: float) -> Problem:
-    outcome = f"failed with exit status {status}" if status else "succeeded"
-    fix = "fix the command (see its output)" if status else "make the command stop its service or container"
     if status is None:
-        outcome, fix = f"timed out after {duration(seconds)}", "fix the command or raise --timeout"
+        outcome = f"timed out after {duration(seconds)}"
+        fix = "fix the command or raise --timeout"
+    elif status != 0:
+        outcome = f"failed with exit status {status}"
+        fix = "fix the command (see its output)"
+    else:
+        outcome = "succeeded"
+        fix = "make the command stop its service or container"
     link = "and" if state and status != 0 else "but"
-    message = f"the stop command for {name} {outcome}, {link} the server {state or 'has stopped'}."
+    server_state = state or "has stopped"
+    message = f"the stop command for {name} {outcome}, {link} the server {server_state}."
     hint = f"stop the server now, because its clients get CLUSTERDOWN. Or {fix}, and rerun"
     if state == _RESTARTED:  # a rerun would take it for another server
         hint = "stop its service or container now, because its clients get CLUSTERDOWN"

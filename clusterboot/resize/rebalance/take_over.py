@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Container, Iterable, Sequence
 from functools import partial
 
 from clusterboot.base.addresses import Endpoint
@@ -27,7 +27,7 @@ from clusterboot.core.goal.forecast import apply_steps, forecast_takeover
 from clusterboot.core.nodes import lost_primaries
 from clusterboot.core.nodes.addressing import possible_addresses
 from clusterboot.core.nodes.lost_primaries import LostPrimary, find_lost_primaries, link_down_seconds
-from clusterboot.core.nodes.views import Views, to_int
+from clusterboot.core.nodes.views import View, Views, to_int
 from clusterboot.core.observe.look import Look, look_at
 from clusterboot.core.observe.members import Members
 from clusterboot.core.plan.placement import Place, Placement
@@ -44,8 +44,10 @@ from clusterboot.topology import Node, RetireEntry
 from clusterboot.wire.ask import now, poll_while
 from clusterboot.wire.permissions import missing_permissions
 
-# Max seconds to wait for nodes that did not answer last time, and the pause between looks.
-_AWAY_TIMEOUT_SECONDS, _POLL_SECONDS = 1.0, 0.1
+# Max seconds to wait for nodes that did not answer last time.
+_AWAY_TIMEOUT_SECONDS = 1.0
+# Seconds between looks.
+_POLL_SECONDS = 0.1
 # Seconds after which servers have aborted an election (CLUSTER_MF_TIMEOUT).
 _ELECTION_SECONDS = 5.5
 
@@ -70,16 +72,21 @@ class TakeoverStage:
         await self._look()
         if not self._last_look.views:
             raise NodeFailed(*self._last_look.away.values())
-        named = tuple(dict.fromkeys(run.request.take_over))
+        named = tuple(dict.fromkeys(run.request.take_over))  # without duplicates
         for given in named:
             ids = self._find_node(given)
-            if not ids and (gone := [*map(_address_or_id, find_lost_primaries(self._last_look.views))]):
-                message = f"--take-over {mask_node(given)}: no member knows this node."
-                raise usage_error(message, f"name the primaries whose slots are unserved: {join_words(gone)}")
+            if not ids:
+                gone = [_address_or_id(primary) for primary in find_lost_primaries(self._last_look.views)]
+                if gone:
+                    message = f"--take-over {mask_node(given)}: no member knows this node."
+                    hint = f"name the primaries whose slots are unserved: {join_words(gone)}"
+                    raise usage_error(message, hint)
             self._gone |= ids
-        if self._gone and not run.dry_run:
-            await run.acquire_lock(self._members())
-        steps = await self._remaining_steps() if self._gone else []
+        steps: list[TakeOver] = []
+        if self._gone:
+            if not run.dry_run:
+                await run.acquire_lock(self._members())
+            steps = await self._remaining_steps()
         run.rebalance.gone = frozenset(self._gone)
         if steps:
             if run.dry_run:
@@ -98,90 +105,118 @@ class TakeoverStage:
     def _exclude_lost_nodes(self) -> None:
         """Continue without the lost nodes. Raises NodeFailed if the topology still requires any of them."""
         run = self._run
-        listed = {*self._topology.names} & {*self._gone.values()}
-        if away := {name: problem for name, problem in self._last_look.away.items() if name in listed}:
+        required = set(self._topology.names) & set(self._gone.values())
+        away = {name: problem for name, problem in self._last_look.away.items() if name in required}
+        if away:
             ids = away_node_ids(self._topology, self._last_look.views, away, run.fleet.ip)
             advised = with_start_advice(away, ids, self._members(), has_retire=bool(self._topology.retire))
             raise NodeFailed(*advised.values())
-        not_retired = {node_id for entry in self._topology.retire for node_id in self._find_node(entry.name)}
-        not_retired |= self._last_look.views.name_by_id.keys()  # do not retire a lost node that is back
-        entries = (RetireEntry(node_id, node_id) for node_id in self._gone if node_id not in not_retired)
+        # A lost node gets no entry under `retire` if it is back, or already has one.
+        skipped = set(self._last_look.views.name_by_id)
+        for entry in self._topology.retire:
+            skipped.update(self._find_node(entry.name))
+        entries = [RetireEntry(name=node_id, id=node_id) for node_id in self._gone if node_id not in skipped]
         topology = self._topology._replace(retire=(*self._topology.retire, *entries))
-        run.members = Members(topology, topology)
+        run.members = Members(listed=topology, topology=topology)
 
     async def _look(self) -> None:
         """Look at all members, including those that the topology does not list.
 
         Nodes that did not answer last time get a shorter timeout.
         """
-        run, away = self._run, self._last_look.away
+        run = self._run
+        away = self._last_look.away
         first, again = await asyncio.gather(
             look_at(run.fleet, [name for name in self._names if name not in away]),
             look_at(run.fleet, away, until=now() + _AWAY_TIMEOUT_SECONDS),
         )
-        nodes = self._topology.all_nodes
-        asked = {address for node in nodes for address in possible_addresses(node, run.fleet.ip(node.name))}
-        listed = {
-            Endpoint(peer.ip, peer.port)
-            for peer in first.views.lines
-            if peer.ip and (peer.ip, peer.port) not in asked and (peer.healthy or peer.id in self._gone)
-        }
-        new = [address for address in listed if str(address) not in self._names]
-        for address in new:
-            run.fleet.add(Node(str(address), *address))
-        more = await look_at(run.fleet, map(str, new))
-        self._names += map(str, new)
+        unlisted_names = self._add_unlisted_members(first.views)
+        more = await look_at(run.fleet, unlisted_names)
+        self._names += unlisted_names
         views = first.views.with_views(again.views).with_views(more.views)
         self._last_look = Look(views, {**first.away, **again.away, **more.away})
         run.record_look(views, self._last_look.away)
 
+    def _add_unlisted_members(self, views: Views) -> list[str]:
+        """Add the members that only `views` show to the fleet, and return their addresses as their names."""
+        fleet = self._run.fleet
+        asked = self._addresses_of(self._topology.all_nodes)
+        unlisted = set()
+        for peer in views.lines:
+            if not peer.ip or (peer.ip, peer.port) in asked:
+                continue
+            if peer.healthy or peer.id in self._gone:
+                unlisted.add(Endpoint(peer.ip, peer.port))
+        names = []
+        for address in unlisted:
+            name = str(address)
+            if name not in self._names:
+                fleet.add(Node(name, host=address.host, port=address.port))
+                names.append(name)
+        return names
+
+    def _addresses_of(self, nodes: Iterable[Node]) -> set[tuple[str, int]]:
+        """Return all addresses under which members may list these nodes."""
+        addresses: set[tuple[str, int]] = set()
+        for node in nodes:
+            addresses.update(possible_addresses(node, self._run.fleet.ip(node.name)))
+        return addresses
+
     def _members(self) -> Views:
         """Return the nodes that know a lost node. The rest may be new or belong to another cluster."""
         views = self._last_look.views
-        return views.only({name for name, view in views.items() if any(map(view.line_for, self._gone))})
+        names = set()
+        for name, view in views.items():
+            if any(view.line_for(node_id) for node_id in self._gone):
+                names.add(name)
+        return views.only(names)
 
     def _lost_primaries(self) -> list[LostPrimary]:
         return list(find_lost_primaries(self._members()))
 
     def _find_node(self, given: str) -> dict[str, str]:
         """Return {ID: name} for the node with the `given` name, address or ID, or {} if there is none."""
-        run, views = self._run, self._last_look.views
-        members = {view.id: view for view in views.values() if len(view.peers) > 1 or view.me.slots}
-        addresses: defaultdict[str, set[tuple[str, int]]] = defaultdict(set)
-        for view in views.values():
-            for peer in view.peers:
-                if not peer.handshake:
-                    addresses[peer.id].add((peer.ip or (view.ip if peer.myself else ""), peer.port))
-            if view.me.primary_id and view.me.primary_id not in members:
-                # If another server has taken the primary's address, only its replicas know where it was.
-                address = view.info.get("master_host", ""), to_int(view.info.get("master_port", ""))
-                addresses[view.me.primary_id].add(address)
+        run = self._run
+        views = self._last_look.views
+        member_ids = {view.id for view in views.values() if len(view.peers) > 1 or view.me.slots}
+        addresses = _addresses_by_id(views, member_ids)
         nodes = [node for node in self._topology.all_nodes if given in (node.name, node.address)]
-        wanted = {address for node in nodes for address in possible_addresses(node, run.fleet.ip(node.name))}
-        matching = [
-            node_id
-            for node_id, known in addresses.items()
-            if known & wanted or given in (node_id, *(str(Endpoint(*address)) for address in known))
-        ]
+        wanted = self._addresses_of(nodes)
+        matching = []
+        for node_id, known in addresses.items():
+            spellings = [str(Endpoint(host, port)) for host, port in known]
+            if known & wanted or given == node_id or given in spellings:
+                matching.append(node_id)
         if nodes and not matching:
             # The node's address has changed, and the members still list the old one.
             ids = away_node_ids(self._topology, views, self._last_look.away, run.fleet.ip)
             matching = [node_id for node_id in addresses if node_id == ids.get(nodes[0].name)]
         gone = [node_id for node_id in matching if node_id not in views.name_by_id]
         name = nodes[0].name if nodes else given
-        return dict.fromkeys(gone or [node_id for node_id in matching if node_id in members], name)
+        if gone:
+            return dict.fromkeys(gone, name)
+        return {node_id: name for node_id in matching if node_id in member_ids}
 
     async def _remaining_steps(self) -> list[TakeOver]:
         """Look again, and return the remaining takeovers. Raises Refused if a lost node may be running."""
         timeout = max((view.node_timeout for view in self._members().values()), default=0.0)
         # The other nodes keep seeing a dead node until the node timeout expires.
-        if error := await poll_while(self._still_seen_error, 2 * timeout, _POLL_SECONDS):
+        error = await poll_while(self._still_seen_error, 2 * timeout, _POLL_SECONDS)
+        if error:
             raise error
-        steps = [
-            TakeOver(view.name, self._gone[primary.id], votes, view.shard_keys, link_down_seconds(view))
-            for primary, votes in lost_primaries.takeover_order(self._members(), self._gone)
-            if (view := primary.successor) is not None
-        ]
+        steps = []
+        for primary, votes in lost_primaries.takeover_order(self._members(), self._gone):
+            successor = primary.successor
+            if successor is None:
+                continue
+            step = TakeOver(
+                node=successor.name,
+                peer=self._gone[primary.id],
+                votes=votes,
+                keys=successor.shard_keys,
+                silence=link_down_seconds(successor),
+            )
+            steps.append(step)
         others = [_address_or_id(lost) for lost in self._lost_primaries() if lost.id not in self._gone]
         if others and not all(step.votes for step in steps):
             raise _others_missing_error(others)
@@ -206,17 +241,21 @@ class TakeoverStage:
             moved = any("noaddr" in line.flags for line in lines.values())
             if away is not None and away.cause not in Cause.MAYBE_DEAD and not moved:
                 raise Refused(_alive_refusal(name, "is still running"), away._replace(exit=Exit.REFUSED))
-            if witnesses := [witness for witness, line in lines.items() if line.healthy]:
+            witnesses = [witness for witness, line in lines.items() if line.healthy]
+            if witnesses:
                 self._run.report(Note(f"waiting until {name} is no longer seen by {join_few(witnesses)}"))
                 return Refused(_alive_refusal(name, f"is still seen by {join_few(witnesses)}", witnesses[0]))
         return None
 
     async def promote_replicas(self, planned: Sequence[TakeOver]) -> None:
         """Run the planned takeovers, wait until all members agree, and continue without the lost nodes."""
-        run, steps, members = self._run, planned, self._members()
+        run = self._run
+        steps = planned
+        members = self._members()
         run.set_goal(None)  # there is no verdict on the cluster until all members agree
         commands = [(step.node, command_for(step, members)) for step in planned]
-        if lacking := await missing_permissions(run.fleet, commands):
+        lacking = await missing_permissions(run.fleet, commands)
+        if lacking:
             raise NodeFailed(*lacking)
         empty_replicas = self._empty_replicas()
         await run.boost.borrow(empty_replicas, elections=True)
@@ -236,7 +275,8 @@ class TakeoverStage:
             except NodeFailed as failed:
                 refused = failed  # ignored below if the replica has just been elected
             steps = await self._remaining_steps()
-            if refused is not None and step.node in [pending.node for pending in steps]:
+            is_still_due = any(pending.node == step.node for pending in steps)
+            if refused is not None and is_still_due:
                 raise refused
         timeout = max(view.node_timeout for view in members.values())
         seconds = 2 * timeout + _ELECTION_SECONDS
@@ -270,13 +310,14 @@ class TakeoverStage:
         They must not be elected. The rest of the shard, and the primary if it comes back, would sync from
         them and lose their keys.
         """
-        return [
-            name
-            for primary in self._lost_primaries()
-            if primary.successor is None or primary.successor.key_count
-            for name, view in self._members().items()
-            if view.me.primary_id == primary.id and not view.shard_keys
-        ]
+        names = []
+        for primary in self._lost_primaries():
+            if primary.successor is not None and not primary.successor.key_count:
+                continue  # even the best replica has no keys, so there are none to lose
+            for name, view in self._members().items():
+                if view.me.primary_id == primary.id and not view.shard_keys:
+                    names.append(name)
+        return names
 
     def _move_back_steps(self, empty_replicas: Sequence[str]) -> list[Replicate]:
         """Return steps that move replicas back to the shard whose data they still have.
@@ -284,14 +325,17 @@ class TakeoverStage:
         This applies to replicas that had just been moved to a primary that is lost and has no successor. With
         the majority back, they would otherwise be elected and serve that primary's slots without the keys.
         """
-        members, gone = self._members(), {primary.id for primary in self._lost_primaries()}
+        members = self._members()
+        lost_ids = {primary.id for primary in self._lost_primaries()}
         by_replid = {view.info.get("master_replid"): view.name for view in members.primaries if view.me.slots}
-        return [
-            Replicate(name, by_replid[replid])
-            for name in empty_replicas
-            if name in members and members[name].me.primary_id in gone
-            if (replid := members[name].info.get("master_replid")) in by_replid
-        ]
+        steps = []
+        for name in empty_replicas:
+            if name not in members or members[name].me.primary_id not in lost_ids:
+                continue
+            replid = members[name].info.get("master_replid")
+            if replid in by_replid:
+                steps.append(Replicate(node=name, primary=by_replid[replid]))
+        return steps
 
     async def _disagreement(self, successor: str = "", *, serving: bool = False) -> str | None:
         """Return why the members do not yet agree on roles and slots, or None if they do.
@@ -304,69 +348,115 @@ class TakeoverStage:
         members = self._members()
         if successor in members and members[successor].me.is_replica:
             return f"{successor} is not elected yet"
-        served = not self._lost_primaries()
-        several = sum(bool(view.me.slots) for view in members.primaries) > 1
+        all_served = not self._lost_primaries()
+        owners = [view for view in members.primaries if view.me.slots]
         places = {view.id: view.me.assignment for view in members.values()}
-        if any(peer.assignment != places.get(peer.id, peer.assignment) for peer in members.lines):
+        if any(peer.id in places and peer.assignment != places[peer.id] for peer in members.lines):
             return "some members do not know all roles yet"
+        if not serving:
+            return None
         for name, view in members.items():
-            lines = filter(None, map(view.line_for, self._gone))
-            if serving and several and any(not line.flags & {"fail", "noaddr"} for line in lines):
+            if len(owners) > 1 and not self._flags_all_lost_nodes(view):
                 return f"{name} has not flagged all dead nodes as failed"
-            if serving and served and not view.state_ok:
+            if all_served and not view.state_ok:
                 return f"{name} does not serve clients yet"
         return None
 
+    def _flags_all_lost_nodes(self, view: View) -> bool:
+        """Return whether a member flags each lost node that it knows as failed, or as having no address."""
+        for node_id in self._gone:
+            line = view.line_for(node_id)
+            if line and "fail" not in line.flags and "noaddr" not in line.flags:
+                return False
+        return True
+
     def _publish_forecast(self, steps: Sequence[TakeOver]) -> None:
         """Predict the whole run. Unlike the goal, this includes the retiring and the unlisted members."""
-        run, listed, members = self._run, self._topology, self._members()
-        retired = {id_: entry for entry in listed.retire for id_ in self._find_node(entry.id or entry.name)}
-        leaving = {
-            name: (retired[view.id].node or Node(name, view.ip, view.me.port))._replace(name=name)
-            for name, view in members.items()
-            if view.id in retired and name not in listed.names
+        run = self._run
+        listed = self._topology
+        members = self._members()
+        retired: dict[str, RetireEntry] = {}
+        for entry in listed.retire:
+            for node_id in self._find_node(entry.id or entry.name):
+                retired[node_id] = entry
+        leaving: dict[str, Node] = {}
+        for name, view in members.items():
+            if view.id in retired and name not in listed.names:
+                node = retired[view.id].node or Node(name, host=view.ip, port=view.me.port)
+                leaving[name] = node._replace(name=name)
+        gone = {
+            node_id: entry.name for node_id, entry in retired.items() if node_id not in members.name_by_id
         }
-        gone = {id_: entry.name for id_, entry in retired.items() if id_ not in members.name_by_id}
         gone |= self._gone
         nodes = (*listed.nodes, *leaving.values())
         topology = listed._replace(nodes=nodes, leaving=frozenset(leaving), gone=frozenset(gone))
         views = self._last_look.views.only({*listed.names, *members})
-        away = away_node_ids(listed, views, {*listed.names} - views.keys(), run.fleet.ip)
-        forecast = forecast_takeover(topology, views, {id_: name for name, id_ in away.items()} | gone, steps)
+        away_ids = away_node_ids(listed, views, set(listed.names) - views.keys(), run.fleet.ip)
+        away = {node_id: name for name, node_id in away_ids.items()}
+        forecast = forecast_takeover(topology, views, away | gone, steps)
         run.rebalance.takeover_forecast = forecast
         if forecast.more_steps:
             # A real run warns after its takeovers, so compare with the cluster at that point.
             taken_over = apply_steps(forecast.before, steps)
             warn_about_redundancy(run, topology, forecast._replace(before=taken_over))
 
-    def _publish_goal(self, steps: Sequence[TakeOver] = ()) -> Goal:
-        """Return the goal of a run that stops here: the current members, with `steps` applied."""
-        run, views = self._run, self._last_look.views
+    def _places_after(self, steps: Sequence[TakeOver]) -> dict[str, Place]:
+        """Return the place of each node in the topology, once `steps` have run."""
+        views = self._last_look.views
         replaced = {step.node: step.peer for step in steps}
         successors = {peer: name for name, peer in replaced.items()}
         names = {**views.name_by_id, **self._gone}
-        slots = {self._gone.get(primary.id): primary.slots for primary in self._lost_primaries()}
+        lost_slots = {self._gone.get(primary.id): primary.slots for primary in self._lost_primaries()}
         places = {}
         for node in self._topology.nodes:
             view = views.get(node.name)
-            primary_name = None if view is None else names.get(view.me.primary_id or "")
             if node.name in replaced:
-                places[node.name] = Place("primary", None, slots.get(replaced[node.name], NO_SLOTS))
-            elif primary_name is None:
-                places[node.name] = Place("primary", None, NO_SLOTS if view is None else view.me.slots)
+                slots = lost_slots.get(replaced[node.name], NO_SLOTS)
+                places[node.name] = Place(role="primary", primary=None, slots=slots)
+            elif view is None:
+                places[node.name] = Place(role="primary", primary=None, slots=NO_SLOTS)
+            elif view.me.primary_id in names:
+                primary_name = names[view.me.primary_id]
+                places[node.name] = Place(role="replica", primary=successors.get(primary_name, primary_name))
             else:
-                places[node.name] = Place("replica", successors.get(primary_name, primary_name))
+                places[node.name] = Place(role="primary", primary=None, slots=view.me.slots)
+        return places
+
+    def _publish_goal(self, steps: Sequence[TakeOver] = ()) -> Goal:
+        """Return the goal of a run that stops here: the current members, with `steps` applied."""
+        run = self._run
+        views = self._last_look.views
+        places = self._places_after(steps)
         target = Placement(places)
-        own_views = views.only({*self._topology.names})
+        own_views = views.only(set(self._topology.names))
         away = {name: problem for name, problem in self._last_look.away.items() if name in places}
         ids = own_views.id_by_name | away_node_ids(self._topology, views, away, run.fleet.ip)
         judge = Judge(target, ids, mesh_only=True)
         verdict = judge.verdict(own_views, away)
         served = served_slots(own_views, verdict.nodes, {ids[name]: True for name in away})
-        goal = Goal(own_views, target, judge, Plan(tuple(steps), 1))
+        goal = Goal(views=own_views, target=target, judge=judge, plan=Plan(steps=tuple(steps), groups=1))
         run.record_look(own_views, away, verdict._replace(served=served))
         run.set_goal(goal)
         return goal
+
+
+def _addresses_by_id(views: Views, member_ids: Container[str]) -> dict[str, set[tuple[str, int]]]:
+    """Return the addresses that the nodes know for each node ID. `member_ids` are the members that answer."""
+    addresses: defaultdict[str, set[tuple[str, int]]] = defaultdict(set)
+    for view in views.values():
+        for peer in view.peers:
+            if peer.handshake:
+                continue
+            ip = peer.ip
+            if peer.myself and not ip:
+                ip = view.ip
+            addresses[peer.id].add((ip, peer.port))
+        if view.me.primary_id and view.me.primary_id not in member_ids:
+            # If another server has taken the primary's address, only its replicas know where it was.
+            host = view.info.get("master_host", "")
+            port = to_int(view.info.get("master_port", ""))
+            addresses[view.me.primary_id].add((host, port))
+    return addresses
 
 
 def _address_or_id(gone: LostPrimary) -> str:

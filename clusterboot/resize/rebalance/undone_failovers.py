@@ -24,10 +24,13 @@ def lost_writes_problem(candidate: Candidate, views: Views) -> Problem | None:
     """Return a problem if the replica took over, but is back under a primary that never synced from it."""
     replica = views.get(candidate.replica.name)
     primary = views.get(candidate.primary.name)
-    if replica is None or primary is None or primary.me.is_replica or replica.me.primary_id != primary.id:
+    if replica is None or primary is None:
+        return None
+    if primary.me.is_replica or replica.me.primary_id != primary.id:
         return None
     has_stepped_down = was_promoted(primary) and was_demoted(candidate.primary, primary)
-    if has_stepped_down or not (candidate.elected or _has_won_election(candidate.replica, replica)):
+    was_elected = candidate.elected or _has_won_election(candidate.replica, replica)
+    if has_stepped_down or not was_elected:
         return None
     message = f"writes to this shard are lost: {replica.name} had replaced {primary.name}, "
     message += "which then came back with its older keys and took the shard again."
