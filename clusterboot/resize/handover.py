@@ -20,8 +20,10 @@ from clusterboot.wire.replies import Rejected, Reply, as_strings
 
 # CLIENT LIST shows only each open connection's last command, so it is sampled for this many seconds.
 _SAMPLE_SECONDS = 1.0
-# Module names: of RediSearch 2 and later and of valkey-search, and of RediSearch 1, which Debian ships.
-_SEARCH, _OLD_SEARCH = "search", "ft"
+# The module name of RediSearch 2 and later, and of valkey-search.
+_SEARCH = "search"
+# The module name of RediSearch 1, which Debian ships.
+_OLD_SEARCH = "ft"
 
 
 async def check_users(
@@ -32,23 +34,28 @@ async def check_users(
     If the run has `acted`, this raises NodeFailed instead, because a refusal promises that nothing changed.
     """
     pairs = _handovers(steps, views)
-    users = users_by_node(await ask_each(fleet, (name for pair in pairs for name in pair), ACL_LIST))
+    acl_lists = await ask_each(fleet, chain(*pairs), ACL_LIST)
+    users = users_by_node(acl_lists)
     nodes = {node.name: node for node in topology.nodes}
-    faults = [
-        (source, target, user, fault)
-        for source, target in pairs
-        if source in users and target in users  # `setup_warnings` has a note on the other nodes
-        for user, fault in locked_out(users[source], users[target]).items()
-        if user not in declared_users((nodes[source], nodes[target]))
-    ]
-    in_use = await users_in_use(fleet, group_pairs((source, user) for source, _, user, _ in faults), warn)
+    faults = []
+    for source, target in pairs:
+        if source not in users or target not in users:
+            continue  # `setup_warnings` has a note on such nodes
+        for user, fault in locked_out(users[source], users[target]).items():
+            if user not in declared_users((nodes[source], nodes[target])):
+                faults.append((source, target, user, fault))
+    users_by_source = group_pairs((source, user) for source, _, user, _ in faults)
+    in_use = await users_in_use(fleet, users_by_source, warn)
     refusals: dict[tuple[str, str], Problem] = {}
     for source, target, user, fault in faults:
         # After a failover, the source itself is a client of the target.
         follows = views[target].me.primary_id == views[source].id
         if user in in_use[source] or (follows and user == views[source].config.get("masteruser")):
             refusals.setdefault((target, user), missing_user_refusal(target, source, user, fault))
-    raise_problems(problem._replace(exit=Exit.NODE) if acted else problem for problem in refusals.values())
+    problems = list(refusals.values())
+    if acted:
+        problems = [problem._replace(exit=Exit.NODE) for problem in problems]
+    raise_problems(problems)
 
 
 async def users_in_use(
@@ -76,12 +83,14 @@ async def index_warnings(fleet: Asker, views: Views, steps: Iterable[object]) ->
     pairs = [(source, target) for source, target in moves if source in searching]
     names = sorted(searching.intersection(chain(*pairs)))
     replies = {name: await _list_indexes(fleet, views[name]) for name in names}
-    warnings = [*rejection_notes({name: [reply] for name, reply in replies.items()})]
-    for target, sources in group_pairs((target, source) for source, target in pairs).items():
+    warnings = list(rejection_notes({name: [reply] for name, reply in replies.items()}))
+    sources_by_target = group_pairs((target, source) for source, target in pairs)
+    for target, sources in sources_by_target.items():
         needed = {index for source in sources for index in as_strings(replies[source])}
         missing = sorted(needed.difference(as_strings(replies.get(target))))
         if missing and not isinstance(replies.get(target), Rejected):
-            indexes = f"index{'es' if len(missing) > 1 else ''} {join_few(missing)}"
+            noun = "indexes" if len(missing) > 1 else "index"
+            indexes = f"{noun} {join_few(missing)}"
             message = f"{target} lacks the search {indexes}, so searches may miss the keys that move to it."
             hint = "run the application's FT.CREATE on it once it has slots, which also indexes existing keys"
             if _OLD_SEARCH in views[sources[0]].modules:
@@ -94,27 +103,33 @@ async def index_warnings(fleet: Asker, views: Views, steps: Iterable[object]) ->
 async def _list_indexes(fleet: Asker, view: View) -> Reply:
     """Return a node's reply to FT._LIST. RediSearch 1 lacks that command, and has a key for each index."""
     if _SEARCH in view.modules:
-        return (await fleet.ask(view.name, ("FT._LIST",)))[0]
+        [reply] = await fleet.ask(view.name, ("FT._LIST",))
+        return reply
     indexes: list[Reply] = []
-    cursor, note_progress = "", progress_counter("indexes", view.name, view.me.slots)
-    while cursor != "0":
-        match await fleet.ask(view.name, ("SCAN", cursor or "0", "COUNT", "1000", "TYPE", "ft_index0")):
-            case [[str(cursor), keys]]:
+    note_progress = progress_counter("indexes", view.name, view.me.slots)
+    cursor = "0"
+    while True:
+        [reply] = await fleet.ask(view.name, ("SCAN", cursor, "COUNT", "1000", "TYPE", "ft_index0"))
+        match reply:
+            case [str(next_cursor), keys]:
                 # With a hash tag in its name, all of an index's keys move together.
-                indexes += (key.removeprefix("idx:") for key in as_strings(keys) if "{" not in key)
-            case [error]:
-                return error
+                indexes += [key.removeprefix("idx:") for key in as_strings(keys) if "{" not in key]
+            case _:
+                return reply  # an error
         note_progress()
-    return indexes
+        if next_cursor == "0":
+            return indexes
+        cursor = next_cursor
 
 
 def _handovers(steps: Iterable[object], views: Views) -> list[tuple[str, str]]:
     """Return each node that serves some clients now, paired with the node that `steps` send them to."""
-    primary_of, pairs = primary_by_replica(views), []
+    primary_of = primary_by_replica(views)
+    pairs = []
     for step in steps:
         if isinstance(step, Failover):
             pairs.append((step.peer, step.node))
         elif isinstance(step, MoveSlots):
             # The source may still be a replica, which takes over before the slots move.
             pairs.append((primary_of.get(step.node, step.node), step.peer))
-    return [*dict.fromkeys(pairs)]
+    return list(dict.fromkeys(pairs))  # without duplicates

@@ -33,13 +33,13 @@ Usage = Mapping[str, Mapping[str, str]]
 async def read_usage(fleet: Asker, names: Iterable[str]) -> Usage:
     """Return the nodes' usage so far. A change reveals clients that connect for each request."""
 
-    def counts(field: str) -> bool:
+    def is_application_stat(field: str) -> bool:
         command = field.removeprefix("cmdstat_")
         return is_data_command(command) and not is_own_command(command.upper())
 
     async def read(name: str) -> tuple[str, dict[str, str]]:
         fields = parse_fields(await _ask_or_none(fleet, name, COMMAND_STATS))
-        return name, {field: value for field, value in fields.items() if counts(field)}
+        return name, {field: value for field, value in fields.items() if is_application_stat(field)}
 
     return dict(await asyncio.gather(*map(read, names)))
 
@@ -57,31 +57,43 @@ async def wait_until_unused(
 
     There is no wait unless a client is connected, is being redirected, or has used a node since `earlier`.
     """
-    names, start = tuple(names), now()
+    names = tuple(names)
+    start = now()
 
     async def redirections() -> list[str]:
         replies = await asyncio.gather(*(_ask_or_none(fleet, name, _ERRORSTATS) for name in names))
         return [parse_fields(reply).get("errorstat_MOVED", "") for reply in replies]
 
     counts = await redirections()
-    if not any(await asyncio.gather(*(_may_have_clients(fleet, name) for name in names))):
+    connected = await asyncio.gather(*(_may_have_clients(fleet, name) for name in names))
+    if not any(connected):
         await asyncio.sleep(2 * POLL_SECONDS)
-        used = earlier and await read_usage(fleet, names) != {name: earlier[name] for name in names}
-        if not used and await redirections() == counts:
-            return False
+        used = False
+        if earlier:
+            usage = await read_usage(fleet, names)
+            used = usage != {name: earlier[name] for name in names}
+        if not used:
+            latest = await redirections()
+            if latest == counts:
+                return False
     report(Note(f"waiting up to {duration(max_seconds)} for clients to leave {join_few(names)}"))
     since = start
     while now() < min(since + quiet_seconds, start + max_seconds):
         await asyncio.sleep(POLL_SECONDS)
-        if (latest := await redirections()) != counts:
-            counts, since = latest, now()
+        latest = await redirections()
+        if latest != counts:
+            counts = latest
+            since = now()
     return True
 
 
 async def reconnect_delay(fleet: Asker, primary: str, back_seconds: float) -> float:
     """Return how long a primary's clients may need to reach a replica that came back `back_seconds` ago."""
     seconds = _RECONNECT_SECONDS - back_seconds
-    return seconds if seconds > 0 and await _may_have_clients(fleet, primary) else 0.0
+    if seconds <= 0:
+        return 0.0
+    has_clients = await _may_have_clients(fleet, primary)
+    return seconds if has_clients else 0.0
 
 
 async def _may_have_clients(fleet: Asker, name: str) -> bool:

@@ -35,11 +35,21 @@ sys.exit(status if status >= 0 else 128 - status)
 def check_placeholders(command: Sequence[str], fields: Sequence[str] = _PLACEHOLDERS) -> None:
     """Raise UsageError for a word in braces that is not one of these placeholders."""
     for word in _BRACED_WORD.findall(" ".join(command)):
-        meant = [field for field in fields if sorted(field) == sorted(word.strip().lower())]
-        if word not in fields:
-            *others, last = (f"{{{field}}}" for field in fields)
-            hint = f"did you mean {{{meant[0]}}}?" if meant else f"use {', '.join(others)} or {last}"
-            raise usage_error(f"{{{word}}} in the command is not a placeholder.", hint)
+        if word in fields:
+            continue
+        # The same letters in another order or case are probably a typo.
+        letters = sorted(word.strip().lower())
+        meant = [field for field in fields if sorted(field) == letters]
+        if meant:
+            hint = f"did you mean {_in_braces(meant[0])}?"
+        else:
+            *others, last = (_in_braces(field) for field in fields)
+            hint = f"use {', '.join(others)} or {last}"
+        raise usage_error(f"{{{word}}} in the command is not a placeholder.", hint)
+
+
+def _in_braces(word: str) -> str:
+    return "{" + word + "}"
 
 
 def check_interpreter(path: str) -> None:
@@ -49,15 +59,18 @@ def check_interpreter(path: str) -> None:
             start = file.read(256)
     except OSError:  # a program need not be readable
         return
-    first_line = start.partition(b"\n")[0]
     if not start.startswith(b"#!"):
-        if b"\0" not in start:
-            raise usage_error(
-                f"the script {path} does not name its interpreter.", "make '#!/bin/sh' its first line"
-            )
-    elif first_line.endswith(b"\r"):
+        is_binary = b"\0" in start
+        if is_binary:
+            return
+        raise usage_error(
+            f"the script {path} does not name its interpreter.", "make '#!/bin/sh' its first line"
+        )
+    first_line, _, _ = start.partition(b"\n")
+    if first_line.endswith(b"\r"):
         raise usage_error(f"the script {path} has Windows line endings.", "save it with Unix line endings")
-    elif not os.access((*first_line[2:].split(), b"")[0], os.X_OK):
+    words = first_line.removeprefix(b"#!").split()
+    if not words or not os.access(words[0], os.X_OK):
         raise usage_error(f"the interpreter of the script {path} does not exist.", "correct its first line")
 
 
@@ -73,7 +86,8 @@ async def run_command(
     async def running() -> bool:
         return process.poll() is None
 
-    if await poll_while(running, seconds):
+    timed_out = await poll_while(running, seconds)
+    if timed_out:
         process.terminate()
         await poll_while(running, _TERMINATE_SECONDS)
         return None
@@ -90,12 +104,14 @@ def _start_command(argv: Sequence[str], descriptors: Sequence[int]) -> subproces
     because ssh and sudo close descriptors, and a newly started server must not inherit them.
     """
     signums = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
-    handlers = {signum: signal.signal(signum, signal.SIG_IGN) for signum in signums}
+    old_handlers = {}
+    for signum in signums:
+        old_handlers[signum] = signal.signal(signum, signal.SIG_IGN)
     try:
         wrapper = (sys.executable, "-I", "-S", "-c", _WRAPPER_SCRIPT)
         return subprocess.Popen([*wrapper, *argv], stdin=subprocess.DEVNULL, stdout=2, pass_fds=descriptors)
     finally:
-        for signum, handler in handlers.items():
+        for signum, handler in old_handlers.items():
             signal.signal(signum, handler)
 
 
@@ -103,5 +119,6 @@ def fill_placeholders(command: Sequence[str], node: Node) -> list[str]:
     """Fill in the command's placeholders for a node. Other braces, as in docker's --format, are kept."""
     argv = list(command)
     for field in _PLACEHOLDERS:
-        argv = [word.replace(f"{{{field}}}", str(getattr(node, field) or "")) for word in argv]
+        value = str(getattr(node, field) or "")
+        argv = [word.replace(_in_braces(field), value) for word in argv]
     return argv

@@ -21,7 +21,8 @@ class RestartLog:
     """The restarts of one run. `changes` is as in `RollResult`. The methods raise NodeFailed."""
 
     def __init__(self, fleet: Asker, report: Reporter) -> None:
-        self._fleet, self._report = fleet, report
+        self._fleet = fleet
+        self._report = report
         self.changes: list[tuple[str, str]] = []
         self.warnings = Warnings(report)
         self._losses: dict[str, Problem] = {}  # only the first node's warning about each loss
@@ -32,7 +33,9 @@ class RestartLog:
         """Return the setup of a node that is about to restart."""
         setup = await self._read(view)
         # Clients that only read from this replica show up nowhere else once it has restarted.
-        in_use = await users_in_use(self._fleet, {view.name: setup.users}, lambda notes: None, 0.0)
+        in_use = await users_in_use(
+            self._fleet, {view.name: setup.users}, warn=lambda notes: None, seconds=0.0
+        )
         self._own_users = in_use[view.name]
         if view.me.is_replica:  # after a failover, its primary will log in to it as this user
             self._own_users.add(view.config.get("masteruser", ""))
@@ -50,12 +53,13 @@ class RestartLog:
         """Raise NodeFailed if the last restart lost a user that clients are using; warn of other losses."""
         if self._unchecked is None:
             return
-        (before, after), self._unchecked = self._unchecked, None
+        before, after = self._unchecked
+        self._unchecked = None
         lost = restarts.lost_users(before, after)
-        in_use = await users_in_use(
-            self._fleet, dict.fromkeys(members, lost) if lost else {}, self.warnings.add
-        )
-        needed = sorted(lost.keys() & self._own_users.union(*in_use.values()))
+        wanted = dict.fromkeys(members, lost) if lost else {}  # every member is checked for the lost users
+        in_use = await users_in_use(self._fleet, wanted, self.warnings.add)
+        all_in_use = self._own_users.union(*in_use.values())
+        needed = sorted(user for user in lost if user in all_in_use)
         unused = [user for user in lost if user not in needed]
         self._losses = restarts.loss_warnings(before, after, unused) | self._losses
         self.warnings.add(self._losses.values())
@@ -63,4 +67,6 @@ class RestartLog:
 
     async def _read(self, view: View) -> Setup:
         users, config = await self._fleet.ask(view.name, ACL_LIST, ("CONFIG", "GET", "*"))
-        return Setup(view, original_settings(parse_config(config)), parse_users(as_strings(users)))
+        return Setup(
+            view, settings=original_settings(parse_config(config)), users=parse_users(as_strings(users))
+        )

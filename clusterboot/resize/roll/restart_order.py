@@ -11,11 +11,10 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import chain
 
 from clusterboot.base.addresses import BUS_PROTECTED_MODE
 from clusterboot.base.command_lines import UP, call_line, call_lines
-from clusterboot.base.slots import NO_SLOTS
+from clusterboot.base.slots import NO_SLOTS, Slots
 from clusterboot.base.wording import join_few
 from clusterboot.core.nodes.leftover_settings import barred_promotion_warning, is_barred
 from clusterboot.core.nodes.masterauth import masterauth_refusals
@@ -36,12 +35,15 @@ def restarted_nodes(
     If `named` is not empty, only those nodes are considered. Without `since`, the version alone decides, but
     the result is empty if nodes were named or all run the same version. `since` and `now` are Unix times.
     """
-    versions = {name: _version(views[name]) for name in named or views}
+    candidates = named or views
+    versions = {name: _version(views[name]) for name in candidates}
     newest = max(versions.values())
-    if since is None and (named or len({*versions.values()}) == 1):
+    upgraded = frozenset(name for name, version in versions.items() if version == newest)
+    if since is not None:
+        return frozenset(name for name in upgraded if 0 <= views[name].uptime <= now - since)
+    if named or len(upgraded) == len(versions):
         return frozenset()
-    upgraded = (name for name, version in versions.items() if version == newest)
-    return frozenset(name for name in upgraded if since is None or 0 <= views[name].uptime <= now - since)
+    return upgraded
 
 
 def _version(view: View) -> tuple[bool, tuple[int, ...]]:
@@ -70,15 +72,19 @@ def plan_restarts(topology: Topology, views: Views, done: Collection[str]) -> tu
     shards: dict[str, list[str]] = {view.name: [] for view in views.primaries}
     for name, view in views.items():
         if view.me.is_replica:
-            shards.setdefault(views.name_by_id.get(view.me.primary_id or "", name), []).append(name)
+            # A replica whose primary is not among the views counts as a shard of its own.
+            primary = views.name_by_id.get(view.me.primary_id or "", name)
+            shards.setdefault(primary, []).append(name)
 
     def order(primary: str) -> tuple[bool, bool, int]:
         replicas = shards[primary]
-        return primary not in done, bool(replicas), min(positions[name] for name in (primary, *replicas))
+        position = min(positions[name] for name in (primary, *replicas))
+        return primary not in done, bool(replicas), position
 
-    primaries = sorted(shards, key=order)
-    steps = (_shard_steps(name, shards[name], views, done, topology.barred) for name in primaries)
-    return tuple(chain(*steps))
+    steps: list[Step] = []
+    for primary in sorted(shards, key=order):
+        steps += _shard_steps(primary, shards[primary], views, done, topology.barred)
+    return tuple(steps)
 
 
 def _shard_steps(
@@ -104,7 +110,9 @@ def _successor(replicas: list[str], views: Views, done: Collection[str], barred:
 
     def rank(name: str) -> tuple[object, ...]:
         is_valkey, version = _version(views[name]) if name in done else newest
-        return is_valkey, version[:2], name in barred or is_barred(views[name]), version
+        major_and_minor = version[:2]
+        has_bar = name in barred or is_barred(views[name])
+        return is_valkey, major_and_minor, has_bar, version
 
     return min(replicas, key=rank)
 
@@ -132,12 +140,17 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
     """
     replicas = {replica for replica, view in views.items() if view.me.is_replica}
     # If the topology assigns slots to a node that is currently a replica, distribute all slots evenly.
-    as_written = name is None and not any(node.slots and node.name in replicas for node in topology.nodes)
+    replica_has_slots = any(node.slots and node.name in replicas for node in topology.nodes)
+    as_written = name is None and not replica_has_slots
     nodes = []
     for node in topology.nodes:
         role: Role = "replica" if node.name in replicas else "primary"
         primary = views.name_by_id.get(views[node.name].me.primary_id or "")
-        slots = NO_SLOTS if node.name == name else node.slots if as_written and role == "primary" else None
+        slots: Slots | None = None
+        if node.name == name:
+            slots = NO_SLOTS
+        elif as_written and role == "primary":
+            slots = node.slots
         nodes.append(node._replace(role=role, replica_of=primary, slots=slots))
     # Unset `primaries`, or reaching that number could change the nodes' roles.
     return topology._replace(nodes=tuple(nodes), primaries=None)
@@ -145,10 +158,12 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
 
 def with_current_slots(topology: Topology, views: Views) -> Topology:
     """Return a topology with the current roles and slots."""
-    nodes = (
-        node if node.role == "replica" else node._replace(slots=views[node.name].me.slots)
-        for node in with_emptied_primary(topology, views, None).nodes
-    )
+    nodes = []
+    for node in with_emptied_primary(topology, views, None).nodes:
+        if node.role == "replica":
+            nodes.append(node)
+        else:
+            nodes.append(node._replace(slots=views[node.name].me.slots))
     return topology._replace(nodes=tuple(nodes), balance="slots")
 
 
@@ -164,7 +179,8 @@ def restart_refusals(
     replicas = Counter(view.me.primary_id for view in views.values() if view.me.is_replica)
     shards = {primary_ids[step.node] for step in steps}
     affected = {name: least for name, least in needed.items() if primary_ids[name] in shards}
-    if blocked := [name for name, least in affected.items() if 0 < replicas[primary_ids[name]] <= least]:
+    blocked = [name for name, least in affected.items() if 0 < replicas[primary_ids[name]] <= least]
+    if blocked:
         yield _writes_refusal(blocked, views)
     after_failover = {step.peer: step.node for step in steps if isinstance(step, Failover)}
     yield from masterauth_refusals(after_failover, views, nodes)
@@ -181,7 +197,8 @@ def restart_refusals(
 
 def _writes_refusal(blocked: Sequence[str], views: Views) -> Problem:
     """Return the refusal for min-replicas-to-write, with the lines that turn it off and restore it."""
-    names, setting = join_few(blocked), "min-replicas-to-write"
+    names = join_few(blocked)
+    setting = "min-replicas-to-write"
     message = f"{names} would reject writes while a replica restarts, because of min-replicas-to-write."
     problem = refusal("writes-would-stop", message, blocked[0])
     # A restarted replica has the value from its config file again, and is then promoted.

@@ -30,16 +30,21 @@ async def failed_command_problem(fleet: Asker, before: View, status: int) -> Pro
     away = await _why_not_back(fleet, before)
     if away and away[0].cause is Cause.HUNG_UP:  # that may have been the connection to the old process
         away = await _why_not_back(fleet, before)
-    step, hint = None, "fix the command (see its output), and finish its work on this node by hand"
-    if away is None or away[0].cause is Cause.LOADING:
+    problem = away[0] if away else None
+    step = None
+    hint = "fix the command (see its output), and finish its work on this node by hand"
+    if problem is None or problem.cause is Cause.LOADING:
         state = "but the node has restarted"
-    elif away[0].kind is Kind.NOT_RESTARTED:
-        state, hint = "and the node has not restarted", "fix the command (see its output)"
-    elif away[0].cause in Cause.MAYBE_DEAD:
-        state = "and the node " + ("is down" if away[0].cause is Cause.NOT_LISTENING else "does not answer")
+    elif problem.kind is Kind.NOT_RESTARTED:
+        state = "and the node has not restarted"
+        hint = "fix the command (see its output)"
+    elif problem.cause in Cause.MAYBE_DEAD:
+        is_down = problem.cause is Cause.NOT_LISTENING
+        state = "and the node is down" if is_down else "and the node does not answer"
         step = _START_STEP
     else:
-        state, step = f"and {away[0].message.removesuffix('.')}", away[0].advice
+        state = f"and {problem.message.removesuffix('.')}"
+        step = problem.advice
     message = f"the command for {before.name} failed with exit status {status}, {state}."
     return node_problem("restart-failed", message, before.name, hint=hint, server_steps=step)
 
@@ -65,19 +70,27 @@ def restart_problems(before: View, after: View, finished: Iterable[View]) -> Ite
 
 async def wait_until_back(fleet: Asker, before: View, seconds: float, report: Reporter) -> None:
     """Wait until a server is a new process and has loaded its data, for as long as it makes progress."""
-    deadline, reported = Deadline(seconds, bounded=False), set()
-    while (away := await _why_not_back(fleet, before)) is not None:
+    deadline = Deadline(seconds, bounded=False)
+    reported: set[str] = set()
+    while True:
+        away = await _why_not_back(fleet, before)
+        if away is None:
+            return
         problem, loaded = away
-        waits_for = "restarts" if problem.kind is Kind.NOT_RESTARTED else "is back"
         if problem.cause is Cause.LOADING:
             waits_for = "has loaded its data"
+        elif problem.kind is Kind.NOT_RESTARTED:
+            waits_for = "restarts"
+        else:
+            waits_for = "is back"
         if waits_for not in reported:
             reported.add(waits_for)
             report(Note(f"waiting until {before.name} {waits_for}"))
         # A problem that has not been seen yet counts as progress. A server that keeps crashing only repeats
         # its earlier problems, so the wait times out.
         deadline.note_progress(loaded, key=problem.code)
-        if deadline.expired or not (problem.kind is Kind.NOT_RESTARTED or problem.cause in Cause.MAY_CLEAR):
+        may_clear = problem.kind is Kind.NOT_RESTARTED or problem.cause in Cause.MAY_CLEAR
+        if deadline.expired or not may_clear:
             raise NodeFailed(problem)
         await asyncio.sleep(_POLL_SECONDS)
 
@@ -86,12 +99,13 @@ async def _why_not_back(fleet: Asker, before: View) -> tuple[Problem, int] | Non
     """Return why a server is not back yet and how many bytes it has loaded, or None once it is back."""
     name = before.name
     try:
-        fields = parse_fields(*await fleet.ask(name, ("INFO", "server"), INFO_PERSISTENCE))
+        replies = await fleet.ask(name, ("INFO", "server"), INFO_PERSISTENCE)
     except NodeFailed as failed:
         [problem] = failed.problems
         if problem.cause in _SERVER_STEPS:
             problem = problem.with_hint(server_steps=_SERVER_STEPS[problem.cause])
         return problem, 0
+    fields = parse_fields(*replies)
     if fields.get("run_id", before.run_id) == before.run_id:
         message = f"{name} has not restarted: it is still the same process."
         hint = "check the command's output, and make sure that it restarts this server"

@@ -15,8 +15,13 @@ from clusterboot.core.nodes.views import View
 from clusterboot.errors import Problem, node_problem, warning
 
 # CONFIG GET lists many settings under two names. These replacements lead from the alias to the usual name.
-_ALIASES = {"slave": "replica", "ziplist": "listpack", "primary": "master", "_": "-"}
-_ALIASES["lua-time-limit"] = "busy-reply-threshold"
+_ALIASES = {
+    "slave": "replica",
+    "ziplist": "listpack",
+    "primary": "master",
+    "_": "-",
+    "lua-time-limit": "busy-reply-threshold",
+}
 _ROLE_SETTINGS = ("replicaof", "slaveof")
 _WIDEST_RULES = {"+": "+@all", "~": "~*", "%": "~*", "&": "&*"}
 _ACL_LIST = call_line((), "ACL LIST")
@@ -43,13 +48,20 @@ def _same_version(before: Setup, after: Setup) -> bool:
 
 
 def _user_changes(before: Setup, after: Setup) -> Iterator[str]:
-    for name in sorted({*before.users, *after.users}) if before.users and after.users else ():
-        old, new = before.users.get(name), after.users.get(name)
-        if old is None or new is None:
-            yield f"user {name}: {'added' if new else 'gone'}"
+    if not before.users or not after.users:
+        return  # the node does not show its users
+    for name in sorted(before.users.keys() | after.users.keys()):
+        old = before.users.get(name)
+        new = after.users.get(name)
+        if old is None:
+            yield f"user {name}: added"
+            continue
+        if new is None:
+            yield f"user {name}: gone"
             continue
         if old.enabled != new.enabled:
-            yield f"user {name}: {'enabled' if new.enabled else 'disabled'}"
+            state = "enabled" if new.enabled else "disabled"
+            yield f"user {name}: {state}"
         if old.passwords != new.passwords:
             yield f"user {name}: passwords changed"
         if old.rules != new.rules and _same_version(before, after):
@@ -87,31 +99,37 @@ def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
     """Yield the passwords and rules that the remaining users have lost. Clients may or may not need them."""
     # Each version prints the rules for commands in its own way.
     signs = "~%&+" if _same_version(before, after) else "~%&"
-    for name in sorted((before.users.keys() & after.users.keys()) - lost_users(before, after).keys()):
-        old, new = before.users[name], after.users[name]
+    remaining = before.users.keys() & after.users.keys()
+    remaining -= lost_users(before, after).keys()
+    for name in sorted(remaining):
+        old = before.users[name]
+        new = after.users[name]
         if old.enabled and old.passwords - new.passwords:
             yield f"a password of the user {name}"
         kept = new.grants(signs)
-        lost = sorted(rule for rule in old.grants(signs) - kept if _WIDEST_RULES[rule[0]] not in kept)
+        dropped = old.grants(signs) - kept
+        # A rule is not lost if the widest rule with the same sign has replaced it.
+        lost = sorted(rule for rule in dropped if _WIDEST_RULES[rule[0]] not in kept)
         if old.enabled and lost:
             yield f"{join_few(lost)} from the rules of the user {name}"
 
 
 def loss_warnings(before: Setup, after: Setup, users: Sequence[str]) -> dict[str, Problem]:
     """Return warnings about the changes that are rarely intended, by what was lost. `users` were lost."""
-    node, losses = before.view.name, dict.fromkeys(_partial_losses(before, after), "ACL SETUSER")
+    node = before.view.name
+    # The command that restores each loss.
+    losses = dict.fromkeys(_partial_losses(before, after), "ACL SETUSER")
     if users:
         losses[f"the login of {name_users(users)}"] = "ACL SETUSER"
-    old, new = persistence_of(before.settings), persistence_of(after.settings)
+    old = persistence_of(before.settings)
+    new = persistence_of(after.settings)
     if old and after.settings and new not in (old, "appendonly"):
-        losses["its AOF (appendonly)" if old == "appendonly" else "its save points (save)"] = "CONFIG SET"
-    return {
-        loss: warning(
-            "lost-at-restart",
-            f"{node} lost {loss} when it restarted, and the next nodes probably will too.",
-            node,
-            hint=f"if this is unintended, press Ctrl-C. Restore it with {command} on the restarted nodes, "
-            "and only then add it to all config files",
-        )
-        for loss, command in losses.items()
-    }
+        loss = "its AOF (appendonly)" if old == "appendonly" else "its save points (save)"
+        losses[loss] = "CONFIG SET"
+    warnings = {}
+    for loss, command in losses.items():
+        message = f"{node} lost {loss} when it restarted, and the next nodes probably will too."
+        hint = f"if this is unintended, press Ctrl-C. Restore it with {command} on the restarted nodes, "
+        hint += "and only then add it to all config files"
+        warnings[loss] = warning("lost-at-restart", message, node, hint=hint)
+    return warnings

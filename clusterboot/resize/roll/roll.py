@@ -39,7 +39,7 @@ from clusterboot.core.plan.steps import Failover, Restart
 from clusterboot.core.results import RecordAddedKeys, RollResult, SaveValue, UpResult
 from clusterboot.core.up import up
 from clusterboot.core.up.run import NoRebalance
-from clusterboot.errors import Exit, Kind, NodeFailed, Refused, raise_problems
+from clusterboot.errors import Exit, Kind, NodeFailed, Problem, Refused, raise_problems
 from clusterboot.events import Event, MoveProgress, Note, Phase, Reporter, Warned, Warnings
 from clusterboot.resize.handover import check_users
 from clusterboot.resize.rebalance.rebalance import Rebalance
@@ -54,8 +54,10 @@ from clusterboot.wire.ask import Asker, now
 from clusterboot.wire.permissions import missing_permissions
 
 _QUICK_LOOK_SECONDS = 2.0
-# A former primary restarts once it has redirected no client for _QUIET_SECONDS, or after the maximum.
-_QUIET_SECONDS, _MAX_REDIRECT_SECONDS = 5.0, 10.0
+# A former primary restarts once it has redirected no client for this many seconds.
+_QUIET_SECONDS = 5.0
+# After this many seconds, it restarts anyway.
+_MAX_REDIRECT_SECONDS = 10.0
 
 
 @dataclass(frozen=True)
@@ -94,11 +96,12 @@ async def roll(request: RollRequest) -> RollResult:
     anything seems wrong later, raises NodeFailed or OutOfTime before touching another node. The error's
     `partial_result` holds the completed steps.
     """
-    result = RollResult(request.topology, (), (), (), dry_run=request.dry_run)
-    start, log = now(), RestartLog(request.fleet, request.report)
+    result = RollResult(request.topology, steps=(), left=(), nodes=(), dry_run=request.dry_run)
+    start = now()
+    log = RestartLog(request.fleet, request.report)
 
     def finish(so_far: RollResult) -> RollResult:
-        warnings = tuple(dict.fromkeys((*log.warnings, *so_far.warnings)))
+        warnings = _distinct([*log.warnings, *so_far.warnings])
         return so_far._replace(seconds=now() - start, changes=tuple(log.changes), warnings=warnings)
 
     def record(step: Restart | Failover) -> None:
@@ -112,12 +115,15 @@ async def roll(request: RollRequest) -> RollResult:
 
     with on_early_exit(add_outcome):
         first = await _first_look(request, log)
-        request = replace(request, topology=request.topology._replace(barred=first.topology.barred))
+        topology = request.topology._replace(barred=first.topology.barred)
+        request = replace(request, topology=topology)
         result = _with_up_result(result, first)
         views = await _current_views(request)
         finished = restart_order.restarted_nodes(views, request.since, request.time(), request.nodes)
         names = request.topology.names
-        skipped = finished | {*names}.difference(request.nodes or names)
+        skipped = finished
+        if request.nodes:
+            skipped |= {name for name in names if name not in request.nodes}
         result = result._replace(left=tuple(name for name in names if name in skipped))
         steps = restart_order.plan_restarts(request.topology, views, skipped)
         usage = await read_usage(request.fleet, (view.name for view in views.primaries if view.me.slots))
@@ -129,10 +135,15 @@ async def roll(request: RollRequest) -> RollResult:
         async with cluster_lock(request.fleet, views, Warnings(request.report).add) as lock:
             request = replace(request, lock=lock)
             # Another run may have made changes since the first look, and may have been killed.
-            result = _with_up_result(result, await _wait_until_ready(request))
-            result = await _save_unserved(request, result, await _current_views(request))
+            up_result = await _wait_until_ready(request)
+            result = _with_up_result(result, up_result)
             views = await _current_views(request)
-            while steps := restart_order.plan_restarts(request.topology, views, skipped | finished):
+            result = await _save_unserved(request, result, views)
+            while True:
+                views = await _current_views(request)
+                steps = restart_order.plan_restarts(request.topology, views, skipped | finished)
+                if not steps:
+                    break
                 step = steps[0]
                 request.report(Phase("roll", restart_order.describe_step(step)))
                 if isinstance(step, Failover):
@@ -141,11 +152,12 @@ async def roll(request: RollRequest) -> RollResult:
                 else:
                     drained, views = await _drain(request, step, views, usage)
                     up_result = await _run_restart(drained, step, views, finished, log, record)
-                    result, finished = _with_up_result(result, up_result), finished | {step.node}
+                    result = _with_up_result(result, up_result)
+                    finished |= {step.node}
                 await log.check_losses(names)
-                views = await _current_views(request)
             if any(isinstance(step, Restart) and step.emptied for step in result.steps):
-                result = _with_up_result(result, await _move_slots_back(request, views))
+                up_result = await _move_slots_back(request, views)
+                result = _with_up_result(result, up_result)
     return finish(result)
 
 
@@ -166,9 +178,11 @@ async def _move_slots_back(request: RollRequest, views: Views) -> UpResult:
 def _report_forecast(
     request: RollRequest, steps: Sequence[Restart | Failover], views: Views, log: RestartLog
 ) -> None:
-    restarted = (views[step.node] for step in steps if isinstance(step, Restart))
-    if needed := next(filter(None, map(upgrade_note, restarted)), None):
-        request.report(Note(needed))
+    notes = (upgrade_note(views[step.node]) for step in steps if isinstance(step, Restart))
+    for note in notes:
+        if note:
+            request.report(Note(note))
+            break  # once is enough
     log.warnings.add(restart_order.barred_warnings(steps, views))
 
 
@@ -180,7 +194,12 @@ def _with_up_result(result: RollResult, up_result: UpResult) -> RollResult:
     # A primary that `roll` empties gets its slots back.
     warnings = [problem for problem in warnings if problem not in up_result.given_up]
     warnings += [reason._replace(exit=Exit.DONE) for reason in up_result.verdict.reasons]
-    return result._replace(nodes=up_result.nodes, warnings=tuple(dict.fromkeys((*lasting, *warnings))))
+    return result._replace(nodes=up_result.nodes, warnings=_distinct(lasting + warnings))
+
+
+def _distinct(problems: Sequence[Problem]) -> tuple[Problem, ...]:
+    """Return the problems in their order, without duplicates."""
+    return tuple(dict.fromkeys(problems))
 
 
 async def _save_unserved(
@@ -191,7 +210,8 @@ async def _save_unserved(
     The keys move to their slot's owner, or to a file. No served slot moves. Raises NodeFailed if a node does
     not report whether it has such keys, and Refused if some of them could not be saved.
     """
-    if not await count_unserved_keys(request.fleet, views.values()):
+    unserved = await count_unserved_keys(request.fleet, views.values())
+    if not unserved:
         return result
     topology = restart_order.with_current_slots(request.topology, views)
     up_result = await _up(request, topology, rebalance=True, dry_run=dry_run)
@@ -216,21 +236,23 @@ async def _check_steps(
     """Raise an error if anything forbids `steps`. Changes nothing."""
     # If CONFIG is denied, min-replicas-to-write is unknown. INFO reports the number of good replicas only if
     # that setting is in use, so assume that all of those replicas are required.
-    needed = {
-        name: to_int(view.config.get("min-replicas-to-write", view.info.get("min_slaves_good_slaves", "")))
-        for name, view in views.items()
-    }
+    needed = {}
+    for name, view in views.items():
+        good_replicas = view.info.get("min_slaves_good_slaves", "")
+        needed[name] = to_int(view.config.get("min-replicas-to-write", good_replicas))
     problems = list(restart_order.restart_refusals(steps, views, needed, request.topology.nodes))
     failovers = ((step.node, ("CLUSTER", "FAILOVER")) for step in steps if isinstance(step, Failover))
     # INFO is needed to tell a restarted process from the old one.
-    problems += await missing_permissions(request.fleet, failovers, ((name, ("INFO",)) for name in views))
+    infos = ((name, ("INFO",)) for name in views)
+    problems += await missing_permissions(request.fleet, failovers, infos)
     raise_problems(problems)
     # A replica that restarts before it takes over may come back with other users.
     restarting = {step.node for step in steps if isinstance(step, Restart)}
     certain = [step for step in steps if step.node not in restarting]
     await check_users(request.fleet, request.topology, views, certain, log.warnings.add, acted=False)
-    if first := next((step for step in steps if isinstance(step, Restart) and step.emptied), None):
-        topology = restart_order.with_emptied_primary(request.topology, views, first.node)
+    emptied = [step.node for step in steps if isinstance(step, Restart) and step.emptied]
+    if emptied:
+        topology = restart_order.with_emptied_primary(request.topology, views, emptied[0])
         await _up(request, topology, rebalance=True, dry_run=True)
 
 
@@ -239,10 +261,12 @@ async def _fail_over(
 ) -> Usage:
     """Fail over, and return `usage` with an entry for the former primary."""
     saver = Saver(request.fleet, request.report, log.warnings.add)
-    if disks := await saver.read_disks([views[step.node]]):
+    disks = await saver.read_disks([views[step.node]])
+    if disks:
         await saver.save(disks, views)
     if step.peer not in usage:  # it has become a primary since the run began
-        usage = {**usage, **await read_usage(request.fleet, [step.peer])}
+        new_usage = await read_usage(request.fleet, [step.peer])
+        usage = {**usage, **new_usage}
     await check_users(request.fleet, request.topology, views, [step], log.warnings.add, acted=True)
     log.warnings.add(restart_order.barred_warnings([step], views))
     actor = Actor(request.fleet, lambda event: None)
@@ -259,7 +283,8 @@ async def _drain(
     """
     # The others have the keys during the restart. The node itself would refuse to shut down while it writes
     # the AOF after a full sync.
-    await _wait_for_aofs(request, views.only(views.shard_of(views[step.node])))
+    shard = views.shard_of(views[step.node])
+    await _wait_for_aofs(request, views.only(shard))
     if step.emptied:
         # Read this again, because slots that the node has imported since count as usage.
         usage = await read_usage(request.fleet, [step.node])
@@ -268,14 +293,17 @@ async def _drain(
         topology = restart_order.with_emptied_primary(request.topology, views, step.node)
         request = replace(request, topology=topology)
         await _up(request, topology, rebalance=True)
-    if step.node in usage and await wait_until_unused(
+    if step.node not in usage:
+        return request, views
+    had_clients = await wait_until_unused(
         request.fleet,
         [step.node],
         quiet_seconds=_QUIET_SECONDS,
         max_seconds=_MAX_REDIRECT_SECONDS,
         earlier=usage,
         report=request.report,
-    ):
+    )
+    if had_clients:
         # If the new primary has failed during the wait, this node may have the last copy of its keys.
         await _up(request, request.topology)
         views = await _current_views(request)
@@ -298,14 +326,18 @@ async def _run_restart(
     setup = await log.before(before)
     await _restart(request, before)
     record(step)
-    restarted = (await look_at(request.fleet, [step.node])).all_views[step.node]
-    if concern := next(restart_problems(before, restarted, [views[other] for other in finished]), None):
+    look = await look_at(request.fleet, [step.node])
+    restarted = look.all_views[step.node]
+    finished_views = [views[other] for other in finished]
+    concern = next(restart_problems(before, restarted, finished_views), None)
+    if concern:
         raise NodeFailed(concern)
     await log.after(setup, restarted)
     await wait_for_resync(request.fleet, views[step.node], views, request.helper)
     up_result = await _up(request, request.topology)
     latest = await _current_views(request)
-    if others := restarted_since(views, latest).keys() - {step.node}:
+    others = restarted_since(views, latest).keys() - {step.node}
+    if others:
         message = f"{join_few(sorted(others))} {inflect('was', others)} restarted along with {step.node}."
         hint = "if the command restarts more than one server, include {port} in it. "
         hint += "Otherwise check the server logs for a crash"
@@ -327,7 +359,8 @@ async def _refuse_other_run(request: RollRequest) -> None:
     """Name another active run before its open slots or its stopped node are reported as the problem."""
     look = await look_at(request.fleet, request.topology.names, until=now() + _QUICK_LOOK_SECONDS)
     with suppress(NodeFailed):  # the next look reports the node, and a real run still has to take the lock
-        if other_run := await find_other_run(request.fleet, look.views):
+        other_run = await find_other_run(request.fleet, look.views)
+        if other_run:
             raise Refused(other_run)
 
 
@@ -340,15 +373,17 @@ async def _wait_until_ready(request: RollRequest) -> UpResult:
     moving = any(problem.kind is Kind.NEEDS_REBALANCE for problem in preview.warnings)
     if preview.plan.steps or moving:
         message = "the cluster does not match the topology, so no node will be restarted until it does."
-        hint = f"run '{REBALANCE if moving else UP}' first"
+        command = REBALANCE if moving else UP
+        hint = f"run '{command}' first"
         raise Refused.of("not-as-written", message, hint=hint)
     if request.dry_run:
         if not _can_roll(preview.verdict):
             raise errors.error_from(preview.verdict.reasons)
         return preview
     # `had_work` includes settings that a killed run has left lowered.
-    needs_up = preview.had_work or not _can_roll(preview.verdict)
-    return await _up(request, request.topology) if needs_up else preview
+    if preview.had_work or not _can_roll(preview.verdict):
+        return await _up(request, request.topology)
+    return preview
 
 
 async def _up(
@@ -362,10 +397,10 @@ async def _up(
             request.report(event)
 
     up_request = up.UpRequest(
-        topology,
-        request.fleet,
-        report,
-        Deadline(request.seconds, bounded=False),
+        topology=topology,
+        fleet=request.fleet,
+        report=report,
+        deadline=Deadline(request.seconds, bounded=False),
         wait=0.0 if request.dry_run else request.seconds,
         boost=False,
         helper=request.helper,
@@ -389,12 +424,15 @@ async def _restart(request: RollRequest, before: View) -> None:
     name = before.name
     if request.lock is not None:
         await request.lock.renew()
-    if (await look_at(request.fleet, [name])).all_views[name].me.slots:
+    look = await look_at(request.fleet, [name])
+    if look.all_views[name].me.slots:
         message = f"{name} was not restarted because it owns slots again after a failover."
         raise Refused.of("serves-again", message, node=name, hint="find out why its primary failed")
     [node] = (node for node in request.topology.nodes if node.name == name)
     # The command keeps running if this run is killed. It keeps the lock's connections open, so that no other
     # run can give the node slots while it restarts.
-    if status := await request.restart(node, request.lock.descriptors() if request.lock is not None else ()):
+    descriptors = request.lock.descriptors() if request.lock is not None else ()
+    status = await request.restart(node, descriptors)
+    if status:
         raise NodeFailed(await failed_command_problem(request.fleet, before, status))
     await wait_until_back(request.fleet, before, request.seconds, request.report)
