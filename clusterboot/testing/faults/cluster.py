@@ -23,6 +23,7 @@ from clusterboot.resize.moves.claims import send_meet
 from clusterboot.testing.faults import shards
 from clusterboot.topology import Topology
 from clusterboot.wire.ask import Asker, ask_all, now, poll_while
+from clusterboot.wire.replies import Reply, as_list, as_strings
 
 POLL_SECONDS = 0.01
 # Seconds between two MEETs for one pair of nodes. A node sends it on its next tick, within 0.1 s.
@@ -41,7 +42,9 @@ class LocalCluster:
     """
 
     def __init__(self, topology: Topology, fleet: Asker, servers: Mapping[str, OwnServer]) -> None:
-        self.topology, self.fleet, self.servers = topology, fleet, servers
+        self.topology = topology
+        self.fleet = fleet
+        self.servers = servers
         self.waiting_for = _WORKING
         self.changed = False
         self.warnings: list[Problem] = []
@@ -68,9 +71,9 @@ class LocalCluster:
     def owner_name(self, views: Views, slot: int) -> str:
         """Return the name of a slot's primary, even if it is not running. Raises Refused if there is none."""
         lines = {name: view.me for name, view in views.items()}
-        lines |= {
-            name: line for name in self.servers.keys() - views.keys() if (line := self.saved_line(name))
-        }
+        for name in self.servers.keys() - views.keys():
+            if saved_line := self.saved_line(name):
+                lines[name] = saved_line
         claims = [line for line in (*views.lines, *lines.values()) if slot in line.slots]
         owner = max(claims, key=lambda line: line.epoch, default=None)
         for name, line in lines.items():
@@ -80,7 +83,8 @@ class LocalCluster:
 
     async def look(self, names: Iterable[str] | None = None) -> Look:
         """Poll the servers in `names`, by default all that are running."""
-        names = self.names_in("running") if names is None else names
+        if names is None:
+            names = self.names_in("running")
         return await look_with(names, lambda name: survey(self.fleet, name, nullcontext()))
 
     async def wait(self, find_reason: Callable[[], Awaitable[str | None]]) -> None:
@@ -105,14 +109,19 @@ class LocalCluster:
 
         async def check() -> str | None:
             nonlocal views
-            views, away, _ = await self.look()
-            if lasting := [problem for problem in away.values() if problem.cause not in Cause.MAY_CLEAR]:
+            look = await self.look()
+            views = look.views
+            away = look.away
+            lasting = [problem for problem in away.values() if problem.cause not in Cause.MAY_CLEAR]
+            if lasting:
                 raise NodeFailed(*lasting)
             if on_away:
                 await asyncio.gather(*map(on_away, away.values()))
             if away:
-                return next(iter(away.values())).message.removesuffix(".")
-            if reason := find_reason(views):
+                problem = next(iter(away.values()))
+                return problem.message.removesuffix(".")
+            reason = find_reason(views)
+            if reason:
                 await self._spread_news(shards.stale_lines(views))
                 for name, command in shards.corrections(views):
                     with suppress(NodeFailed):  # the next look shows whether it has worked
@@ -130,18 +139,24 @@ class LocalCluster:
 
         async def find_omission() -> str | None:
             replies, _ = await ask_all(views, lambda name: self.fleet.ask(name, ("CLUSTER", "SLOTS")))
-            omitted = [
-                shards.Stale(views[name], replica)
-                for name, [reply] in replies.items()
-                for replica in shards.listable_replicas(views)
-                if isinstance(reply, list) and replica.id not in repr(reply)
-            ]
+            omitted = []
+            for name, [reply] in replies.items():
+                if not isinstance(reply, list):
+                    continue  # an error reply
+                listed_ids = _listed_ids(reply)
+                for replica in shards.listable_replicas(views):
+                    if replica.id not in listed_ids:
+                        omitted.append(shards.Stale(lister=views[name], subject=replica))
             await self._spread_news(omitted)
-            return next((f"{lister.name} does not list {replica.name}" for lister, replica in omitted), None)
+            if not omitted:
+                return None
+            lister, replica = omitted[0]
+            return f"{lister.name} does not list {replica.name}"
 
         while True:
             views = await self.settle()
-            if (reason := await find_omission()) is None:
+            reason = await find_omission()
+            if reason is None:
                 return views
             self.waiting_for = reason
 
@@ -151,7 +166,8 @@ class LocalCluster:
         Pings can be 7.5 s apart. A MEET carries the same header, also to a node that is already known.
         """
         for lister, subject in stale:
-            line, pair = lister.line_for(subject.id), (lister.name, subject.name)
+            line = lister.line_for(subject.id)
+            pair = (lister.name, subject.name)
             # If their link is down, they exchange pings as soon as it is back.
             if line and line.healthy and now() >= self._met_at.get(pair, -inf) + _MEET_SECONDS:
                 self._met_at[pair] = now()
@@ -173,6 +189,17 @@ class LocalCluster:
             await borrow()
             yield borrow
             await boost.revert_borrowed(self.names_in("running"), after_sync=False)
+
+
+def _listed_ids(slot_ranges: Iterable[Reply]) -> set[str]:
+    """Return the IDs of all nodes in a reply to CLUSTER SLOTS."""
+    ids = set()
+    for slot_range in slot_ranges:
+        _first_slot, _last_slot, *nodes = as_list(slot_range)
+        for node in nodes:
+            _host, _port, node_id, *_metadata = as_strings(node)
+            ids.add(node_id)
+    return ids
 
 
 def impossible(message: str, hint: str = f"heal the cluster first: '{HEAL}'") -> Refused:

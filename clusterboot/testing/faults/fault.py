@@ -41,7 +41,8 @@ _Apply = Callable[[LocalCluster, Fault, Deadline], Awaitable[str | None]]
 
 def _on_server(work: Callable[[LocalCluster, OwnServer], Awaitable[None]]) -> _Apply:
     async def apply(cluster: LocalCluster, fault: Fault, _: Deadline) -> str:
-        await work(cluster, server := cluster.find_server(fault.subject))
+        server = cluster.find_server(fault.subject)
+        await work(cluster, server)
         return server.name
 
     return apply
@@ -49,8 +50,10 @@ def _on_server(work: Callable[[LocalCluster, OwnServer], Awaitable[None]]) -> _A
 
 async def _heal(cluster: LocalCluster, _: Fault, deadline: Deadline) -> None:
     """Bring back every server, close all open slots, and return once the cluster is Ready."""
-    fleet, servers = cluster.fleet, cluster.servers
-    paused, stopped = ([servers[name] for name in cluster.names_in(state)] for state in ("paused", "stopped"))
+    fleet = cluster.fleet
+    servers = cluster.servers
+    paused = [servers[name] for name in cluster.names_in("paused")]
+    stopped = [servers[name] for name in cluster.names_in("stopped")]
     for server in stopped:
         server.check_ports()
     look = await cluster.look()
@@ -70,16 +73,24 @@ async def _heal(cluster: LocalCluster, _: Fault, deadline: Deadline) -> None:
         views = await cluster.settle()
     if not _is_ready(cluster.topology, views):
         # The test has changed the cluster with commands of its own, or a fault was killed.
-        cluster.changed, cluster.waiting_for = True, "the cluster is not Ready"
-        request = UpRequest(cluster.topology, fleet, lambda _: None, Deadline(deadline.remaining() - 1))
-        raise_problems((await up(request)).verdict.reasons)
+        cluster.changed = True
+        cluster.waiting_for = "the cluster is not Ready"
+        request = UpRequest(
+            topology=cluster.topology,
+            fleet=fleet,
+            report=lambda _: None,
+            deadline=Deadline(deadline.remaining() - 1),
+        )
+        result = await up(request)
+        raise_problems(result.verdict.reasons)
 
 
 def _is_ready(topology: Topology, views: Views) -> bool:
     """Return whether `up` would find nothing to do. Unlike `status`, this does not count keys."""
     goal = examine(topology, views)
-    unfinished = goal.refusals or goal.plan.steps or lowered_nodes(views)
-    return not unfinished and goal.judge.verdict(views).ready and not any(map(is_full, views.values()))
+    if goal.refusals or goal.plan.steps or lowered_nodes(views):
+        return False
+    return goal.judge.verdict(views).ready and not any(is_full(view) for view in views.values())
 
 
 FAULTS: Mapping[str, _Apply] = {
@@ -111,7 +122,8 @@ async def apply_fault(
     cluster = LocalCluster(topology, fleet, own_servers(file, topology, credentials))
 
     async def is_locked() -> str | None:
-        return None if lock.try_acquire() else "another fault is still being applied"
+        acquired = lock.try_acquire()
+        return None if acquired else "another fault is still being applied"
 
     with _explain_errors(cluster, fault, deadline), closing(FaultLock(cluster.servers)) as lock:
         async with deadline.enforced():
@@ -136,7 +148,8 @@ def _explain_errors(cluster: LocalCluster, fault: Fault, deadline: Deadline) -> 
             message = f"'{fault.verb}' did not finish within {limit}: {cluster.waiting_for}."
             hint = "allow more time with --timeout, or see what is wrong:"
             late = not_ready("out-of-time", message, hint=hint, commands=(STATUS,))
-            raise OutOfTime(late, *getattr(error, "problems", ())) from None
+            revert_problems = error.problems if isinstance(error, Interrupted) else ()
+            raise OutOfTime(late, *revert_problems) from None
         except OSError as error:
             message = f"the servers' directory cannot be used: {os_error_text(error)}."
             raise UsageError.of("state-folder", message, hint="free up space, then retry") from None
@@ -147,4 +160,11 @@ def _explain_errors(cluster: LocalCluster, fault: Fault, deadline: Deadline) -> 
 
 def _result(cluster: LocalCluster, fault: Fault, name: str | None, deadline: Deadline) -> FaultResult:
     address = next((node.address for node in cluster.topology.nodes if node.name == name), None)
-    return FaultResult(fault.verb, name, address, cluster.changed, deadline.elapsed, tuple(cluster.warnings))
+    return FaultResult(
+        verb=fault.verb,
+        node=name,
+        address=address,
+        changed=cluster.changed,
+        seconds=deadline.elapsed,
+        warnings=tuple(cluster.warnings),
+    )

@@ -93,18 +93,22 @@ def _unless_stuck() -> Iterator[None]:
 
 async def _save_keys(cluster: LocalCluster, server: OwnServer) -> Problem | None:
     """Pause a server's writes and save its keys. Return a problem if they now exist only in its memory."""
-    fleet, name, has_copy = cluster.fleet, server.name, False
+    fleet = cluster.fleet
+    name = server.name
+    has_copy = False
     async with asyncio.timeout(_ANSWER_SECONDS):
         # Even a replica, because it may be promoted at any moment.
         await ask_or_raise(fleet, name, PAUSE_WRITES)
-    [view] = (await cluster.look([name])).all_views.values()
+    look = await cluster.look([name])
+    view = look.all_views[name]
     with suppress(NodeFailed, TimeoutError):
         async with asyncio.timeout(_ANSWER_SECONDS):
             views = (await cluster.look()).views
         if not view.me.is_replica:
             await wait_for_replicas(fleet, view, views)
-        synced = (other.me.primary_id for other in views.values() if other.in_sync)
-        has_copy = view.me.primary_id in views.name_by_id or view.id in synced
+        has_running_primary = view.me.primary_id in views.name_by_id
+        has_synced_replica = any(other.in_sync and other.me.primary_id == view.id for other in views.values())
+        has_copy = has_running_primary or has_synced_replica
     reply: Reply = None
 
     async def is_busy() -> bool:
@@ -114,8 +118,9 @@ async def _save_keys(cluster: LocalCluster, server: OwnServer) -> Problem | None
 
     await poll_while(is_busy, _SAVE_SECONDS, POLL_SECONDS)
     if reply == "OK":
-        history, offset = (view.info.get(field, "0") for field in ("master_replid", "master_repl_offset"))
-        server.note_saved(Saved(history, to_int(offset)))
+        history = view.info.get("master_replid", "0")
+        offset = to_int(view.info.get("master_repl_offset", "0"))
+        server.note_saved(Saved(history, offset))
     if server.saved_offset is not None or has_copy or not view.key_count or server.server.keeps_data:
         return None
     hint = f"free up space in {server.directory}, or allow SAVE; to lose the keys, kill the process yourself"
@@ -148,10 +153,12 @@ async def restart(cluster: LocalCluster, server: OwnServer) -> None:
 
 def _check_shard(cluster: LocalCluster, server: OwnServer, views: Views) -> None:
     """Raise Refused if starting a primary would lose keys that another server, which is down, may have."""
-    if (own := cluster.saved_line(server.name)) is None:
+    own = cluster.saved_line(server.name)
+    if own is None:
         return
     for name in cluster.names_in("paused", "stopped"):
-        other, line = cluster.servers[name], cluster.saved_line(name)
+        other = cluster.servers[name]
+        line = cluster.saved_line(name)
         if line is None or other is server:
             continue
         has_keys = other.state == "paused" or other.has_keys_on_disk
@@ -172,7 +179,8 @@ async def revive(
     try:
         async with cluster.quick_syncs() as include_new_servers:
             if paused:
-                stopped = [*stopped, *await _resume(cluster, paused)]
+                killed = await _resume(cluster, paused)
+                stopped = [*stopped, *killed]
                 await include_new_servers()
             lines = {server.name: cluster.saved_line(server.name) for server in stopped}
             unsaved = {server.name for server in stopped if server.saved_offset is None}
@@ -210,9 +218,11 @@ async def _resume(cluster: LocalCluster, servers: Sequence[OwnServer]) -> list[O
 
     lines = {server.name: cluster.saved_line(server.name) for server in servers if server not in killed}
     try:
-        for names in shards.start_order(lines, ()):
-            for server in (cluster.servers[name] for name in names):
-                cluster.changed |= server.state == "paused"
+        for names in shards.start_order(lines, unsaved=()):
+            for name in names:
+                server = cluster.servers[name]
+                if server.state == "paused":
+                    cluster.changed = True
                 server.signal(signal.SIGCONT)
             # A replaced primary must learn of that before it takes the writes that have queued up.
             await cluster.settle(shards.disagreement, on_away=kill_if_hung)
@@ -226,7 +236,8 @@ async def _resume(cluster: LocalCluster, servers: Sequence[OwnServer]) -> list[O
 
 def _is_outdated(cluster: LocalCluster, server: OwnServer, views: Views) -> bool:
     """Return whether a paused server has missed too much to resume safely."""
-    own, saved = cluster.saved_line(server.name), server.saved
+    own = cluster.saved_line(server.name)
+    saved = server.saved
     if own is None or saved is None or server.state != "paused":
         return False
     # After two failovers it would first follow the wrong node, which Redis 8 then takes for a primary.
@@ -235,7 +246,8 @@ def _is_outdated(cluster: LocalCluster, server: OwnServer, views: Views) -> bool
         return True
     # If it lacks writes that only a server that is down has, it must not serve clients or be elected.
     for name in cluster.names_in("paused", "stopped"):
-        line, offset = cluster.saved_line(name), cluster.servers[name].saved_offset
+        line = cluster.saved_line(name)
+        offset = cluster.servers[name].saved_offset
         if line is None or offset is None or shards.was_replaced(views, line):
             continue
         if shards.replaces(line, own) or (line.id == own.primary_id and offset > saved.offset):
@@ -249,7 +261,8 @@ async def _start(
     """Start servers, after replacing those that are still primaries wherever a replica has their keys."""
     views = await cluster.settle(shards.disagreement)
     for server in servers:
-        if await _replace(cluster, server, views):
+        replaced = await _replace(cluster, server, views)
+        if replaced:
             # Each takeover needs the epoch of the last one.
             views = await cluster.settle(partial(_unreplaced_reason, cluster, server))
     cluster.changed = True
@@ -273,11 +286,17 @@ async def _replace(cluster: LocalCluster, server: OwnServer, views: Views) -> bo
     # that starts as a primary rejects commands for 2 s.
     if line.has_open_slots and server.saved_offset is not None:
         return False
-    if replica := shards.successor(views, line.id, server.saved_offset, has_files=server.has_keys_on_disk):
+    replica = shards.successor(views, line.id, server.saved_offset, has_files=server.has_keys_on_disk)
+    if replica:
         await take_over(cluster, replica)
-    if not (server.has_all_keys_on_disk or (replica and shards.has_followed(replica))):
-        source = f"its replica {replica.name}" if replica else "its last snapshot" * server.has_keys_on_disk
-        outcome = f"{source} may have old values and deleted keys" if source else "no replica had them"
+    replica_is_current = replica is not None and shards.has_followed(replica)
+    if not server.has_all_keys_on_disk and not replica_is_current:
+        if replica:
+            outcome = f"its replica {replica.name} may have old values and deleted keys"
+        elif server.has_keys_on_disk:
+            outcome = "its last snapshot may have old values and deleted keys"
+        else:
+            outcome = "no replica had them"
         message = f"{server.name} had stopped without saving its keys, and {outcome}."
         hint = "stop a server with the fault 'kill', which saves its keys first"
         cluster.warnings.append(warning("started-without-keys", message, server.name, hint=hint))
@@ -287,4 +306,6 @@ async def _replace(cluster: LocalCluster, server: OwnServer, views: Views) -> bo
 def _unreplaced_reason(cluster: LocalCluster, server: OwnServer, views: Views) -> str | None:
     line = cluster.saved_line(server.name)
     followers = shards.replicas_of(views, line.id) if line else []
-    return f"{followers[0].name} still follows {server.name}" if followers else shards.disagreement(views)
+    if followers:
+        return f"{followers[0].name} still follows {server.name}"
+    return shards.disagreement(views)

@@ -34,11 +34,12 @@ async def primary_of(cluster: LocalCluster, slot: int) -> str:
         if owner in views:
             return shards.unserved_reason(views)
         line = cluster.saved_line(owner)
-        return (
-            f"no replica has replaced {owner}" if line and shards.will_be_replaced(views, line.id) else None
-        )
+        if line and shards.will_be_replaced(views, line.id):
+            return f"no replica has replaced {owner}"
+        return None
 
-    return cluster.owner_name(await cluster.settle(find_reason), slot)
+    settled = await cluster.settle(find_reason)
+    return cluster.owner_name(settled, slot)
 
 
 async def failover(cluster: LocalCluster, slot: int) -> str:
@@ -51,7 +52,8 @@ async def failover(cluster: LocalCluster, slot: int) -> str:
             await _hand_over(cluster, views, owner, replica)
         else:
             await take_over(cluster, replica)
-        return cluster.owner_name(await cluster.settle_for_clients(), slot)
+        settled = await cluster.settle_for_clients()
+        return cluster.owner_name(settled, slot)
 
 
 def _choose_replica(cluster: LocalCluster, views: Views, owner: str) -> View:
@@ -70,7 +72,8 @@ def _choose_replica(cluster: LocalCluster, views: Views, owner: str) -> View:
     server = cluster.servers[owner]
     if owner in views:
         return replicas[0]
-    if replica := shards.successor(views, line.id, server.saved_offset, has_files=server.has_keys_on_disk):
+    replica = shards.successor(views, line.id, server.saved_offset, has_files=server.has_keys_on_disk)
+    if replica:
         return replica
     raise impossible(f"{owner} is {server.state}, and no running replica has its latest keys.")
 
@@ -81,13 +84,16 @@ async def take_over(cluster: LocalCluster, replica: View) -> None:
     try:
         await ask_or_raise(cluster.fleet, replica.name, ("CLUSTER", "FAILOVER", "TAKEOVER"))
     except NodeFailed:
-        if (await read_replication(cluster.fleet, replica.name)).get("role") != "master":
+        fields = await read_replication(cluster.fleet, replica.name)
+        if fields.get("role") != "master":
             raise
 
 
 async def _is_still_primary(cluster: LocalCluster, name: str) -> str | None:
-    role = (await read_replication(cluster.fleet, name)).get("role")
-    return f"{name} does not know that its replica has taken over" if role == "master" else None
+    fields = await read_replication(cluster.fleet, name)
+    if fields.get("role") == "master":
+        return f"{name} does not know that its replica has taken over"
+    return None
 
 
 async def _hand_over(cluster: LocalCluster, views: Views, primary: str, replica: View) -> None:

@@ -6,7 +6,6 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Mapping
-from itertools import product
 from typing import NamedTuple
 
 from clusterboot.base.slots import ALL_SLOTS
@@ -25,11 +24,13 @@ def stale_lines(views: Views) -> Iterator[Stale]:
     """Yield each node that does not list another as it is: with its role, its slots and its epoch."""
     for lister in views.values():
         for line in lister.peers:
-            if subject := views.get(views.name_by_id.get(line.id, "")):
-                # A replica lists its primary's epoch for itself.
-                same_epoch = line.is_replica or line.epoch == subject.me.epoch
-                if not (line.healthy and line.assignment == subject.me.assignment and same_epoch):
-                    yield Stale(lister, subject)
+            if line.id not in views.name_by_id:
+                continue
+            subject = views[views.name_by_id[line.id]]
+            # A replica lists its primary's epoch for itself.
+            same_epoch = line.is_replica or line.epoch == subject.me.epoch
+            if not (line.healthy and line.assignment == subject.me.assignment and same_epoch):
+                yield Stale(lister, subject)
 
 
 def corrections(views: Views) -> Iterator[tuple[str, tuple[str, ...]]]:
@@ -37,35 +38,42 @@ def corrections(views: Views) -> Iterator[tuple[str, tuple[str, ...]]]:
     owners = {view.id: view for view in views.primaries if view.me.slots}
     for view in views.values():
         # Redis ignores claims on a slot that it is importing, even those of the source's successor.
-        for (slot, _), owner in product(view.me.importing, owners.values()):
-            line = view.line_for(owner.id)
-            if slot in owner.me.slots and line and not line.is_replica and slot not in line.slots:
-                yield view.name, ("CLUSTER", "SETSLOT", str(slot), "NODE", owner.id)
+        for slot, _ in view.me.importing:
+            for owner in owners.values():
+                line = view.line_for(owner.id)
+                if slot in owner.me.slots and line and not line.is_replica and slot not in line.slots:
+                    yield view.name, ("CLUSTER", "SETSLOT", str(slot), "NODE", owner.id)
         # A replica may keep following its primary after that has become a replica itself.
-        followed = views.get(views.name_by_id.get(view.me.primary_id or "", ""))
-        if followed and (owner_id := followed.me.primary_id or "") in owners:
-            yield view.name, ("CLUSTER", "REPLICATE", owner_id)
+        followed = views.primary_of(view)
+        if followed is not view and followed.me.primary_id in owners:
+            yield view.name, ("CLUSTER", "REPLICATE", followed.me.primary_id)
 
 
 def disagreement(views: Views) -> str | None:
     """Return why the nodes do not agree yet on who serves what, or None."""
-    for lister, subject in stale_lines(views):
+    stale = next(stale_lines(views), None)
+    if stale is not None:
+        lister, subject = stale
         line = lister.line_for(subject.id)
         if line and "fail" in line.flags:
             return f"{lister.name} still flags {subject.name} as failed"
         return f"{lister.name} has not heard from {subject.name}"
     for view in views.values():
-        if (primary := view.line_for(view.me.primary_id or "")) and primary.is_replica:
+        primary = view.line_for(view.me.primary_id or "")
+        if primary and primary.is_replica:
             return f"{view.name} still follows a former primary"
     return None
 
 
 def unserved_reason(views: Views) -> str | None:
     """Return why clients could still fail to reach a primary that is running, or None."""
-    down = (view for view in views.values() if views.served_slots == ALL_SLOTS and not view.state_ok)
-    return disagreement(views) or next(
-        (f"{view.name} reports that the cluster is down" for view in down), None
-    )
+    if reason := disagreement(views):
+        return reason
+    if views.served_slots == ALL_SLOTS:
+        for view in views.values():
+            if not view.state_ok:
+                return f"{view.name} reports that the cluster is down"
+    return None
 
 
 def unsettled_reason(views: Views) -> str | None:
@@ -104,9 +112,11 @@ def start_order(lines: Mapping[str, Peer | None], unsaved: Container[str]) -> li
     """
 
     def rank(name: str) -> tuple[bool, int]:
-        if (own := lines[name]) is None or not own.slots:
+        own = lines[name]
+        if own is None or not own.slots:
             return False, 0
-        return name in unsaved, sum(replaces(line, own) for line in lines.values() if line)
+        successors = [line for line in lines.values() if line and replaces(line, own)]
+        return name in unsaved, len(successors)
 
     groups = group_pairs((rank(name), name) for name in lines)
     return [groups[key] for key in sorted(groups)]
@@ -133,12 +143,13 @@ def has_followed(replica: View) -> bool:
 
 def will_be_replaced(views: Views, primary_id: str) -> bool:
     """Return whether the nodes will elect a replica in place of a primary that is down."""
-    voters = sum(bool(view.me.slots) for view in views.primaries)
-    has_majority = 2 * voters > len({line.id for line in views.lines if line.slots})
+    voters = [view for view in views.primaries if view.me.slots]
+    owner_ids = {line.id for line in views.lines if line.slots}
+    has_majority = 2 * len(voters) > len(owner_ids)
+    if not has_majority:
+        return False
     replicas = replicas_of(views, primary_id)
-    return has_majority and any(
-        has_followed(view) and view.config.get(NO_FAILOVER) != "yes" for view in replicas
-    )
+    return any(has_followed(view) and view.config.get(NO_FAILOVER) != "yes" for view in replicas)
 
 
 def successor(views: Views, primary_id: str, saved_offset: int | None, *, has_files: bool) -> View | None:

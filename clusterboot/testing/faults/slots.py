@@ -23,10 +23,12 @@ from clusterboot.testing.faults.cluster import LocalCluster, impossible
 async def move(cluster: LocalCluster, slot: int, to: str | None) -> str:
     """Move a slot with its keys, or finish its move, and return the new primary once all nodes agree."""
     views, source, target = await _plan_move(cluster, slot, to)
-    slots, mover = Slots.from_numbers([slot]), _new_mover(cluster)
+    slots = Slots.from_numbers([slot])
+    mover = _new_mover(cluster)
     keys = await count_keys(cluster.fleet, source, slots)
     cluster.changed = True
-    await mover.run([PlannedMove(MoveSlots(source.name, target.name, slots), keys, "copy")], views)
+    step = MoveSlots(node=source.name, peer=target.name, slots=slots)
+    await mover.run([PlannedMove(step, keys_by_slot=keys, method="copy")], views)
     raise_problems(mover.stuck.values())
     await cluster.settle()
     return target.name
@@ -34,13 +36,23 @@ async def move(cluster: LocalCluster, slot: int, to: str | None) -> str:
 
 async def half_move(cluster: LocalCluster, key: str, to: str | None) -> str:
     """Open a key's slot on two primaries, move only that key, and return the target."""
-    fleet, slot, state = cluster.fleet, slot_of(key), WindowState()
+    fleet = cluster.fleet
+    slot = slot_of(key)
+    state = WindowState()
     views, source, target = await _plan_move(cluster, slot, to)
     cluster.changed = True
     await send_setslot(fleet, target, [slot], "IMPORTING", source.id)
     await send_setslot(fleet, source, [slot], "MIGRATING", target.id)
-    address, conflicts = migrate_address(fleet, source, target), _new_mover(cluster).conflicts
-    await KeySender(fleet, source, target, address, CopyPace({}, {}), state, conflicts).send(0, {slot: [key]})
+    sender = KeySender(
+        fleet=fleet,
+        source=source,
+        target=target,
+        address=migrate_address(fleet, source, target),
+        pace=CopyPace(key_bytes={}, key_counts={}),
+        state=state,
+        conflicts=_new_mover(cluster).conflicts,
+    )
+    await sender.send(database=0, listed={slot: [key]})
     raise_problems(state.stuck.values())
     for view in (target, source):
         await wait_for_replicas(fleet, view, views)
@@ -51,7 +63,8 @@ async def close_open_slots(cluster: LocalCluster, views: Views) -> None:
     """Finish every move that is half done, even if its source or target has failed over."""
     mover = _new_mover(cluster)
     cluster.changed = True
-    await finish_slots(cluster.fleet, views, mover, await count_unserved_keys(cluster.fleet, views.values()))
+    unserved_keys = await count_unserved_keys(cluster.fleet, views.values())
+    await finish_slots(cluster.fleet, views, mover, unserved_keys)
     raise_problems(mover.stuck.values())
 
 
@@ -59,15 +72,17 @@ async def _plan_move(cluster: LocalCluster, slot: int, to: str | None) -> tuple[
     """Return the views, and the source and target of a slot's move. Raises Refused if it cannot move."""
     wanted = None if to is None else cluster.find_server(to).name
     # A server that misses the move could claim the slot again, or follow the wrong primary.
-    if down := cluster.names_in("paused", "stopped"):
-        raise impossible(
-            f"slots move only while all servers run, and {down[0]} is {cluster.servers[down[0]].state}."
-        )
+    down = cluster.names_in("paused", "stopped")
+    if down:
+        state = cluster.servers[down[0]].state
+        raise impossible(f"slots move only while all servers run, and {down[0]} is {state}.")
     views = await cluster.settle()
     source = views[cluster.owner_name(views, slot)]
     others = [view for view in views.primaries if view is not source]
     importing = [view for view in others if slot in dict(view.me.importing)]
-    if [view.id for view in importing] != [to_id for number, to_id in source.me.migrating if number == slot]:
+    importing_ids = [view.id for view in importing]
+    migrating_to_ids = [to_id for number, to_id in source.me.migrating if number == slot]
+    if importing_ids != migrating_to_ids:
         raise impossible(f"slot {slot} is half moved, and its source or target has failed over since.")
     if not others:
         hint = "start the cluster with at least two primaries"
@@ -76,10 +91,15 @@ async def _plan_move(cluster: LocalCluster, slot: int, to: str | None) -> tuple[
         raise impossible(f"slot {slot} is the last slot of {source.name}.", "move another slot to it first")
     # By default, prefer a primary with slots, because the replicas of one without cannot take over.
     targets = importing or sorted(others, key=lambda view: not view.me.slots)
-    if target := next((view for view in targets if wanted in (None, view.name)), None):
-        return views, source, target
-    why = f"it is half moved to {targets[0].name}" if importing else "that node is a replica"
-    why = "that node already owns it" if wanted == source.name else why
+    for target in targets:
+        if wanted is None or wanted == target.name:
+            return views, source, target
+    if wanted == source.name:
+        why = "that node already owns it"
+    elif importing:
+        why = f"it is half moved to {targets[0].name}"
+    else:
+        why = "that node is a replica"
     raise impossible(f"slot {slot} cannot move to {wanted}, because {why}.", f"move it to {targets[0].name}")
 
 
