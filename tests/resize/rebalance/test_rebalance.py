@@ -40,9 +40,9 @@ def do(monkeypatch: pytest.MonkeyPatch) -> Do:
         return False
 
     for name in (
-        "control.lock.Lock.acquire",
-        "control.lock.Lock.keep_alive",
-        "rebalance.rebalance.settle_slots",
+        "core.control.lock.Lock.acquire",
+        "core.control.lock.Lock.keep_alive",
+        "resize.rebalance.rebalance.settle_slots",
     ):
         monkeypatch.setattr(f"clusterboot.{name}", nothing)
 
