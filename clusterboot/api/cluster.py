@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from clusterboot.api.results import hints_for
 from clusterboot.base.deadline import Deadline
-from clusterboot.cli.commands.connect import Access, ConnectOptions
+from clusterboot.cli.connect import Access, ConnectOptions
 from clusterboot.errors import ClusterbootError, Refused, usage_error
 
 if TYPE_CHECKING:

@@ -19,7 +19,7 @@ from clusterboot.api.cluster import RedisCluster
 from clusterboot.api.functions import start_cluster
 from clusterboot.api.results import hints_for
 from clusterboot.base.command_lines import STATUS
-from clusterboot.cli.commands.connect import Access, ConnectOptions, load_access
+from clusterboot.cli.connect import Access, ConnectOptions, load_access
 from clusterboot.errors import ClusterbootError, error_from, not_ready, usage_error
 from clusterboot.local.settings import with_module_paths
 from clusterboot.testing.throwaway import parse_settings

@@ -15,7 +15,7 @@ from clusterboot.api.cluster import RedisCluster
 from clusterboot.api.results import StatusResult, UpResult, from_document, hints_for
 from clusterboot.base.passwords import mask_password
 from clusterboot.base.wording import join_words
-from clusterboot.cli.commands.connect import ConnectOptions, load_access
+from clusterboot.cli.connect import ConnectOptions, load_access
 from clusterboot.errors import OutOfTime, usage_error
 from clusterboot.topology import REPEATABLE_SETTINGS
 
@@ -38,8 +38,8 @@ def up(
     Raises ClusterbootError if the cluster does not become Ready.
     """
     from clusterboot.api.blocking import run_blocking
-    from clusterboot.cli.commands.shell import Shell
     from clusterboot.cli.commands.up import check_rebalance, connect_and_run, new_request
+    from clusterboot.cli.shell import Shell
 
     with hints_for(file := _as_file(topology)):
         options = _connect_options(wait, timeout)

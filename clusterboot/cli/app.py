@@ -20,8 +20,8 @@ from typer.main import get_command
 
 from clusterboot import __version__
 from clusterboot.base.passwords import mask_password
-from clusterboot.cli.commands.process import write_stdout
-from clusterboot.cli.commands.shell import Shell, flush_and_exit
+from clusterboot.cli.process import write_stdout
+from clusterboot.cli.shell import Shell, flush_and_exit
 from clusterboot.errors import usage_error
 
 _BOOLEANS = dict.fromkeys(("1", "true", "t", "yes", "y", "on"), True)
@@ -195,8 +195,8 @@ class Command(ConvertingCommand):
     def invoke(self, ctx: Any) -> NoReturn:
         """Check the number of arguments, run the command, and exit with its status."""
         if missing := [param for param in self.params if param.required and not ctx.params[param.name]]:
-            from clusterboot.cli.commands.argument_order import is_topology, missing_topology_error
-            from clusterboot.cli.commands.sources import parse_selection
+            from clusterboot.cli.argument_order import is_topology, missing_topology_error
+            from clusterboot.cli.sources import parse_selection
 
             # The parser takes a single path for the topology, whatever it is.
             if (path := ctx.params.get("topology")) and not is_topology(path):

@@ -10,8 +10,8 @@ import typer
 
 from clusterboot.cli import parameters
 from clusterboot.cli.app import app, command, flag, option, print_completion_script, shell
-from clusterboot.cli.commands.connect import ConnectOptions, default_file
 from clusterboot.cli.commands.explain import complete_codes
+from clusterboot.cli.connect import ConnectOptions, default_file
 from clusterboot.cli.parameters import argument, timeout_option
 from clusterboot.errors import usage_error
 
@@ -160,7 +160,7 @@ def status(
 ) -> int:
     """Report whether the cluster is Ready and, if not, why. Lists every reason and changes nothing."""
     from clusterboot.cli.commands import status
-    from clusterboot.cli.commands.node_arguments import Login
+    from clusterboot.cli.node_arguments import Login
 
     login, connect = Login(username, password_env), ConnectOptions(timeout, ask_pass, wait)
     file = topology or default_file()

@@ -15,10 +15,10 @@ from typer.main import get_command
 
 from clusterboot.cli import app as cli
 from clusterboot.cli.app import COMMANDS, COMPLETE_VARIABLE, TAKES_USER_COMMAND, ConvertingCommand, shell
-from clusterboot.cli.commands.connect import is_address
-from clusterboot.cli.commands.process import open_streams, output_error
-from clusterboot.cli.commands.shell import flush_and_exit
+from clusterboot.cli.connect import is_address
 from clusterboot.cli.equivalents import equivalent
+from clusterboot.cli.process import open_streams, output_error
+from clusterboot.cli.shell import flush_and_exit
 from clusterboot.cli.testing_flags import app
 from clusterboot.errors import Exit, UsageError, usage_error
 
@@ -100,7 +100,7 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
 
 def _misplaced_word_error(error: Any, option: str | None, command: str) -> UsageError | None:
     """Return the error for one of the command's own options or arguments that comes before its name."""
-    from clusterboot.cli.commands.argument_order import is_topology
+    from clusterboot.cli.argument_order import is_topology
 
     if any(option in param.opts for param in COMMANDS[command].params):
         return usage_error(f"{option} comes before the command.", f"put it after '{command}'")

@@ -10,7 +10,7 @@ import typer
 
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command, flag, option, shell
-from clusterboot.cli.commands.connect import ConnectOptions
+from clusterboot.cli.connect import ConnectOptions
 from clusterboot.cli.parameters import any_path, argument, timeout_option
 from clusterboot.cli.transfer_flags import app
 

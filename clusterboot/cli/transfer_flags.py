@@ -10,7 +10,7 @@ import typer
 
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command, flag, option, shell
-from clusterboot.cli.commands.connect import ConnectOptions
+from clusterboot.cli.connect import ConnectOptions
 from clusterboot.cli.flags import app
 from clusterboot.cli.parameters import any_path, argument
 
@@ -67,8 +67,8 @@ def restore(
 ) -> int:
     """Copy keys from a backup or a live server into a cluster."""
     from clusterboot.cli.commands import restore
-    from clusterboot.cli.commands.node_arguments import Login
-    from clusterboot.cli.commands.sources import parse_selection
+    from clusterboot.cli.node_arguments import Login
+    from clusterboot.cli.sources import parse_selection
 
     login, selection = Login(username, password_env), parse_selection(database, match)
     arguments = restore.RestoreArguments(sources, topology, existing, server, dry_run, login, selection)
@@ -89,7 +89,7 @@ def compare(
     It only reads, names the first differences, and exits with status 6 if there are any.
     """
     from clusterboot.cli.commands import migrate
-    from clusterboot.cli.commands.node_arguments import Login
+    from clusterboot.cli.node_arguments import Login
 
     login = Login(username, password_env)
     return migrate.compare(shell, source, target, ConnectOptions(timeout, ask_pass), login)
@@ -124,7 +124,7 @@ def migrate(
     this machine, without a shell, as soon as the target is complete.
     """
     from clusterboot.cli.commands import migrate
-    from clusterboot.cli.commands.node_arguments import Login
+    from clusterboot.cli.node_arguments import Login
 
     login, discard = Login(username, password_env), existing is not None
     arguments = migrate.MigrateArguments(

@@ -19,10 +19,10 @@ from typer.main import get_command
 
 from clusterboot.cli.commands import run as run_command
 from clusterboot.cli.commands import up as up_command
-from clusterboot.cli.commands.connect import ConnectOptions, load_access
-from clusterboot.cli.commands.process import interrupted_error
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.connect import ConnectOptions, load_access
 from clusterboot.cli.main import app
+from clusterboot.cli.process import interrupted_error
+from clusterboot.cli.shell import Shell
 from clusterboot.core.results import UpResult
 from clusterboot.core.up import up as up_operation
 from clusterboot.errors import Exit, NodeFailed

@@ -8,8 +8,8 @@ import pytest
 
 from clusterboot.cli import app as cli
 from clusterboot.cli.commands import call
-from clusterboot.cli.commands.shell import Shell
 from clusterboot.cli.main import app
+from clusterboot.cli.shell import Shell
 from tests.harness.cli import clusterboot
 
 

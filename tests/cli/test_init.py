@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from clusterboot.cli.commands import init
-from clusterboot.cli.commands.connect import ConnectOptions
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.connect import ConnectOptions
+from clusterboot.cli.shell import Shell
 from clusterboot.errors import UsageError
 from clusterboot.topology import load
 from tests.harness.cli import clusterboot

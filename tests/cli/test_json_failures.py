@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.cli.commands.process import interrupted_error
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.process import interrupted_error
+from clusterboot.cli.shell import Shell
 from clusterboot.errors import node_problem
 from tests.harness.cli import run
 

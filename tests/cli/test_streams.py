@@ -14,9 +14,9 @@ from typing import Any
 
 import pytest
 
-from clusterboot.cli.commands import connect, process
-from clusterboot.cli.commands.process import is_reader_gone
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli import connect, process
+from clusterboot.cli.process import is_reader_gone
+from clusterboot.cli.shell import Shell
 from clusterboot.disk import topology_file
 from clusterboot.errors import Exit, OutOfTime
 from clusterboot.topology import load

@@ -18,9 +18,9 @@ import pytest
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.cli.commands import up
-from clusterboot.cli.commands.connect import ConnectOptions
-from clusterboot.cli.commands.process import interrupted_error
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.connect import ConnectOptions
+from clusterboot.cli.process import interrupted_error
+from clusterboot.cli.shell import Shell
 from clusterboot.disk import records
 from clusterboot.errors import NodeFailed, Refused, UsageError
 from clusterboot.local import clusters, process, shutdown
@@ -501,7 +501,7 @@ def test_spawns_at_the_same_time_start_each_server_once_and_leave_those_of_other
 SPAWN = """
 import os, signal
 from pathlib import Path
-from clusterboot.cli.commands.process import catch_signals
+from clusterboot.cli.process import catch_signals
 from clusterboot.local import clusters, launch, process
 from clusterboot.topology.model import *
 catch_signals()

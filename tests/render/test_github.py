@@ -11,9 +11,9 @@ import pytest
 
 from clusterboot import render
 from clusterboot.base.deadline import Deadline
-from clusterboot.cli.commands.connect import Access
-from clusterboot.cli.commands.shell import Shell
 from clusterboot.cli.commands.up import _print_result
+from clusterboot.cli.connect import Access
+from clusterboot.cli.shell import Shell
 from clusterboot.core.results import UpResult
 from clusterboot.disk.log import LogFile
 from clusterboot.errors import Exit, Location, Problem

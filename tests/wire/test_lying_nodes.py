@@ -20,8 +20,8 @@ from rich.console import Console
 from clusterboot import render
 from clusterboot.cli.commands import status as status_command
 from clusterboot.cli.commands import up as up_command
-from clusterboot.cli.commands.connect import ConnectOptions
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.connect import ConnectOptions
+from clusterboot.cli.shell import Shell
 from clusterboot.core.status import status
 from clusterboot.errors import Exit
 from clusterboot.topology import load

@@ -5,10 +5,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from clusterboot import render
-from clusterboot.cli.commands.argument_order import check_backup_order
-from clusterboot.cli.commands.connect import ConnectOptions, limit_only_stalls, load_access, open_fleet
-from clusterboot.cli.commands.process import run_async
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.argument_order import check_backup_order
+from clusterboot.cli.connect import ConnectOptions, limit_only_stalls, load_access, open_fleet
+from clusterboot.cli.process import run_async
+from clusterboot.cli.shell import Shell
 from clusterboot.data.backup import backup as operation
 from clusterboot.data.backup.new_backup import NewBackup
 from clusterboot.data.results import BackupResult

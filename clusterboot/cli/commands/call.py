@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING
 
 from clusterboot import render
 from clusterboot.base.passwords import SECRET_SETTINGS, mask_password
-from clusterboot.cli.commands.connect import ConnectOptions, load_access, note_default_file
-from clusterboot.cli.commands.node_arguments import chosen_nodes
-from clusterboot.cli.commands.process import run_async
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.connect import ConnectOptions, load_access, note_default_file
+from clusterboot.cli.node_arguments import chosen_nodes
+from clusterboot.cli.process import run_async
+from clusterboot.cli.shell import Shell
 from clusterboot.core import call as operation
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.results import CallResult

@@ -10,10 +10,10 @@ from pathlib import Path
 
 from clusterboot import render
 from clusterboot.base.wording import inflect, join_words
-from clusterboot.cli.commands import connect
-from clusterboot.cli.commands.connect import ConnectOptions
-from clusterboot.cli.commands.process import run_async
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli import connect
+from clusterboot.cli.connect import ConnectOptions
+from clusterboot.cli.process import run_async
+from clusterboot.cli.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, Refused, usage_error
 from clusterboot.render.words import large_count
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from difflib import get_close_matches
 
 from clusterboot import render
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.shell import Shell
 from clusterboot.errors import Exit, usage_error
 from clusterboot.render import explanations
 

@@ -10,10 +10,10 @@ from pathlib import Path
 from clusterboot import render
 from clusterboot.base.passwords import mask_node
 from clusterboot.base.wording import join_words
-from clusterboot.cli.commands.argument_order import is_topology
-from clusterboot.cli.commands.connect import ConnectOptions, default_file, load_access
-from clusterboot.cli.commands.process import run_async, write_stdout
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.argument_order import is_topology
+from clusterboot.cli.connect import ConnectOptions, default_file, load_access
+from clusterboot.cli.process import run_async, write_stdout
+from clusterboot.cli.shell import Shell
 from clusterboot.core.results import FaultResult
 from clusterboot.errors import ClusterbootError, Exit, usage_error
 from clusterboot.testing.faults.fault import Fault, apply_fault

@@ -11,11 +11,11 @@ from typing import TYPE_CHECKING, NamedTuple
 from clusterboot import render
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.wording import join_words
-from clusterboot.cli.commands.argument_order import is_topology
-from clusterboot.cli.commands.connect import DEFAULT_FILE, ConnectOptions, is_address, read_node_access
-from clusterboot.cli.commands.node_arguments import load_generated, parse_nodes, reword_for_options
-from clusterboot.cli.commands.process import run_async, write_stdout
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.argument_order import is_topology
+from clusterboot.cli.connect import DEFAULT_FILE, ConnectOptions, is_address, read_node_access
+from clusterboot.cli.node_arguments import load_generated, parse_nodes, reword_for_options
+from clusterboot.cli.process import run_async, write_stdout
+from clusterboot.cli.shell import Shell
 from clusterboot.core.plan.placement import place_nodes
 from clusterboot.core.results import InitResult
 from clusterboot.disk import topology_file

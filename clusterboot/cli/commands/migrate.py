@@ -13,12 +13,12 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from clusterboot import render
 from clusterboot.base.causes import Cause
-from clusterboot.cli.commands.connect import ConnectOptions, limit_only_stalls, open_fleet
-from clusterboot.cli.commands.node_arguments import Login
-from clusterboot.cli.commands.process import guard_stderr, run_async, without_option
 from clusterboot.cli.commands.restore import problem_after_writes, raise_file_limit, spawned_warnings
-from clusterboot.cli.commands.shell import Shell
-from clusterboot.cli.commands.sources import SourceAccess, check_live_arguments, live_access
+from clusterboot.cli.connect import ConnectOptions, limit_only_stalls, open_fleet
+from clusterboot.cli.node_arguments import Login
+from clusterboot.cli.process import guard_stderr, run_async, without_option
+from clusterboot.cli.shell import Shell
+from clusterboot.cli.sources import SourceAccess, check_live_arguments, live_access
 from clusterboot.data.compare import compare as comparing
 from clusterboot.data.migrate import migrate as operation
 from clusterboot.data.migrate.cutover_timing import LONGEST_PAUSE

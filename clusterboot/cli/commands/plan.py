@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from clusterboot import render
-from clusterboot.cli.commands.connect import set_hint_file
-from clusterboot.cli.commands.process import write_stdout
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.connect import set_hint_file
+from clusterboot.cli.process import write_stdout
+from clusterboot.cli.shell import Shell
 from clusterboot.core.plan.placement import place_nodes
 from clusterboot.core.plan.steps import plan_steps
 from clusterboot.core.results import ValidateResult

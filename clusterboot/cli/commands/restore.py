@@ -17,12 +17,12 @@ from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import DOWN
 from clusterboot.base.manifest import TOPOLOGY_FILE
 from clusterboot.base.wording import join_few
-from clusterboot.cli.commands.argument_order import check_restore_order
-from clusterboot.cli.commands.connect import ConnectOptions, limit_only_stalls, load_access, open_fleet
-from clusterboot.cli.commands.node_arguments import Login
-from clusterboot.cli.commands.process import guard_stderr, run_async, without_option
-from clusterboot.cli.commands.shell import Shell
-from clusterboot.cli.commands.sources import check_arguments, is_live, live_sources
+from clusterboot.cli.argument_order import check_restore_order
+from clusterboot.cli.connect import ConnectOptions, limit_only_stalls, load_access, open_fleet
+from clusterboot.cli.node_arguments import Login
+from clusterboot.cli.process import guard_stderr, run_async, without_option
+from clusterboot.cli.shell import Shell
+from clusterboot.cli.sources import check_arguments, is_live, live_sources
 from clusterboot.data.restore import restore as operation
 from clusterboot.data.results import OnExisting, RestoreResult
 from clusterboot.data.selection import Selection

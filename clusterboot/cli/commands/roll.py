@@ -14,10 +14,10 @@ from pathlib import Path
 from clusterboot import render
 from clusterboot.base.passwords import mask_password
 from clusterboot.base.wording import count_of
-from clusterboot.cli.commands.connect import ConnectOptions, load_access, note_default_file, open_fleet
-from clusterboot.cli.commands.node_arguments import chosen_nodes
-from clusterboot.cli.commands.process import run_async, set_output_timeout, without_option
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.connect import ConnectOptions, load_access, note_default_file, open_fleet
+from clusterboot.cli.node_arguments import chosen_nodes
+from clusterboot.cli.process import run_async, set_output_timeout, without_option
+from clusterboot.cli.shell import Shell
 from clusterboot.core.results import RollResult
 from clusterboot.disk.added_keys import record_added_keys
 from clusterboot.disk.kept_values import KeptValues

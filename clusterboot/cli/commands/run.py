@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, NamedTuple
 from clusterboot import render
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import join_words, os_error_text
-from clusterboot.cli.commands.connect import ConnectOptions, read_with_deadline
-from clusterboot.cli.commands.process import check_interrupted, run_async, set_output_timeout
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.connect import ConnectOptions, read_with_deadline
+from clusterboot.cli.process import check_interrupted, run_async, set_output_timeout
+from clusterboot.cli.shell import Shell
 from clusterboot.errors import Interrupted, OutOfTime, usage_error
 from clusterboot.local import guardian_client
 from clusterboot.local.binary import find_server

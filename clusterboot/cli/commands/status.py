@@ -15,10 +15,10 @@ from typing import TYPE_CHECKING, Any
 from clusterboot import render
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
-from clusterboot.cli.commands import connect, process
-from clusterboot.cli.commands.connect import Access, ConnectOptions, load_access
-from clusterboot.cli.commands.node_arguments import Login, load_generated, parse_nodes, reword_for_options
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli import connect, process
+from clusterboot.cli.connect import Access, ConnectOptions, load_access
+from clusterboot.cli.node_arguments import Login, load_generated, parse_nodes, reword_for_options
+from clusterboot.cli.shell import Shell
 from clusterboot.core.observe.discovery import discover
 from clusterboot.core.results import StandaloneResult, StatusResult
 from clusterboot.core.status import status as read_status

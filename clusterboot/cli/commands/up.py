@@ -17,7 +17,7 @@ from clusterboot.base.addresses import is_loopback
 from clusterboot.base.command_lines import DOWN, REBALANCE
 from clusterboot.base.passwords import mask_command
 from clusterboot.base.wording import count_of, join_words
-from clusterboot.cli.commands.connect import (
+from clusterboot.cli.connect import (
     Access,
     ConnectOptions,
     limit_only_stalls,
@@ -25,8 +25,8 @@ from clusterboot.cli.commands.connect import (
     note_default_file,
     open_fleet,
 )
-from clusterboot.cli.commands.process import run_async
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.process import run_async
+from clusterboot.cli.shell import Shell
 from clusterboot.core.up.request import StopCommand, UpRequest
 from clusterboot.errors import (
     ClusterbootError,

@@ -12,7 +12,7 @@ from types import ModuleType
 import pytest
 
 from clusterboot.base.deadline import Deadline
-from clusterboot.cli.commands.connect import Access, ConnectOptions, open_fleet
+from clusterboot.cli.connect import Access, ConnectOptions, open_fleet
 from clusterboot.core.observe.investigate import find_away
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.reset import reset

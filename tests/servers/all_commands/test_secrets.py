@@ -15,8 +15,8 @@ import pytest
 from redis.crc import key_slot
 
 from clusterboot.cli.commands import down, plan, status, up
-from clusterboot.cli.commands.connect import ConnectOptions
-from clusterboot.cli.commands.shell import Shell
+from clusterboot.cli.connect import ConnectOptions
+from clusterboot.cli.shell import Shell
 from clusterboot.errors import Exit
 from tests.harness import resp
 from tests.harness.cli import Outcome

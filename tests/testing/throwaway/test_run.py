@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from clusterboot.cli.commands import process
+from clusterboot.cli import process
 from clusterboot.errors import Interrupted
 from clusterboot.local.guardian_client import CommandNotStarted, find_command
 from tests.conftest import need

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NoReturn, TextIO
 
 from clusterboot import render
-from clusterboot.cli.commands import process
+from clusterboot.cli import process
 from clusterboot.errors import SIGNAL_EXITS, ClusterbootError, Exit, Interrupted, Problem, worst_exit
 from clusterboot.render import words
 

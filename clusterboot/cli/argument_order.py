@@ -11,7 +11,7 @@ from pathlib import Path
 
 from clusterboot.base.manifest import MANIFEST_FILE
 from clusterboot.base.passwords import mask_password
-from clusterboot.cli.commands.connect import is_node_address
+from clusterboot.cli.connect import is_node_address
 from clusterboot.errors import Exit, Problem, UsageError, usage_error
 
 _TOPOLOGY_SUFFIXES = (".yaml", ".yml", ".json")

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from clusterboot.base.command_lines import HEAL
 from clusterboot.base.deadline import Deadline
-from clusterboot.cli.commands.process import set_output_timeout
+from clusterboot.cli.process import set_output_timeout
 from clusterboot.errors import Exit, Problem, usage_error
 from clusterboot.render import words
 

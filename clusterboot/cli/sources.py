@@ -11,9 +11,9 @@ from typing import NamedTuple
 from clusterboot.base import manifest
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.deadline import Deadline
-from clusterboot.cli.commands.argument_order import is_topology
-from clusterboot.cli.commands.connect import Access, ConnectOptions, is_node_address, load_access
-from clusterboot.cli.commands.node_arguments import Login, reword_for_options
+from clusterboot.cli.argument_order import is_topology
+from clusterboot.cli.connect import Access, ConnectOptions, is_node_address, load_access
+from clusterboot.cli.node_arguments import Login, reword_for_options
 from clusterboot.data.selection import Selection
 from clusterboot.disk.topology_file import STDIN, read_passwords
 from clusterboot.errors import UsageError, usage_error
