@@ -30,9 +30,10 @@ PACKAGES: dict[str, str] = {
     "resize": "base errors events topology wire core",
     "data": f"{GROUND} core local",
     "testing": f"{GROUND} core local resize",
+    "runner": f"{GROUND} core local resize",
     "render": "base errors events topology core resize data",
-    "cli": f"{GROUND} core local resize data testing render",
-    "api": f"{GROUND} core local testing render cli",
+    "api": f"{GROUND} core local testing runner render",
+    "cli": f"{GROUND} core local resize data testing runner render",
     "pytest_plugin": "errors api",
     "__main__": "cli",
 }
@@ -44,7 +45,14 @@ FOLDERS = {
 }
 # The packages and modules that may use the connections. All others get the nodes as `wire/ask.Asker`.
 DOORS = {
-    "wire/client": {"wire", "core/control/helper", "data/sources/rdb_server", "testing/throwaway", "cli"},
+    "wire/client": {
+        "wire",
+        "core/control/helper",
+        "data/sources/rdb_server",
+        "testing/throwaway",
+        "runner",
+        "cli",
+    },
     "wire/connection": {"wire"},
 }
 LIBRARIES = {

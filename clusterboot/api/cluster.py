@@ -10,8 +10,8 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 from clusterboot.api.results import hints_for
 from clusterboot.base.deadline import Deadline
-from clusterboot.cli.connect import Access, ConnectOptions
 from clusterboot.errors import ClusterbootError, Refused, usage_error
+from clusterboot.runner.access import Access, TimeLimits
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -150,7 +150,7 @@ class RedisCluster:
     def _run(self, work: Callable[[Asker, Deadline], Awaitable[T]]) -> T:
         from clusterboot.api.blocking import run_blocking
 
-        deadline = Deadline(ConnectOptions().time_limit(self._topology))
+        deadline = Deadline(TimeLimits().seconds_for(self._topology))
         access = Access(self._topology, self._credentials, deadline)
         return run_blocking(access.with_fleet(lambda fleet: work(fleet, deadline), on_exchange=None))
 

@@ -19,9 +19,9 @@ from clusterboot.api.cluster import RedisCluster
 from clusterboot.api.functions import start_cluster
 from clusterboot.api.results import hints_for
 from clusterboot.base.command_lines import STATUS
-from clusterboot.cli.connect import Access, ConnectOptions, load_access
 from clusterboot.errors import ClusterbootError, error_from, not_ready, usage_error
 from clusterboot.local.settings import with_module_paths
+from clusterboot.runner.access import Access, TimeLimits, load_access
 from clusterboot.testing.throwaway import parse_settings
 
 if TYPE_CHECKING:
@@ -86,7 +86,7 @@ def _running_cluster(file: Path) -> tuple[RedisCluster, FixtureLock]:
     """Return a topology's running cluster. If it is not Ready, raise ClusterbootError with every reason."""
     from clusterboot.api.blocking import run_blocking
 
-    access = load_access(file, ConnectOptions())
+    access = load_access(file, TimeLimits())
     try:
         result = run_blocking(_read_status(access))
     except TimeoutError:

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, closing, contextmanager, nullcontext
-from functools import partial
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from math import inf
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -15,8 +14,8 @@ from clusterboot.api.cluster import RedisCluster
 from clusterboot.api.results import StatusResult, UpResult, from_document, hints_for
 from clusterboot.base.passwords import mask_password
 from clusterboot.base.wording import join_words
-from clusterboot.cli.connect import ConnectOptions, load_access
 from clusterboot.errors import OutOfTime, usage_error
+from clusterboot.runner.access import TimeLimits, load_access
 from clusterboot.topology import REPEATABLE_SETTINGS
 
 if TYPE_CHECKING:
@@ -38,24 +37,15 @@ def up(
     Raises ClusterbootError if the cluster does not become Ready.
     """
     from clusterboot.api.blocking import run_blocking
-    from clusterboot.cli.commands.up import check_rebalance, connect_and_run, new_request
-    from clusterboot.cli.shell import Shell
+    from clusterboot.runner.up import check_rebalance, new_job, run_up
 
-    with hints_for(file := _as_file(topology)):
-        options = _connect_options(wait, timeout)
-        access = load_access(
-            file, options, check=partial(check_rebalance, ()) if rebalance else lambda _: None
-        )
-        request = new_request(access, options, rebalance=rebalance)
-        work = connect_and_run(
-            Shell(),
-            access,
-            request,
-            lambda: nullcontext(lambda _: None),
-            rebalance=rebalance,
-            dry_run=dry_run,
-        )
-        return from_document(UpResult, render.json.up(run_blocking(work)))
+    file = _as_file(topology)
+    with hints_for(file):
+        limits = _time_limits(wait, timeout)
+        access = load_access(file, limits, check=check_rebalance if rebalance else None)
+        job = new_job(access, limits, rebalance=rebalance, dry_run=dry_run)
+        result = run_blocking(run_up(job))
+        return from_document(UpResult, render.json.up(result))
 
 
 def status(
@@ -66,15 +56,13 @@ def status(
     Changes nothing. Raises ClusterbootError only if the file, a password or a certificate is unusable.
     """
     from clusterboot.api.blocking import run_blocking
-    from clusterboot.cli.commands.status import with_local_facts
-    from clusterboot.core.status import status as read_status
-    from clusterboot.disk.records import lowered_settings
+    from clusterboot.runner.status import StatusReader
 
-    with hints_for(file := _as_file(topology)):
-        access = load_access(file, _connect_options(wait, timeout))
-        look = partial(read_status, access.topology, seconds=access.deadline.remaining(), wait=wait)
-        look = partial(look, recorded=lowered_settings(access.topology), timed=True, for_clients=True)
-        result = with_local_facts(run_blocking(access.with_fleet(look, on_exchange=None)), access)
+    file = _as_file(topology)
+    with hints_for(file):
+        access = load_access(file, _time_limits(wait, timeout))
+        reader = StatusReader(access)
+        result = run_blocking(reader.connect_and_look(access.deadline.remaining(), wait))
         return from_document(StatusResult, render.json.status(result))
 
 
@@ -87,12 +75,12 @@ def _as_file(topology: object) -> Path:
     return Path(topology)
 
 
-def _connect_options(wait: object, timeout: object) -> ConnectOptions:
+def _time_limits(wait: object, timeout: object) -> TimeLimits:
     if not (isinstance(wait, int | float) and 0 <= wait < inf):
         raise usage_error("wait must be a number of seconds, 0 or more.", "use a number such as 30")
     if not (timeout is None or (isinstance(timeout, int | float) and 0 < timeout < inf)):
         raise usage_error("timeout must be a number of seconds above 0.", "use a number such as 60, or None")
-    return ConnectOptions(timeout, wait=wait)
+    return TimeLimits(timeout, wait)
 
 
 def throwaway_cluster(

@@ -1,46 +1,65 @@
-"""The typer app: its global options, and helpers that declare options and commands."""
-# ruff: noqa: B008 - typer reads options from the defaults of parameters
+"""The typer app: its global options, the list of commands, and helpers that declare them."""
+# Annotations are not postponed here, because typer would evaluate those of `_globals` again and again.
 
-from __future__ import annotations
-
+import inspect
 import os
 from collections import UserDict
 from collections.abc import Callable
-from contextlib import redirect_stderr, redirect_stdout
 from copy import copy
 from functools import partial
-from io import StringIO
+from importlib import import_module
 from pathlib import Path
-from typing import Any, Literal, NoReturn, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Literal, NoReturn, TypeVar, get_args, get_origin, get_type_hints
 
 import typer
-from typer.completion import get_completion_inspect_parameters, shell_complete
 from typer.core import TyperCommand, TyperGroup
 from typer.main import get_command
 
 from clusterboot import __version__
 from clusterboot.base.passwords import mask_password
-from clusterboot.cli.process import write_stdout
 from clusterboot.cli.shell import Shell, flush_and_exit
-from clusterboot.errors import usage_error
+from clusterboot.errors import UsageError, usage_error
 
-_BOOLEANS = dict.fromkeys(("1", "true", "t", "yes", "y", "on"), True)
-_BOOLEANS |= dict.fromkeys(("0", "false", "f", "no", "n", "off", ""), False)
-_CONVERSION_ERRORS = {bool: "neither true nor false", int: "not a whole number", float: "not a number"}
+Work = TypeVar("Work", bound=Callable[..., int])
+
+# The commands, in the order of --help. Each is the function of that name in its own file in `cli/commands`.
+_COMMAND_NAMES = (
+    "init",
+    "validate",
+    "plan",
+    "up",
+    "status",
+    "roll",
+    "call",
+    "down",
+    "ls",
+    "backup",
+    "restore",
+    "compare",
+    "migrate",
+    "run",
+    "fault",
+    "explain",
+    "schema",
+    "completion",
+)
+_TRUE_WORDS = ("1", "true", "t", "yes", "y", "on")
+_FALSE_WORDS = ("0", "false", "f", "no", "n", "off", "")
+_CONVERSION_ERRORS = {int: "not a whole number", float: "not a number"}
 
 
 def option(name: str, text: str, metavar: str | None = None, *, minimum: float | None = None) -> Any:
-    """Return an option for use as a parameter default; `metavar` names its value."""
-    return typer.Option(None, name, metavar=metavar, min=minimum, help=text, show_default=False)
+    """Return an option for use in `Annotated`; `metavar` names its value."""
+    return typer.Option(name, metavar=metavar, min=minimum, help=text, show_default=False)
 
 
 def flag(name: str, text: str, *short: str) -> Any:
     """Return an option without a value."""
-    return typer.Option(False, name, *short, help=text, show_default=False)
+    return typer.Option(name, *short, help=text, show_default=False)
 
 
 def env_option(
-    name: str, text: str, *short: str, default: Any, metavar: str | None = None, minimum: float | None = None
+    name: str, text: str, *short: str, metavar: str | None = None, minimum: float | None = None
 ) -> Any:
     """Return an option that the variable CLUSTERBOOT_<NAME> can also set.
 
@@ -48,7 +67,7 @@ def env_option(
     """
     env = f"CLUSTERBOOT_{name.upper()}"
     return typer.Option(
-        default, f"--{name}", *short, metavar=metavar, min=minimum, help=text, envvar=env, show_default=False
+        f"--{name}", *short, metavar=metavar, min=minimum, help=text, envvar=env, show_default=False
     )
 
 
@@ -65,9 +84,11 @@ class ConvertingCommand(TyperCommand):
         ctx.meta.update(given)
         ctx._opt_prefixes.add("-")  # completion recognizes options by this
         kinds = get_type_hints(ctx.find_root().command.callback) | get_type_hints(self.callback)
-        for param in sorted(ctx.command.get_params(ctx), key=lambda param: not param.is_eager):
+        eager_first = sorted(ctx.command.get_params(ctx), key=lambda param: not param.is_eager)
+        for param in eager_first:
             if param.is_eager:  # --help and --version
-                param.callback(ctx, param, param.name in given and not ctx.resilient_parsing)
+                asked = param.name in given and not ctx.resilient_parsing
+                param.callback(ctx, param, asked)
                 continue
             value, source = param.consume_value(ctx, ctx.meta)
             ctx.set_parameter_source(param.name, source)
@@ -78,7 +99,8 @@ class ConvertingCommand(TyperCommand):
                 # Only the command rejects a value, because it may override one that the group saw.
                 if ctx.parent and not ctx.resilient_parsing:
                     name = param.get_error_hint()
-                    name = name if source.name == "ENVIRONMENT" else name.partition(" (env var")[0]
+                    if source.name != "ENVIRONMENT":
+                        name = name.partition(" (env var")[0]
                     raise typer.BadParameter(str(error), param_hint=name) from error
         return rest
 
@@ -91,30 +113,46 @@ def _convert(value: Any, kind: Any, minimum: float | None) -> Any:
         return value
     if get_origin(kind) is Literal:
         if value not in get_args(kind):
-            raise ValueError(f"{mask_password(value)!r} is not one of {', '.join(map(repr, get_args(kind)))}")
+            choices = ", ".join(repr(choice) for choice in get_args(kind))
+            raise ValueError(f"{mask_password(value)!r} is not one of {choices}")
         return value
     if get_args(kind):  # list[X] or X | None
         return _convert(value, get_args(kind)[0], minimum)
     if kind is Path and os.access(value, os.F_OK) and not os.access(value, os.R_OK):
         raise ValueError(f"Path {mask_password(value)!r} is not readable")
-    value = value.removesuffix(".0") if kind is int else value
+    if kind is bool:
+        return _convert_boolean(value)
+    if kind is int:
+        value = value.removesuffix(".0")
     try:
-        converted = _BOOLEANS[value.strip().lower()] if kind is bool else kind(value)
-    except (KeyError, ValueError):
+        converted = kind(value)
+    except ValueError:
         raise ValueError(f"it is {_CONVERSION_ERRORS[kind]}") from None
     if minimum is not None and not converted >= minimum:  # unlike `<`, this also rejects nan
         raise ValueError(f"it must be at least {minimum:g}")
     return converted
 
 
+def _convert_boolean(text: str) -> bool:
+    word = text.strip().lower()
+    if word not in _TRUE_WORDS and word not in _FALSE_WORDS:
+        raise ValueError("it is neither true nor false")
+    return word in _TRUE_WORDS
+
+
 class _Commands(UserDict[str, Any]):
-    """The commands, each built when it is looked up. Building all takes longer than reading a topology."""
+    """The commands, each imported and built when it is looked up. `data` has the names of their modules.
+
+    Building all of them takes longer than reading a topology.
+    """
 
     def __getitem__(self, name: str) -> Any:
-        return get_command(self.data[name])
+        import_module(self.data[name])  # its `@command` adds it to `_declared`
+        return get_command(_declared[name])
 
 
-COMMANDS = _Commands()
+COMMANDS = _Commands({name: f"clusterboot.cli.commands.{name}" for name in _COMMAND_NAMES})
+_declared: dict[str, typer.Typer] = {}
 
 
 class Group(TyperGroup, ConvertingCommand):
@@ -125,15 +163,17 @@ class Group(TyperGroup, ConvertingCommand):
         self.commands = COMMANDS
 
     def list_commands(self, ctx: Any) -> list[str]:
-        """Return the commands in the order of --help, where those about clusterboot itself come last."""
-        return sorted(self.commands, key=lambda name: name in ("explain", "schema", "completion"))
+        """Return the names of the commands, without building any."""
+        return list(self.commands)
 
     def resolve_command(self, ctx: Any, args: list[str]) -> Any:
         """Find the command; `help [COMMAND]` and `version` stand for the equivalent options."""
         name, *rest = args
         if name == "help":
-            name, *_ = ConvertingCommand.parse_args(self, ctx, rest) or ["help"]
-            name, rest = "--help" if name in ("help", "version") else name, ["--help"]
+            topics = ConvertingCommand.parse_args(self, ctx, rest)
+            names_command = bool(topics) and topics[0] not in ("help", "version")
+            name = topics[0] if names_command else "--help"
+            rest = ["--help"]
         # The name is masked, because an error repeats it.
         ctx.invoked_subcommand = "--version" if name == "version" else mask_password(name)
         return super().resolve_command(ctx, [ctx.invoked_subcommand, *rest])
@@ -184,34 +224,35 @@ class Command(ConvertingCommand):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the command's own words, and store the user's command, unchanged, in `ctx.obj`."""
         cut = args.index("--") if "--" in args else len(args)
-        after, own = args[cut + 1 :], args[:cut] if self.name in TAKES_USER_COMMAND else args
-        ctx.obj, ctx.args = after, super().parse_args(ctx, own)
-        if self.name == "up" and after:
+        user_command = args[cut + 1 :]
+        own_words = args[:cut] if self.name in TAKES_USER_COMMAND else args
+        left_over = super().parse_args(ctx, own_words)
+        if self.name == "up" and user_command:
             # The words are a command only if all are left over. In 'up -- FILE', the first is the topology.
-            is_command = ctx.args[-len(after) :] == after
-            ctx.obj, ctx.args = (after, ctx.args[: -len(after)]) if is_command else ([], ctx.args)
+            length = len(user_command)
+            if left_over[-length:] == user_command:
+                left_over = left_over[:-length]
+            else:
+                user_command = []
+        ctx.obj = user_command
+        ctx.args = left_over
         return []
 
     def invoke(self, ctx: Any) -> NoReturn:
         """Check the number of arguments, run the command, and exit with its status."""
-        if missing := [param for param in self.params if param.required and not ctx.params[param.name]]:
-            from clusterboot.cli.argument_order import is_topology, missing_topology_error
-            from clusterboot.cli.sources import parse_selection
-
-            # The parser takes a single path for the topology, whatever it is.
-            if (path := ctx.params.get("topology")) and not is_topology(path):
-                flags = parse_selection(ctx.params.get("database"), ctx.params.get("match")).flags
-                raise missing_topology_error(
-                    ctx.info_name, path, flags + " --dry-run" * ctx.params.get("dry_run", False)
-                )
-            raise usage_error(f"Missing argument '{missing[0].metavar}'.", _ARGUMENT_HINTS[ctx.info_name])
+        for param in self.params:
+            if param.required and not ctx.params[param.name]:
+                raise _missing_argument_error(ctx, param.metavar)
         if ctx.args:
             # Show only the first word. The rest may contain a password, as in CONFIG SET requirepass x.
-            ctx.fail(f"unexpected argument: {''.join(mask_password(ctx.args[0]).split()[:1])}.")
+            words = mask_password(ctx.args[0]).split()
+            first_word = words[0] if words else ""
+            ctx.fail(f"unexpected argument: {first_word}.")
         apply_global_options(ctx)
         work = partial(super().invoke, ctx)
         # For 'run', stdout and the exit status belong to the user's command.
-        flush_and_exit(work() if self.name == "run" else shell.run_command(ctx.info_name, work))
+        status = work() if self.name == "run" else shell.run_command(ctx.info_name, work)
+        flush_and_exit(status)
 
     def get_help(self, ctx: Any) -> str:
         """Return the help without Python type names."""
@@ -221,21 +262,68 @@ class Command(ConvertingCommand):
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Return the parts of the usage line without typer's braces around required arguments."""
         pieces = [piece.replace("{", "").replace("}", "") for piece in super().collect_usage_pieces(ctx)]
-        if optional := {"up": "STOP_COMMAND", "migrate": "COMMAND"}.get(self.name or ""):
-            return [*pieces, f"[-- {optional} [ARGS]...]"]
-        return [*pieces, "-- COMMAND [ARGS]..."] if self.name in TAKES_USER_COMMAND else pieces
+        if self.name == "up":
+            pieces.append("[-- STOP_COMMAND [ARGS]...]")
+        elif self.name == "migrate":
+            pieces.append("[-- COMMAND [ARGS]...]")
+        elif self.name in TAKES_USER_COMMAND:
+            pieces.append("-- COMMAND [ARGS]...")
+        return pieces
 
 
-def command(*examples: str) -> Callable[[Callable[..., int]], Callable[..., int]]:
-    """Register a function that runs a command and returns its exit status; `examples` must work as shown."""
+def _missing_argument_error(ctx: Any, metavar: str | None) -> UsageError:
+    from clusterboot.cli.argument_order import is_topology, missing_topology_error
+    from clusterboot.cli.sources import parse_selection
+
+    # The parser takes the single path of a `backup` or `restore` for the topology file, whatever it is.
+    path = ctx.params.get("file")
+    if not path or is_topology(path):
+        return usage_error(f"Missing argument '{metavar}'.", _ARGUMENT_HINTS[ctx.info_name])
+    flags = parse_selection(ctx.params.get("database"), ctx.params.get("match")).flags
+    if ctx.params.get("dry_run"):
+        flags += " --dry-run"
+    return missing_topology_error(ctx.info_name, path, flags)
+
+
+def command(*examples: str) -> Callable[[Work], Work]:
+    """Declare a function as a command. It returns its exit status, and `examples` must work as shown.
+
+    Its parameters are the command's arguments and options, apart from two that it may ask for: `shell`, and
+    `user_command`, which has the words after '--'.
+    """
     shown = "\n".join(f"  {example}" for example in examples)
 
-    def register(work: Callable[..., int]) -> Callable[..., int]:
-        epilog = _EPILOG.format("" if work.__name__ == "run" else "-o/--output text|json, ", shown)
-        COMMANDS[work.__name__] = own_app = typer.Typer(add_completion=False, rich_markup_mode=None)
-        return own_app.command(cls=Command, epilog=epilog)(work)
+    def declare(work: Work) -> Work:
+        name = work.__name__
+        output_option = "" if name == "run" else "-o/--output text|json, "
+        epilog = _EPILOG.format(output_option, shown)
+        own_app = typer.Typer(add_completion=False, rich_markup_mode=None)
+        add_command = own_app.command(name, cls=Command, help=work.__doc__, epilog=epilog)
+        add_command(_typer_callback(work))
+        _declared[name] = own_app
+        return work
 
-    return register
+    return declare
+
+
+def _typer_callback(work: Callable[..., int]) -> Callable[..., int]:
+    """Return `work` as typer has to see it: with a context in place of `shell` and `user_command`."""
+    parameters = inspect.signature(work, eval_str=True).parameters
+
+    def callback(context: typer.Context, **values: Any) -> int:
+        if "shell" in parameters:
+            values["shell"] = shell
+        if "user_command" in parameters:
+            values["user_command"] = context.obj
+        return work(**values)
+
+    visible = [
+        inspect.Parameter("context", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=typer.Context)
+    ]
+    visible += [param for param in parameters.values() if param.name not in ("shell", "user_command")]
+    callback.__signature__ = inspect.Signature(visible)  # type: ignore[attr-defined]
+    callback.__annotations__ = {param.name: param.annotation for param in visible}
+    return callback
 
 
 def _print_version(asked: bool) -> None:
@@ -246,38 +334,37 @@ def _print_version(asked: bool) -> None:
 
 @app.callback()
 def _globals(
-    output: Literal["text", "json"] = env_option("output", "Output format.", "-o", default="text"),
-    quiet: bool = env_option("quiet", "Print only errors.", "-q", default=False),
-    verbose: bool = env_option(
-        "verbose", "Show every command sent to a node, and its reply.", "-v", default=False
-    ),
-    log: Path | None = env_option(
-        "log", "Append every command and its reply to this file, as JSON lines.", default=None, metavar="FILE"
-    ),
-    debug: bool = env_option("debug", "Show tracebacks.", default=False),
-    no_color: bool = flag("--no-color", "Disable color; the same as setting NO_COLOR."),
-    version: bool = typer.Option(
-        False, "--version", "-V", callback=_print_version, is_eager=True, help="Show the version."
-    ),
+    output: Annotated[Literal["text", "json"], env_option("output", "Output format.", "-o")] = "text",
+    quiet: Annotated[bool, env_option("quiet", "Print only errors.", "-q")] = False,
+    verbose: Annotated[
+        bool, env_option("verbose", "Show every command sent to a node, and its reply.", "-v")
+    ] = False,
+    log: Annotated[
+        Path | None,
+        env_option("log", "Append every command and its reply to this file, as JSON lines.", metavar="FILE"),
+    ] = None,
+    debug: Annotated[bool, env_option("debug", "Show tracebacks.")] = False,
+    no_color: Annotated[bool, flag("--no-color", "Disable color; the same as setting NO_COLOR.")] = False,
+    version: Annotated[
+        bool,
+        typer.Option("--version", "-V", callback=_print_version, is_eager=True, help="Show the version."),
+    ] = False,
 ) -> None:
     """Declare the global options. They are applied later, because more can follow the command."""
 
 
 def apply_global_options(context: Any) -> None:
     """Move the global options from the context's parameters to the shell."""
-    sources = {name: source.name for name in context.params if (source := context.get_parameter_source(name))}
     # An environment variable applies to every command, so commands that do not support it ignore it.
-    shell.defaults = frozenset(name for name in ("output", "quiet") if sources.get(name) == "ENVIRONMENT")
-    take = context.params.pop
-    shell.json, shell.color = take("output") == "json", not take("no_color")
-    shell.quiet, shell.verbose, shell.log, shell.debug = map(take, ("quiet", "verbose", "log", "debug"))
+    shell.defaults = frozenset(name for name in ("output", "quiet") if _is_from_environment(context, name))
+    shell.json = context.params.pop("output") == "json"
+    shell.color = not context.params.pop("no_color")
+    shell.quiet = context.params.pop("quiet")
+    shell.verbose = context.params.pop("verbose")
+    shell.log = context.params.pop("log")
+    shell.debug = context.params.pop("debug")
 
 
-def print_completion_script(name: str) -> int:
-    """Print the completion script for the named shell."""
-    get_completion_inspect_parameters()
-    # typer complains on stderr about bash before 4.4, but its script works in bash 3.2, which macOS ships.
-    with redirect_stdout(StringIO()) as script, redirect_stderr(StringIO()):
-        status = shell_complete(get_command(app), {}, "clusterboot", COMPLETE_VARIABLE, f"source_{name}")
-    write_stdout(script.getvalue())
-    return status
+def _is_from_environment(context: Any, name: str) -> bool:
+    source = context.get_parameter_source(name)
+    return source is not None and source.name == "ENVIRONMENT"

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from clusterboot.base.manifest import MANIFEST_FILE
 from clusterboot.base.passwords import mask_password
-from clusterboot.cli.connect import is_node_address
 from clusterboot.errors import Exit, Problem, UsageError, usage_error
+from clusterboot.runner.file_or_address import is_node_address
 
 _TOPOLOGY_SUFFIXES = (".yaml", ".yml", ".json")
 _HOST_AND_PORT = re.compile(r"([\w.-]+|\[[\w:.]+\]):[0-9-]+")
@@ -28,9 +28,8 @@ def missing_topology_error(command: str, path: Path, flags: str) -> UsageError:
     """Return the error for a `backup` or `restore` that was given only its other argument."""
     if command == "restore":
         hint = "add the topology file of the cluster to write to:"
-        return _error(
-            "the target is missing.", hint, f"clusterboot restore {_quoted(path)} TARGET.yaml{flags}"
-        )
+        line = f"clusterboot restore {_quoted(path)} TARGET.yaml{flags}"
+        return _error("the target is missing.", hint, line)
     if is_node_address(path):
         return _backup_of_address_error(path, Path("DIR"))
     hint = "name the cluster to back up first:"
@@ -65,9 +64,12 @@ def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None
         # Either side could be the intended target, so the command for the other direction must not write.
         hint += f". To write to {_quoted(*topologies)} instead, swap the arguments:"
         raise _error(message, hint, f"{swapped.removesuffix(' --dry-run')} --dry-run")
-    if not (os.path.isdir(file) or file.name.endswith((".rdb", ".rdb.gz")) or file.name == MANIFEST_FILE):
+    is_directory = os.path.isdir(file)
+    is_backup_file = file.name.endswith((".rdb", ".rdb.gz")) or file.name == MANIFEST_FILE
+    if not (is_directory or is_backup_file):
         return
-    if len(topologies) == 1 and (not os.path.isdir(file) or os.path.lexists(file / MANIFEST_FILE)):
+    is_backup = os.path.lexists(file / MANIFEST_FILE) if is_directory else is_backup_file
+    if is_backup and len(topologies) == 1:
         message = f"{_SWAPPED}: the source comes first, and the target last."
         verb = "preview writing" if flags.endswith("--dry-run") else "write"
         raise _error(message, f"to {verb} to {_quoted(*topologies)}, run:", swapped)
@@ -76,8 +78,10 @@ def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None
 
 
 def _backup_of_address_error(address: Path, directory: Path) -> UsageError:
-    lines = _init_line(address, "cluster.yaml"), f"clusterboot backup cluster.yaml {_quoted(directory)}"
-    return _error("this command needs a topology file, not a node address.", "write one first:", *lines)
+    message = "this command needs a topology file, not a node address."
+    init_line = _init_line(address, "cluster.yaml")
+    backup_line = f"clusterboot backup cluster.yaml {_quoted(directory)}"
+    return _error(message, "write one first:", init_line, backup_line)
 
 
 def _init_line(address: Path, file: str) -> str:

@@ -81,6 +81,19 @@ def equivalent(word: str, command: str | None) -> str | None:
     """Return the hint for an unknown command, or for an option that `command` does not have."""
     for options, hints in OPTION_HINTS.items():
         if word in options.split():
-            name = command or next(iter(hints)).split()[0]
-            return next((hint.format(name) for names, hint in hints.items() if name in names.split()), None)
-    return next((hint for words, hint in COMMAND_HINTS.items() if word in words.split()), None)
+            return _option_hint(hints, command)
+    for words, hint in COMMAND_HINTS.items():
+        if word in words.split():
+            return hint
+    return None
+
+
+def _option_hint(hints: dict[str, str], command: str | None) -> str | None:
+    """Return the hint for `command`. Without a command, return the one for the first that is listed."""
+    for commands, hint in hints.items():
+        names = commands.split()
+        if not command:
+            return hint.format(names[0])
+        if command in names:
+            return hint.format(command)
+    return None

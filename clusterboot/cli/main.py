@@ -14,13 +14,12 @@ from typer.completion import get_completion_inspect_parameters
 from typer.main import get_command
 
 from clusterboot.cli import app as cli
-from clusterboot.cli.app import COMMANDS, COMPLETE_VARIABLE, TAKES_USER_COMMAND, ConvertingCommand, shell
-from clusterboot.cli.connect import is_address
+from clusterboot.cli.app import COMMANDS, COMPLETE_VARIABLE, TAKES_USER_COMMAND, ConvertingCommand, app, shell
 from clusterboot.cli.equivalents import equivalent
 from clusterboot.cli.process import open_streams, output_error
 from clusterboot.cli.shell import flush_and_exit
-from clusterboot.cli.testing_flags import app
 from clusterboot.errors import Exit, UsageError, usage_error
+from clusterboot.runner.file_or_address import is_address
 
 
 def main(arguments: Sequence[str] | None = None) -> NoReturn:
@@ -34,7 +33,8 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         status = app(given or ["--help"], prog_name="clusterboot", standalone_mode=False)
     except (typer.TyperException, UsageError) as error:
         command = _recover_command_and_options(given)
-        shell.json &= command != "run"
+        if command == "run":
+            shell.json = False
         hinted = error if isinstance(error, UsageError) else _with_hint(error, command, given)
         shell.fail(command or "clusterboot", hinted.problems)
         # `run` exits with 125, as env(1) and timeout(1) do, because 2 could come from the user's command.
@@ -46,8 +46,11 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
             raise  # shell completion exits this way
         status = Exit.DONE  # the reader closed the pipe, which is not an error
     except OSError as error:  # from --help and --version; `Shell.run_command` handles it for commands
-        flush_and_exit(shell.fail("clusterboot", output_error(error).problems))
-    flush_and_exit((status or Exit.DONE) if given else Exit.USAGE)
+        status = shell.fail("clusterboot", output_error(error).problems)
+        flush_and_exit(status)
+    if not given:
+        status = Exit.USAGE
+    flush_and_exit(status or Exit.DONE)
 
 
 def _recover_command_and_options(given: list[str]) -> str | None:
@@ -60,7 +63,10 @@ def _recover_command_and_options(given: list[str]) -> str | None:
     context: Any = get_command(app).make_context(None, [], resilient_parsing=True)
     while words:
         rest = ConvertingCommand.parse_args(context.command, context, words)
-        if rest and not context.parent and (name := words.pop(0)) in COMMANDS:
+        if not rest or context.parent:
+            continue
+        name = words.pop(0)
+        if name in COMMANDS:
             context = COMMANDS[name].make_context(name, [], context, resilient_parsing=True)
             # Keep only its flags, so that `--timeout $UNSET -o json` does not take -o for a value again.
             context.command.params = [param for param in context.command.params if param.default is False]
@@ -70,12 +76,16 @@ def _recover_command_and_options(given: list[str]) -> str | None:
 
 def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
     """Return typer's error as one of ours, with the hint that fits best."""
-    message, word_after = error.format_message(), dict(pairwise(given))
-    message += "" if message.endswith((".", "?")) else "."
+    message = error.format_message()
+    if not message.endswith((".", "?")):
+        message += "."
+    word_after = dict(pairwise(given))
     # typer does not export NoSuchOption, which is the only error with `possibilities`.
     option = error.option_name if hasattr(error, "possibilities") else None
-    if command and (misplaced := _misplaced_word_error(error, option, command)):
-        return misplaced
+    if command:
+        misplaced = _misplaced_word_error(error, option, command)
+        if misplaced:
+            return misplaced
     extra = error.ctx.args if error.ctx else []
     without_dashes = command in TAKES_USER_COMMAND and "--" not in given and (option or extra)
     if without_dashes and command == "run":
@@ -84,18 +94,26 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
     if without_dashes:
         files = "SOURCE TARGET.yaml" if command == "migrate" else "topology.yaml"
         hint = f"put the command after '--': clusterboot {command} {files} -- COMMAND"
-        # Do not quote the extra word: in "AUTH x", the first word is taken for the file, and x is a password.
-        message = message if option else "'--' is missing before the command."
-    elif extra[:1] == [word_after.get("--ask-pass")]:
-        message, hint = "--ask-pass takes no value.", "omit the password, and type it at the prompt"
+        if not option:
+            # Do not quote the extra word: in "AUTH x", the first word is taken for the file, and x is a
+            # password.
+            message = "'--' is missing before the command."
+    elif extra and extra[0] == word_after.get("--ask-pass"):
+        message = "--ask-pass takes no value."
+        hint = "omit the password, and type it at the prompt"
     elif command == "up" and extra and ("--" in given or "{" in "".join(extra)):
         hint = "a stop command comes after the file and '--': clusterboot up FILE --rebalance -- COMMAND"
-    if unknown := option or (error.ctx and error.ctx.invoked_subcommand):
+    unknown = option or _word_in_place_of_command(error)
+    if unknown:
         word = word_after.get("--cluster", unknown)  # in redis-cli syntax, that is the command
         if own_way := equivalent(word, command):
             message = f"No such option: {option}." if option else f"No such command {unknown!r}."
             hint = own_way
     return usage_error(message, hint)
+
+
+def _word_in_place_of_command(error: Any) -> str | None:
+    return error.ctx.invoked_subcommand if error.ctx else None
 
 
 def _misplaced_word_error(error: Any, option: str | None, command: str) -> UsageError | None:
@@ -104,7 +122,7 @@ def _misplaced_word_error(error: Any, option: str | None, command: str) -> Usage
 
     if any(option in param.opts for param in COMMANDS[command].params):
         return usage_error(f"{option} comes before the command.", f"put it after '{command}'")
-    word = error.ctx and error.ctx.invoked_subcommand
+    word = _word_in_place_of_command(error)
     if word and (is_topology(Path(word)) or is_address(word)):
         # This shows no full line: for `restore`, the word could be the source or the target.
         usage = "SOURCE TARGET.yaml" if command in ("restore", "migrate") else "…"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 import shlex
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import NamedTuple
 
@@ -20,8 +20,12 @@ from clusterboot.topology.writer import starter_yaml
 _OPTION_WORDING = {
     "the topology does not specify one": "none was given",
     "put the username and password under 'auth'": "use --username and --password-env",
-    **{f"'{key}'": f"--{key.replace('_', '-')}" for key in ("username", "password_env", "password_file")},
-    **{f"tls.{key}": f"--tls-{key}" for key in ("ca", "cert", "key")},
+    "'username'": "--username",
+    "'password_env'": "--password-env",
+    "'password_file'": "--password-file",
+    "tls.ca": "--tls-ca",
+    "tls.cert": "--tls-cert",
+    "tls.key": "--tls-key",
 }
 # Hints for when the connection settings come from options.
 _HINTS = {
@@ -38,14 +42,17 @@ class Login(NamedTuple):
     username: str | None = None
     password_env: str | None = None
 
+    def _given(self) -> dict[str, str]:
+        options = {"--username": self.username, "--password-env": self.password_env}
+        return {name: value for name, value in options.items() if value is not None}
+
     def flags(self) -> str:
         """Return the options as they appear on a command line, each preceded by a space."""
-        given = {"--username": self.username, "--password-env": self.password_env}
-        return "".join(f" {name} {shlex.quote(value)}" for name, value in given.items() if value is not None)
+        return "".join(f" {name} {shlex.quote(value)}" for name, value in self._given().items())
 
     def check(self, *, by_address: bool) -> None:
         """Raise UsageError if there is no address to log in to, or if the variable's name is invalid."""
-        given = [f"--{name.replace('_', '-')}" for name, value in self._asdict().items() if value is not None]
+        given = list(self._given())
         if given and not by_address:
             flags = f"{join_words(given)} {inflect('is', given)}"
             message = f"{flags} only for HOST:PORT. A topology file has its own login settings."
@@ -63,10 +70,13 @@ def parse_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:
     with suppress(AddressError):
         patterns = [parse(text) for text in addresses]
         if 0 < sum(pattern.count for pattern in patterns) <= MAX_NODES:
-            places = (place for pattern in patterns for place in pattern.addresses())
-            nodes = tuple(Node(str(Endpoint(host, port)), host, port, bus) for host, port, bus in places)
+            nodes = []
+            for pattern in patterns:
+                for host, port, bus_port in pattern.addresses():
+                    name = str(Endpoint(host, port))
+                    nodes.append(Node(name, host, port, bus_port))
             if all(node.bus_port or node.port + BUS_OFFSET <= MAX_PORT for node in nodes):
-                return nodes
+                return tuple(nodes)
     # The topology loader can say what is wrong with an address, and what to write instead.
     return load_generated(starter_yaml(addresses), "", option).nodes
 
@@ -84,8 +94,8 @@ def load_generated(text: str, file: str, option: str = "") -> Topology:
         for problem in error.problems:
             prefix = option if problem.node or not file else ""
             message = re.sub(r", first on line \d+$", "", problem.message)  # arguments have no line numbers
-            problem = problem._replace(message=f"{prefix}{message}.", location=None)
-            problems.append(_reword_problem(problem, {}))
+            without_file = problem._replace(message=f"{prefix}{message}.", location=None)
+            problems.append(_reword_problem(without_file, hints={}))
         raise UsageError(*problems) from None
 
 
@@ -106,18 +116,30 @@ def _reword_problem(problem: Problem, hints: Mapping[str, str]) -> Problem:
     message = problem.message
     for in_file, in_options in _OPTION_WORDING.items():
         message = message.replace(in_file, in_options)
-    problem, hint = problem._replace(message=message), {**_HINTS, **hints}.get(problem.code)
-    return problem.with_hint(hint) if hint else problem
+    reworded = problem._replace(message=message)
+    hint = hints.get(problem.code) or _HINTS.get(problem.code)
+    return reworded.with_hint(hint) if hint else reworded
 
 
 def chosen_nodes(arguments: Sequence[str], topology: Topology) -> list[str]:
     """Return the names of the nodes given with --node, or of all nodes. Unknown nodes raise UsageError."""
-    nodes = [client_address(argument) for argument in arguments]
-    names = {key: node.name for node in topology.nodes for key in (node.name, node.address)}
-    for entry in topology.retire if nodes else ():
-        names |= dict.fromkeys((entry.name, entry.node.address if entry.node else entry.name), entry.name)
-    if unknown := [mask_node(node) for node in nodes if node not in names]:
+    names: dict[str, str] = {}  # by name and by address
+    for node in topology.nodes:
+        names[node.name] = node.name
+        names[node.address] = node.name
+    if not arguments:
+        return _without_repeats(names.values())
+    for entry in topology.retire:
+        names[entry.name] = entry.name
+        if entry.node:
+            names[entry.node.address] = entry.name
+    wanted = [client_address(argument) for argument in arguments]
+    if unknown := [mask_node(word) for word in wanted if word not in names]:
         message = f"the topology has no node {join_words(unknown)}."
         hint = f"give --node one name or address from the topology, such as {topology.nodes[0].name}"
         raise usage_error(message, hint)
-    return list(dict.fromkeys(names[node] for node in nodes or names))
+    return _without_repeats(names[word] for word in wanted)
+
+
+def _without_repeats(names: Iterable[str]) -> list[str]:
+    return list(dict.fromkeys(names))

@@ -9,7 +9,7 @@ from typing import Annotated, Any, Literal
 import typer
 
 from clusterboot.cli.app import env_option, flag, option
-from clusterboot.cli.commands.down import complete_files, complete_files_and_clusters
+from clusterboot.cli.completions import complete_files
 
 
 def argument(
@@ -19,51 +19,43 @@ def argument(
     return typer.Argument(metavar=metavar, help=text, show_default=False, autocompletion=complete)
 
 
-def any_path(_: str) -> list[str]:
-    """Offer no completions, so that the shell falls back to files and directories."""
-    return []
-
-
 def timeout_option(limit: str, *, more: str = "") -> Any:
     """Return the --timeout option. Its help starts with `limit`, and `more` extends the default's text."""
     text = f"{limit} Default: one second per node, but at least 60 seconds{more}."
-    return env_option("timeout", text, default=None, metavar="SECONDS", minimum=0.1)
+    return env_option("timeout", text, metavar="SECONDS", minimum=0.1)
 
 
 # The file defaults to topology.yaml, except for `backup` and `restore`, which have two paths and need both.
 File = Annotated[Path | None, argument("The topology file, or '-' for stdin. Default: topology.yaml.")]
-NamedFile = Annotated[Path, argument("The topology file, or '-' for stdin.")]
-Files = Annotated[list[Path] | None, argument("Topology files, or '-' for stdin. Default: topology.yaml.")]
-FileOrMember = Annotated[
-    Path | None,
-    argument(
-        "The topology file ('-' for stdin), or the address of any cluster node. Default: topology.yaml.",
-        metavar="TOPOLOGY|HOST:PORT",
+LiveSource = Annotated[
+    Path, argument("A running server or cluster: HOST:PORT, or its topology file.", metavar="SOURCE")
+]
+Strategy = Annotated[
+    Literal["star", "chain"] | None,
+    option("--strategy", "How nodes are introduced to each other; overrides the topology."),
+]
+Timeout = Annotated[float | None, timeout_option("Timeout for the run.")]
+ProgressTimeout = Annotated[
+    float | None,
+    timeout_option("Timeout for the run.", more=". The default timeout restarts whenever there is progress"),
+]
+Wait = Annotated[
+    float,
+    env_option(
+        "wait",
+        "Wait for temporary problems to clear, such as nodes that are not answering yet.",
+        metavar="SECONDS",
+        minimum=0.0,
     ),
 ]
-FileOrName = Annotated[
-    Path | None,
-    argument(
-        "The topology file ('-' for stdin), or the name of a spawned cluster as shown by 'ls'. "
-        "Default: topology.yaml, except with --reset.",
-        complete_files_and_clusters,
-    ),
+Username = Annotated[str | None, option("--username", "With HOST:PORT: the ACL user to log in as.", "NAME")]
+PasswordEnv = Annotated[
+    str | None,
+    option("--password-env", "With HOST:PORT: the environment variable that holds the password.", "NAME"),
 ]
-Strategy = Literal["star", "chain"]
-STRATEGY = option("--strategy", "How nodes are introduced to each other; overrides the topology.")
-TIMEOUT = timeout_option("Timeout for the run.")
-PROGRESS_TIMEOUT = timeout_option(
-    "Timeout for the run.", more=". The default timeout restarts whenever there is progress"
-)
-WAIT = env_option(
-    "wait",
-    "Wait for temporary problems to clear, such as nodes that are not answering yet.",
-    default=0.0,
-    metavar="SECONDS",
-    minimum=0.0,
-)
-USERNAME = option("--username", "With HOST:PORT: the ACL user to log in as.", "NAME")
-PASSWORD_ENV = option(
-    "--password-env", "With HOST:PORT: the environment variable that holds the password.", "NAME"
-)
-ASK_PASS = flag("--ask-pass", "Prompt for a password, for nodes that have none in the topology.")
+AskPass = Annotated[
+    bool, flag("--ask-pass", "Prompt for a password, for nodes that have none in the topology.")
+]
+AskTargetPass = Annotated[
+    bool, flag("--ask-pass", "Prompt for the target's password, if its topology has none.")
+]

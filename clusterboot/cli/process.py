@@ -20,9 +20,10 @@ from clusterboot.errors import SIGNAL_EXITS, Exit, Interrupted, Kind, OutOfTime,
 
 T = TypeVar("T")
 
-# Output is written in chunks of `_CHUNK_BYTES`. The program that reads it gets at least `_MIN_CHUNK_SECONDS`
-# per chunk, even after the deadline.
-_CHUNK_BYTES, _MIN_CHUNK_SECONDS = 64 * 1024, 1.0
+# Output is written in chunks of this size.
+_CHUNK_BYTES = 64 * 1024
+# The program that reads the output gets at least this long per chunk, even after the deadline.
+_MIN_CHUNK_SECONDS = 1.0
 
 _seconds_left: Callable[[], float] | None = None
 _results_untimed = False
@@ -34,8 +35,9 @@ def without_option(arguments: Sequence[str], name: str) -> list[str]:
     """Return the arguments of a command line without an option and its value."""
     for index, word in enumerate(arguments):
         if word.partition("=")[0] == name:
-            return [*arguments[:index], *arguments[index + (1 if "=" in word else 2) :]]
-    return [*arguments]
+            length = 1 if "=" in word else 2  # --name=value is one word, and --name value is two
+            return [*arguments[:index], *arguments[index + length :]]
+    return list(arguments)
 
 
 def set_output_timeout(seconds_left: Callable[[], float] | None, *, results: bool = True) -> None:
@@ -46,7 +48,8 @@ def set_output_timeout(seconds_left: Callable[[], float] | None, *, results: boo
     when the result is printed, so that a slow reader cannot make a command fail after its work is done.
     """
     global _seconds_left, _results_untimed
-    _seconds_left, _results_untimed = seconds_left, not results
+    _seconds_left = seconds_left
+    _results_untimed = not results
 
 
 class _TimedOutput(io.FileIO):
@@ -78,10 +81,13 @@ def open_streams() -> None:
         try:
             os.fstat(fd)
         except OSError:
-            os.set_inheritable(os.open(os.devnull, flags), True)  # the lowest free number
+            replacement = os.open(os.devnull, flags)  # this gets the lowest free number, which is `fd`
+            os.set_inheritable(replacement, True)
         if getattr(sys, name) is None:
-            setattr(sys, name, open(fd, "w" if fd else "r", closefd=False))  # noqa: SIM115
-    sys.stdout, sys.stderr = _with_time_limit(sys.stdout), _with_time_limit(sys.stderr)
+            mode = "r" if name == "stdin" else "w"
+            setattr(sys, name, open(fd, mode, closefd=False))  # noqa: SIM115
+    sys.stdout = _with_time_limit(sys.stdout)
+    sys.stderr = _with_time_limit(sys.stderr)
 
 
 def _with_time_limit(stream: TextIO) -> TextIO:
@@ -155,8 +161,9 @@ def is_reader_gone() -> bool:
 def stop_signals() -> tuple[signal.Signals, ...]:
     """Return the signals that stop a command after cleanup. SIGHUP is excluded if it is ignored (nohup)."""
     numbers = [signal.Signals(number - 128) for number in SIGNAL_EXITS]
-    ignored = signal.getsignal(signal.SIGHUP) is signal.SIG_IGN
-    return tuple(number for number in numbers if not (ignored and number is signal.SIGHUP))
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        numbers.remove(signal.SIGHUP)
+    return tuple(numbers)
 
 
 def catch_signals() -> None:
@@ -218,7 +225,8 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
         raise interrupted_error(caught[0]) from None
     except Interrupted as error:
         stopped = interrupted_error(caught[0], error.problems, error.activity)
-        stopped.warnings, stopped.partial_result = error.warnings, error.partial_result
+        stopped.warnings = error.warnings
+        stopped.partial_result = error.partial_result
         raise stopped from None
     finally:
         # The event loop resets the handlers to their defaults, so the next signal would kill the process
@@ -234,7 +242,15 @@ def interrupted_error(signum: int, problems: Sequence[Problem] = (), activity: s
     """
     unreverted = any(problem.kind is Kind.NOT_REVERTED for problem in problems)
     reverted = "" if unreverted else "; no node settings were left changed"
-    how = f"{signal.Signals(signum).name}{f' while {activity}' if activity else ''}{reverted}"
+    how = signal_and_activity(signum, activity)
     hint = "rerun the same command to resume"
-    problem = Problem("interrupted", f"stopped by {how}.", hint=hint, exit=Exit(128 + signum))
-    return Interrupted(problem, *problems)
+    problem = Problem("interrupted", f"stopped by {how}{reverted}.", hint=hint, exit=Exit(128 + signum))
+    error = Interrupted(problem, *problems)
+    error.activity = activity
+    return error
+
+
+def signal_and_activity(signum: int, activity: str) -> str:
+    """Return what stopped a run and when, as in "SIGINT while running your command"."""
+    name = signal.Signals(signum).name
+    return f"{name} while {activity}" if activity else name

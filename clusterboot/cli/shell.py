@@ -11,7 +11,6 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import takewhile
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal, NoReturn, TextIO
 
@@ -30,8 +29,18 @@ if TYPE_CHECKING:
 
 # The commands that talk to nodes. --verbose and --log apply only to these.
 _CONNECTING_COMMANDS = {
-    *("up", "status", "down", "roll", "call", "run", "init", "fault"),
-    *("backup", "restore", "compare", "migrate"),
+    "up",
+    "status",
+    "down",
+    "roll",
+    "call",
+    "run",
+    "init",
+    "fault",
+    "backup",
+    "restore",
+    "compare",
+    "migrate",
 }
 
 
@@ -55,8 +64,12 @@ class Shell:
 
     def ignore_env_default(self, option: Literal["output", "quiet"]) -> None:
         """Ignore an option if it came from an environment variable, but not if it is on the command line."""
-        if option in self.defaults:
-            setattr(self, "json" if option == "output" else option, False)
+        if option not in self.defaults:
+            return
+        if option == "output":
+            self.json = False
+        else:
+            self.quiet = False
 
     def console(self, *, stderr: bool = False) -> Console:
         """Return a console for stdout, or for stderr."""
@@ -77,7 +90,10 @@ class Shell:
         """Print the single JSON document. On failure, also print one line to stderr, even if quiet."""
         process.write_stdout(render.json.dumps(document, one_line=self.json_line) + "\n")
         # Ansible, systemd and CI jobs show a failed command's stderr, and few people read the JSON on stdout.
-        if not document["ok"] and (problems := document["errors"] or document.get("reasons")):
+        if document["ok"]:
+            return
+        problems = document["errors"] or document.get("reasons")
+        if problems:
             with process.guard_stderr():
                 # Avoid a console, which would wrap the line. JSON output also does not need rich.
                 print(_error_line(problems), file=_safe_stderr())
@@ -112,7 +128,8 @@ class Shell:
         if file and words.on_github():
             # A summary that cannot be written is not an error.
             with suppress(OSError), open(file, "a", encoding="utf-8") as stream:  # noqa: PTH123
-                stream.write(text(render.github.MAX_SUMMARY_BYTES - stream.tell()))
+                bytes_left = render.github.MAX_SUMMARY_BYTES - stream.tell()
+                stream.write(text(bytes_left))
 
     def print_reasons(self, problems: Sequence[Problem], warnings: Sequence[Problem] = ()) -> None:
         """Print the causes of an exit status if no other output would show them (--quiet without JSON)."""
@@ -139,7 +156,8 @@ class Shell:
                 self.print_document(failure)
             except ClusterbootError as error:
                 # Drop duplicates: the command may have failed with this same error.
-                self._print_errors(list(dict.fromkeys([*problems, *error.problems])))
+                distinct = dict.fromkeys([*problems, *error.problems])
+                self._print_errors(list(distinct))
         else:
             self._print_errors(problems)
         return worst_exit(problem.exit for problem in problems)
@@ -170,7 +188,8 @@ class Shell:
                 # After an interrupt, do not wait for a slow reader of the output.
                 process.set_output_timeout(lambda: 0.0)
             status = self.fail(command, _problems_of(error))
-            status = status if error_status is None or status in SIGNAL_EXITS else error_status
+            if error_status is not None and status not in SIGNAL_EXITS:
+                status = error_status
         if self.log_file is not None:
             self.log_file.log_exit(status)
             if lost := self.log_file.loss_reason():
@@ -180,7 +199,9 @@ class Shell:
 
     def _start_tracing(self, command: str) -> None:
         """Set up --verbose and --log. Raises UsageError if the log cannot be written."""
-        listeners = [render.reporter.exchange_printer(self.console(stderr=True))] if self.verbose else []
+        listeners: list[OnExchange] = []
+        if self.verbose:
+            listeners.append(render.reporter.exchange_printer(self.console(stderr=True)))
         if self.log is not None:
             from clusterboot.disk.log import LogFile
 
@@ -206,14 +227,21 @@ def _error_line(problems: Sequence[Document]) -> str:
     place = ":".join(str(first[key]) for key in ("file", "line", "column") if first[key] is not None)
     # Any further lines quote a server log.
     message = first["message"].strip("\n").partition("\n")[0]
-    text = words.sanitize(f"{place}: {message}" if place else message, words.MAX_MESSAGE)
-    return f"error: {text} [{first['code']}]" + (f" (and {len(others)} more)" if others else "")
+    if place:
+        message = f"{place}: {message}"
+    line = f"error: {words.sanitize(message, words.MAX_MESSAGE)} [{first['code']}]"
+    return f"{line} (and {len(others)} more)" if others else line
 
 
 def _loggable_arguments(arguments: Sequence[str]) -> Sequence[str]:
     """Return only option names and file names, because anything else could be a misplaced secret."""
-    words = takewhile(lambda word: word != "--", arguments)
-    return [word.partition("=")[0] for word in words if word.startswith("-") or os.path.isfile(word)]  # noqa: PTH113
+    loggable = []
+    for word in arguments:
+        if word == "--":
+            break
+        if word.startswith("-") or os.path.isfile(word):  # noqa: PTH113
+            loggable.append(word.partition("=")[0])
+    return loggable
 
 
 def _problems_of(error: Exception) -> Sequence[Problem]:

@@ -12,16 +12,19 @@ from clusterboot.base import manifest
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.deadline import Deadline
 from clusterboot.cli.argument_order import is_topology
-from clusterboot.cli.connect import Access, ConnectOptions, is_node_address, load_access
+from clusterboot.cli.connect import ConnectOptions, load_access
 from clusterboot.cli.node_arguments import Login, reword_for_options
 from clusterboot.data.selection import Selection
 from clusterboot.disk.topology_file import STDIN, read_passwords
 from clusterboot.errors import UsageError, usage_error
+from clusterboot.runner.access import Access
+from clusterboot.runner.file_or_address import is_node_address
 from clusterboot.topology import MAX_NODES, Auth, Node, Topology
 from clusterboot.topology.address import AddressError, parse
 
 # A Path keeps only one of a URL's two slashes.
-_SERVER_URL, _FILE_URL = re.compile(r"(redis|valkey)s?:/|[^/]+:\d+/\d+$"), re.compile(r"[a-z][a-z\d]+:/")
+_SERVER_URL = re.compile(r"(redis|valkey)s?:/|[^/]+:\d+/\d+$")
+_FILE_URL = re.compile(r"[a-z][a-z\d]+:/")
 
 
 class SourceAccess(NamedTuple):
@@ -47,7 +50,7 @@ def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
     for source in sources:
         _refuse_url(source)
         if is_node_address(source):
-            _parse_addresses(source)
+            _parse_addresses(source)  # raises if the address is invalid
         if source.name == manifest.MANIFEST_FILE:
             hint = (
                 f"name the directory {source.parent}, and then the topology file of the cluster to write to"
@@ -63,7 +66,8 @@ def _check_login_and_stdin(sources: Sequence[Path], files: Sequence[Path], login
     login.check(by_address=any(map(is_node_address, sources)))
     if login.username is not None and login.password_env is None:
         raise usage_error("--username needs a password.", "add --password-env")
-    if [*map(str, (*sources, *files))].count(STDIN) > 1:
+    names = [str(path) for path in (*sources, *files)]
+    if names.count(STDIN) > 1:
         raise usage_error("only one topology can come from stdin.", "name a file for the other one")
 
 
@@ -79,7 +83,7 @@ def check_live_arguments(paths: Sequence[Path], login: Login, *, target_is_file:
         if _SERVER_URL.match(str(path)) and not os.path.lexists(path):
             hint = "for a password, add --password-env VARIABLE; for TLS, name a topology file"
             raise usage_error("a server must be given as HOST:PORT or a topology file, not as a URL.", hint)
-        if is_node_address(path) and _parse_addresses(path)[1:]:
+        if is_node_address(path) and len(_parse_addresses(path)) > 1:
             raise usage_error(
                 "an address stands for several servers.", "name one; a member stands for its cluster"
             )
@@ -97,7 +101,7 @@ def live_access(path: Path, options: ConnectOptions, login: Login) -> SourceAcce
             "--ask-pass is only for a target with a topology file.", "use --password-env for HOST:PORT"
         )
     [source] = live_sources([path], options, login)
-    source.access.deadline.seconds = options.time_limit(source.access.topology)
+    source.access.deadline.seconds = options.limits.seconds_for(source.access.topology)
     return source
 
 
@@ -116,13 +120,15 @@ def _refuse_url(source: Path) -> None:
 def parse_selection(databases: Sequence[int] | None, patterns: Sequence[str] | None) -> Selection:
     """Return the keys that --database and --match select. Raises UsageError."""
     for name, values in (("--database", databases), ("--match", patterns)):
-        if values and values[1:]:
+        if values and len(values) > 1:
             raise usage_error(f"{name} can be given only once.", "run one restore for each value")
     if patterns and not patterns[0]:
         raise usage_error("the pattern for --match is empty.", "give a pattern, as in --match 'tenant:42:*'")
     if patterns and not patterns[0].isprintable():  # a printed command could not repeat it
         raise usage_error("the pattern for --match has unprintable characters.", "use '?' for each such byte")
-    return Selection(databases[0] if databases else None, patterns[0] if patterns else None)
+    database = databases[0] if databases else None
+    pattern = patterns[0] if patterns else None
+    return Selection(database, pattern)
 
 
 def live_sources(sources: Sequence[Path], options: ConnectOptions, login: Login) -> Iterator[SourceAccess]:
@@ -130,7 +136,8 @@ def live_sources(sources: Sequence[Path], options: ConnectOptions, login: Login)
     for source in filter(is_live, sources):
         if is_node_address(source):
             for address in _parse_addresses(source):
-                yield SourceAccess(str(address), _address_access(address, login), False, login.flags())
+                access = _address_access(address, login)
+                yield SourceAccess(str(address), access, has_file=False, login=login.flags())
         else:
             # A password entered at the prompt is for the target, and must not be sent anywhere else.
             access = load_access(source, options._replace(ask_pass=False))
@@ -139,9 +146,10 @@ def live_sources(sources: Sequence[Path], options: ConnectOptions, login: Login)
 
 def _address_access(address: Endpoint, login: Login) -> Access:
     auth = Auth(login.username, password_env=login.password_env) if login.password_env else None
-    topology = Topology((Node(str(address), *address)._replace(auth=auth),))
+    node = Node(name=str(address), host=address.host, port=address.port, auth=auth)
+    topology = Topology(nodes=(node,))
     with reword_for_options({"no-password": "export the variable, and give its name without '$'"}):
-        return Access(topology, read_passwords(topology), Deadline())
+        return Access(topology, credentials=read_passwords(topology), deadline=Deadline())
 
 
 def _parse_addresses(source: Path) -> list[Endpoint]:

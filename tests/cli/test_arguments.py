@@ -9,7 +9,6 @@ import pytest
 
 from clusterboot.base import manifest
 from clusterboot.base.slots import ALL_SLOTS
-from clusterboot.cli import testing_flags  # noqa: F401 - this registers the commands
 from clusterboot.cli.app import COMMANDS
 from clusterboot.cli.commands.restore import _origin_warnings
 from clusterboot.cli.equivalents import COMMAND_HINTS, OPTION_HINTS, equivalent

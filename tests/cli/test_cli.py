@@ -17,10 +17,9 @@ from typing import Any
 import pytest
 from typer.main import get_command
 
-from clusterboot.cli.commands import run as run_command
+from clusterboot.cli.app import app
 from clusterboot.cli.commands import up as up_command
 from clusterboot.cli.connect import ConnectOptions, load_access
-from clusterboot.cli.main import app
 from clusterboot.cli.process import interrupted_error
 from clusterboot.cli.shell import Shell
 from clusterboot.core.results import UpResult
@@ -95,7 +94,7 @@ def test_the_default_of_timeout_bounds_a_rebalance_only_while_nothing_moves(
         raise NodeFailed.of("x", "no.")
 
     monkeypatch.setattr(up_operation, "up", up)
-    up_command.up(Shell(quiet=True), file, ConnectOptions(timeout), rebalance=rebalance)
+    up_command.up(Shell(quiet=True), file, timeout=timeout, rebalance=rebalance)
     [(request, stages)] = asked
     bounded = timeout is not None or not rebalance
     assert (stages.has_stages, request.deadline.seconds) == (rebalance, timeout or 60.0)
@@ -138,11 +137,11 @@ def test_a_run_that_failed_tells_what_it_had_moved(
         raise failed
 
     monkeypatch.setattr(up_operation, "up", up)
-    assert up_command.up(Shell(), file, ConnectOptions(), rebalance=True) is Exit.NODE
+    assert up_command.up(Shell(), file, rebalance=True) is Exit.NODE
     shown = capsys.readouterr().err
     assert shown.startswith("4,096 slots with 50,000 keys moved in 2.0 s\n")
     assert shown.endswith("error: no. [x]\n  more: clusterboot explain x\n")
-    assert up_command.up(Shell(json=True), file, ConnectOptions(), rebalance=True) is Exit.NODE
+    assert up_command.up(Shell(json=True), file, rebalance=True) is Exit.NODE
     shown = capsys.readouterr().out
     assert json.loads(shown)["moved"] == {"slots": 4096, "keys": 50_000, "seconds": 2.04}
     assert json.loads(shown)["retired"][0] == "127.0.0.1:7009"
@@ -246,7 +245,7 @@ def test_an_interrupt_after_spawning_says_how_to_stop_the_servers(
     monkeypatch.setattr(command, "run_async", interrupt)
     for started, hinted in (("ab", True), ("", False)):
         monkeypatch.setattr(command, "_start_servers", lambda *_, names=started: SpawnResult((*names,)))
-        assert command.up(Shell(json=True), file, ConnectOptions(), spawn=True) == Exit.SIGINT
+        assert command.up(Shell(json=True), file, spawn=True) == Exit.SIGINT
         [error] = json.loads(capsys.readouterr().out)["errors"]
         assert (f"'clusterboot down {file}' stops the local servers" in error["hint"]) == hinted
 
@@ -365,8 +364,7 @@ def test_the_help_shows_arguments_and_global_options(command: str, arguments: st
 
 def test_the_examples_of_the_help_are_command_lines(monkeypatch: pytest.MonkeyPatch) -> None:
     begun = []
-    monkeypatch.setattr(Shell, "run_command", lambda _, name, __: begun.append(name))
-    monkeypatch.setattr(run_command, "run", lambda *_, **options: begun.append("run"))
+    monkeypatch.setattr(Shell, "run_command", lambda _, name, __, **options: begun.append(name))
     monkeypatch.setattr("clusterboot.cli.app.flush_and_exit", lambda _: None)
     every = get_command(app)
     for name, command in every.commands.items():  # type: ignore[attr-defined]
@@ -510,10 +508,31 @@ def test_a_command_loads_only_what_it_needs(file: Path, words: str, unneeded: st
     assert not loaded & {*unneeded.split()}
 
 
+def modules_after(statements: str) -> set[str]:
+    """The modules that a new Python process has loaded after these statements."""
+    line = [sys.executable, "-c", f"import sys; {statements}; print(*sys.modules)"]
+    return set(subprocess.check_output(line, text=True, cwd=ROOT, timeout=60).split())
+
+
 def test_status_starts_without_the_engine_of_up() -> None:
-    program = "import sys, clusterboot.cli.commands.status; print(*sys.modules)"
-    loaded = subprocess.check_output([sys.executable, "-c", program], text=True, cwd=ROOT, timeout=60).split()
+    loaded = modules_after("import clusterboot.cli.commands.status, clusterboot.runner.status")
     assert "clusterboot.core.up" not in loaded
+
+
+def test_looking_up_a_command_imports_no_other_command() -> None:
+    loaded = modules_after("from clusterboot.cli.main import COMMANDS; COMMANDS['up']")
+    commands = {name for name in loaded if name.startswith("clusterboot.cli.commands.")}
+    assert commands == {"clusterboot.cli.commands.up"}
+
+
+def test_every_command_has_its_own_file_and_imports_its_engine_only_when_it_runs() -> None:
+    """--help imports all of these files, and a command imports its own before it handles signals."""
+    files = {path.stem for path in (ROOT / "clusterboot/cli/commands").glob("[a-z]*.py")}
+    assert files == set(COMMANDS)
+    loaded = modules_after("from clusterboot.cli.main import COMMANDS; list(COMMANDS.values())")
+    packages = {name.split(".")[1] for name in loaded if name.startswith("clusterboot.")}
+    assert packages == {"base", "errors", "render", "runner", "cli"}
+    assert not loaded & {"pydantic", "rich", "yaml", "asyncio", "redis"}
 
 
 def test_variables_stand_for_options_and_options_win(file: Path) -> None:

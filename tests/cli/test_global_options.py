@@ -3,14 +3,19 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 
 from clusterboot.cli import app as cli
-from clusterboot.cli.commands import call
-from clusterboot.cli.main import app
+from clusterboot.cli.app import app
 from clusterboot.cli.shell import Shell
 from tests.harness.cli import clusterboot
+
+
+def what_would_run(shell: Shell, name: str, work: Any) -> tuple[object, ...]:
+    [context] = work.args
+    return name, context.params["path"], context.params["nodes"], context.obj
 
 
 @pytest.mark.parametrize("line", ["{} call t.yaml", "call {} t.yaml", "call t.yaml {}"])
@@ -36,8 +41,7 @@ def test_every_form_works_in_every_position(
     calls, shell = [], Shell()
     monkeypatch.setattr(cli, "shell", shell)
     monkeypatch.setattr(cli, "flush_and_exit", calls.append)
-    monkeypatch.setattr(Shell, "run_command", lambda _, name, work: (name, *work()))
-    monkeypatch.setattr(call, "call", lambda _, file, words, __, nodes, **___: (file, nodes, words))
+    monkeypatch.setattr(Shell, "run_command", what_would_run)
     app(f"{line.format(options)} --node --debug -- ECHO -v -- x".split(), standalone_mode=False)
     assert calls == [("call", Path("t.yaml"), ["--debug"], ["ECHO", "-v", "--", "x"])]
     assert shell == expected

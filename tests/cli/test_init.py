@@ -8,7 +8,6 @@ from pathlib import Path
 import pytest
 
 from clusterboot.cli.commands import init
-from clusterboot.cli.connect import ConnectOptions
 from clusterboot.cli.shell import Shell
 from clusterboot.errors import UsageError
 from clusterboot.topology import load
@@ -183,5 +182,5 @@ def test_many_addresses_are_told_from_files_in_linear_time() -> None:
 
     words = [Word(f"h{number}:1") for number in range(3000)]
     with pytest.raises(UsageError, match="at most 2,000 nodes"):
-        init.init(Shell(), words, ConnectOptions())
+        init.init(Shell(), words)
     assert compared <= 10 * len(words)

@@ -19,6 +19,7 @@ from clusterboot.cli.process import is_reader_gone
 from clusterboot.cli.shell import Shell
 from clusterboot.disk import topology_file
 from clusterboot.errors import Exit, OutOfTime
+from clusterboot.runner.access import TimeLimits
 from clusterboot.topology import load
 from clusterboot.wire.traffic import Exchange
 from tests.harness.cli import clusterboot, launch
@@ -136,7 +137,7 @@ def test_without_a_limit_a_result_waits_for_its_reader(
     (tmp_path / "topology.yaml").write_text(NODES)
     reader, writer = os.pipe()
     fcntl.fcntl(writer, fcntl.F_SETPIPE_SZ, 4096)
-    monkeypatch.setattr(connect.ConnectOptions, "time_limit", lambda *_: 0.0)  # the default has expired
+    monkeypatch.setattr(TimeLimits, "seconds_for", lambda *_: 0.0)  # the default has expired
     with os.fdopen(writer, "w") as stream, os.fdopen(reader, "rb") as result:
         monkeypatch.setattr(sys, "stdout", process._with_time_limit(stream))
         connect.load_access(tmp_path / "topology.yaml", connect.ConnectOptions())

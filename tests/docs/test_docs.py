@@ -22,7 +22,7 @@ import yaml
 from typer.main import get_command
 
 from benchmarks import chart, copying, importing, millions
-from clusterboot.cli.main import app
+from clusterboot.cli.app import app
 from clusterboot.pytest_plugin import _OPTIONS
 from clusterboot.topology import load
 from tests.docs.pages import ENTRIES, PAGES, README, TEXTS, blocks

@@ -18,7 +18,6 @@ import pytest
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.cli.commands import up
-from clusterboot.cli.connect import ConnectOptions
 from clusterboot.cli.process import interrupted_error
 from clusterboot.cli.shell import Shell
 from clusterboot.disk import records
@@ -408,7 +407,7 @@ def test_up_says_that_keys_were_kept_and_how_they_stay(
         raise interrupted_error(signal.SIGINT)
 
     monkeypatch.setattr(up, "run_async", interrupt)
-    up.up(Shell(json=True), file, ConnectOptions(), spawn=True)
+    up.up(Shell(json=True), file, spawn=True)
     [error] = json.loads(capsys.readouterr().out)["errors"]
     assert f"'clusterboot down {file} --keep-data' stops the local servers" in error["hint"]
     run("down", file)

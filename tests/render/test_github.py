@@ -12,7 +12,6 @@ import pytest
 from clusterboot import render
 from clusterboot.base.deadline import Deadline
 from clusterboot.cli.commands.up import _print_result
-from clusterboot.cli.connect import Access
 from clusterboot.cli.shell import Shell
 from clusterboot.core.results import UpResult
 from clusterboot.disk.log import LogFile
@@ -21,6 +20,7 @@ from clusterboot.events import Note, Phase, Planned, Warned
 from clusterboot.render import github, live
 from clusterboot.render.page import console
 from clusterboot.render.words import CiSafeStream
+from clusterboot.runner.access import Access
 from clusterboot.wire.traffic import Exchange
 from tests.harness.cli import clusterboot
 from tests.render import moving, paper

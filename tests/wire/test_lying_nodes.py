@@ -20,7 +20,6 @@ from rich.console import Console
 from clusterboot import render
 from clusterboot.cli.commands import status as status_command
 from clusterboot.cli.commands import up as up_command
-from clusterboot.cli.connect import ConnectOptions
 from clusterboot.cli.shell import Shell
 from clusterboot.core.status import status
 from clusterboot.errors import Exit
@@ -123,8 +122,8 @@ def run(
     shell, file = Shell(json=json), folder / "topology.yaml"
     file.write_text(f"version: 1\nnodes: ['{fake.address}']\n")
     work = {
-        "status": lambda: status_command.status(shell, file, ConnectOptions(0.3), watch=False),
-        "up": lambda: up_command.up(shell, file, ConnectOptions(0.3), boost=False),
+        "status": lambda: status_command.status(shell, file, timeout=0.3),
+        "up": lambda: up_command.up(shell, file, timeout=0.3, no_boost=True),
     }[command]
     status = shell.run_command(command, work)
     return status, *capsys.readouterr()

@@ -1,5 +1,6 @@
-"""The commands. Each one reads the topology, does its work, and passes a result to `Shell` for printing.
+"""One file for each command, with its options and its body. `cli/app` lists them, and imports one on demand.
 
-redis-py, asyncio, rich and yaml are imported where they are used, and a command's module is imported when it
-is called, so that each command loads only what it needs.
+--help, completion and usage errors import these files too, before a command handles signals and errors. So
+a file imports at its top only modules that every command needs. Everything else, such as the engines, yaml,
+asyncio, redis-py and rich, is imported inside the functions. `tests/cli/test_cli.py` checks this.
 """

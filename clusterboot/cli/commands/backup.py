@@ -3,27 +3,52 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Annotated
 
 from clusterboot import render
-from clusterboot.cli.argument_order import check_backup_order
-from clusterboot.cli.connect import ConnectOptions, limit_only_stalls, load_access, open_fleet
-from clusterboot.cli.process import run_async
+from clusterboot.cli import parameters
+from clusterboot.cli.app import command
+from clusterboot.cli.completions import any_path
+from clusterboot.cli.connect import (
+    ConnectOptions,
+    limit_only_stalls,
+    load_access,
+)
+from clusterboot.cli.parameters import argument
+from clusterboot.cli.process import (
+    run_async,
+)
 from clusterboot.cli.shell import Shell
-from clusterboot.data.backup import backup as operation
-from clusterboot.data.backup.new_backup import NewBackup
-from clusterboot.data.results import BackupResult
-from clusterboot.data.session import Session
-from clusterboot.errors import Exit, Interrupted, usage_error
+from clusterboot.errors import (
+    Exit,
+    Interrupted,
+    usage_error,
+)
+from clusterboot.runner.access import open_fleet
 
 
-def backup(shell: Shell, file: Path, directory: Path, options: ConnectOptions) -> Exit:
-    """Back up a topology's cluster, and print what was written."""
-    check_backup_order(file, directory, " --ask-pass" if options.ask_pass else "")
+@command("clusterboot backup topology.yaml backups/monday")
+def backup(
+    shell: Shell,
+    file: Annotated[Path, argument("The topology file, or '-' for stdin.")],
+    directory: Annotated[Path, argument("A new or empty directory.", any_path, "DIR")],
+    *,
+    timeout: parameters.ProgressTimeout = None,
+    ask_pass: parameters.AskPass = False,
+) -> Exit:
+    """Save all keys to a directory, as one RDB file per shard."""
+    from clusterboot.cli.argument_order import check_backup_order
+    from clusterboot.data.backup import backup as operation
+    from clusterboot.data.backup.new_backup import NewBackup
+    from clusterboot.data.results import BackupResult
+    from clusterboot.data.session import Session
+
+    check_backup_order(file, directory, " --ask-pass" if ask_pass else "")
     if str(directory) == "-":
         message = "a backup has several files, so it cannot be written to stdout."
         raise usage_error(message, "name a directory")
-    access = load_access(file, options)
-    if options.timeout is None:
+    access = load_access(file, ConnectOptions(timeout, ask_pass))
+    if timeout is None:
         limit_only_stalls(access.deadline)
 
     async def work(target: NewBackup) -> BackupResult:

@@ -4,95 +4,145 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from functools import partial
-from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 from clusterboot import render
 from clusterboot.base.passwords import SECRET_SETTINGS, mask_password
-from clusterboot.cli.connect import ConnectOptions, load_access, note_default_file
-from clusterboot.cli.node_arguments import chosen_nodes
-from clusterboot.cli.process import run_async
+from clusterboot.cli import parameters
+from clusterboot.cli.app import command, flag, option
+from clusterboot.cli.connect import (
+    ConnectOptions,
+    default_file,
+    load_access,
+    note_default_file,
+)
+from clusterboot.cli.process import (
+    run_async,
+)
 from clusterboot.cli.shell import Shell
-from clusterboot.core import call as operation
-from clusterboot.core.observe.look import look_at
-from clusterboot.core.results import CallResult
-from clusterboot.core.safety.leaving import retiring_nodes
-from clusterboot.errors import Exit, Problem, usage_error, worst_exit
-from clusterboot.wire.node_commands import command_name
-from clusterboot.wire.replies import hide_secrets
+from clusterboot.errors import (
+    Exit,
+    Problem,
+    usage_error,
+    worst_exit,
+)
 
 if TYPE_CHECKING:
+    from clusterboot.core.results import CallResult
+    from clusterboot.topology import Topology
     from clusterboot.wire.client import Fleet
 
 # Hints change these settings temporarily. In a config file, a hold would delay every later full sync by an
 # hour, and the value that releases a hold would replace the user's own.
 _TEMPORARY_SETTINGS = {
-    *("repl-diskless-sync", "repl-diskless-sync-delay", "repl-diskless-sync-max-replicas"),
-    *("cluster-migration-barrier", "min-replicas-to-write", "cluster-slot-stats-enabled"),
-    *("proto-max-bulk-len", "client-query-buffer-limit", "slot-migration-max-failover-repl-bytes"),
+    "repl-diskless-sync",
+    "repl-diskless-sync-delay",
+    "repl-diskless-sync-max-replicas",
+    "cluster-migration-barrier",
+    "min-replicas-to-write",
+    "cluster-slot-stats-enabled",
+    "proto-max-bulk-len",
+    "client-query-buffer-limit",
+    "slot-migration-max-failover-repl-bytes",
     "rdb-version-check",
 }
 
 
+@command(
+    "clusterboot call topology.yaml -- CONFIG GET maxmemory",
+    "clusterboot call topology.yaml --primaries -- DBSIZE",
+)
 def call(
     shell: Shell,
-    file: Path,
-    command: Sequence[str],
-    options: ConnectOptions,
+    path: parameters.File = None,
     *,
-    primaries: bool = False,
-    replicas: bool = False,
-    nodes: Sequence[str] = (),
+    primaries: Annotated[bool, flag("--primaries", "Send only to the current primaries.")] = False,
+    replicas: Annotated[bool, flag("--replicas", "Send only to the current replicas.")] = False,
+    nodes: Annotated[
+        list[str] | None, option("--node", "Send only to this node; can be repeated.", "NAME")
+    ] = None,
+    timeout: parameters.Timeout = None,
+    ask_pass: parameters.AskPass = False,
+    user_command: Sequence[str] = (),
 ) -> Exit:
-    """Send a command to a topology's nodes, and print their replies."""
-    _check_command(command)
-    if sum((primaries, replicas, bool(nodes))) > 1:
+    """Send one command to every node. Identical replies are shown once."""
+    file = path or default_file()
+    from clusterboot.cli.node_arguments import chosen_nodes
+    from clusterboot.core import call as operation
+
+    _check_command(user_command)
+    if [primaries, replicas, bool(nodes)].count(True) > 1:
         raise usage_error("--primaries, --replicas and --node cannot be combined.", "use only one of them")
-    role = "primary" if primaries else "replica" if replicas else None
-    access = load_access(file, options, check=partial(chosen_nodes, nodes))
+    role = None
+    if primaries:
+        role = "primary"
+    elif replicas:
+        role = "replica"
+    wanted = nodes or []
+    access = load_access(file, ConnectOptions(timeout, ask_pass), check=partial(chosen_nodes, wanted))
     note_default_file(shell.note, file, access.topology)
 
     async def work(fleet: Fleet) -> CallResult:
-        topology = access.topology
-        names = chosen_nodes(nodes, topology)
-        if {*names} - {node.name for node in topology.nodes}:
+        names = chosen_nodes(wanted, access.topology)
+        listed = {node.name for node in access.topology.nodes}
+        if not listed.issuperset(names):
             # Also accept retiring nodes, because they are still members and hints may name them with --node.
-            look = await look_at(fleet, [node.name for node in topology.nodes])
-            leaving = {node.name: node for node in retiring_nodes(topology, look.views)}
-            for node in leaving.values():
-                fleet.add(node)
-            chosen_nodes(nodes, topology._replace(nodes=(*topology.nodes, *leaving.values()), retire=()))
+            members = await _add_retiring_nodes(fleet, access.topology)
+            chosen_nodes(wanted, members)  # raises for a node that has already left
         silent: list[Problem] = []
         if role is not None:
             names, silent = await operation.nodes_with_role(fleet, names, role)
-        answered = await operation.call(fleet, names, tuple(command), access.deadline.remaining())
+        answered = await operation.call(fleet, names, tuple(user_command), access.deadline.remaining())
         return answered._replace(errors=(*silent, *answered.errors))
 
     result = run_async(access.with_fleet(work, on_exchange=shell.on_exchange))
     if not (result.answers or result.errors):
         shell.note(f"no node is currently a {role}")
-    secrets = {password for _, password in access.credentials.values() if password}
+    secrets = access.passwords
     answers = [answer._replace(reply=_mask_secrets(secrets, answer.reply)) for answer in result.answers]
-    result = result._replace(answers=tuple(answers))
+    _print_result(shell, result._replace(answers=tuple(answers)), user_command)
+    return worst_exit(error.exit for error in result.errors)
+
+
+async def _add_retiring_nodes(fleet: Fleet, topology: Topology) -> Topology:
+    """Add the retiring members to the fleet, and return the topology with them among its nodes."""
+    from clusterboot.core.observe.look import look_at
+    from clusterboot.core.safety.leaving import retiring_nodes
+
+    look = await look_at(fleet, [node.name for node in topology.nodes])
+    leaving = {node.name: node for node in retiring_nodes(topology, look.views)}
+    for node in leaving.values():
+        fleet.add(node)
+    return topology._replace(nodes=(*topology.nodes, *leaving.values()), retire=())
+
+
+def _print_result(shell: Shell, result: CallResult, command: Sequence[str]) -> None:
+    from clusterboot.core import call as operation
+
+    name = [word.upper() for word in command[:2]]
     closed = operation.match_command(command, operation.SHUTDOWN_COMMANDS) is not None
-    slow_log = [word.upper() for word in command[:2]] == ["SLOWLOG", "GET"]
+    slow_log = name == ["SLOWLOG", "GET"]
     text = partial(render.text.call, result=result, closed=closed, slow_log=slow_log)
     shell.show(lambda: render.json.call(result), text)
     if result.errors:
         if not shell.json:
             shell.fail("call", result.errors)
-    elif [word.upper() for word in command[:2]] == ["CONFIG", "SET"]:
-        temporary = any(setting.lower() in _TEMPORARY_SETTINGS for setting in command[2::2])
+    elif name == ["CONFIG", "SET"]:
+        settings = command[2::2]  # names and values alternate after CONFIG SET
+        temporary = any(setting.lower() in _TEMPORARY_SETTINGS for setting in settings)
         rewrite = "" if temporary else "; CONFIG REWRITE makes it permanent"
         shell.note(f"this change lasts until a server restarts{rewrite}")
-    return worst_exit(error.exit for error in result.errors)
 
 
 def _check_command(command: Sequence[str]) -> None:
     """Raise UsageError if the command is missing, is quoted as one word, or has no single reply."""
+    from clusterboot.core import call as operation
+    from clusterboot.wire.node_commands import command_name
+
     if not command:
         raise usage_error("no command was given.", "put it after '--': clusterboot call FILE -- PING")
-    if " " in command[0] or command_name([word.upper() for word in command]).count(" ") > 1:
+    full_name = command_name([word.upper() for word in command])
+    if " " in command[0] or full_name.count(" ") > 1:
         message = "several words of the command are in one pair of quotes."
         raise usage_error(message, "omit the quotes: clusterboot call FILE -- CLUSTER INFO")
     if mask_password(command[0]) != command[0]:
@@ -103,9 +153,19 @@ def _check_command(command: Sequence[str]) -> None:
 
 def _mask_secrets(secrets: Iterable[str], reply: object) -> object:
     """Return a reply with passwords masked: those that clusterboot uses, and values of password settings."""
-    if isinstance(reply, list):
-        # Servers repeat a setting's name as it was typed.
-        named = (isinstance(name, str) and name.lower() in SECRET_SETTINGS for name in ("", *reply))
-        pairs = zip(named, reply, strict=False)
-        return ["*****" if item and secret else _mask_secrets(secrets, item) for secret, item in pairs]
-    return hide_secrets(secrets, reply) if isinstance(reply, str) else reply
+    from clusterboot.wire.replies import hide_secrets
+
+    def mask(value: object) -> object:
+        if isinstance(value, str):
+            return hide_secrets(secrets, value)
+        if not isinstance(value, list):
+            return value
+        masked = []
+        follows_secret_name = False
+        for item in value:
+            masked.append("*****" if item and follows_secret_name else mask(item))
+            # Servers repeat a setting's name as it was typed.
+            follows_secret_name = isinstance(item, str) and item.lower() in SECRET_SETTINGS
+        return masked
+
+    return mask(reply)

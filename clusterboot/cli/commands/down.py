@@ -1,46 +1,118 @@
-"""`down` and `ls`: stop and list spawned clusters, reset live nodes, and supply shell completions."""
+"""`down`: stop a spawned cluster, or reset live nodes."""
 
 from __future__ import annotations
 
-import re
 import sys
-from contextlib import suppress
-from itertools import chain, islice
 from pathlib import Path
+from typing import Annotated
 
 from clusterboot import render
 from clusterboot.base.wording import inflect, join_words
-from clusterboot.cli import connect
-from clusterboot.cli.connect import ConnectOptions
-from clusterboot.cli.process import run_async
+from clusterboot.cli import parameters
+from clusterboot.cli.app import command, flag
+from clusterboot.cli.completions import complete_files_and_clusters
+from clusterboot.cli.connect import (
+    ConnectOptions,
+    default_file,
+    load_access,
+    read_with_deadline,
+    set_hint_file,
+)
+from clusterboot.cli.parameters import argument
+from clusterboot.cli.process import (
+    run_async,
+)
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import ClusterbootError, Exit, Refused, usage_error
-from clusterboot.render.words import large_count
+from clusterboot.errors import (
+    Exit,
+    Refused,
+    usage_error,
+)
+from clusterboot.render import words
+from clusterboot.runner.access import Access, open_fleet
 
 # Seconds to wait for another clusterboot process that is using the same spawned cluster.
 _LOCK_SECONDS = 10.0
 # The default for --timeout when there is no topology file to give the number of nodes.
 _DEFAULT_TIMEOUT = 60.0
-_MAX_FILES = 200  # how many files completion inspects
-_HEAD_BYTES = 64 * 1024
-_NODES_KEY = re.compile(rb"^nodes:", re.MULTILINE)
-# Shells may execute code that is embedded in a completion, both when they read it from typer and when they
-# insert it. So only names that match this pattern are offered.
-_SAFE_NAME = re.compile(r"[\w./+=:@%-]+", re.ASCII)
 
 
+@command("clusterboot down topology.yaml")
 def down(
-    shell: Shell, file: Path, options: ConnectOptions, *, reset: bool, yes: bool, flush: bool, keep_data: bool
+    shell: Shell,
+    path: Annotated[
+        Path | None,
+        argument(
+            "The topology file ('-' for stdin), or the name of a spawned cluster as shown by 'ls'. "
+            "Default: topology.yaml, except with --reset.",
+            complete_files_and_clusters,
+        ),
+    ] = None,
+    *,
+    keep_data: Annotated[
+        bool, flag("--keep-data", "Save and keep the keys for the next 'up --spawn'.")
+    ] = False,
+    reset: Annotated[
+        bool, flag("--reset", "Reset live nodes: no slots, in no cluster. Asks for confirmation.")
+    ] = False,
+    yes: Annotated[
+        bool, flag("--yes", "Confirm --reset without a prompt; required if there is no terminal.")
+    ] = False,
+    flush: Annotated[bool, flag("--flush", "With --reset: also delete all keys and functions.")] = False,
+    timeout: parameters.Timeout = None,
+    ask_pass: parameters.AskPass = False,
 ) -> Exit:
-    """Stop the servers spawned for `file`, or reset live nodes.
+    """Stop servers started by 'up --spawn', and delete their data.
 
-    `file` is a topology file, the path of a file that no longer exists, or the name of a spawned cluster.
+    With --reset, reset live nodes, so that they are in no cluster.
     """
+    if reset and path is None:
+        # The working directory alone must not decide which live cluster is dismantled.
+        message = "--reset dismantles a live cluster, so it does not default to topology.yaml."
+        raise usage_error(message, "name the file, as in: clusterboot down topology.yaml --reset")
+    # This may also be the path of a file that no longer exists, or the name of a spawned cluster.
+    file = path or default_file("name a topology file, or a spawned cluster from 'clusterboot ls'")
     from clusterboot.core.results import DownResult
     from clusterboot.disk.topology_file import STDIN
     from clusterboot.local.clusters import stop
     from clusterboot.local.spawned import cluster_key, record_key_by_name
 
+    _check_options(reset=reset, yes=yes, flush=flush, keep_data=keep_data)
+    options = ConnectOptions(timeout, ask_pass)
+    topology = None
+    reset_nodes: tuple[str, ...] = ()
+    if reset:
+        access = load_access(file, options)
+        topology = access.topology
+        deadline = access.deadline
+        reset_nodes = _reset(shell, file, access, yes=yes, flush=flush)
+    elif str(file) == STDIN or not _is_missing(file):
+        topology, deadline = read_with_deadline(file, options)
+    if topology is None:
+        key = record_key_by_name(str(file))
+        seconds = timeout or _DEFAULT_TIMEOUT
+    else:
+        key = cluster_key(file, topology.all_nodes)
+        seconds = deadline.remaining()
+    outcome = stop(key, wait=min(_LOCK_SECONDS, seconds), save_timeout=seconds if keep_data else None)
+    if outcome is not None:
+        stopped, gone = outcome
+        result = DownResult(stopped, gone, reset=reset_nodes, kept=keep_data)
+    elif reset:
+        result = DownResult(reset=reset_nodes)
+    elif topology is not None:
+        result = DownResult(left=tuple(node.name for node in topology.nodes))
+    else:
+        set_hint_file(file)
+        # This has to be an error: a stopped cluster leaves no record, so its name cannot be told from a typo.
+        message = f"nothing to stop: {file} is neither a topology file nor the name of a spawned cluster."
+        raise usage_error(message, "it may already be stopped; 'clusterboot ls' lists the spawned clusters")
+    shell.show(lambda: render.json.down(result), lambda page: render.text.down(page, result))
+    return Exit.DONE
+
+
+def _check_options(*, reset: bool, yes: bool, flush: bool, keep_data: bool) -> None:
+    """Raise UsageError for options that conflict, and for a reset that nobody can confirm."""
     if flush and not reset:
         raise usage_error("--flush needs --reset.", "add --reset --yes to reset the nodes too")
     if yes and not reset:
@@ -48,32 +120,10 @@ def down(
     if keep_data and reset:
         message = "--keep-data keeps the cluster, so it cannot be combined with --reset, which dismantles it."
         raise usage_error(message, "use only one of them")
-    if reset and not (yes or (sys.stdin.isatty() and sys.stderr.isatty())):
+    can_ask = sys.stdin.isatty() and sys.stderr.isatty()
+    if reset and not yes and not can_ask:
         message = "--reset permanently removes every node in the topology from its cluster."
         raise usage_error(message, "add --yes if that is what you want")
-    topology = None
-    reset_nodes: tuple[str, ...] = ()
-    if reset:
-        access = connect.load_access(file, options)
-        topology, deadline = access.topology, access.deadline
-        reset_nodes = _reset(shell, file, access, yes=yes, flush=flush)
-    elif str(file) == STDIN or not _is_missing(file):
-        topology, deadline = connect.read_with_deadline(file, options)
-    if topology is None:
-        key, seconds = record_key_by_name(str(file)), options.timeout or _DEFAULT_TIMEOUT
-    else:
-        key, seconds = cluster_key(file, topology.all_nodes), deadline.remaining()
-    stopped = stop(key, wait=min(_LOCK_SECONDS, seconds), save_timeout=seconds if keep_data else None)
-    if stopped is None and topology is None:
-        connect.set_hint_file(file)
-        # This has to be an error: a stopped cluster leaves no record, so its name cannot be told from a typo.
-        message = f"nothing to stop: {file} is neither a topology file nor the name of a spawned cluster."
-        raise usage_error(message, "it may already be stopped; 'clusterboot ls' lists the spawned clusters")
-    untouched = () if topology is None or reset or stopped else tuple(node.name for node in topology.nodes)
-    stopped_nodes, exited = stopped or ((), ())
-    result = DownResult(stopped_nodes, exited, reset_nodes, untouched, kept=keep_data and stopped is not None)
-    shell.show(lambda: render.json.down(result), lambda page: render.text.down(page, result))
-    return Exit.DONE
 
 
 def _is_missing(file: Path) -> bool:
@@ -85,22 +135,23 @@ def _is_missing(file: Path) -> bool:
     return False
 
 
-def _reset(shell: Shell, file: Path, access: connect.Access, *, yes: bool, flush: bool) -> tuple[str, ...]:
+def _reset(shell: Shell, file: Path, access: Access, *, yes: bool, flush: bool) -> tuple[str, ...]:
     """Reset live nodes and return their names. Without `yes`, ask first, and raise Refused if declined."""
     from clusterboot.core.reset import reset
     from clusterboot.core.up.final_result import set_marks
     from clusterboot.disk import records
     from clusterboot.disk.topology_file import display_name
 
-    topology, deadline = access.topology, access.deadline
+    topology = access.topology
+    deadline = access.deadline
 
     async def work(*, confirmed: bool) -> int:
         with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet) as report:
-            async with connect.open_fleet(
-                access, deadline.remaining(), on_exchange=shell.on_exchange
-            ) as fleet:
-                if confirmed and (recorded := records.lowered_settings(topology)):
-                    records.forget_lowered_settings(topology, await set_marks(fleet, recorded))
+            async with open_fleet(access, deadline.remaining(), on_exchange=shell.on_exchange) as fleet:
+                recorded = records.lowered_settings(topology) if confirmed else None
+                if recorded:
+                    marked = await set_marks(fleet, recorded)
+                    records.forget_lowered_settings(topology, marked)
                 seconds = deadline.remaining()
                 helper = access.helper(seconds, shell.log_file)
                 try:
@@ -117,59 +168,10 @@ def _reset(shell: Shell, file: Path, access: connect.Access, *, yes: bool, flush
         their = inflect("its", names)
         change = f"This removes {join_words(names)} ({display_name(file)}) from {their} cluster"
         if flush:
-            change += f" and deletes all {their} data: {large_count(keys, 'key')} and any functions"
-        if not render.page.confirm(shell.console(stderr=True), f"{change}. Continue?"):
+            change += f" and deletes all {their} data: {words.large_count(keys, 'key')} and any functions"
+        agreed = render.page.confirm(shell.console(stderr=True), f"{change}. Continue?")
+        if not agreed:
             raise Refused.of("not-confirmed", "nothing was changed.")
         deadline.restart()
     run_async(work(confirmed=True))
     return topology.names
-
-
-def complete_files(incomplete: str) -> list[str]:
-    """Return the topology files that begin with `incomplete`. If none do, the shell offers all files."""
-    directory = incomplete[: incomplete.rfind("/") + 1]
-    with suppress(OSError):
-        start = Path(directory or ".")
-        files = islice(chain(start.glob("*.y*ml"), start.glob("[!.]*/*.y*ml")), _MAX_FILES)
-        names = (f"{directory}{file.relative_to(start)}" for file in files if _has_nodes(file))
-        return sorted(name for name in names if name.startswith(incomplete) and _SAFE_NAME.fullmatch(name))
-    return []
-
-
-def _has_nodes(file: Path) -> bool:
-    with suppress(OSError):
-        if file.is_file():
-            with file.open("rb") as stream:
-                return _NODES_KEY.search(stream.read(_HEAD_BYTES)) is not None
-    return False
-
-
-def complete_files_and_clusters(incomplete: str) -> list[str]:
-    """Return the topology files and the names of spawned clusters that begin with `incomplete`."""
-    from clusterboot.local.spawned import spawned_clusters
-
-    completions = complete_files(incomplete)
-    with suppress(ClusterbootError):
-        names = (cluster.name for cluster in spawned_clusters()[0])
-        completions += (name for name in names if name.startswith(incomplete) and _SAFE_NAME.fullmatch(name))
-    return completions
-
-
-def ls(shell: Shell) -> Exit:
-    """List the spawned clusters, which of their servers are running, and where the logs are."""
-    from clusterboot.core.results import ClusterRow, LsResult, ServerRow
-    from clusterboot.local.spawned import spawned_clusters
-
-    clusters, problems = spawned_clusters()
-    rows = []
-    for cluster in clusters:
-        servers = tuple(
-            ServerRow(str(node.endpoint), node.pid, node.running, str(node.log)) for node in cluster.nodes
-        )
-        version = next((node.version for node in cluster.nodes if node.version), None)
-        file, logs = str(cluster.file), cluster.log_pattern
-        rows.append(ClusterRow(cluster.name, file, version, servers, cluster.data_kept, logs))
-    result = LsResult(tuple(rows), warnings=problems)
-    shell.warn(result.warnings)
-    shell.show(lambda: render.json.ls(result), lambda page: render.text.ls(page, result))
-    return Exit.DONE

@@ -3,15 +3,34 @@
 from __future__ import annotations
 
 from difflib import get_close_matches
+from typing import Annotated
 
 from clusterboot import render
+from clusterboot.cli.app import command
+from clusterboot.cli.parameters import argument
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import Exit, usage_error
+from clusterboot.errors import (
+    Exit,
+    usage_error,
+)
 from clusterboot.render import explanations
 
 
-def explain(shell: Shell, code: str | None) -> Exit:
-    """Print the entry for a code, which may be given in brackets. Without a code, list all codes."""
+def _complete_codes(prefix: str) -> list[str]:
+    """Return the codes that begin with `prefix`, for completion."""
+    entries = explanations.read_entries()
+    return [entry.code for entry in entries if entry.code.startswith(prefix) and not entry.code_prefix]
+
+
+@command("clusterboot explain connection-refused")
+def explain(
+    shell: Shell,
+    code: Annotated[
+        str | None,
+        argument("The code in brackets after a message. Omit it to list all codes.", _complete_codes, "CODE"),
+    ] = None,
+) -> Exit:
+    """Explain what a message code means, and what to do about it."""
     shell.ignore_env_default("quiet")
     entries = explanations.read_entries()
     if code is None:
@@ -27,9 +46,3 @@ def explain(shell: Shell, code: str | None) -> Exit:
         raise usage_error(f"unknown code '{code}'{suggestion}", "run 'clusterboot explain' to list all codes")
     shell.show(lambda: render.json.explain([entry]), lambda to: render.problems.add_explanation(to, entry))
     return Exit.DONE
-
-
-def complete_codes(prefix: str) -> list[str]:
-    """Return the codes that begin with `prefix`, for completion."""
-    entries = explanations.read_entries()
-    return [entry.code for entry in entries if entry.code.startswith(prefix) and not entry.code_prefix]

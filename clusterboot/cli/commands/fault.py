@@ -6,27 +6,87 @@ import os
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
+from typing import Annotated
 
 from clusterboot import render
 from clusterboot.base.passwords import mask_node
 from clusterboot.base.wording import join_words
-from clusterboot.cli.argument_order import is_topology
-from clusterboot.cli.connect import ConnectOptions, default_file, load_access
-from clusterboot.cli.process import run_async, write_stdout
+from clusterboot.cli import parameters
+from clusterboot.cli.app import command, option
+from clusterboot.cli.completions import any_path
+from clusterboot.cli.connect import (
+    ConnectOptions,
+    default_file,
+    load_access,
+)
+from clusterboot.cli.parameters import argument
+from clusterboot.cli.process import (
+    run_async,
+    write_stdout,
+)
 from clusterboot.cli.shell import Shell
-from clusterboot.core.results import FaultResult
-from clusterboot.errors import ClusterbootError, Exit, usage_error
-from clusterboot.testing.faults.fault import Fault, apply_fault
+from clusterboot.errors import (
+    ClusterbootError,
+    Exit,
+    usage_error,
+)
 
 # What each verb applies to.
-_SUBJECTS = dict.fromkeys(("failover", "move", "half-move"), "KEY")
-_SUBJECTS |= dict.fromkeys(("kill", "restart", "pause", "resume"), "NODE") | {"heal": "", "primary-of": "KEY"}
+_SUBJECTS = {
+    "failover": "KEY",
+    "move": "KEY",
+    "half-move": "KEY",
+    "kill": "NODE",
+    "restart": "NODE",
+    "pause": "NODE",
+    "resume": "NODE",
+    "heal": "",
+    "primary-of": "KEY",
+}
 
 
-def fault(shell: Shell, words: Sequence[str], to: str | None, options: ConnectOptions) -> Exit:
-    """Apply a fault. For a key, print the address of its primary or its target, for use in scripts."""
-    wanted, file = _parse(words, to)
-    access = load_access(file, options)
+@command("clusterboot fault failover order:1", "clusterboot fault heal topology.yaml")
+def fault(
+    shell: Shell,
+    verb: Annotated[str, argument("One of the verbs above.", any_path, "VERB")],
+    subject: Annotated[
+        str | None, argument("A key, or a node's name or address.", any_path, "KEY|NODE")
+    ] = None,
+    path: Annotated[
+        str | None, argument("Default: $CLUSTERBOOT_TOPOLOGY, which 'run' sets, or else topology.yaml.")
+    ] = None,
+    *,
+    to: Annotated[
+        str | None, option("--to", "With move or half-move: the target. Default: any other primary.", "NODE")
+    ] = None,
+    timeout: parameters.Timeout = None,
+) -> Exit:
+    """Break a test cluster on purpose, or heal it.
+
+    Works only on servers that 'run' or 'up --spawn' started. Each verb exits once its effect is complete.
+
+    \b
+      failover KEY    a replica takes over its shard; prints that replica
+      move KEY        moves its slot, so clients get MOVED; prints the target
+      half-move KEY   moves only the key, so clients get ASK; prints the target
+      kill NODE       kills the server
+      restart NODE    starts it again, after killing it if it runs
+      pause NODE      suspends the server, so that clients hang
+      resume NODE     lets it continue
+      heal            all servers run, no slot is open, the cluster is Ready
+      primary-of KEY  prints the key's primary; waits if it is being replaced
+    """
+    from clusterboot.core.results import FaultResult
+    from clusterboot.testing.faults.fault import Fault, apply_fault
+
+    # A verb without a subject has its file in the subject's place.
+    key_or_node, named_file = _subject_and_file(verb, [word for word in (subject, path) if word is not None])
+    if to is not None and verb not in ("move", "half-move"):
+        raise usage_error("--to names the target of 'move' or 'half-move'.", "omit --to")
+    hint = "run it inside 'clusterboot run', or add the file that you gave to 'up --spawn'"
+    file = Path(named_file) if named_file else default_file(hint)
+    access = load_access(file, ConnectOptions(timeout))
+    wanted = Fault(verb, subject=key_or_node, to=to)
     apply = partial(apply_fault, wanted, file, access.topology, access.credentials, deadline=access.deadline)
     try:
         result = run_async(access.with_fleet(apply, on_exchange=shell.on_exchange))
@@ -37,27 +97,35 @@ def fault(shell: Shell, words: Sequence[str], to: str | None, options: ConnectOp
     shell.warn(result.warnings)
     if shell.json:
         shell.print_document(render.json.fault(result))
-    elif _SUBJECTS[wanted.verb] == "KEY" and (wanted.verb == "primary-of" or not shell.quiet):
+    elif verb == "primary-of" or (_SUBJECTS[verb] == "KEY" and not shell.quiet):
+        # The address of the key's primary or its target, for use in scripts.
         write_stdout(f"{result.address}\n")
     return Exit.DONE
 
 
-def _parse(words: Sequence[str], to: str | None) -> tuple[Fault, Path]:
-    """Return the fault and the topology file that the arguments name. Raises UsageError."""
-    verb, *rest = words
+def _subject_and_file(verb: str, arguments: Sequence[str]) -> tuple[str, str | None]:
+    """Return the verb's key or node, if it takes one, and any file that is named. Raises UsageError."""
     if verb not in _SUBJECTS:
         message = f"{mask_node(verb)} is not a fault."
-        raise usage_error(message, f"start with one of {join_words([*_SUBJECTS])}")
-    subject = _SUBJECTS[verb]
-    usage = " ".join(filter(None, ("use: clusterboot fault", verb, subject, "[FILE]")))
-    subjects, files = rest[: bool(subject)], rest[bool(subject) :]
-    # A file in the place of the key would otherwise count as a key, in whichever cluster is the default.
-    if subject and (not subjects or (is_topology(Path(rest[0])) and os.path.isfile(rest[0]))):  # noqa: PTH113
-        raise usage_error(f"'{verb}' needs a {subject.lower()} as its first argument.", usage)
+        raise usage_error(message, f"start with one of {join_words(list(_SUBJECTS))}")
+    kind = _SUBJECTS[verb]
+    if kind:
+        usage = f"use: clusterboot fault {verb} {kind} [FILE]"
+        # A file in the place of the key would otherwise count as a key, in whichever cluster is the default.
+        if not arguments or _is_topology_file(arguments[0]):
+            raise usage_error(f"'{verb}' needs a {kind.lower()} as its first argument.", usage)
+        subject, *files = arguments
+    else:
+        usage = f"use: clusterboot fault {verb} [FILE]"
+        subject = ""
+        files = list(arguments)
     if len(files) > 1:
         raise usage_error(f"'{verb}' was given too many arguments.", usage)
-    if to is not None and verb not in ("move", "half-move"):
-        raise usage_error("--to names the target of 'move' or 'half-move'.", "omit --to")
-    named = files[0] if files else os.environ.get("CLUSTERBOOT_TOPOLOGY")
-    hint = "run it inside 'clusterboot run', or add the file that you gave to 'up --spawn'"
-    return Fault(verb, "".join(subjects), to), Path(named) if named else default_file(hint)
+    file = files[0] if files else os.environ.get("CLUSTERBOOT_TOPOLOGY")
+    return subject, file
+
+
+def _is_topology_file(word: str) -> bool:
+    from clusterboot.cli.argument_order import is_topology
+
+    return is_topology(Path(word)) and os.path.isfile(word)  # noqa: PTH113 - Path raises for long names

@@ -5,31 +5,43 @@ from __future__ import annotations
 import os
 import shlex
 from collections.abc import Sequence, Set
+from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Annotated, NamedTuple
+
+import typer
 
 from clusterboot import render
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.wording import join_words
-from clusterboot.cli.argument_order import is_topology
-from clusterboot.cli.connect import DEFAULT_FILE, ConnectOptions, is_address, read_node_access
-from clusterboot.cli.node_arguments import load_generated, parse_nodes, reword_for_options
-from clusterboot.cli.process import run_async, write_stdout
+from clusterboot.cli import parameters
+from clusterboot.cli.app import command, flag, option
+from clusterboot.cli.connect import (
+    DEFAULT_FILE,
+    ConnectOptions,
+    read_node_access,
+)
+from clusterboot.cli.process import (
+    run_async,
+    write_stdout,
+)
 from clusterboot.cli.shell import Shell
-from clusterboot.core.plan.placement import place_nodes
-from clusterboot.core.results import InitResult
-from clusterboot.disk import topology_file
-from clusterboot.errors import Exit, Problem, UsageError, usage_error, warning
-from clusterboot.topology import Auth, Tls, Topology
-from clusterboot.topology.address import split_list
-from clusterboot.topology.writer import live_cluster_yaml, starter_yaml
+from clusterboot.errors import (
+    Exit,
+    Problem,
+    UsageError,
+    usage_error,
+    warning,
+)
+from clusterboot.runner.file_or_address import is_address
 
 if TYPE_CHECKING:
+    from clusterboot.topology import Auth, Node, Tls, Topology
     from clusterboot.wire.client import Fleet
     from clusterboot.wire.traffic import OnExchange
 
-Security = tuple[Auth | None, Tls | None]  # how to connect, as written in the topology file
 _LOCAL_PORT = 7001
+_LAST_PORT = 55535  # a higher one leaves no room for the bus port
 _AUTH_VARIABLE = "REDIS_PASSWORD"  # written to the file in place of a password entered at the prompt
 _HINTS = {
     "auth-required": "add --password-env, --password-file or --ask-pass",
@@ -44,84 +56,121 @@ _HINTS = {
 }
 
 
-class SecurityOptions(NamedTuple):
-    """The options that say how to connect to the nodes."""
+class _Security(NamedTuple):
+    """How to connect to the nodes, as written in the topology file."""
 
-    username: str | None = None
-    password_env: str | None = None
-    password_file: Path | None = None
-    tls: bool = False
-    tls_ca: Path | None = None
-    tls_cert: Path | None = None
-    tls_key: Path | None = None
-
-    def as_settings(self, directory: Path) -> Security:
-        """Return the options as topology settings, with relative paths rewritten to start at `directory`."""
-
-        def relative_path(path: Path | None) -> Path | None:
-            if path is None or path.is_absolute():
-                return path
-            return Path(os.path.relpath(path.absolute(), os.path.realpath(directory)))
-
-        auth = Auth(self.username, None, self.password_env, relative_path(self.password_file))
-        tls = Tls(relative_path(self.tls_ca), relative_path(self.tls_cert), relative_path(self.tls_key))
-        return auth if any(auth) else None, tls if self.tls or tls != Tls() else None
+    auth: Auth | None
+    tls: Tls | None
 
 
+@command("clusterboot init", "clusterboot init orders.yaml 10.0.0.{1..6}:6379")
 def init(
     shell: Shell,
-    words: Sequence[str],
-    options: ConnectOptions,
-    login: SecurityOptions = SecurityOptions(),  # noqa: B008 - a value
+    words: Annotated[
+        list[str] | None,
+        typer.Argument(
+            metavar="FILE|HOST:PORT",
+            help="The file to write (default: topology.yaml; '-' for stdout), and the node addresses.",
+            show_default=False,
+        ),
+    ] = None,
     *,
-    nodes: Sequence[str] = (),
-    local: int | None = None,
-    replicas: int | None = None,
-    source: str | None = None,
-    force: bool = False,
+    nodes: Annotated[
+        list[str] | None,
+        option("--nodes", "Addresses or ranges, such as 10.0.0.1:7001-7003; can be repeated.", "ADDRESS,..."),
+    ] = None,
+    local: Annotated[
+        int | None,
+        option("--local", "Use N nodes on this machine, for 'up --spawn'. Default: 6.", "N", minimum=1),
+    ] = None,
+    replicas: Annotated[
+        int | None,
+        option(
+            "--replicas", "Replicas per primary. Default: 1, or 0 with fewer than 6 nodes.", "N", minimum=0
+        ),
+    ] = None,
+    source: Annotated[
+        str | None, option("--from", "Describe the live cluster this node belongs to.", "HOST:PORT")
+    ] = None,
+    username: Annotated[str | None, option("--username", "The ACL user to log in as.", "NAME")] = None,
+    password_env: Annotated[
+        str | None, option("--password-env", "Environment variable that holds the password.", "NAME")
+    ] = None,
+    password_file: Annotated[
+        Path | None, option("--password-file", "File that holds the password.", "FILE")
+    ] = None,
+    ask_pass: Annotated[bool, flag("--ask-pass", "With --from: prompt for the password.")] = False,
+    tls: Annotated[bool, flag("--tls", "Connect with TLS; implied by any --tls-* option.")] = False,
+    tls_ca: Annotated[
+        Path | None, option("--tls-ca", "The CA that issued the nodes' certificates.", "FILE")
+    ] = None,
+    tls_cert: Annotated[Path | None, option("--tls-cert", "The client certificate.", "FILE")] = None,
+    tls_key: Annotated[Path | None, option("--tls-key", "The private key for --tls-cert.", "FILE")] = None,
+    force: Annotated[bool, flag("--force", "Overwrite an existing file.")] = False,
+    timeout: parameters.Timeout = None,
 ) -> Exit:
-    """Write a starter topology file, or one that describes the live cluster that `source` belongs to.
+    """Write a topology file, from scratch or from a live cluster."""
+    from clusterboot.cli.node_arguments import load_generated
+    from clusterboot.core.plan.placement import place_nodes
+    from clusterboot.core.results import InitResult
+    from clusterboot.disk import topology_file
+    from clusterboot.topology import Auth, Tls
 
-    `words` are the file and the nodes in any order, such as a shell's expansion of 10.0.0.{1..6}:6379.
-    """
-    file, addresses = _file_and_nodes(words)
+    file, addresses = _file_and_nodes(words or ())
     if source is not None and addresses:
         raise _one_address_error(source)
-    given = {
-        "--from": source,
-        "--nodes" if nodes else "node arguments": nodes or addresses or None,
-        "--local": local,
-        "--replicas": replicas,
-        "--username": login.username,
-        "--ask-pass": options.ask_pass or None,
-        "--password-env": login.password_env,
-        "--password-file": login.password_file,
+    is_given = {
+        "--from": source is not None,
+        "--nodes": bool(nodes),
+        "node arguments": bool(addresses) and not nodes,  # they only add to --nodes
+        "--local": local is not None,
+        "--replicas": replicas is not None,
+        "--username": username is not None,
+        "--ask-pass": ask_pass,
+        "--password-env": password_env is not None,
+        "--password-file": password_file is not None,
     }
-    _check_options({option for option, value in given.items() if value is not None})
+    _check_options({name for name, given in is_given.items() if given})
     stdout = str(file) == topology_file.STDIN
     if not (stdout or force):
         topology_file.refuse_existing(file)
     label = "<stdout>" if stdout else str(file)
-    security = login.as_settings(file.parent)
+    relative = partial(_relative_to, file.parent)
+    auth = Auth(username, password_env=password_env, password_file=relative(password_file))
+    tls_files = Tls(ca=relative(tls_ca), cert=relative(tls_cert), key=relative(tls_key))
+    uses_tls = tls or tls_files != Tls()
+    security = _Security(auth=auth if any(auth) else None, tls=tls_files if uses_tls else None)
     if source is None:
-        option = "--nodes: " if nodes else ""
-        text = _new_text([*nodes, *addresses], option, local or 6, replicas, security)
-        topology = load_generated(text, label, option)
+        prefix = "--nodes: " if nodes else ""
+        named_nodes = (nodes or []) + addresses
+        text = _new_text(named_nodes, prefix, local or 6, replicas, security)
+        topology = load_generated(text, label, prefix)
         placement = place_nodes(topology)
         warnings = (*placement.warnings, *topology.warnings)
-        if login.password_env is not None:
+        if password_env is not None:
             warnings += _unset_password_warnings(topology)
         # Nodes that the user names are usually running already.
-        command = "up" if nodes or addresses or topology.tls is not None else "up --spawn"
+        next_step = "up" if named_nodes or topology.tls is not None else "up --spawn"
     else:
+        options = ConnectOptions(timeout, ask_pass)
         text, warnings = _describe_cluster(source, label, security, options, shell.on_exchange)
         topology = load_generated(text, label, "--from: ")
-        placement, command = place_nodes(topology), "status"
+        placement = place_nodes(topology)
         warnings += topology.warnings
+        next_step = "status"
+    written = None
     if not stdout:
         topology_file.write(file, text, replace=force)
-    next_command = f"clusterboot {command} {shlex.quote(str(file))}"
-    result = InitResult(None if stdout else str(file), text, topology, placement, next_command, warnings)
+        written = str(file)
+    next_command = f"clusterboot {next_step} {shlex.quote(str(file))}"
+    result = InitResult(
+        file=written,
+        text=text,
+        topology=topology,
+        placement=placement,
+        next_command=next_command,
+        warnings=warnings,
+    )
     shell.warn(result.warnings)
     if stdout and not shell.json:
         write_stdout(text)
@@ -130,15 +179,27 @@ def init(
     return Exit.DONE
 
 
+def _relative_to(directory: Path, path: Path | None) -> Path | None:
+    """Return a relative path rewritten to start at `directory`, and any other path as it is."""
+    if path is None or path.is_absolute():
+        return path
+    return Path(os.path.relpath(path.absolute(), os.path.realpath(directory)))
+
+
 def _file_and_nodes(words: Sequence[str]) -> tuple[Path, list[str]]:
-    """Split `words` into the file, which has a default, and the node addresses."""
+    """Split `words` into the file, which has a default, and the node addresses.
+
+    They may come in any order, such as a shell's expansion of 10.0.0.{1..6}:6379.
+    """
+    from clusterboot.disk.topology_file import STDIN
+
     addresses = [word for word in words if is_address(word)]
     files = [word for word in words if not is_address(word)]
     if len(files) > 1:
         message = f"'init' writes one file, but {len(files)} were given: {join_words(files)}."
         raise usage_error(message, "give each node as HOST:PORT")
-    file = Path(*files) if files else DEFAULT_FILE
-    if addresses and str(file) != topology_file.STDIN and file.suffix not in (".yaml", ".yml"):
+    file = Path(files[0]) if files else DEFAULT_FILE
+    if addresses and str(file) != STDIN and file.suffix not in (".yaml", ".yml"):
         message = f"{file} is neither HOST:PORT nor a file that ends in .yaml."
         raise usage_error(message, "give each node a port")
     return file, addresses
@@ -149,7 +210,8 @@ def _check_options(given: Set[str]) -> None:
     nodes = ("--from", "--nodes", "node arguments", "--local")
     secrets = ("--ask-pass", "--password-env", "--password-file")
     for group in (nodes, secrets, ("--from", "--replicas")):
-        if len(conflicting := [option for option in group if option in given]) > 1:
+        conflicting = [name for name in group if name in given]
+        if len(conflicting) > 1:
             raise usage_error(f"{join_words(conflicting)} cannot be combined.", "use only one of them")
     if "--username" in given and given.isdisjoint(secrets):
         raise usage_error("--username needs a password.", "add --password-env, --password-file or --ask-pass")
@@ -163,62 +225,92 @@ def _unset_password_warnings(topology: Topology) -> tuple[Problem, ...]:
     The user may have given the password itself instead of a variable name, in which case the password would
     end up in the topology file.
     """
+    from clusterboot.disk.topology_file import read_passwords
+
     try:
-        topology_file.read_passwords(topology)
+        read_passwords(topology)
     except UsageError as error:
         return tuple(problem._replace(exit=Exit.DONE) for problem in error.problems)
     return ()
 
 
 def _one_address_error(source: str) -> UsageError:
+    from clusterboot.cli.argument_order import is_topology
+
     if is_topology(Path(source)):
         return usage_error("the arguments are swapped.", "use 'clusterboot init FILE --from HOST:PORT'")
     return usage_error("--from accepts only one address.", "give one node; 'init' will find the rest")
 
 
-def _new_text(addresses: list[str], option: str, local: int, replicas: int | None, security: Security) -> str:
-    """Return the text of a starter file. If `addresses` is empty, it lists `local` nodes on this machine."""
+def _new_text(
+    addresses: list[str], prefix: str, local: int, replicas: int | None, security: _Security
+) -> str:
+    """Return the text of a starter file. If `addresses` is empty, it lists `local` nodes on this machine.
+
+    `prefix` goes in front of messages about the addresses.
+    """
+    from clusterboot.cli.node_arguments import parse_nodes
+    from clusterboot.topology.address import split_list
+    from clusterboot.topology.writer import starter_yaml
+
     entries = [entry for text in addresses for entry in split_list(text)]
     if not addresses:
-        last = _LOCAL_PORT + local - 1
-        entries = [f"127.0.0.1:{_LOCAL_PORT}{f'-{last}' if last > _LOCAL_PORT else ''}"]
-    nodes = parse_nodes(entries, option)
+        entry = f"127.0.0.1:{_LOCAL_PORT}"
+        if local > 1:
+            entry += f"-{_LOCAL_PORT + local - 1}"
+        entries = [entry]
+    nodes = parse_nodes(entries, prefix)
     # Fewer than 6 nodes get no replicas by default, because surviving the loss of a primary requires three
     # primaries, each with a replica.
-    replicas = int(len(nodes) >= 6) if replicas is None else replicas
-    taken, host = {(node.host, node.port) for node in nodes}, nodes[-1].host
-    ports = (port for port in range(nodes[-1].port + 1, 55536) if (host, port) not in taken)
-    spare = Endpoint(host, next(ports, _LOCAL_PORT))
-    return starter_yaml(entries, *security, replicas, spare, len(nodes) // (1 + replicas))
+    if replicas is None:
+        replicas = 1 if len(nodes) >= 6 else 0
+    primaries = len(nodes) // (1 + replicas)
+    spare = _spare_address(nodes)
+    return starter_yaml(entries, security.auth, security.tls, replicas, spare, primaries)
+
+
+def _spare_address(nodes: Sequence[Node]) -> Endpoint:
+    """Return an unused address after the last node, for the example of how to add a node."""
+    last = nodes[-1]
+    taken = {node.port for node in nodes if node.host == last.host}
+    for port in range(last.port + 1, _LAST_PORT + 1):
+        if port not in taken:
+            return Endpoint(last.host, port)
+    return Endpoint(last.host, _LOCAL_PORT)
 
 
 def _describe_cluster(
-    source: str, label: str, security: Security, options: ConnectOptions, on_exchange: OnExchange | None
+    source: str, label: str, security: _Security, options: ConnectOptions, on_exchange: OnExchange | None
 ) -> tuple[str, tuple[Problem, ...]]:
     """Return the topology text for the live cluster that `source` belongs to, and any warnings."""
+    from clusterboot.cli.node_arguments import load_generated, parse_nodes, reword_for_options
     from clusterboot.core.goal.describe import describe_cluster
     from clusterboot.core.nodes.views import Views
     from clusterboot.core.observe.clone_search import find_clones
     from clusterboot.core.observe.discovery import discover
+    from clusterboot.topology import Auth
+    from clusterboot.topology.writer import live_cluster_yaml, starter_yaml
 
     auth, tls = security
     if len(parse_nodes([source], "--from: ")) > 1:
         raise _one_address_error(source)
     # Validate the other options by loading them as a topology file.
-    seed_topology = load_generated(starter_yaml([source], None if options.ask_pass else auth, tls), label)
+    seed_auth = None if options.ask_pass else auth
+    seed_topology = load_generated(starter_yaml([source], seed_auth, tls), label)
     [seed] = seed_topology.nodes
-    username = auth and auth.username
+    username = auth.username if auth else None
 
     async def look(fleet: Fleet) -> tuple[Topology, tuple[Problem, ...]]:
         answers = await discover(seed, fleet, access.deadline.remaining())
         topology = describe_cluster(answers)
         views = Views({view.name: view for _, view in answers.values()})
-        return topology, await find_clones(fleet, topology, views)
+        clones = await find_clones(fleet, topology, views)
+        return topology, clones
 
     with reword_for_options(_HINTS):
         access = read_node_access(seed_topology, username, options)
         topology, clones = run_async(access.with_fleet(look, on_exchange=on_exchange))
-    warnings = (*topology.warnings, *(clone._replace(exit=Exit.DONE) for clone in clones))
+    warnings = topology.warnings + tuple(clone._replace(exit=Exit.DONE) for clone in clones)
     if options.ask_pass:
         auth = Auth(username, password_env=_AUTH_VARIABLE)
         message = f"the password is not saved, so the topology reads it from the variable {_AUTH_VARIABLE}."

@@ -1,32 +1,29 @@
-"""`compare` and `migrate`, which both take one live source and a target."""
+"""`migrate`: move a live server or cluster into a cluster, or lift the source's fence."""
 
 from __future__ import annotations
 
-import asyncio
 import os
 import shlex
 import sys
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import AsyncExitStack, asynccontextmanager
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Annotated, Literal
 
 from clusterboot import render
 from clusterboot.base.causes import Cause
-from clusterboot.cli.commands.restore import problem_after_writes, raise_file_limit, spawned_warnings
-from clusterboot.cli.connect import ConnectOptions, limit_only_stalls, open_fleet
-from clusterboot.cli.node_arguments import Login
-from clusterboot.cli.process import guard_stderr, run_async, without_option
+from clusterboot.cli import parameters
+from clusterboot.cli.app import command, flag, option
+from clusterboot.cli.connect import (
+    ConnectOptions,
+)
+from clusterboot.cli.parameters import argument
+from clusterboot.cli.process import (
+    guard_stderr,
+    run_async,
+    signal_and_activity,
+    without_option,
+)
 from clusterboot.cli.shell import Shell
-from clusterboot.cli.sources import SourceAccess, check_live_arguments, live_access
-from clusterboot.data.compare import compare as comparing
-from clusterboot.data.migrate import migrate as operation
-from clusterboot.data.migrate.cutover_timing import LONGEST_PAUSE
-from clusterboot.data.migrate.refusals import CHECK_SOURCE, RESTORE_LINE
-from clusterboot.data.results import CompareResult, MigrateResult, RestoreResult
-from clusterboot.data.session import Session
-from clusterboot.data.sources.live_session import WatchedSession
-from clusterboot.disk.topology_file import STDIN, display_name
 from clusterboot.errors import (
     SIGNAL_EXITS,
     ClusterbootError,
@@ -38,12 +35,15 @@ from clusterboot.errors import (
     Problem,
     usage_error,
 )
-from clusterboot.events import FollowProgress
-from clusterboot.local.guardian_client import find_command
 from clusterboot.render import words
-from clusterboot.resize.user_command import check_interpreter, run_command
 
 if TYPE_CHECKING:
+    from clusterboot.cli.node_arguments import Login
+    from clusterboot.cli.sources import SourceAccess
+    from clusterboot.data.results import MigrateResult
+    from clusterboot.data.session import Session
+    from clusterboot.data.sources.live_session import WatchedSession
+    from clusterboot.events import FollowProgress
     from clusterboot.render.reporter import RunReporter
 
 # These replace hints that name options of `restore`.
@@ -53,166 +53,176 @@ _HINTS = {
 }
 
 
-class MigrateArguments(NamedTuple):
-    """The command's arguments. `file` is the target's topology, and `command` switches the clients."""
+@command(
+    "clusterboot migrate 10.0.0.9:6379 topology.yaml --dry-run",
+    "clusterboot migrate 10.0.0.9:6379 topology.yaml -- ./switch-clients.sh",
+)
+def migrate(
+    shell: Shell,
+    source: parameters.LiveSource,
+    target: Annotated[Path | None, argument("The topology file of the cluster to write to.")] = None,
+    *,
+    existing: Annotated[
+        Literal["discard"] | None,
+        option("--existing", "Allow a target that has keys. They are all overwritten or deleted."),
+    ] = None,
+    max_pause: Annotated[
+        float,
+        option(
+            "--max-pause",
+            "How long writes may wait during the cutover. Default: 0.5.",
+            "SECONDS",
+            minimum=0.05,
+        ),
+    ] = 0.5,
+    yes: Annotated[
+        bool, flag("--yes", "Cut over without a prompt; required if there is no terminal.")
+    ] = False,
+    undo: Annotated[
+        bool, flag("--undo", "Only let the source accept writes again. Nothing is copied back.")
+    ] = False,
+    dry_run: Annotated[
+        bool, flag("--dry-run", "Print what would stop the migration; change nothing.")
+    ] = False,
+    timeout: parameters.ProgressTimeout = None,
+    username: parameters.Username = None,
+    password_env: parameters.PasswordEnv = None,
+    ask_pass: parameters.AskTargetPass = False,
+    user_command: Sequence[str] = (),
+) -> Exit:
+    """Move a live server or cluster into a cluster, losing no write.
 
-    source: Path
-    file: Path | None
-    command: Sequence[str]
-    login: Login
-    discard: bool
-    max_pause: float
-    yes: bool
-    undo: bool
-    dry_run: bool
+    It copies all keys, follows the source's writes, compares both sides, and cuts over. From then on, the
+    source refuses writes. After '--', give the command that switches your clients to the target. It runs on
+    this machine, without a shell, as soon as the target is complete.
+    """
+    from clusterboot.cli.copying import load_sides, spawned_warnings
+    from clusterboot.cli.node_arguments import Login
+    from clusterboot.cli.sources import check_live_arguments
+    from clusterboot.data.migrate import migrate as operation
 
-
-@asynccontextmanager
-async def _connect(
-    shell: Shell, *sides: SourceAccess
-) -> AsyncIterator[tuple[RunReporter, Session, list[WatchedSession]]]:
-    """Yield the screen, the run's session, which has the last side's nodes and deadline, and both sides."""
-    raise_file_limit()
-    with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet, groups=True) as report:
-        async with AsyncExitStack() as stack:
-            opening = (open_fleet(side.access, None, on_exchange=shell.on_exchange) for side in sides)
-            fleets = [await stack.enter_async_context(fleet) for fleet in opening]
-            run = Session(sides[-1].access.topology, fleets[-1], report, sides[-1].access.deadline)
-            sessions = []
-            for (name, access, has_file, login), fleet, side in zip(
-                sides, fleets, ("source", "target"), strict=False
-            ):
-                sessions.append(
-                    WatchedSession(run, name, access.topology, fleet, has_file=has_file, login=login)
-                )
-                sessions[-1].side = side
-                sessions[-1].warn(access.warnings)
-            yield report, run, sessions
-
-
-def _load(paths: Sequence[Path], options: ConnectOptions, login: Login) -> list[SourceAccess]:
-    """Read the source, and the target if there is one. The last one has the run's deadline."""
-    # A password entered at the prompt is for the last one, and must not be sent anywhere else.
-    sides = [live_access(path, options._replace(ask_pass=False), login) for path in paths[:-1]]
-    sides.append(live_access(paths[-1], options, login))
-    if options.timeout is None:
-        limit_only_stalls(sides[-1].access.deadline)
-    return sides
-
-
-def compare(shell: Shell, source: Path, target: Path, options: ConnectOptions, login: Login) -> Exit:
-    """Compare the keys of two servers or clusters, and print the differences."""
-    check_live_arguments([source, target], login)
-    sides = _load([source, target], options, login)
-
-    async def work() -> CompareResult:
-        async with _connect(shell, *sides) as (_, run, (first, second)):
-            run.topology = run.topology._replace(nodes=())  # after a timeout, each side names its own nodes
-            return await comparing.compare(run, first, second)
-
-    result = run_async(work())
-    shown = display_name(source), display_name(target)
-    shell.show(
-        lambda: render.json.compare(result, str(source), str(target)),
-        lambda page: render.transfers.compare(page, result, *shown),
-    )
-    if result.counts:
-        shell.print_reasons([Problem("keys-differ", f"{words.differing_keys(result)}.", exit=Exit.MISSING)])
-    return result.exit
-
-
-def migrate(shell: Shell, arguments: MigrateArguments, options: ConnectOptions) -> Exit:
-    """Migrate a source into a topology's cluster, or lift the source's fence, and print the result."""
-    source, file = arguments.source, arguments.file
-    paths = [source] if arguments.undo or file is None else [source, file]
-    check_live_arguments(paths, arguments.login, target_is_file=len(paths) > 1)
-    _check_options(arguments)
+    login = Login(username, password_env)
+    discard = existing is not None
+    paths = [source] if undo or target is None else [source, target]
+    check_live_arguments(paths, login, target_is_file=len(paths) > 1)
+    if not undo:
+        _check_cutover(source, target, max_pause, user_command, must_ask=not (yes or dry_run))
+    elif dry_run or discard or user_command:
+        message = "--undo only lifts the fence, so it takes no --dry-run, --existing or command."
+        raise usage_error(message, "name only the source")
     # --ask-pass is for the target, which --undo does not contact.
-    options = options._replace(ask_pass=options.ask_pass and not arguments.undo)
-    run = _Run(shell, arguments, _load(paths, options, arguments.login), ask_pass=options.ask_pass)
-    names = str(source), str(file) if file else None
+    options = ConnectOptions(timeout, ask_pass=ask_pass and not undo)
+    sides = load_sides(paths, options, login)
+    run = _Run(
+        shell, sides, login, user_command, yes=yes, undo=undo, dry_run=dry_run, ask_pass=options.ask_pass
+    )
 
-    def text(page: render.page.Page) -> None:
-        if arguments.undo or file is None:
-            render.transfers.undo(page, run.result, display_name(source))
-        else:
-            shown = display_name(source), display_name(file)
-            render.transfers.migrate(page, run.result, *shown, switched=bool(arguments.command))
+    async def operate(
+        session: Session, source_side: WatchedSession, target_side: WatchedSession | None
+    ) -> MigrateResult:
+        if target_side is None:
+            return await operation.undo(session, source_side)
+        session.warn(spawned_warnings(Path(target_side.name), session.topology))
+        request = operation.MigrateRequest(
+            source=source_side,
+            target=target_side,
+            discard=discard,
+            max_pause=max_pause,
+            dry_run=dry_run,
+            before_write=run.before_write,
+            confirm=run.confirm,
+            switch=run.switch,
+        )
+        return await operation.migrate(session, request)
 
     try:
-        run_async(run.work())
-        shell.show(lambda: render.json.migrate(run.result, *names), text)
+        run_async(run.work(operate))
+        run.print_result(source, target)
     except ClusterbootError as error:
-        problems = run.explain(error)
-        fenced = run.result.fenced or any(problem.kind is Kind.FENCED for problem in problems)
-        document = render.json.migrate(run.result._replace(fenced=fenced), *names, problems)
-        return shell.fail("migrate", problems, document)
+        return run.fail(error, source, target)
     return Exit.DONE
 
 
-def _check_options(arguments: MigrateArguments) -> None:
-    if arguments.undo:
-        if arguments.dry_run or arguments.discard or arguments.command:
-            message = "--undo only lifts the fence, so it takes no --dry-run, --existing or command."
-            raise usage_error(message, "name only the source")
-        return
-    if arguments.file is None:
+def _check_cutover(
+    source: Path, target: Path | None, max_pause: float, user_command: Sequence[str], *, must_ask: bool
+) -> None:
+    """Raise UsageError if the cutover could not work with these arguments."""
+    from clusterboot.data.migrate.cutover_timing import LONGEST_PAUSE
+    from clusterboot.disk.topology_file import STDIN
+    from clusterboot.local.guardian_client import find_command
+    from clusterboot.resize.user_command import check_interpreter
+
+    if target is None:
         raise usage_error("the target is missing.", "add the topology file of the cluster to write to")
-    if arguments.max_pause > LONGEST_PAUSE:
+    if max_pause > LONGEST_PAUSE:
         message = f"--max-pause must be at most {LONGEST_PAUSE}."
         raise usage_error(message, "give it in seconds, as in --max-pause 0.5")
-    if arguments.command:
-        check_interpreter(find_command(arguments.command[0]))  # later, writes would be failing
-    can_ask = sys.stdin.isatty() and STDIN not in map(str, (arguments.source, arguments.file))
-    if not (can_ask or arguments.yes or arguments.dry_run):
+    if user_command:
+        check_interpreter(find_command(user_command[0]))  # later, writes would be failing
+    can_ask = sys.stdin.isatty() and STDIN not in (str(source), str(target))
+    if must_ask and not can_ask:
         message = "'migrate' asks before it cuts over, but there is no terminal."
         raise usage_error(message, "add --yes to cut over as soon as the target is ready")
 
 
 class _Run:
-    """One run of `migrate`: its questions, the user's command, and the command lines in its hints."""
+    """One run of `migrate`: its questions, the user's command, and what it prints at the end."""
 
     def __init__(
-        self, shell: Shell, arguments: MigrateArguments, sides: Sequence[SourceAccess], *, ask_pass: bool
+        self,
+        shell: Shell,
+        sides: Sequence[SourceAccess],
+        login: Login,
+        user_command: Sequence[str],
+        *,
+        yes: bool,
+        undo: bool,
+        dry_run: bool,
+        ask_pass: bool,
     ) -> None:
-        self._shell, self._arguments, self._sides, self._ask_pass = shell, arguments, sides, ask_pass
+        from clusterboot.data.results import MigrateResult, RestoreResult
+
+        self._shell = shell
+        self._sides = sides
+        self._login = login
+        self._user_command = user_command
+        self._yes = yes
+        self._undo = undo
+        self._ask_pass = ask_pass
         self._source = shlex.quote(sides[0].name)
-        self._undo_line = f"clusterboot migrate {self._source}{arguments.login.flags()} --undo"
+        self._undo_line = f"clusterboot migrate {self._source}{login.flags()} --undo"
         self._undo_note = "From the cutover on, even if this run is killed, the source refuses writes. "
         self._undo_note += f"To undo that:\n{words.escape(self._undo_line)}"
-        self.result = MigrateResult(RestoreResult(dry_run=arguments.dry_run))
+        self._result = MigrateResult(RestoreResult(dry_run=dry_run))
         self._report: RunReporter
 
-    async def work(self) -> None:
-        """Run the operation. Its result is kept at once, because a signal may still come after it."""
-        async with _connect(self._shell, *self._sides) as (self._report, run, sessions):
+    async def work(
+        self, operate: Callable[[Session, WatchedSession, WatchedSession | None], Awaitable[MigrateResult]]
+    ) -> None:
+        """Connect and run the operation. Its result is kept at once, because a signal may still follow."""
+        from clusterboot.cli.copying import open_sides
+        from clusterboot.data.results import MigrateResult
+
+        async with open_sides(self._shell, self._sides) as (report, session, sides):
+            self._report = report
+            source = sides[0]
+            target = None if self._undo else sides[1]
             try:
-                self.result = await self._operate(run, *sessions)
+                self._result = await operate(session, source, target)
             except ClusterbootError as error:
                 if isinstance(error.partial_result, MigrateResult):
-                    self.result = error.partial_result
+                    self._result = error.partial_result
                 raise
 
-    async def _operate(
-        self, run: Session, source: WatchedSession, target: WatchedSession | None = None
-    ) -> MigrateResult:
-        arguments = self._arguments
-        if target is None:
-            return await operation.undo(run, source)
-        run.warn(spawned_warnings(Path(target.name), run.topology))
-        options = arguments.discard, arguments.max_pause, arguments.dry_run
-        hooks = self._before_write, self._confirm, self._switch
-        return await operation.migrate(run, operation.MigrateRequest(source, target, *options, *hooks))
-
-    def _before_write(self) -> None:
+    def before_write(self) -> None:
         self._shell.changed = True
 
-    async def _confirm(self, progress: Callable[[], FollowProgress]) -> None:
+    async def confirm(self, progress: Callable[[], FollowProgress]) -> None:
         with self._report.paused():
             if self._undo_note:
                 self._shell.note(self._undo_note)
             self._undo_note = ""
-            while not self._arguments.yes:
+            while not self._yes:
                 lag = words.following(progress()).capitalize()
                 answer = await _ask(f"{lag}. Cut over now? [y/n, Enter to refresh] ")
                 if answer in ("y", "yes"):
@@ -220,12 +230,16 @@ class _Run:
                 if answer in ("n", "no", None):
                     raise OutOfTime.of("not-confirmed", "the cutover was not confirmed.")
 
-    async def _switch(self) -> None:
-        if not (command := self._arguments.command):
+    async def switch(self) -> None:
+        import asyncio
+
+        from clusterboot.resize.user_command import run_command
+
+        if not self._user_command:
             return
         try:
             with self._report.paused():
-                status = await run_command(command)
+                status = await run_command(self._user_command)
         except asyncio.CancelledError:
             stopped = Interrupted()
             stopped.activity = "running your command, which continues in the background"
@@ -235,28 +249,66 @@ class _Run:
                 "switch-failed", f"the command that switches the clients exited with status {status}."
             )
 
-    def explain(self, error: ClusterbootError) -> tuple[Problem, ...]:
-        """Return why the run has failed, with the state of the source and the next step."""
-        result, (first, *others) = self.result, map(self._reworded, error.problems)
-        if first.exit in SIGNAL_EXITS and result.fenced:
-            first = first._replace(message=first.message.partition("; ")[0].removesuffix(".") + ".")
+    def print_result(self, source: Path, target: Path | None) -> None:
+        from clusterboot.disk.topology_file import display_name
+
+        result = self._result
+
+        def text(page: render.page.Page) -> None:
+            if self._undo or target is None:
+                render.transfers.undo(page, result, display_name(source))
+            else:
+                switched = bool(self._user_command)
+                render.transfers.migrate(
+                    page, result, display_name(source), display_name(target), switched=switched
+                )
+
+        target_name = str(target) if target else None
+        self._shell.show(lambda: render.json.migrate(result, str(source), target_name), text)
+
+    def fail(self, error: ClusterbootError, source: Path, target: Path | None) -> Exit:
+        """Print why the run has failed, with the state of the source and the next step."""
+        first, *others = [self._reworded(problem) for problem in error.problems]
+        problems = (self._with_next_step(first, error), *others)
+        fenced = self._result.fenced or any(problem.kind is Kind.FENCED for problem in problems)
+        target_name = str(target) if target else None
+        document = render.json.migrate(
+            self._result._replace(fenced=fenced), str(source), target_name, problems
+        )
+        return self._shell.fail("migrate", problems, document)
+
+    def _with_next_step(self, problem: Problem, error: ClusterbootError) -> Problem:
+        """Return the first problem of `error` with advice that fits how far the run has come."""
+        from clusterboot.data.migrate.refusals import CHECK_SOURCE
+
+        result = self._result
+        if isinstance(error, Interrupted) and result.fenced:
+            # The usual message adds that no node settings were left changed, but the fence is one.
+            how = signal_and_activity(problem.exit - 128, error.activity)
+            problem = problem._replace(message=f"stopped by {how}.")
         if result.saving:
-            return _with_saving_hint(first), *others
-        if result.fenced and not self._arguments.undo:
-            return first.with_hint(_fenced_hint(result), extra_lines=(self._undo_line,)), *others
-        if self._shell.changed and not self._shell.json:
+            return _with_saving_hint(problem)
+        if result.fenced and not self._undo:
+            return problem.with_hint(_fenced_hint(result), extra_lines=(self._undo_line,))
+        if not self._shell.changed:
+            return problem
+        if not self._shell.json:
             self._shell.note("The source is not fenced. The target has an incomplete copy.")
-        if not self._shell.changed or first.kind is Kind.NEEDS_RESTORE:
-            return first, *others
+        if problem.kind is Kind.NEEDS_RESTORE:
+            return problem
         line = _rerun_line(sys.argv[1:], error)
-        if first.exit in SIGNAL_EXITS or not first.advice:
-            return first.with_hint("start over with:", extra_lines=(line,)), *others
-        lines = (*first.extra_lines, *first.unmentioned_commands, line)
-        check = CHECK_SOURCE if first.source == self._sides[0].name else ""
-        return first.with_remarks(check, "then start over with:")._replace(extra_lines=lines), *others
+        if problem.exit in SIGNAL_EXITS or not problem.advice:
+            return problem.with_hint("start over with:", extra_lines=(line,))
+        lines = (*problem.extra_lines, *problem.unmentioned_commands, line)
+        if problem.source == self._sides[0].name:
+            problem = problem.with_remarks(CHECK_SOURCE)
+        return problem.with_remarks("then start over with:")._replace(extra_lines=lines)
 
     def _reworded(self, problem: Problem) -> Problem:
-        if (hint := _HINTS.get(problem.code)) and not problem.commands:
+        from clusterboot.cli.copying import problem_after_writes
+
+        hint = _HINTS.get(problem.code)
+        if hint and not problem.commands:
             problem = problem.with_hint(hint)
         if problem.kind is Kind.FENCED:
             problem = problem._replace(extra_lines=(self._undo_line,))
@@ -265,13 +317,18 @@ class _Run:
         return problem_after_writes(problem) if self._shell.changed else problem
 
     def _restore_lines(self, templates: Sequence[str]) -> tuple[str, ...]:
-        target = shlex.quote(self._sides[-1].name) + " --ask-pass" * self._ask_pass
-        restore = f"clusterboot restore {self._source} {target}{self._arguments.login.flags()}"
+        from clusterboot.data.migrate.refusals import RESTORE_LINE
+
+        target = shlex.quote(self._sides[-1].name)
+        if self._ask_pass:
+            target += " --ask-pass"
+        restore = f"clusterboot restore {self._source} {target}{self._login.flags()}"
         lines = tuple(line.replace(RESTORE_LINE, restore) for line in templates)
         if not self._shell.changed:
             return lines
         # The incomplete copy has keys that the source has deleted since.
-        return f"clusterboot call {target} --primaries -- FLUSHALL  # deletes the incomplete copy", *lines
+        flush = f"clusterboot call {target} --primaries -- FLUSHALL  # deletes the incomplete copy"
+        return (flush, *lines)
 
 
 def _with_saving_hint(problem: Problem) -> Problem:
@@ -293,15 +350,20 @@ def _rerun_line(arguments: Sequence[str], error: ClusterbootError) -> str:
     """Return the command line that starts over, with the keys that this run has left on the target."""
     end = arguments.index("--") if "--" in arguments else len(arguments)
     own = without_option(arguments[:end], "--existing")
-    own = without_option(own, "--timeout") if isinstance(error, OutOfTime) else own
+    if isinstance(error, OutOfTime):
+        own = without_option(own, "--timeout")
     return shlex.join(["clusterboot", *own, "--existing", "discard", *arguments[end:]])
 
 
 async def _ask(question: str) -> str | None:
     """Return a line from the terminal, or None at its end. Other tasks keep running."""
+    import asyncio
+
     with guard_stderr():
         print(question, end="", file=sys.stderr, flush=True)
-    loop, typed, line = asyncio.get_running_loop(), asyncio.Event(), b""
+    loop = asyncio.get_running_loop()
+    typed = asyncio.Event()
+    line = b""
     loop.add_reader(0, typed.set)
     try:
         await typed.wait()

@@ -3,43 +3,52 @@
 from __future__ import annotations
 
 import os
-import resource
 import shlex
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import AsyncExitStack, suppress
+from contextlib import (
+    AsyncExitStack,
+)
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple
 
 from clusterboot import render
-from clusterboot.base.causes import Cause
-from clusterboot.base.command_lines import DOWN
-from clusterboot.base.manifest import TOPOLOGY_FILE
 from clusterboot.base.wording import join_few
-from clusterboot.cli.argument_order import check_restore_order
-from clusterboot.cli.connect import ConnectOptions, limit_only_stalls, load_access, open_fleet
-from clusterboot.cli.node_arguments import Login
-from clusterboot.cli.process import guard_stderr, run_async, without_option
+from clusterboot.cli import parameters
+from clusterboot.cli.app import command, flag, option
+from clusterboot.cli.completions import any_path
+from clusterboot.cli.connect import (
+    ConnectOptions,
+    limit_only_stalls,
+    load_access,
+)
+from clusterboot.cli.parameters import argument
+from clusterboot.cli.process import (
+    guard_stderr,
+    run_async,
+    without_option,
+)
 from clusterboot.cli.shell import Shell
-from clusterboot.cli.sources import check_arguments, is_live, live_sources
-from clusterboot.data.restore import restore as operation
-from clusterboot.data.results import OnExisting, RestoreResult
-from clusterboot.data.selection import Selection
-from clusterboot.data.session import Session
-from clusterboot.data.sources.live_session import LiveSession
-from clusterboot.data.sources.rdb_files import backup_senders, rdb_files
-from clusterboot.disk.topology_file import display_name
-from clusterboot.errors import RESUME_HINT, ClusterbootError, Exit, OutOfTime, Problem, warning
-from clusterboot.local.binary import find_server, installed_servers
-from clusterboot.local.spawned import cluster_key, read_cluster
+from clusterboot.errors import (
+    RESUME_HINT,
+    ClusterbootError,
+    Exit,
+    OutOfTime,
+    Problem,
+    warning,
+)
 from clusterboot.render import words
-from clusterboot.topology import Topology
+from clusterboot.runner.access import open_fleet
 
-_HINTS = {Cause.OUT_OF_MEMORY: "raise the node's maxmemory", Cause.REFUSED: "correct this on the node"}
+if TYPE_CHECKING:
+    from clusterboot.cli.node_arguments import Login
+    from clusterboot.data.results import OnExisting, RestoreResult
+    from clusterboot.data.selection import Selection
+    from clusterboot.topology import Topology
 
 
-class RestoreArguments(NamedTuple):
+class _Arguments(NamedTuple):
     """The command's arguments; `file` is the target's topology file."""
 
     sources: Sequence[Path]
@@ -49,28 +58,87 @@ class RestoreArguments(NamedTuple):
     dry_run: bool
     login: Login
     selection: Selection
+    options: ConnectOptions
 
-    def flags(self, options: ConnectOptions) -> str:
+    def flags(self) -> str:
         """Return the options that a corrected command must repeat, each preceded by a space."""
+        flags = ""
         # A name that is not in the environment may be the password itself.
-        flags = self.login.flags() if (self.login.password_env or "") in os.environ else ""
-        given = {"--existing": self.existing, "--server": self.server}
-        flags += "".join(f" {name} {shlex.quote(value)}" for name, value in given.items() if value)
+        if self.login.password_env and self.login.password_env in os.environ:
+            flags += self.login.flags()
+        if self.existing:
+            flags += f" --existing {self.existing}"
+        if self.server:
+            flags += f" --server {shlex.quote(self.server)}"
         flags += self.selection.flags
+        if self.options.ask_pass:
+            flags += " --ask-pass"
         # The correction is a guess, and --existing turns off the check that protects a target with keys.
-        dry_run = self.dry_run or self.existing is not None
-        return flags + " --ask-pass" * options.ask_pass + " --dry-run" * dry_run
+        if self.dry_run or self.existing is not None:
+            flags += " --dry-run"
+        return flags
 
 
-def restore(shell: Shell, arguments: RestoreArguments, options: ConnectOptions) -> Exit:
-    """Restore all sources into a topology's cluster, and print what was restored."""
-    sources, file, existing, _, dry_run, login, selection = arguments
-    check_restore_order(sources, file, arguments.flags(options))
+@command(
+    "clusterboot restore backups/monday topology.yaml --dry-run",
+    "clusterboot restore 10.0.0.9:6379 topology.yaml",
+)
+def restore(
+    shell: Shell,
+    sources: Annotated[
+        list[Path],
+        argument(
+            "A backup directory, RDB files, or a live server or cluster (HOST:PORT or its topology file).",
+            any_path,
+            "SOURCE",
+        ),
+    ],
+    file: Annotated[Path, argument("The topology file of the cluster to write to, or '-' for stdin.")],
+    *,
+    existing: Annotated[
+        Literal["keep", "replace"] | None,
+        option(
+            "--existing",
+            "Allow a target cluster that has keys. If a key exists in both, keep or replace the target's "
+            "key.",
+        ),
+    ] = None,
+    database: Annotated[
+        list[int] | None, option("--database", "Copy only database N, into database 0.", "N", minimum=0)
+    ] = None,
+    match: Annotated[
+        list[str] | None, option("--match", "Copy only matching keys, and no functions.", "PATTERN")
+    ] = None,
+    server: Annotated[
+        str | None, option("--server", "The server binary that loads the RDB files.", "PATH")
+    ] = None,
+    dry_run: Annotated[
+        bool, flag("--dry-run", "Print what would be restored and whether it fits; change nothing.")
+    ] = False,
+    timeout: parameters.ProgressTimeout = None,
+    username: parameters.Username = None,
+    password_env: parameters.PasswordEnv = None,
+    ask_pass: parameters.AskTargetPass = False,
+) -> Exit:
+    """Copy keys from a backup or a live server into a cluster."""
+    from clusterboot.cli.argument_order import check_restore_order
+    from clusterboot.cli.node_arguments import Login
+    from clusterboot.cli.sources import check_arguments, parse_selection
+    from clusterboot.data.results import RestoreResult
+    from clusterboot.disk.topology_file import display_name
+
+    login = Login(username, password_env)
+    selection = parse_selection(database, match)
+    options = ConnectOptions(timeout, ask_pass)
+    arguments = _Arguments(sources, file, existing, server, dry_run, login, selection, options)
+    check_restore_order(sources, file, arguments.flags())
     check_arguments(sources, file, login)
-    direction = f"{selection.describe(join_few([*map(display_name, sources)]))} into {display_name(file)}"
-    names, resume = [str(source) for source in sources], _resume_command(sys.argv[1:], existing)
+    shown_sources = join_few([display_name(source) for source in sources])
+    direction = f"{selection.describe(shown_sources)} into {display_name(file)}"
+    names = [str(source) for source in sources]
+    resume = _resume_command(sys.argv[1:], existing)
     try:
-        result = _run(shell, arguments, options, resume)
+        result = _run(shell, arguments, resume)
     except ClusterbootError as error:
         so_far = error.partial_result
         outcome = so_far if isinstance(so_far, RestoreResult) else RestoreResult(dry_run=dry_run)
@@ -91,17 +159,28 @@ def restore(shell: Shell, arguments: RestoreArguments, options: ConnectOptions) 
     return Exit.DONE
 
 
-def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, resume: str) -> RestoreResult:
-    sources, file, existing, server, dry_run, login, selection = arguments
-    live = [*live_sources(sources, options, login)]
+def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
+    from clusterboot.cli.copying import raise_file_limit, spawned_warnings
+    from clusterboot.cli.sources import is_live, live_sources
+    from clusterboot.data.restore import restore as operation
+    from clusterboot.data.session import Session
+    from clusterboot.data.sources.live_session import LiveSession
+    from clusterboot.data.sources.rdb_files import rdb_files
+    from clusterboot.local.binary import find_server, installed_servers
+
+    file = arguments.file
+    options = arguments.options
+    live = list(live_sources(arguments.sources, options, arguments.login))
     access = load_access(file, options)  # read last, so that hints name this file and its deadline applies
     if options.timeout is None:
         limit_only_stalls(access.deadline)
-    topology, files = access.topology, rdb_files([source for source in sources if not is_live(source)])
+    topology = access.topology
+    files = rdb_files([source for source in arguments.sources if not is_live(source)])
     # The server binary is looked up lazily in both cases, because a live source needs none.
-    installed = installed_servers(topology.servers.command, "--server PATH")
-    binaries = map(find_server, [server]) if server else installed
-    console, command_with = shell.console(stderr=True), partial(_command_with, sys.argv[1:])
+    binaries = installed_servers(topology.servers.command, "--server PATH")
+    if arguments.server:
+        binaries = map(find_server, [arguments.server])
+    console = shell.console(stderr=True)
     if live:
         raise_file_limit()
 
@@ -118,71 +197,60 @@ def _run(shell: Shell, arguments: RestoreArguments, options: ConnectOptions, res
                 open_fleet(access, None, on_exchange=shell.on_exchange) as fleet,
                 AsyncExitStack() as stack,
             ):
-                session = Session(topology, fleet, report, access.deadline, selection)
+                session = Session(topology, fleet, report, access.deadline, arguments.selection)
                 session.warn((*access.warnings, *spawned_warnings(file, topology)))
                 session.warn(_origin_warnings(file, topology))
-                sessions = []
-                for name, source_access, has_file, flags in live:
-                    source_fleet = await stack.enter_async_context(
-                        open_fleet(source_access, None, on_exchange=shell.on_exchange)
-                    )
-                    source = LiveSession(
+                live_sessions = []
+                for source in live:
+                    opening = open_fleet(source.access, None, on_exchange=shell.on_exchange)
+                    source_fleet = await stack.enter_async_context(opening)
+                    live_session = LiveSession(
                         session,
-                        name,
-                        source_access.topology,
+                        source.name,
+                        source.access.topology,
                         source_fleet,
-                        has_file=has_file,
-                        login=flags,
+                        has_file=source.has_file,
+                        login=source.login,
                     )
-                    source.warn(source_access.warnings)
-                    sessions.append(source)
+                    live_session.warn(source.access.warnings)
+                    live_sessions.append(live_session)
                 request = operation.RestoreRequest(
-                    sessions,
-                    files,
-                    binaries,
-                    existing,
-                    dry_run,
-                    on_first_write,
-                    shell.on_exchange,
-                    command_with,
+                    live_sources=live_sessions,
+                    files=files,
+                    binaries=binaries,
+                    existing=arguments.existing,
+                    dry_run=arguments.dry_run,
+                    before_write=on_first_write,
+                    on_exchange=shell.on_exchange,
+                    command_with=partial(_command_with, sys.argv[1:]),
                 )
                 return await operation.restore(session, request)
 
     return run_async(work())
 
 
-def raise_file_limit() -> None:
-    """Allow as many open files as possible. Each `Fleet` asks only for enough for its own connections."""
-    with suppress(OSError, ValueError):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-
-
 def _with_direction(problems: Sequence[Problem], direction: str) -> tuple[Problem, ...]:
     """Return the problems, with the source and the target named in the first refusal."""
-    first = next((problem for problem in problems if problem.exit is Exit.REFUSED), None)
-    prefix = f"cannot restore {direction}: "
-    return tuple(
-        problem._replace(message=prefix + problem.message) if problem is first else problem
-        for problem in problems
-    )
+    named = list(problems)
+    for index, problem in enumerate(problems):
+        if problem.exit is Exit.REFUSED:
+            named[index] = problem._replace(message=f"cannot restore {direction}: {problem.message}")
+            break
+    return tuple(named)
 
 
 def _with_resume_command(problems: Sequence[Problem], resume: str) -> tuple[Problem, ...]:
     """Return why a run failed after its first write, with the command that resumes it."""
-    first, *others = map(problem_after_writes, problems)
-    fix, undo = first.extra_lines[: len(first.commands)], first.extra_lines[len(first.commands) :]
-    if fix and fix == first.commands:  # a temporary setting has to last until the resumed run is over
+    from clusterboot.cli.copying import problem_after_writes
+
+    first, *others = [problem_after_writes(problem) for problem in problems]
+    commands = first.commands
+    fix = first.extra_lines[: len(commands)]
+    undo = first.extra_lines[len(commands) :]
+    if fix and fix == commands:  # a temporary setting has to last until the resumed run is over
         first = first._replace(extra_lines=(*fix, resume, *undo))
-    return first.with_resume_command(resume)._replace(commands=(*first.commands, resume)), *others
-
-
-def problem_after_writes(problem: Problem) -> Problem:
-    """Return a problem as it is reported once the target has been written to."""
-    # The usual hints end with "rerun the same command", but the rerun would be refused because the cluster
-    # has keys by then.
-    problem = problem.with_hint(_HINTS[problem.cause]) if problem.cause in _HINTS else problem
-    # Exit status 3 would promise that nothing was changed.
-    return problem._replace(exit=Exit.NODE) if problem.exit is Exit.REFUSED else problem
+    first = first.with_resume_command(resume)._replace(commands=(*commands, resume))
+    return (first, *others)
 
 
 def _resume_command(arguments: Sequence[str], existing: OnExisting | None) -> str:
@@ -190,7 +258,9 @@ def _resume_command(arguments: Sequence[str], existing: OnExisting | None) -> st
 
     '--existing replace' is left as it is, because the remaining keys must be replaced too.
     """
-    return _command_with(arguments, *(() if existing else ("--existing", "keep")))
+    if existing:
+        return _command_with(arguments)
+    return _command_with(arguments, "--existing", "keep")
 
 
 def _command_with(arguments: Sequence[str], *options: str) -> str:
@@ -200,18 +270,17 @@ def _command_with(arguments: Sequence[str], *options: str) -> str:
 
 def _origin_warnings(file: Path, topology: Topology) -> Iterator[Problem]:
     """Yield a warning if the target's file is part of a backup, unless it was edited to list other nodes."""
-    senders = backup_senders(file.parent) if file.name == TOPOLOGY_FILE else set()
-    if node := next((node for node in topology.nodes if senders & {node.name, node.address}), None):
-        message = f"the target {file} is the cluster that the backup came from"
-        # The manifest has only the names of named nodes, and those may have been given new addresses.
-        message += "." if node.address in senders else ", unless you changed its addresses."
-        hint = "to restore into another cluster, name that cluster's topology file last"
-        yield warning("target-is-origin", message, node.name, hint=hint)
+    from clusterboot.base.manifest import TOPOLOGY_FILE
+    from clusterboot.data.sources.rdb_files import backup_senders
 
-
-def spawned_warnings(file: Path, topology: Topology) -> Iterator[Problem]:
-    """Yield a warning if the cluster was started by `up --spawn`."""
-    with suppress(ClusterbootError):  # a restore does not depend on the state directory
-        if read_cluster(cluster_key(file, topology.all_nodes)):
-            message = "'up --spawn' started this cluster, so 'down' deletes its keys, even restored ones."
-            yield warning("target-spawned", message, hint=f"stop it with '{DOWN} --keep-data' to keep them")
+    if file.name != TOPOLOGY_FILE:
+        return
+    senders = backup_senders(file.parent)
+    for node in topology.nodes:
+        if node.name in senders or node.address in senders:
+            message = f"the target {file} is the cluster that the backup came from"
+            # The manifest has only the names of named nodes, and those may have been given new addresses.
+            message += "." if node.address in senders else ", unless you changed its addresses."
+            hint = "to restore into another cluster, name that cluster's topology file last"
+            yield warning("target-is-origin", message, node.name, hint=hint)
+            return

@@ -2,54 +2,98 @@
 
 from __future__ import annotations
 
-import asyncio
 import shlex
 import sys
 import time
 from collections.abc import Sequence
 from datetime import datetime
+from functools import partial
 from itertools import takewhile
-from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
 
 from clusterboot import render
 from clusterboot.base.passwords import mask_password
 from clusterboot.base.wording import count_of
-from clusterboot.cli.connect import ConnectOptions, load_access, note_default_file, open_fleet
-from clusterboot.cli.node_arguments import chosen_nodes
-from clusterboot.cli.process import run_async, set_output_timeout, without_option
+from clusterboot.cli import parameters
+from clusterboot.cli.app import command, flag, option
+from clusterboot.cli.connect import (
+    ConnectOptions,
+    default_file,
+    limit_each_write,
+    load_access,
+    note_default_file,
+)
+from clusterboot.cli.parameters import timeout_option
+from clusterboot.cli.process import (
+    run_async,
+    without_option,
+)
 from clusterboot.cli.shell import Shell
-from clusterboot.core.results import RollResult
-from clusterboot.disk.added_keys import record_added_keys
-from clusterboot.disk.kept_values import KeptValues
-from clusterboot.errors import RESUME_HINT, ClusterbootError, Exit, Interrupted, Problem, usage_error
-from clusterboot.local import guardian_client
-from clusterboot.resize.roll import roll as operation
-from clusterboot.resize.user_command import check_placeholders, fill_placeholders, run_command
-from clusterboot.topology import Node, Topology
+from clusterboot.errors import (
+    RESUME_HINT,
+    ClusterbootError,
+    Exit,
+    Interrupted,
+    Problem,
+    usage_error,
+)
+from clusterboot.runner.access import open_fleet
+
+if TYPE_CHECKING:
+    from clusterboot.core.results import RollResult
+    from clusterboot.topology import Node, Topology
 
 
+@command("clusterboot roll topology.yaml --dry-run -- docker restart redis-{port}")
 def roll(
     shell: Shell,
-    file: Path,
-    command: list[str],
-    options: ConnectOptions,
+    path: parameters.File = None,
     *,
-    nodes: Sequence[str] = (),
-    since: str | None,
-    dry_run: bool,
+    nodes: Annotated[
+        list[str] | None, option("--node", "Restart only this node; can be repeated.", "NAME")
+    ] = None,
+    since: Annotated[
+        str | None,
+        option(
+            "--since",
+            "Skip nodes that started after this time. The first run prints the value to use.",
+            "TIME",
+        ),
+    ] = None,
+    dry_run: Annotated[bool, flag("--dry-run", "Print the steps; change nothing.")] = False,
+    timeout: Annotated[
+        float | None, timeout_option("How long to wait without progress. Your command has no time limit.")
+    ] = None,
+    ask_pass: parameters.AskPass = False,
+    user_command: Sequence[str] = (),
 ) -> Exit:
-    """Restart `nodes`, or every node, with the user's command, and print what was done."""
-    if not command:
+    """Restart or upgrade all nodes, one at a time. The cluster keeps serving clients.
+
+    After '--', give the command that restarts one node, such as 'ssh {host} systemctl restart redis'. It runs
+    on this machine, without a shell, with {host}, {port}, {name} and {zone} filled in.
+
+    Replicas restart first. A replica then takes over from each primary before that primary restarts. Without
+    --node, nodes that run a newer version than the rest are skipped, so you can resume an interrupted upgrade
+    by rerunning the same command.
+    """
+    file = path or default_file()
+    from clusterboot.disk.added_keys import record_added_keys
+    from clusterboot.disk.kept_values import KeptValues
+    from clusterboot.resize.roll import roll as operation
+
+    if not user_command:
         example = "clusterboot roll FILE -- ssh {host} sudo systemctl restart redis"
         raise usage_error("no command was given.", f"put it after '--': {example}")
     since_seconds = None if since is None else _parse_time(since)
-    access = load_access(file, options, check=lambda topology: _restart_commands(command, nodes, topology))
-    commands = _restart_commands(command, nodes, access.topology)
-    topology, deadline = access.topology, access.deadline
+    commands_for = partial(_restart_commands, user_command, nodes or ())
+    access = load_access(file, ConnectOptions(timeout, ask_pass), check=commands_for)
+    topology = access.topology
+    deadline = access.deadline
+    commands = commands_for(topology)
     note_default_file(shell.note, file, topology)
     # The limit applies to each wait without progress. The user's command has no limit.
-    set_output_timeout(lambda: deadline.seconds, results=False)
-    restarter = _Restarter(shell, command, time.time() if since_seconds is None else since_seconds)
+    limit_each_write(deadline)
+    restarter = _Restarter(shell, user_command, since=time.time() if since_seconds is None else since_seconds)
 
     async def work() -> tuple[RollResult, list[Problem]]:
         """Return the result, and the warnings that were printed when they were found."""
@@ -62,9 +106,9 @@ def roll(
                     topology,
                     fleet,
                     report,
-                    restarter.restart,
-                    deadline.seconds,
-                    time.time,
+                    restart=restarter.restart,
+                    seconds=deadline.seconds,
+                    time=time.time,
                     since=since_seconds,
                     nodes=tuple(commands) if nodes else (),
                     dry_run=dry_run,
@@ -72,7 +116,8 @@ def roll(
                     save_value=KeptValues().save,
                     record_added=record_added_keys,
                 )
-                return await operation.roll(request), report.warnings
+                result = await operation.roll(request)
+                return result, report.warnings
 
     try:
         result, printed = run_async(work())
@@ -85,23 +130,31 @@ def roll(
 
 def _restart_commands(command: Sequence[str], nodes: Sequence[str], topology: Topology) -> dict[str, str]:
     """Return the restart command line for each node, by name. Raises UsageError if it cannot work."""
+    from clusterboot.cli.node_arguments import chosen_nodes
+    from clusterboot.local.guardian_client import find_command
+    from clusterboot.resize.user_command import check_placeholders, fill_placeholders
+
     names = chosen_nodes(nodes, topology._replace(retire=()))
     argv = {node.name: fill_placeholders(command, node) for node in topology.nodes}
     lines = {name: shlex.join(argv[name]) for name in names}
-    if len({*lines.values()}) < len(lines):
+    if len(set(lines.values())) < len(lines):
         # Only now, because a word in braces may belong to a working command, as in xargs -I{PORT}.
         check_placeholders(command)
         hint = "identify the node in the command with {name}, or with both {host} and {port}"
         raise usage_error("the command is the same for several nodes.", hint)
-    guardian_client.find_command(argv[names[0]][0])
+    program = argv[names[0]][0]
+    find_command(program)  # raises if it cannot be run
     return lines
 
 
 def _fail(shell: Shell, error: ClusterbootError, restarter: _Restarter) -> Exit:
     """Print why a run failed, what it had done so far, and how to resume it."""
+    from clusterboot.core.results import RollResult
+
     if not restarter.begun or not isinstance(error.partial_result, RollResult):
         raise error
-    if restarted := sum(step.kind == "restart" for step in error.partial_result.steps):
+    restarted = sum(step.kind == "restart" for step in error.partial_result.steps)
+    if restarted:
         shell.note(f"{count_of(restarted, 'node')} restarted so far")
     first, *others = error.problems
     problems = (first.with_resume_command(restarter.resume_command), *others)
@@ -115,15 +168,21 @@ class _Restarter:
         self._shell = shell
         self._command = command
         self.begun = False
-        arguments = without_option([*takewhile(lambda word: word != "--", sys.argv[1:])], "--since")
+        own_words = list(takewhile(lambda word: word != "--", sys.argv[1:]))
+        arguments = without_option(own_words, "--since")
         arguments += ["--since", _format_time(since), "--", *command]
         self.resume_command = shlex.join(["clusterboot", *arguments])
 
     async def restart(self, node: Node, descriptors: Sequence[int]) -> int:
         """Run the command for a node, with these descriptors open, and return its exit status."""
+        import asyncio
+
+        from clusterboot.resize.user_command import fill_placeholders, run_command
+
         if not self.begun:
             self._shell.note(f"If this run is killed, {RESUME_HINT}\n{self.resume_command}")
-        self.begun = self._shell.changed = True
+        self.begun = True
+        self._shell.changed = True
         try:
             status = await run_command(fill_placeholders(self._command, node), descriptors=descriptors)
         except asyncio.CancelledError:

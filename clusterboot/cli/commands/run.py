@@ -5,55 +5,87 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import (
+    suppress,
+)
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Annotated
 
 from clusterboot import render
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import join_words, os_error_text
-from clusterboot.cli.connect import ConnectOptions, read_with_deadline
-from clusterboot.cli.process import check_interrupted, run_async, set_output_timeout
+from clusterboot.cli.app import command, flag, option
+from clusterboot.cli.connect import (
+    ConnectOptions,
+    read_with_deadline,
+)
+from clusterboot.cli.parameters import argument, timeout_option
+from clusterboot.cli.process import (
+    check_interrupted,
+    run_async,
+    set_output_timeout,
+)
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import Interrupted, OutOfTime, usage_error
-from clusterboot.local import guardian_client
-from clusterboot.local.binary import find_server
-from clusterboot.local.guardian_client import EXIT_FAILED, CommandNotStarted
-from clusterboot.local.settings import with_module_paths
-from clusterboot.testing.throwaway import ThrowawayCluster, new_topology, parse_settings, server_settings
+from clusterboot.errors import (
+    Interrupted,
+    OutOfTime,
+    usage_error,
+)
 
 if TYPE_CHECKING:
     from clusterboot.core.results import UpResult
+    from clusterboot.testing.throwaway import ThrowawayCluster
+    from clusterboot.topology import Topology
     from clusterboot.wire.traffic import OnExchange
 
 
-class ClusterOptions(NamedTuple):
-    """The options that describe the cluster. `settings` has the values of --set."""
-
-    primaries: int | None = None
-    replicas: int | None = None
-    server: str | None = None
-    settings: Sequence[str] = ()
-    tls: bool = False
-    auth: bool = False
-    port: int | None = None
-
-
+@command("clusterboot run -- pytest -q", "clusterboot run --replicas 0 -- printenv REDIS_URL")
 def run(
     shell: Shell,
-    command: Sequence[str],
-    file: Path | None,
-    options: ClusterOptions,
+    file: Annotated[
+        Path | None,
+        argument(
+            "Use the names, roles, slots, replicas, zones and servers from this file. Its addresses are "
+            "replaced with free loopback ports, and its auth and TLS settings are ignored."
+        ),
+    ] = None,
     *,
-    info: Path | None = None,
-    keep_logs: Path | None = None,
-    timeout: float | None = None,
+    primaries: Annotated[int | None, option("--primaries", "Number of primaries. Default: 3.", "N")] = None,
+    replicas: Annotated[int | None, option("--replicas", "Replicas per primary. Default: 1.", "N")] = None,
+    server: Annotated[str | None, option("--server", "The server binary to start.", "PATH")] = None,
+    settings: Annotated[
+        list[str] | None, option("--set", "A setting for all servers; can be repeated.", "K=V")
+    ] = None,
+    tls: Annotated[bool, flag("--tls", "Use TLS, with new certificates.")] = False,
+    auth: Annotated[bool, flag("--auth", "Require a random password.")] = False,
+    port: Annotated[
+        int | None, option("--port", "Use consecutive ports. Default: any free ports.", "FIRST")
+    ] = None,
+    info: Annotated[
+        Path | None, option("--info", "Write the node list to this file as JSON.", "FILE")
+    ] = None,
+    keep_logs: Annotated[
+        Path | None, option("--keep-logs", "Copy the server logs to DIR if the run fails.", "DIR")
+    ] = None,
+    timeout: Annotated[float | None, timeout_option("Timeout for forming the cluster.")] = None,
+    user_command: Sequence[str] = (),
 ) -> int:
-    """Run a command against a throwaway cluster, and return the exit status of `run`.
+    """Run a command against a throwaway cluster.
 
-    This is the command's own status, or 128 + n if signal n killed the command or arrived before it started.
-    It is 126 if the command cannot be executed, 127 if it was not found, and 125 if clusterboot failed.
+    Give the command after '--'. The environment variables CLUSTERBOOT_NODES and REDIS_CLUSTER_NODES list the
+    nodes (host:port,...), CLUSTERBOOT_URL and REDIS_URL hold a URL (redis://host:port), and
+    CLUSTERBOOT_TOPOLOGY names the cluster's topology file. --auth adds CLUSTERBOOT_PASSWORD, and --tls adds
+    CLUSTERBOOT_TLS_CA, CLUSTERBOOT_TLS_CERT and CLUSTERBOOT_TLS_KEY.
+
+    The cluster is removed afterward. 'run' exits with the command's exit status, or with 125 if clusterboot
+    itself failed, 126 if the command cannot be executed, and 127 if it was not found.
     """
+    from clusterboot.local import guardian_client
+    from clusterboot.local.binary import find_server
+    from clusterboot.local.guardian_client import EXIT_FAILED
+    from clusterboot.local.settings import with_module_paths
+    from clusterboot.testing.throwaway import ThrowawayCluster, parse_settings, server_settings
+
     shell.ignore_env_default("output")
     if shell.json:
         shell.json = False
@@ -63,11 +95,22 @@ def run(
     # Read this before clusterboot installs its own handlers.
     ignored = guardian_client.ignored_signals()
 
+    def new_cluster() -> ThrowawayCluster:
+        """Return the cluster that the options describe, without starting it. Raises UsageError."""
+        topology = _cluster_shape(file, primaries, replicas, timeout)
+        in_file = with_module_paths(topology.servers.config, [file.parent] if file else [])
+        merged = server_settings(in_file, parse_settings(settings or ()))
+        config = with_module_paths(merged, [Path()])
+        binary = find_server(server or topology.servers.command, option="--server PATH")
+        return ThrowawayCluster(
+            topology, binary, settings=config, tls=tls, auth=auth, first_port=port, runs_command=True
+        )
+
     def work() -> int:
-        if not command:
+        if not user_command:
             raise usage_error("no command was given.", "put it after '--': clusterboot run -- pytest -q")
-        guardian_client.find_command(command[0])
-        cluster = _new_cluster(file, options, timeout)
+        guardian_client.find_command(user_command[0])  # raises if it cannot be run
+        cluster = new_cluster()
         seconds = timeout or max(60.0, len(cluster.topology.nodes))
         set_output_timeout(Deadline(seconds).remaining)
         with cluster:
@@ -80,7 +123,7 @@ def run(
                     _write_info(info, result, cluster)
                 env = {**os.environ, **cluster.environment}
                 check_interrupted()
-                status = guardian_client.execute(command, env, cluster.guardian, ignored)
+                status = guardian_client.execute(user_command, env, cluster.guardian, ignored)
             finally:
                 if status != 0 and keep_logs is not None:
                     _keep_logs(cluster, keep_logs)
@@ -89,28 +132,29 @@ def run(
     return shell.run_command("run", lambda: _report_start_failure(shell, work), error_status=EXIT_FAILED)
 
 
-def _new_cluster(file: Path | None, options: ClusterOptions, timeout: float | None) -> ThrowawayCluster:
-    """Return the cluster that the options describe, without starting it. Raises UsageError."""
-    primaries, replicas, server, lines, tls, auth, port = options
+def _cluster_shape(
+    file: Path | None, primaries: int | None, replicas: int | None, timeout: float | None
+) -> Topology:
+    from clusterboot.testing.throwaway import new_topology
+
     if file is None:
-        topology = new_topology(3 if primaries is None else primaries, 1 if replicas is None else replicas)
-    elif primaries is None and replicas is None:
-        topology, _ = read_with_deadline(file, ConnectOptions(timeout))
-    else:
+        return new_topology(
+            primaries=3 if primaries is None else primaries, replicas=1 if replicas is None else replicas
+        )
+    if primaries is not None or replicas is not None:
         message = "the topology file determines the number of nodes."
         raise usage_error(message, "omit --primaries and --replicas")
-    in_file = with_module_paths(topology.servers.config, [file.parent] if file else [])
-    settings = with_module_paths(server_settings(in_file, parse_settings(lines)), [Path()])
-    binary = find_server(server or topology.servers.command, option="--server PATH")
-    return ThrowawayCluster(
-        topology, binary, settings, tls=tls, auth=auth, first_port=port, runs_command=True
-    )
+    topology, _ = read_with_deadline(file, ConnectOptions(timeout))
+    return topology
 
 
 def _note_ignored(shell: Shell, cluster: ThrowawayCluster) -> None:
     """Tell the user if the cluster lacks the TLS or the password that the topology file has."""
-    ignored = ["tls"] if cluster.topology.tls and not cluster.tls else []
-    ignored += ["auth"] if any(node.auth for node in cluster.topology.nodes) and not cluster.auth else []
+    ignored = []
+    if cluster.topology.tls and not cluster.tls:
+        ignored.append("tls")
+    if any(node.auth for node in cluster.topology.nodes) and not cluster.auth:
+        ignored.append("auth")
     if ignored:
         options = join_words([f"--{key}" for key in ignored])
         shell.note(f"note: 'run' ignores the topology's {join_words(ignored)}; add {options} for its own")
@@ -118,6 +162,8 @@ def _note_ignored(shell: Shell, cluster: ThrowawayCluster) -> None:
 
 def _report_start_failure(shell: Shell, work: Callable[[], int]) -> int:
     """Run `work`. If the user's command never starts, give that failure its own status or message."""
+    from clusterboot.local.guardian_client import CommandNotStarted
+
     try:
         return work()
     except CommandNotStarted as error:

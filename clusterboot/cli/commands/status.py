@@ -5,55 +5,92 @@ For a standalone server, it explains how to turn the server into a cluster.
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncGenerator
-from contextlib import aclosing, nullcontext
+from contextlib import (
+    aclosing,
+    nullcontext,
+)
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated
 
 from clusterboot import render
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
-from clusterboot.cli import connect, process
-from clusterboot.cli.connect import Access, ConnectOptions, load_access
-from clusterboot.cli.node_arguments import Login, load_generated, parse_nodes, reword_for_options
+from clusterboot.cli import parameters, process
+from clusterboot.cli.app import command, flag, option
+from clusterboot.cli.connect import (
+    ConnectOptions,
+    default_file,
+    load_access,
+    read_node_access,
+)
+from clusterboot.cli.parameters import argument, timeout_option
 from clusterboot.cli.shell import Shell
-from clusterboot.core.observe.discovery import discover
-from clusterboot.core.results import StandaloneResult, StatusResult
-from clusterboot.core.status import status as read_status
-from clusterboot.disk import records
-from clusterboot.errors import Exit, Interrupted, Kind, NodeFailed, usage_error
+from clusterboot.errors import (
+    Exit,
+    Interrupted,
+    Kind,
+    NodeFailed,
+    usage_error,
+)
 from clusterboot.render import words
-from clusterboot.topology import Auth, Topology
+from clusterboot.runner.access import Access, open_fleet
+from clusterboot.runner.file_or_address import is_node_address
 
 if TYPE_CHECKING:
+    from clusterboot.cli.node_arguments import Login
+    from clusterboot.core.results import StandaloneResult, StatusResult
+    from clusterboot.runner.status import StatusReader
     from clusterboot.wire.client import Fleet
 
 # The default for --interval, in seconds. --watch also checks this often whether stdout's reader has gone.
 WATCH_INTERVAL = 1.0
+_PORT_HINT = (
+    "check the port; if the cluster uses TLS, run 'clusterboot init --from HOST:PORT --tls' to write a "
+    f"topology file for '{STATUS}'"
+)
 _HINTS = {
     "auth-required": "add --password-env NAME (the variable that holds the password) or --ask-pass",
     "no-password": "export the variable and give its name without '$', or use --ask-pass",
-    **dict.fromkeys(
-        ("connection-lost", "not-redis"),
-        "check the port; if the cluster uses TLS, run 'clusterboot init --from HOST:PORT --tls' to write a "
-        f"topology file for '{STATUS}'",
-    ),
+    "connection-lost": _PORT_HINT,
+    "not-redis": _PORT_HINT,
 }
 
 
+@command("clusterboot status topology.yaml", "clusterboot status 127.0.0.1:7001")
 def status(
     shell: Shell,
-    file: Path,
-    options: ConnectOptions,
+    path: Annotated[
+        Path | None,
+        argument(
+            "The topology file ('-' for stdin), or the address of any cluster node. Default: topology.yaml.",
+            metavar="TOPOLOGY|HOST:PORT",
+        ),
+    ] = None,
     *,
-    login: Login = Login(),  # noqa: B008 - a value
-    watch: bool = False,
-    interval: float | None = None,
-    strict: bool = False,
+    watch: Annotated[bool, flag("--watch", "Keep checking until you press Ctrl-C.", "-w")] = False,
+    interval: Annotated[
+        float | None,
+        option("--interval", "With --watch: the time between checks. Default: 1.", "SECONDS", minimum=0.1),
+    ] = None,
+    strict: Annotated[
+        bool, flag("--strict", "Exit with status 6 if the cluster is Ready but has warnings.")
+    ] = False,
+    wait: parameters.Wait = 0.0,
+    timeout: Annotated[
+        float | None,
+        timeout_option("Timeout for the run or, with --watch, for each check.", more=", plus --wait"),
+    ] = None,
+    username: parameters.Username = None,
+    password_env: parameters.PasswordEnv = None,
+    ask_pass: parameters.AskPass = False,
 ) -> Exit:
-    """Report whether a cluster is Ready and, if not, why. With `watch`, repeat every `interval` seconds."""
+    """Report whether the cluster is Ready and, if not, why. Lists every reason and changes nothing."""
+    from clusterboot.cli.node_arguments import Login
+    from clusterboot.runner.status import StatusReader
+
+    file = path or default_file()
     if interval is not None and not watch:
         raise usage_error("--interval needs --watch.", "add --watch, or omit --interval")
     if strict and watch:
@@ -63,73 +100,78 @@ def status(
         shell.ignore_env_default("quiet")
         if shell.quiet and not shell.json:
             raise usage_error("--watch with --quiet would show nothing.", "omit --watch or --quiet")
-        options = options._replace(wait=0.0)  # --watch keeps polling anyway
-    by_address = connect.is_node_address(file)
+        wait = 0.0  # --watch keeps polling anyway
+    options = ConnectOptions(timeout, ask_pass, wait)
+    login = Login(username, password_env)
+    by_address = is_node_address(file)
     _check_login(login, options, by_address=by_address)
-    address = str(file).replace(":/", "://")  # Path keeps only one of a URL's two slashes
-    access = _discover(shell, address, options, login) if by_address else load_access(file, options)
-    if not isinstance(access, Access):
-        shell.show(lambda: render.json.standalone(access), lambda to: render.text.standalone(to, access))
-        shell.print_reasons(access.reasons)
-        return Exit.NODE
+    if by_address:
+        address = str(file).replace(":/", "://")  # Path keeps only one of a URL's two slashes
+        discovered = _discover(shell, address, options, login)
+        if not isinstance(discovered, Access):
+            return _print_standalone(shell, discovered)
+        access = discovered
+    else:
+        access = load_access(file, options)
     # --watch shows the warnings about the application only in JSON, so skip their queries otherwise.
-    poller = _Poller(shell, access, options, for_clients=shell.json or not watch)
+    reader = StatusReader(access, for_clients=shell.json or not watch, on_exchange=shell.on_exchange)
     if watch:
-        return _watch(shell, poller.look_forever(), WATCH_INTERVAL if interval is None else interval)
-    result = process.run_async(poller.look_once(access.deadline.remaining(), options.wait))
-    findings = (problem for problem in result.warnings if problem.kind is not Kind.NOT_PERMITTED)
-    counted = [problem for problem in findings if strict and not words.is_note(problem)]
-    exit_status = Exit.MISSING if counted and result.exit is Exit.DONE else result.exit
-    shell.warn(result.warnings)
-    shell.show(lambda: render.json.status(result, exit_status), lambda page: render.text.status(page, result))
-    shell.print_reasons(result.verdict.reasons, counted)
+        return _watch(shell, _look_forever(shell, reader, options), interval or WATCH_INTERVAL)
+    result = process.run_async(_look_once(shell, reader, access.deadline.remaining(), wait))
+    exit_status = _print_result(shell, result, strict=strict)
     if by_address and words.placeholder_was_shown():
-        flags = login.flags() + (" --ask-pass" if options.ask_pass else "")
+        flags = login.flags()
+        if ask_pass:
+            flags += " --ask-pass"
         shell.note(f"  TOPOLOGY stands for the file written by 'clusterboot init --from {file}{flags}'")
     return exit_status
 
 
-class _Poller:
-    """Looks at all nodes of a cluster, once or repeatedly."""
-
-    def __init__(self, shell: Shell, access: Access, options: ConnectOptions, *, for_clients: bool) -> None:
-        self._shell, self._access, self._options = shell, access, options
-        recorded = records.lowered_settings(access.topology)
-        self._read = partial(read_status, recorded=recorded, timed=True, for_clients=for_clients)
-
-    async def look_once(self, seconds: float, wait: float = 0.0) -> StatusResult:
-        """Connect and poll the nodes. If a signal interrupts --wait, the error says what it waited for."""
-        quiet = self._shell.quiet or not wait
-        with render.live.reporter(self._shell.console(stderr=True), quiet=quiet, groups=True) as report:
-            try:
-                async with connect.open_fleet(
-                    self._access, seconds, on_exchange=self._shell.on_exchange
-                ) as fleet:
-                    return await self._look(fleet, seconds, wait=wait, report=report)
-            except asyncio.CancelledError:
-                stopped = Interrupted()
-                stopped.activity = report.note
-                raise stopped from None
-
-    async def look_forever(self) -> AsyncGenerator[StatusResult, None]:
-        """Yield one look after another, indefinitely."""
-        if self._options.timeout is not None:
-            # A `Fleet` has one deadline for everything it does, so each poll needs a new one.
-            while True:
-                yield await self.look_once(self._options.timeout)
-        async with connect.open_fleet(self._access, None, on_exchange=self._shell.on_exchange) as fleet:
-            while True:
-                yield await self._look(fleet, self._options.time_limit(self._access.topology))
-
-    async def _look(self, fleet: Fleet, seconds: float, **waiting: Any) -> StatusResult:
-        result = await self._read(self._access.topology, fleet, seconds, **waiting)
-        return with_local_facts(result, self._access)
+def _print_standalone(shell: Shell, result: StandaloneResult) -> Exit:
+    shell.show(lambda: render.json.standalone(result), lambda page: render.text.standalone(page, result))
+    shell.print_reasons(result.reasons)
+    return Exit.NODE
 
 
-def with_local_facts(result: StatusResult, access: Access) -> StatusResult:
-    """Return the result with what only this machine knows: exposed passwords, and faults."""
-    verdict = result.verdict._replace(reasons=access.with_heal_advice(result.verdict.reasons))
-    return result._replace(verdict=verdict, warnings=(*result.warnings, *access.warnings))
+def _print_result(shell: Shell, result: StatusResult, *, strict: bool) -> Exit:
+    """Print one look, and return the exit status. With `strict`, warnings count for it."""
+    counted = []
+    if strict:
+        findings = (problem for problem in result.warnings if problem.kind is not Kind.NOT_PERMITTED)
+        counted = [problem for problem in findings if not words.is_note(problem)]
+    exit_status = Exit.MISSING if counted and result.exit is Exit.DONE else result.exit
+    shell.warn(result.warnings)
+    shell.show(lambda: render.json.status(result, exit_status), lambda page: render.text.status(page, result))
+    shell.print_reasons(result.verdict.reasons, counted)
+    return exit_status
+
+
+async def _look_once(shell: Shell, reader: StatusReader, seconds: float, wait: float = 0.0) -> StatusResult:
+    """Connect and poll the nodes. If a signal interrupts --wait, the error says what it waited for."""
+    import asyncio
+
+    quiet = shell.quiet or not wait
+    with render.live.reporter(shell.console(stderr=True), quiet=quiet, groups=True) as report:
+        try:
+            return await reader.connect_and_look(seconds, wait, report)
+        except asyncio.CancelledError:
+            stopped = Interrupted()
+            stopped.activity = report.note
+            raise stopped from None
+
+
+async def _look_forever(
+    shell: Shell, reader: StatusReader, options: ConnectOptions
+) -> AsyncGenerator[StatusResult, None]:
+    """Yield one look after another, indefinitely."""
+    if options.timeout is not None:
+        # A `Fleet` has one deadline for everything it does, so each poll needs a new one.
+        while True:
+            yield await _look_once(shell, reader, options.timeout)
+    seconds = options.limits.seconds_for(reader.access.topology)
+    async with open_fleet(reader.access, None, on_exchange=shell.on_exchange) as fleet:
+        while True:
+            yield await reader.look(fleet, seconds)
 
 
 def _print_json_line(result: StatusResult) -> None:
@@ -146,7 +188,8 @@ def _watch(shell: Shell, results: AsyncGenerator[StatusResult, None], interval: 
             with process.guard_stdout(), screen as show:
                 async for result in results:
                     show(result)
-                    if await _reader_leaves_within(interval):
+                    reader_has_left = await _reader_leaves_within(interval)
+                    if reader_has_left:
                         return
 
     process.set_output_timeout(None)
@@ -159,6 +202,8 @@ def _watch(shell: Shell, results: AsyncGenerator[StatusResult, None], interval: 
 
 async def _reader_leaves_within(seconds: float) -> bool:
     """Wait for `seconds`, but return True early if stdout's reader goes away."""
+    import asyncio
+
     while seconds > 0:
         await asyncio.sleep(min(seconds, WATCH_INTERVAL))
         seconds -= WATCH_INTERVAL
@@ -178,8 +223,11 @@ def _check_login(login: Login, options: ConnectOptions, *, by_address: bool) -> 
 
 def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) -> Access | StandaloneResult:
     """Discover a whole cluster from one member, or return a report if the server is not a cluster node."""
+    from clusterboot.cli.node_arguments import load_generated, parse_nodes, reword_for_options
     from clusterboot.core.goal.describe import Answers, describe_cluster
+    from clusterboot.core.observe.discovery import discover
     from clusterboot.core.observe.standalone_server import examine_server
+    from clusterboot.topology import Auth, Topology
     from clusterboot.topology.writer import live_cluster_yaml
 
     seed, *others = parse_nodes([source])
@@ -193,13 +241,11 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
 
     try:
         with reword_for_options(_HINTS):
-            member = connect.read_node_access(seed_topology, login.username, options)
+            member = read_node_access(seed_topology, login.username, options)
             answers = process.run_async(member.with_fleet(look, on_exchange=shell.on_exchange))
     except NodeFailed as error:
-        if (
-            error.problems[0].cause is not Cause.CLUSTER_DISABLED
-            and error.problems[0].kind is not Kind.FENCED
-        ):
+        problem = error.problems[0]
+        if problem.cause is not Cause.CLUSTER_DISABLED and problem.kind is not Kind.FENCED:
             raise
         # A topology file without a password cannot have a username either.
         flags = login.flags() if login.password_env else ""
@@ -207,7 +253,8 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
         return process.run_async(member.with_fleet(examine_seed, on_exchange=shell.on_exchange))
     # Build the topology that 'init --from' would write, so that the usual topology rules apply and hints can
     # name the password variable.
-    in_file = auth and auth._replace(username=login.username)
-    topology = load_generated(live_cluster_yaml(describe_cluster(answers), source, in_file), source)
-    credentials = dict.fromkeys((node.name for node in topology.all_nodes), member.credentials[seed.name])
+    auth_in_file = auth._replace(username=login.username) if auth else None
+    text = live_cluster_yaml(describe_cluster(answers), source, auth_in_file)
+    topology = load_generated(text, source)
+    credentials = {node.name: member.credentials[seed.name] for node in topology.all_nodes}
     return Access(topology, credentials, member.deadline)

@@ -12,7 +12,6 @@ from types import ModuleType
 import pytest
 
 from clusterboot.base.deadline import Deadline
-from clusterboot.cli.connect import Access, ConnectOptions, open_fleet
 from clusterboot.core.observe.investigate import find_away
 from clusterboot.core.observe.look import look_at
 from clusterboot.core.reset import reset
@@ -22,6 +21,7 @@ from clusterboot.core.status import status
 from clusterboot.core.up import up as up_operation
 from clusterboot.errors import Exit, Lasting, NodeFailed, Problem, not_ready, refusal
 from clusterboot.events import Event, Note
+from clusterboot.runner.access import Access, TimeLimits, open_fleet
 from clusterboot.wire import client
 from clusterboot.wire.ask import now
 from clusterboot.wire.replies import Command, Reply
@@ -56,7 +56,7 @@ class Late(Fleet):
 
 def run(fleet: Late, wait: float, *, timeout: float | None = None, command: str = "up") -> Run:
     """Run a command that waits up to `wait` seconds for nodes."""
-    seconds = ConnectOptions(timeout, wait=wait).time_limit(TOPOLOGY)
+    seconds = TimeLimits(timeout, wait=wait).seconds_for(TOPOLOGY)
     if command == "up":
         return up(fleet, timeout=seconds, wait=wait)
     return play(lambda report: status(TOPOLOGY, fleet, seconds, wait=wait, report=report))
@@ -143,7 +143,7 @@ async def test_connections_outlast_wait_but_not_the_run(wait: float, monkeypatch
             return lambda *given: deadlines.append(given[2]) or Fleet()
 
     monkeypatch.setitem(sys.modules, client.__name__, Slow(client.__name__))
-    seconds = ConnectOptions(wait=wait).time_limit(TOPOLOGY)
+    seconds = TimeLimits(wait=wait).seconds_for(TOPOLOGY)
     async with open_fleet(Access(TOPOLOGY, {}, Deadline(seconds)), seconds, on_exchange=None):
         assert wait + client.CONNECT_SECONDS < deadlines[0] - 1000 < seconds
 

@@ -14,8 +14,7 @@ from pathlib import Path
 import pytest
 from redis.crc import key_slot
 
-from clusterboot.cli.commands import down, plan, status, up
-from clusterboot.cli.connect import ConnectOptions
+from clusterboot.cli.commands import down, ls, plan, status, up, validate
 from clusterboot.cli.shell import Shell
 from clusterboot.errors import Exit
 from tests.harness import resp
@@ -50,21 +49,19 @@ def search(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> Search:
         forms: Sequence[dict[str, bool]] = FORMS,
         but: str = "",
     ) -> dict[str, Exit]:
-        file, reach = tmp_path / "topology.yaml", ConnectOptions(seconds)
+        file = tmp_path / "topology.yaml"
         file.write_text(topology if isinstance(topology, str) else json.dumps({"version": 1, **topology}))
         for options in forms:
             shell = Shell(**options)
             works: dict[str, Callable[[], Exit]] = {
-                "validate": partial(plan.validate, shell, [file]),
+                "validate": partial(validate.validate, shell, [file]),
                 "plan": partial(plan.plan, shell, file, "table"),
                 "script": partial(plan.plan, shell, file, "commands"),
-                "status": partial(status.status, shell, file, reach, watch=False),
-                "dry run": partial(up.up, shell, file, reach, dry_run=True),
-                "up": partial(up.up, shell, file, reach),
-                "down": partial(
-                    down.down, shell, file, reach, reset=True, yes=True, flush=False, keep_data=False
-                ),
-                "ls": partial(down.ls, shell),
+                "status": partial(status.status, shell, file, timeout=seconds),
+                "dry run": partial(up.up, shell, file, timeout=seconds, dry_run=True),
+                "up": partial(up.up, shell, file, timeout=seconds),
+                "down": partial(down.down, shell, file, timeout=seconds, reset=True, yes=True),
+                "ls": partial(ls.ls, shell),
             }
             ends = {name: shell.run_command(name, work) for name, work in works.items() if name != but}
             out, err = capfd.readouterr()

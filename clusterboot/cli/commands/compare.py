@@ -1,0 +1,65 @@
+"""`compare`: check that two servers or clusters have the same keys, and print the differences."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+from clusterboot import render
+from clusterboot.cli import parameters
+from clusterboot.cli.app import command
+from clusterboot.cli.connect import (
+    ConnectOptions,
+)
+from clusterboot.cli.parameters import argument
+from clusterboot.cli.process import (
+    run_async,
+)
+from clusterboot.cli.shell import Shell
+from clusterboot.errors import (
+    Exit,
+    Problem,
+)
+from clusterboot.render import words
+
+
+@command("clusterboot compare 10.0.0.9:6379 topology.yaml")
+def compare(
+    shell: Shell,
+    source: parameters.LiveSource,
+    target: Annotated[Path, argument("Another server or cluster, in the same form.", metavar="TARGET")],
+    *,
+    timeout: parameters.ProgressTimeout = None,
+    username: parameters.Username = None,
+    password_env: parameters.PasswordEnv = None,
+    ask_pass: parameters.AskTargetPass = False,
+) -> Exit:
+    """Check that two servers or clusters have the same data.
+
+    It only reads, names the first differences, and exits with status 6 if there are any.
+    """
+    from clusterboot.cli.copying import load_sides, open_sides
+    from clusterboot.cli.node_arguments import Login
+    from clusterboot.cli.sources import check_live_arguments
+    from clusterboot.data.compare import compare as operation
+    from clusterboot.data.results import CompareResult
+    from clusterboot.disk.topology_file import display_name
+
+    login = Login(username, password_env)
+    check_live_arguments([source, target], login)
+    sides = load_sides([source, target], ConnectOptions(timeout, ask_pass), login)
+
+    async def work() -> CompareResult:
+        async with open_sides(shell, sides) as (_, run, sessions):
+            run.topology = run.topology._replace(nodes=())  # after a timeout, each side names its own nodes
+            source_session, target_session = sessions
+            return await operation.compare(run, source_session, target_session)
+
+    result = run_async(work())
+    shell.show(
+        lambda: render.json.compare(result, str(source), str(target)),
+        lambda page: render.transfers.compare(page, result, display_name(source), display_name(target)),
+    )
+    if result.counts:
+        shell.print_reasons([Problem("keys-differ", f"{words.differing_keys(result)}.", exit=Exit.MISSING)])
+    return result.exit

@@ -1,0 +1,71 @@
+"""`validate`: check topology files, and summarize the clusters that they describe."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Annotated
+
+from clusterboot import render
+from clusterboot.cli.app import command
+from clusterboot.cli.connect import (
+    default_file,
+)
+from clusterboot.cli.parameters import argument
+from clusterboot.cli.shell import Shell
+from clusterboot.errors import (
+    Exit,
+    Location,
+    TopologyError,
+    worst_exit,
+)
+
+
+@command("clusterboot validate topology.yaml")
+def validate(
+    shell: Shell,
+    paths: Annotated[
+        list[Path] | None, argument("Topology files, or '-' for stdin. Default: topology.yaml.")
+    ] = None,
+) -> Exit:
+    """Check topology files. Problems are reported with line and column."""
+    from clusterboot.disk.topology_file import display_name
+
+    files = paths or [default_file()]
+    if len(files) == 1:
+        _validate(shell, files[0])
+        return Exit.DONE
+    if shell.json:
+        documents = [(display_name(file), _validation_document(file)) for file in files]
+        document = render.json.validate_files(documents)
+        shell.print_document(document)
+        return Exit(document["exit"])
+    exits = []
+    for file in files:
+        try:
+            _validate(shell, file, named=True)
+        except TopologyError as error:
+            exits.append(shell.fail("validate", error.problems))
+    return worst_exit(exits)
+
+
+def _validate(shell: Shell, file: Path, *, named: bool = False) -> None:
+    """Check one file and print that it is valid. With `named`, each warning begins with the file name."""
+    from clusterboot.cli.planning import plan_fresh
+    from clusterboot.disk.topology_file import display_name
+
+    result = plan_fresh(file)
+    name = display_name(file)
+    warnings = list(result.warnings)
+    if named:
+        warnings = [problem._replace(location=problem.location or Location(name)) for problem in warnings]
+    shell.warn(warnings)
+    shell.show(lambda: render.json.validate(result), lambda to: render.plan_text.validated(to, result, name))
+
+
+def _validation_document(file: Path) -> render.json.Document:
+    from clusterboot.cli.planning import plan_fresh
+
+    try:
+        return render.json.validate(plan_fresh(file))
+    except TopologyError as error:
+        return render.json.failure("validate", error.problems)

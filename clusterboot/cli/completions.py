@@ -1,0 +1,57 @@
+"""Finds the topology files and the spawned clusters that the shell offers as completions."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from itertools import chain, islice
+from pathlib import Path
+
+from clusterboot.errors import ClusterbootError
+
+_MAX_FILES = 200  # how many files completion inspects
+_HEAD_BYTES = 64 * 1024
+_NODES_KEY = re.compile(rb"^nodes:", re.MULTILINE)
+# Shells may execute code that is embedded in a completion, both when they read it from typer and when they
+# insert it. So only names that match this pattern are offered.
+_SAFE_NAME = re.compile(r"[\w./+=:@%-]+", re.ASCII)
+
+
+def complete_files(incomplete: str) -> list[str]:
+    """Return the topology files that begin with `incomplete`. If none do, the shell offers all files."""
+    directory = incomplete[: incomplete.rfind("/") + 1]
+    with suppress(OSError):
+        start = Path(directory or ".")
+        yaml_files = chain(start.glob("*.y*ml"), start.glob("[!.]*/*.y*ml"))
+        topologies = [file for file in islice(yaml_files, _MAX_FILES) if _has_nodes(file)]
+        names = [f"{directory}{file.relative_to(start)}" for file in topologies]
+        return sorted(name for name in names if _can_offer(name, incomplete))
+    return []
+
+
+def _can_offer(name: str, incomplete: str) -> bool:
+    return name.startswith(incomplete) and _SAFE_NAME.fullmatch(name) is not None
+
+
+def _has_nodes(file: Path) -> bool:
+    with suppress(OSError):
+        if file.is_file():
+            with file.open("rb") as stream:
+                return _NODES_KEY.search(stream.read(_HEAD_BYTES)) is not None
+    return False
+
+
+def complete_files_and_clusters(incomplete: str) -> list[str]:
+    """Return the topology files and the names of spawned clusters that begin with `incomplete`."""
+    from clusterboot.local.spawned import spawned_clusters
+
+    completions = complete_files(incomplete)
+    with suppress(ClusterbootError):
+        clusters, _ = spawned_clusters()
+        completions += [cluster.name for cluster in clusters if _can_offer(cluster.name, incomplete)]
+    return completions
+
+
+def any_path(_: str) -> list[str]:
+    """Offer no completions, so that the shell falls back to files and directories."""
+    return []

@@ -1,0 +1,97 @@
+"""What `restore`, `compare` and `migrate` share: connections to both sides, and advice about the target."""
+
+from __future__ import annotations
+
+import resource
+from collections.abc import AsyncIterator, Iterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, NamedTuple
+
+from clusterboot import render
+from clusterboot.base.causes import Cause
+from clusterboot.base.command_lines import DOWN
+from clusterboot.cli.connect import ConnectOptions, limit_only_stalls
+from clusterboot.cli.node_arguments import Login
+from clusterboot.cli.shell import Shell
+from clusterboot.cli.sources import SourceAccess, live_access
+from clusterboot.data.session import Session
+from clusterboot.data.sources.live_session import WatchedSession
+from clusterboot.errors import ClusterbootError, Exit, Problem, warning
+from clusterboot.local.spawned import cluster_key, read_cluster
+from clusterboot.runner.access import open_fleet
+from clusterboot.topology import Topology
+
+if TYPE_CHECKING:
+    from clusterboot.render.reporter import RunReporter
+
+_HINTS = {Cause.OUT_OF_MEMORY: "raise the node's maxmemory", Cause.REFUSED: "correct this on the node"}
+
+
+class OpenSides(NamedTuple):
+    """The screen, the run's session, and the sessions of the source and, if there is one, the target.
+
+    The run's session has the last side's nodes and deadline.
+    """
+
+    report: RunReporter
+    run: Session
+    sessions: list[WatchedSession]
+
+
+def load_sides(paths: Sequence[Path], options: ConnectOptions, login: Login) -> list[SourceAccess]:
+    """Read a live source, and the target if there is one. The last one has the run's deadline."""
+    # A password entered at the prompt is for the last one, and must not be sent anywhere else.
+    sides = [live_access(path, options._replace(ask_pass=False), login) for path in paths[:-1]]
+    sides.append(live_access(paths[-1], options, login))
+    if options.timeout is None:
+        limit_only_stalls(sides[-1].access.deadline)
+    return sides
+
+
+@asynccontextmanager
+async def open_sides(shell: Shell, sides: Sequence[SourceAccess]) -> AsyncIterator[OpenSides]:
+    """Open the screen, and connect to the sides from `load_sides`."""
+    raise_file_limit()
+    with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet, groups=True) as report:
+        async with AsyncExitStack() as stack:
+            fleets = []
+            for side in sides:
+                opening = open_fleet(side.access, None, on_exchange=shell.on_exchange)
+                fleets.append(await stack.enter_async_context(opening))
+            last = sides[-1].access
+            run = Session(last.topology, fleets[-1], report, last.deadline)
+            sessions = []
+            for side, fleet, role in zip(sides, fleets, ("source", "target"), strict=False):
+                session = WatchedSession(
+                    run, side.name, side.access.topology, fleet, has_file=side.has_file, login=side.login
+                )
+                session.side = role
+                session.warn(side.access.warnings)
+                sessions.append(session)
+            yield OpenSides(report, run, sessions)
+
+
+def raise_file_limit() -> None:
+    """Allow as many open files as possible. Each `Fleet` asks only for enough for its own connections."""
+    with suppress(OSError, ValueError):
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+
+
+def problem_after_writes(problem: Problem) -> Problem:
+    """Return a problem as it is reported once the target has been written to."""
+    # The usual hints end with "rerun the same command", but the rerun would be refused because the cluster
+    # has keys by then.
+    if problem.cause in _HINTS:
+        problem = problem.with_hint(_HINTS[problem.cause])
+    # Exit status 3 would promise that nothing was changed.
+    return problem._replace(exit=Exit.NODE) if problem.exit is Exit.REFUSED else problem
+
+
+def spawned_warnings(file: Path, topology: Topology) -> Iterator[Problem]:
+    """Yield a warning if the cluster was started by `up --spawn`."""
+    with suppress(ClusterbootError):  # a restore does not depend on the state directory
+        if read_cluster(cluster_key(file, topology.all_nodes)):
+            message = "'up --spawn' started this cluster, so 'down' deletes its keys, even restored ones."
+            yield warning("target-spawned", message, hint=f"stop it with '{DOWN} --keep-data' to keep them")

@@ -1,0 +1,40 @@
+"""Tells a node address from the path of a topology file."""
+
+from __future__ import annotations
+
+import os
+import re
+from pathlib import Path
+
+from clusterboot.errors import usage_error
+
+# These arguments count as addresses:
+#   - anything that ends in a port
+#   - an IP address without a port
+#   - user:password@host
+#   - a URL (Path keeps only one of its two slashes)
+#   - an address from CLUSTER NODES that includes a hostname
+#   - an address followed by a client's options, which may include a password
+# Anything else that contains a / is a file. Adjacent parts of the pattern do not overlap, so matching takes
+# linear time.
+_PORT = r"(?:[^/]*[A-Za-z])?[^A-Za-z/:：]*[:：][^A-Za-z/\d]*\d[^A-Za-z/]*"
+# An exception, because a password may contain a /.
+_WITH_LOGIN = r".*@[\w.-]+:\d+|[^/:]*:[^@]*@.*(?<!\.yaml)(?<!\.yml)"
+_ADDRESS = rf"{_PORT}|{_WITH_LOGIN}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*|[^/]*:\d+@\d+,.*|[^/]*:\d+[\s,?].*"
+
+
+def is_address(word: str) -> bool:
+    """Return whether an argument is meant as a node address rather than a file."""
+    return re.fullmatch(_ADDRESS, word, re.DOTALL) is not None
+
+
+def is_node_address(file: Path) -> bool:
+    """Return whether an argument that should be a file is a node address."""
+    return is_address(str(file)) and not os.path.exists(file)  # noqa: PTH110 - Path raises for long names
+
+
+def refuse_address(file: Path) -> None:
+    """Raise UsageError if `file` is an address. The error does not quote it, as it may contain a password."""
+    if is_node_address(file):
+        message = "this command needs a topology file, not a node address."
+        raise usage_error(message, "name a topology file; 'clusterboot init' writes one")

@@ -1,0 +1,52 @@
+"""Runs `status` on an opened topology, and adds what only this machine knows."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from clusterboot.core.status import status
+from clusterboot.disk import records
+from clusterboot.runner.access import Access, open_fleet
+
+if TYPE_CHECKING:
+    from clusterboot.core.results import StatusResult
+    from clusterboot.events import Reporter
+    from clusterboot.wire.client import Fleet
+    from clusterboot.wire.traffic import OnExchange
+
+
+class StatusReader:
+    """Looks at all nodes of a cluster. With `for_clients`, it also checks what only applications notice."""
+
+    def __init__(
+        self, access: Access, *, for_clients: bool = True, on_exchange: OnExchange | None = None
+    ) -> None:
+        self.access = access
+        self._for_clients = for_clients
+        self._on_exchange = on_exchange
+        self._recorded = records.lowered_settings(access.topology)
+
+    async def connect_and_look(
+        self, seconds: float, wait: float = 0.0, report: Reporter = lambda event: None
+    ) -> StatusResult:
+        """Look at the nodes over new connections, within `seconds`."""
+        async with open_fleet(self.access, seconds, on_exchange=self._on_exchange) as fleet:
+            return await self.look(fleet, seconds, wait, report)
+
+    async def look(
+        self, fleet: Fleet, seconds: float, wait: float = 0.0, report: Reporter = lambda event: None
+    ) -> StatusResult:
+        """Look at the nodes, and add what only this machine knows: exposed passwords, and faults."""
+        result = await status(
+            self.access.topology,
+            fleet,
+            seconds,
+            wait=wait,
+            report=report,
+            recorded=self._recorded,
+            timed=True,
+            for_clients=self._for_clients,
+        )
+        reasons = self.access.with_heal_advice(result.verdict.reasons)
+        verdict = result.verdict._replace(reasons=reasons)
+        return result._replace(verdict=verdict, warnings=(*result.warnings, *self.access.warnings))
