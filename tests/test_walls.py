@@ -11,6 +11,7 @@ import re
 from collections.abc import Iterator
 from graphlib import TopologicalSorter
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -83,6 +84,9 @@ CODE_READERS = {"errors", "render"}
 OTHER_CODES = {"cli/commands/explain", "core/keys/functions"}
 PATHS = dict(ALL)
 SIDE_EFFECTS = {"open", "print", "input", "exec", "eval", "breakpoint"}
+# The fields in which a statement holds further statements.
+BLOCKS = ("body", "orelse", "finalbody", "handlers", "cases")
+Import = ast.Import | ast.ImportFrom
 
 
 def package(module: str) -> str:
@@ -94,45 +98,84 @@ def within(module: str, names: set[str]) -> bool:
     return any(module == name or module.startswith(f"{name}/") for name in names)
 
 
+@functools.cache
 def is_pure(module: str) -> bool:
     says_so = "Pure." in (ast.get_docstring(syntax_tree(PATHS[module])) or "")
     return says_so or (within(module, PURE) and module not in IMPURE)
 
 
 @functools.cache
+def source(path: Path) -> str:
+    return path.read_text(encoding="utf-8")
+
+
+@functools.cache
 def syntax_tree(path: Path) -> ast.Module:
-    return ast.parse(path.read_bytes())
+    return ast.parse(source(path))
+
+
+@functools.cache
+def expressions(path: Path) -> list[ast.Attribute | ast.Call | ast.Compare]:
+    """The expressions that rules inspect. Walking a tree is slow, so all rules share this one walk."""
+    kinds = (ast.Attribute, ast.Call, ast.Compare)
+    return [node for node in ast.walk(syntax_tree(path)) if isinstance(node, kinds)]
+
+
+def mentions(path: Path, pattern: str) -> bool:
+    """Whether a module's text has this pattern. If it does not, a rule can skip its expressions."""
+    return re.search(pattern, source(path)) is not None
+
+
+def import_statements(block: list[Any], *, for_types: bool = False) -> Iterator[tuple[Import, bool]]:
+    """Yield the imports in a block and its inner blocks, each with whether it is only for type checking."""
+    for statement in block:
+        if isinstance(statement, Import):
+            yield statement, for_types
+        elif isinstance(statement, ast.If) and is_type_checking(statement):
+            yield from import_statements(statement.body, for_types=True)
+            yield from import_statements(statement.orelse, for_types=for_types)
+        else:
+            for name in BLOCKS:
+                if inner := getattr(statement, name, None):
+                    yield from import_statements(inner, for_types=for_types)
+
+
+def is_type_checking(statement: ast.If) -> bool:
+    """Whether this is `if TYPE_CHECKING` or `if typing.TYPE_CHECKING`."""
+    test = statement.test
+    return "TYPE_CHECKING" in (getattr(test, "id", None), getattr(test, "attr", None))
+
+
+@functools.cache
+def imports_of(path: Path) -> list[tuple[Import, bool]]:
+    return list(import_statements(syntax_tree(path).body))
 
 
 @functools.cache
 def imported(path: Path, *, types: bool = False) -> set[str]:
     """The full names that a module imports, even inside functions. Type-checking imports need `types`."""
     names: set[str] = set()
-
-    def walk(tree: ast.AST) -> None:
-        inner = list(ast.iter_child_nodes(tree))
-        if isinstance(tree, ast.If) and "TYPE_CHECKING" in ast.unparse(tree.test) and not types:
-            inner = list(tree.orelse)
-        elif isinstance(tree, ast.Import):
-            names.update(alias.name for alias in tree.names)
-        elif isinstance(tree, ast.ImportFrom):
-            module = tree.module or ""
-            if tree.level:
-                parents = ["clusterboot", *path.relative_to(ROOT).parts[:-1]]
-                module = ".".join([*parents[: len(parents) - tree.level + 1], *filter(None, [module])])
-            names.update(f"{module}.{alias.name}" for alias in tree.names)
-        for child in inner:
-            if not isinstance(child, ast.expr):
-                walk(child)
-
-    walk(syntax_tree(path))
+    for statement, for_types in imports_of(path):
+        if for_types and not types:
+            continue
+        if isinstance(statement, ast.Import):
+            names.update(alias.name for alias in statement.names)
+            continue
+        module = statement.module or ""
+        if statement.level:
+            parents = ["clusterboot", *path.relative_to(ROOT).parts[:-1]]
+            module = ".".join([*parents[: len(parents) - statement.level + 1], *filter(None, [module])])
+        names.update(f"{module}.{alias.name}" for alias in statement.names)
     return names
 
 
-def _is_module(path: Path) -> bool:
+@functools.cache
+def _is_module(root: Path, name: str) -> bool:
+    path = root / name
     return path.is_dir() or path.with_suffix(".py").exists()
 
 
+@functools.cache
 def uses(path: Path, *, types: bool = False) -> set[str]:
     """The modules of clusterboot that a module imports, named as `modules` names them."""
     used = set()
@@ -140,7 +183,7 @@ def uses(path: Path, *, types: bool = False) -> set[str]:
         parts = name.split(".")[1:]
         if name.startswith("clusterboot.") and parts[0] != "__version__":
             # Find the name's module. a.b.c is either module c of package b, or something in module b.
-            while len(parts) > 1 and not _is_module(ROOT / Path(*parts)):
+            while len(parts) > 1 and not _is_module(ROOT, "/".join(parts)):
                 parts = parts[:-1]
             used.add("/".join(parts))
     return used
@@ -182,9 +225,10 @@ def test_only_the_owner_of_a_library_imports_it() -> None:
 
 def test_a_module_imports_modules_and_not_whole_folders() -> None:
     """Importing a folder does not import its modules, except for `render`."""
+    names = set().union(*(imported(path) for _, path in ALL))
+    folders = {name for name in names if (ROOT.parent / name.replace(".", "/")).is_dir()}
     for module, path in ALL:
-        folders = {name for name in imported(path) if (ROOT.parent / Path(*name.split("."))).is_dir()}
-        assert folders <= {"clusterboot.render"}, module
+        assert imported(path) & folders <= {"clusterboot.render"}, module
 
 
 def test_a_pure_module_touches_nothing_outside() -> None:
@@ -192,9 +236,9 @@ def test_a_pure_module_touches_nothing_outside() -> None:
         if is_pure(module):
             assert [other for other in uses(path) if not is_pure(other)] == [], module
             assert not {name.partition(".")[0] for name in imported(path)} & WORLD, module
-            nodes = ast.walk(syntax_tree(path))
-            called = {getattr(node.func, "id", "") for node in nodes if isinstance(node, ast.Call)}
-            assert not called & SIDE_EFFECTS, module
+            if mentions(path, rf"(?:{'|'.join(SIDE_EFFECTS)})[\s)]*\("):
+                calls = [node for node in expressions(path) if isinstance(node, ast.Call)]
+                assert not {getattr(call.func, "id", "") for call in calls} & SIDE_EFFECTS, module
 
 
 def test_the_table_is_in_order_and_names_every_package() -> None:
@@ -236,11 +280,15 @@ def test_only_what_shows_problems_compares_their_codes() -> None:
     comparisons = [
         f"{path}:{node.lineno}: {ast.unparse(node)}"
         for module, path in ALL
-        if not within(module, CODE_READERS | OTHER_CODES)
-        for node in ast.walk(syntax_tree(path))
+        if not within(module, CODE_READERS | OTHER_CODES) and mentions(path, r"\.\s*code\b")
+        for node in expressions(path)
         if isinstance(node, ast.Compare) and re.search(r"\.code\b", ast.unparse(node))
     ]
     assert not comparisons, "\n".join(comparisons)
+
+
+def might_edit_hints(path: Path) -> bool:
+    return mentions(path, r"\.\s*hint\b") or (mentions(path, "_replace") and mentions(path, r"hint\s*="))
 
 
 def test_no_hint_is_edited() -> None:
@@ -248,8 +296,8 @@ def test_no_hint_is_edited() -> None:
     edits = [
         f"{path}:{node.lineno}: {ast.unparse(node)}"
         for module, path in ALL
-        if not within(module, {*CODE_READERS, "api/results"})
-        for node in ast.walk(syntax_tree(path))
+        if not within(module, {*CODE_READERS, "api/results"}) and might_edit_hints(path)
+        for node in expressions(path)
         if (isinstance(node, ast.Attribute) and node.attr == "hint")
         or (
             isinstance(node, ast.Call)
