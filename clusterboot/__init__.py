@@ -32,9 +32,11 @@ else:
     def __getattr__(name: str) -> object:
         from importlib import import_module
 
-        for module in ("api.results", "errors", "api.cluster", "api.functions") if name in __all__ else ():
-            if value := getattr(import_module(f"clusterboot.{module}"), name, None):
-                return value
+        if name in __all__:
+            for module_name in ("api.results", "errors", "api.cluster", "api.functions"):
+                module = import_module(f"clusterboot.{module_name}")
+                if hasattr(module, name):
+                    return getattr(module, name)
         raise AttributeError(f"module 'clusterboot' has no attribute {name!r}")
 
     def __dir__() -> list[str]:

@@ -19,6 +19,8 @@ from typing import TYPE_CHECKING, NamedTuple
 import pytest
 
 if TYPE_CHECKING:
+    from pathlib import Path
+
     from clusterboot.api.cluster import RedisCluster as RedisCluster
     from clusterboot.api.fixture import FixtureLock, FixtureOptions
 
@@ -79,7 +81,8 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
         if exclusive or "redis_cluster" in names or "request" in names:  # `request` can fetch any fixture
             # pytest-xdist workers have no terminal.
             screen = item.config.pluginmanager.get_plugin("terminalreporter")
-            lock.acquire(exclusive=exclusive, notify=screen and screen.write_line)
+            notify = screen.write_line if screen else None
+            lock.acquire(exclusive=exclusive, notify=notify)
     yield
     if lock := _session_lock(item.config):
         lock.release()
@@ -125,9 +128,9 @@ def _open_session(config: pytest.Config) -> _Session:
     with ExitStack() as stack:
         try:
             cluster, lock = stack.enter_context(ready_cluster(_read_options(config)))
-            config.stash[_SESSION] = _Session(cluster, "", lock, stack.pop_all())
+            config.stash[_SESSION] = _Session(cluster=cluster, reason="", lock=lock, stack=stack.pop_all())
         except ClusterbootError as error:
-            config.stash[_SESSION] = _Session(None, str(error), None, stack)
+            config.stash[_SESSION] = _Session(cluster=None, reason=str(error), lock=None, stack=stack)
     return config.stash[_SESSION]
 
 
@@ -136,9 +139,8 @@ def _read_options(config: pytest.Config) -> FixtureOptions:
     from clusterboot.errors import usage_error
 
     try:
-        tls, auth = (
-            config.getoption(f"redis_cluster_{n}") or config.getini(f"redis_cluster_{n}") for n in _FLAGS
-        )
+        tls = config.getoption("redis_cluster_tls") or config.getini("redis_cluster_tls")
+        auth = config.getoption("redis_cluster_auth") or config.getini("redis_cluster_auth")
     except (ValueError, TypeError):
         message = "redis_cluster_tls and redis_cluster_auth must be true or false."
         raise usage_error(message, "correct the setting") from None
@@ -150,11 +152,12 @@ def _read_options(config: pytest.Config) -> FixtureOptions:
         config=(*config.getini("redis_cluster_config"), *config.getoption("redis_cluster_config")),
         tls=tls,
         auth=auth,
-        directories=(
-            config.inipath.parent if config.inipath else config.rootpath,
-            config.invocation_params.dir,
-        ),
+        directories=(_ini_directory(config), config.invocation_params.dir),
     )
+
+
+def _ini_directory(config: pytest.Config) -> Path:
+    return config.inipath.parent if config.inipath else config.rootpath
 
 
 def _session_lock(config: pytest.Config) -> FixtureLock | None:
@@ -163,8 +166,10 @@ def _session_lock(config: pytest.Config) -> FixtureLock | None:
 
 
 def _option(config: pytest.Config, name: str) -> str | None:
-    given = config.getoption(f"redis_cluster_{name}")
-    return (config.getini(f"redis_cluster_{name}") if given is None else given) or None
+    value = config.getoption(f"redis_cluster_{name}")
+    if value is None:
+        value = config.getini(f"redis_cluster_{name}")
+    return value or None
 
 
 def _path_option(config: pytest.Config, name: str) -> str | None:
@@ -177,12 +182,14 @@ def _path_option(config: pytest.Config, name: str) -> str | None:
     text = _option(config, name)
     if text is None or (name == "server" and os.sep not in text):
         return text
-    current_dir, root = config.invocation_params.dir, config.rootpath
-    ini_dir = config.inipath.parent if config.inipath else root
+    current_dir = config.invocation_params.dir
+    root = config.rootpath
+    ini_dir = _ini_directory(config)
     given = config.getoption(f"redis_cluster_{name}")
     in_ini = given is None or any(given in word for word in config.getini("addopts"))
     directories = (ini_dir, root, current_dir) if in_ini else (current_dir, root, ini_dir)
     # Avoid Path.expanduser, which may raise.
     paths = [directory / os.path.expanduser(text) for directory in directories]  # noqa: PTH111
-    path = next((path for path in paths if os.access(path, os.F_OK)), paths[0])
+    existing = [path for path in paths if os.access(path, os.F_OK)]
+    path = existing[0] if existing else paths[0]
     return str(path.parent.resolve() / path.name)

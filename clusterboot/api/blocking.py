@@ -17,7 +17,8 @@ def run_blocking(work: Coroutine[Any, Any, T]) -> T:
     If the caller is interrupted, as by Ctrl-C or pytest-timeout, `work` is canceled and cleans up first.
     """
     runner = asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)
-    loop, done = runner.get_loop(), threading.Event()
+    loop = runner.get_loop()
+    done = threading.Event()
     task = loop.create_task(work)
 
     async def finish() -> None:

@@ -42,29 +42,35 @@ class RedisCluster:
         environment: Mapping[str, str],
     ) -> None:
         self.nodes = tuple(node.address for node in topology.nodes)
-        self.url, self.topology, self.environment = url, file, environment
-        self._topology, self._credentials = topology, credentials
+        self.url = url
+        self.topology = file
+        self.environment = environment
+        self._topology = topology
+        self._credentials = credentials
         self._clients = ExitStack()
         self._tls_context: SSLContext | None = None
 
     def __repr__(self) -> str:
         scheme, _, rest = self.url.partition("://")
-        return f"<RedisCluster {scheme}://{rest.rpartition('@')[2]} of {len(self.nodes)}>"
+        _, _, address = rest.rpartition("@")  # leave out the password
+        return f"<RedisCluster {scheme}://{address} of {len(self.nodes)}>"
 
     def client(self, **options: Any) -> Client:
         """Return a new redis-py client with these options; it is closed along with the cluster."""
         from redis import cluster
 
         username, password = self._credentials[self._topology.names[0]]
-        merged = {**({"username": username, "password": password} if password else {}), **options}
+        defaults: dict[str, Any] = {}
+        if password:
+            defaults.update(username=username, password=password)
         running = self._running_names()
         nodes = [node for node in self._topology.nodes if node.name in running] or self._topology.nodes
         if tls := self._topology.tls:
-            merged = {**self._tls_options(tls, nodes[0].address, options), **merged}
+            defaults.update(self._tls_options(tls, nodes[0].address, options))
         node_class: Any = cluster.ClusterNode  # redis-py leaves it untyped
-        client = cluster.RedisCluster(
-            startup_nodes=[node_class(node.host, node.port) for node in nodes], **merged
-        )
+        startup_nodes = [node_class(node.host, node.port) for node in nodes]
+        merged = defaults | options
+        client = cluster.RedisCluster(startup_nodes=startup_nodes, **merged)
         self._clients.callback(client.close)
         return client
 
@@ -140,12 +146,13 @@ class RedisCluster:
                 message = "faults are refused on the cluster of redis_cluster_topology."
                 hint = "remove that option, so that the fixtures start a cluster of their own"
                 raise Refused.of("not-a-test-cluster", message, hint=hint)
-            own_servers(self.topology, self._topology, self._credentials)  # it may have been removed
+            own_servers(self.topology, self._topology, self._credentials)  # raises if it was removed
             text = subject.decode(errors="surrogateescape") if isinstance(subject, bytes) else subject
             if not isinstance(text, str) or not isinstance(to, str | None):
                 raise usage_error("a key or a node must be a string.", "for a node, use an entry of .nodes")
-            cluster = self.topology, self._topology, self._credentials
-            return self._run(partial(apply_fault, Fault(verb, text, to), *cluster)).address or ""
+            fault = Fault(verb, subject=text, to=to)
+            result = self._run(partial(apply_fault, fault, self.topology, self._topology, self._credentials))
+            return result.address or ""
 
     def _run(self, work: Callable[[Asker, Deadline], Awaitable[T]]) -> T:
         from clusterboot.api.blocking import run_blocking
@@ -159,7 +166,7 @@ class RedisCluster:
         from clusterboot.local.own_servers import own_servers
 
         if not self.environment:
-            return [*self._topology.names]
+            return list(self._topology.names)
         with hints_for(self.topology):
             servers = own_servers(self.topology, self._topology, self._credentials)
         return [name for name, server in servers.items() if server.state == "running"]
@@ -167,11 +174,8 @@ class RedisCluster:
     def _tls_options(self, tls: Tls, address: str, options: Mapping[str, Any]) -> dict[str, Any]:
         from clusterboot.wire.tls import tls_context
 
-        if (
-            tls.server_name is None
-            and tls.min_version is None
-            and any(name.startswith("ssl") for name in options)
-        ):
+        has_own_options = any(name.startswith("ssl") for name in options)
+        if has_own_options and tls.server_name is None and tls.min_version is None:
             # For clients that need different TLS options, such as another user's certificate.
             return {
                 "ssl": True,
@@ -200,6 +204,7 @@ def _tls_pool_class(context: SSLContext, server_name: str | None) -> type[Connec
 
     class Pool(connection.ConnectionPool):
         def __init__(self, **options: Any) -> None:
-            super().__init__(**{**options, "connection_class": Connection})
+            options["connection_class"] = Connection
+            super().__init__(**options)
 
     return Pool

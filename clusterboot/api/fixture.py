@@ -44,6 +44,11 @@ class FixtureOptions(NamedTuple):
     auth: bool = False
     directories: Sequence[Path] = ()
 
+    @property
+    def describes_servers(self) -> bool:
+        """Whether an option is given that applies only to a throwaway cluster."""
+        return any((self.primaries, self.replicas, self.server, self.config, self.tls, self.auth))
+
 
 @contextmanager
 def ready_cluster(options: FixtureOptions) -> Iterator[tuple[RedisCluster, FixtureLock | None]]:
@@ -51,21 +56,25 @@ def ready_cluster(options: FixtureOptions) -> Iterator[tuple[RedisCluster, Fixtu
 
     Raises ClusterbootError.
     """
-    primaries, replicas, server, topology, config, tls, auth, directories = options
-    if topology is not None:
-        with hints_for(Path(topology)):
-            if primaries or replicas or server or config or tls or auth:
+    if options.topology is not None:
+        file = Path(options.topology)
+        with hints_for(file):
+            if options.describes_servers:
                 hint = "remove the other redis_cluster options"
                 raise usage_error("with a topology, the fixture does not start any servers.", hint)
-            cluster, lock = _running_cluster(Path(topology))
+            cluster, lock = _running_cluster(file)
         with lock, closing(cluster):
             yield cluster, lock
         return
     with hints_for(None):
-        shape = _parse_int("primaries", primaries or "3"), _parse_int("replicas", replicas or "1")
-        settings = with_module_paths(parse_settings(config, "redis_cluster_config"), directories)
+        primaries = _parse_int("primaries", options.primaries or "3")
+        replicas = _parse_int("replicas", options.replicas or "1")
+        parsed = parse_settings(options.config, "redis_cluster_config")
+        settings = with_module_paths(parsed, options.directories)
     option = "--redis-cluster-server PATH"
-    with start_cluster(*shape, server, settings, tls=tls, auth=auth, option=option) as cluster:
+    with start_cluster(
+        primaries, replicas, options.server, settings, tls=options.tls, auth=options.auth, option=option
+    ) as cluster:
         yield cluster, None
 
 
@@ -96,12 +105,15 @@ def _running_cluster(file: Path) -> tuple[RedisCluster, FixtureLock]:
         hint = f"run '{STATUS}' for the next step"
         head = not_ready("not-ready", "the topology's cluster is not Ready.", hint=hint)
         # Drop the reasons' hints. They include commands to paste, which only the command line shows.
-        raise error_from((head, *(reason.with_hint() for reason in result.verdict.reasons)))
+        reasons = [reason.with_hint(None) for reason in result.verdict.reasons]
+        raise error_from([head, *reasons])
     first = next(row.address for row in result.nodes if row.role == "primary")
-    url = f"{'redis' if access.topology.tls is None else 'rediss'}://{first}"
+    scheme = "redis" if access.topology.tls is None else "rediss"
     # Identify the cluster by node ID, because other files and runs may use other names for the same nodes.
     lock = FixtureLock(min(row.id for row in result.nodes if row.id))
-    return RedisCluster(file, access.topology, access.credentials, url, {}), lock
+    return RedisCluster(
+        file, access.topology, access.credentials, url=f"{scheme}://{first}", environment={}
+    ), lock
 
 
 async def _read_status(access: Access) -> StatusResult:
@@ -127,7 +139,8 @@ class FixtureLock:
         flags = os.O_CREAT | os.O_RDWR | os.O_NOFOLLOW
         try:
             path = f"{tempfile.gettempdir()}/clusterboot-pytest-{os.getuid()}-{cluster_id}"
-            self._cluster_fd, self._queue_fd = (os.open(path + end, flags, 0o600) for end in ("", "-next"))
+            self._cluster_fd = os.open(path, flags, 0o600)
+            self._queue_fd = os.open(f"{path}-next", flags, 0o600)
         except OSError as error:
             hint = "set TMPDIR to a directory that you own, the same for all tests that use this cluster"
             raise usage_error(f"tests cannot take turns on the running cluster: {error}.", hint) from None
@@ -142,7 +155,8 @@ class FixtureLock:
         if self._mode in (mode, fcntl.LOCK_EX):
             return
         self.release()  # avoid a deadlock, since the first process in the queue may be waiting for our lock
-        with _notify_if_slow(notify) if notify else nullcontext():
+        notice = _notify_if_slow(notify) if notify else nullcontext()
+        with notice:
             # Without a queue, a steady stream of shared locks could starve a request for an exclusive lock.
             fcntl.flock(self._queue_fd, fcntl.LOCK_EX)
             try:

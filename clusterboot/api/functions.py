@@ -99,14 +99,16 @@ def throwaway_cluster(
     use consecutive ports from `port`, or else any free ports. Raises ClusterbootError.
     """
     with hints_for(None):
-        numbers = {"primaries": primaries, "replicas": replicas, "port": 1 if port is None else port}
+        numbers = {"primaries": primaries, "replicas": replicas}
+        if port is not None:
+            numbers["port"] = port
         for name, number in numbers.items():
             if type(number) is not int:
                 raise usage_error(f"{name} must be a whole number.", "pass an int")
         if tls not in (True, False) or auth not in (True, False):
             hint = "pass True; the password and the certificates are then in .environment"
             raise usage_error("tls and auth must be True or False.", hint)
-        lines = [*_setting_lines({} if settings is None else settings)]
+        lines = [] if settings is None else list(_setting_lines(settings))
     binary = None if server is None else os.fspath(server)
     return start_cluster(
         primaries, replicas, binary, lines, tls=tls, auth=auth, port=port, option="server=PATH"
@@ -122,7 +124,13 @@ def _setting_lines(settings: object) -> Iterator[Setting]:
             hint = f"give one string; only {join_words(REPEATABLE_SETTINGS)} can be lists"
             raise usage_error(f"the setting {mask_password(str(name))} cannot be repeated.", hint)
         for value in values:
-            yield str(name), ("yes" if value else "no") if isinstance(value, bool) else str(value)
+            yield str(name), _setting_text(value)
+
+
+def _setting_text(value: object) -> str:
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    return str(value)
 
 
 @contextmanager
@@ -144,9 +152,13 @@ def start_cluster(
 
     with ExitStack() as stack:
         with hints_for(None):
-            shape, lines = new_topology(primaries, replicas), server_settings((), settings)
-            binary, lines = find_server(server, option=option), with_module_paths(lines, [Path()])
-            servers = ThrowawayCluster(shape, binary, lines, tls=tls, auth=auth, first_port=port)
+            shape = new_topology(primaries, replicas)
+            checked = server_settings(defaults=(), overrides=settings)
+            binary = find_server(server, option=option)
+            config = with_module_paths(checked, [Path()])
+            servers = ThrowawayCluster(
+                topology=shape, binary=binary, settings=config, tls=tls, auth=auth, first_port=port
+            )
             stack.enter_context(servers)
             timeout = max(60.0, len(shape.nodes))
             servers.wait(timeout)
@@ -157,6 +169,6 @@ def start_cluster(
             except OutOfTime as error:
                 first, *reasons = error.problems
                 raise OutOfTime(first.with_hint("check the settings, or use fewer nodes"), *reasons) from None
-        credentials = dict.fromkeys(topology.names, (None, servers.password))
+        credentials = dict.fromkeys(topology.names, (None, servers.password))  # no username
         cluster = RedisCluster(servers.file, topology, credentials, servers.url, servers.environment)
         yield stack.enter_context(closing(cluster))

@@ -33,7 +33,8 @@ class Problem:
 
     def __str__(self) -> str:
         place = ":".join(str(part) for part in (self.file, self.line, self.column) if part is not None)
-        return words.plain_problem(f"{place}: {self.message}" if place else self.message, self.hint)
+        message = f"{place}: {self.message}" if place else self.message
+        return words.plain_problem(message, self.hint)
 
 
 @dataclass(frozen=True)
@@ -120,9 +121,11 @@ def hints_for(file: Path | None) -> Iterator[None]:
             yield
         except errors.ClusterbootError as error:
             # A new error has none of the inner frames, whose arguments pytest would print with any password.
-            public = type(error)(*map(_public_problem, error.problems))
-            public.warnings = tuple(map(_public_problem, error.warnings))
-            public.args = ("\n".join(map(str, public.problems)),)
+            problems = [_public_problem(problem) for problem in error.problems]
+            public = type(error)(*problems)
+            public.warnings = tuple(_public_problem(problem) for problem in error.warnings)
+            text = "\n".join(str(problem) for problem in public.problems)
+            public.args = (text,)
             raise public from None
 
 

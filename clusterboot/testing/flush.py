@@ -22,14 +22,16 @@ async def flush(fleet: Asker, names: Iterable[str]) -> None:
         own = next(peer for peer in parse_nodes(as_text(nodes), fleet.peer_cache) if peer.myself)
         if not own.is_replica:
             # WAIT covers only the writes of its own connection.
-            wait = ("WAIT", parse_fields(replication).get("connected_slaves", "0"), _REPLICA_MILLISECONDS)
+            replicas = parse_fields(replication).get("connected_slaves", "0")
+            wait = ("WAIT", replicas, _REPLICA_MILLISECONDS)
             await ask_or_raise(fleet, name, ("FLUSHALL",), wait, timeout=_FLUSH_SECONDS)
         return own.slots
 
     flushed, failed = await ask_all(names, flush_node)
-    if missed := ALL_SLOTS - union(flushed.values()):
-        message = f"the keys of {missed.phrase} were not deleted, because no running node owns them."
-        raise NodeFailed(
-            *failed.values()
-            or [node_problem("not-flushed", message, hint=f"run '{STATUS}' for the next step")]
-        )
+    missed = ALL_SLOTS - union(flushed.values())
+    if not missed:
+        return
+    if failed:
+        raise NodeFailed(*failed.values())
+    message = f"the keys of {missed.phrase} were not deleted, because no running node owns them."
+    raise NodeFailed(node_problem("not-flushed", message, hint=f"run '{STATUS}' for the next step"))

@@ -68,7 +68,7 @@ def new_topology(primaries: int, replicas: int) -> Topology:
         shape = f"{count_of(primaries, 'primary', 'primaries')} with {count_of(replicas, 'replica')} each"
         hint = "use at least one primary, and zero or more replicas"
         raise usage_error(f"cannot form a cluster of 1 to {MAX_NODES} nodes from {shape}.", hint)
-    nodes = (Node(f"{HOST}:{port}", HOST, port) for port in PORTS[:total])
+    nodes = (Node(name=f"{HOST}:{port}", host=HOST, port=port) for port in PORTS[:total])
     return Topology(tuple(nodes), replicas=replicas)
 
 
@@ -80,16 +80,19 @@ def topology_on_ports(topology: Topology, ports: Sequence[int]) -> Topology:
     from clusterboot.core.plan.placement import place_nodes
 
     pairs = list(zip(topology.nodes, ports, strict=True))
-    names = {node.name: f"{HOST}:{port}" if node.name == node.address else node.name for node, port in pairs}
+    names = {}
+    for node, port in pairs:
+        names[node.name] = f"{HOST}:{port}" if node.name == node.address else node.name
     places = place_nodes(topology).places if topology.slots != "none" else {}
     nodes = []
     for node, port in pairs:
-        moved = Node(names[node.name], HOST, port, zone=node.zone, weight=node.weight)
+        moved = Node(name=names[node.name], host=HOST, port=port, zone=node.zone, weight=node.weight)
         if place := places.get(node.name):
             slots = place.slots if place.role == "primary" else None
-            moved = moved._replace(role=place.role, replica_of=names.get(place.primary or ""), slots=slots)
+            primary = names.get(place.primary) if place.primary else None
+            moved = moved._replace(role=place.role, replica_of=primary, slots=slots)
         nodes.append(moved)
-    hub = names.get(topology.hub or "")
+    hub = names.get(topology.hub) if topology.hub else None
     return topology._replace(nodes=tuple(nodes), hub=hub, tls=None, retire=(), warnings=())
 
 
@@ -98,7 +101,7 @@ def free_ports(count: int, taken: Collection[int] = ()) -> list[int]:
 
     The ports are random, so that concurrent runs rarely collide. Raises NodeFailed if there are too few.
     """
-    used = {*taken, *(port + BUS_OFFSET for port in taken)}
+    used = set(taken) | {port + BUS_OFFSET for port in taken}
     free: list[int] = []
     for port in random.sample(PORTS, len(PORTS)):
         pair = {port, port + BUS_OFFSET}
@@ -113,21 +116,23 @@ def free_ports(count: int, taken: Collection[int] = ()) -> list[int]:
 
 def parse_settings(lines: Iterable[str], option: str = "--set") -> list[Setting]:
     """Return the settings in the "name=value" `lines` of an `option`. Raises UsageError if one is invalid."""
-    pairs = [line.partition("=") for line in lines]
-    raise_problems(
-        usage_error(
-            f"{option} expects NAME=VALUE, not {mask_password(name + equals + value)!r}.",
-            "use a form such as maxmemory=64mb",
-        ).problems[0]
-        for name, equals, value in pairs
-        if not (equals and name.strip())
-    )
-    return [(name, value) for name, _, value in pairs]
+    settings = []
+    problems: list[Problem] = []
+    for line in lines:
+        name, equals, value = line.partition("=")
+        if equals and name.strip():
+            settings.append((name, value))
+        else:
+            message = f"{option} expects NAME=VALUE, not {mask_password(line)!r}."
+            problems += usage_error(message, "use a form such as maxmemory=64mb").problems
+    raise_problems(problems)
+    return settings
 
 
 def server_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) -> tuple[Setting, ...]:
     """Return the `defaults` with the user's `overrides`. Raises UsageError if a setting is not allowed."""
-    settings = merge_settings(defaults, ((name.strip().lower(), value.strip()) for name, value in overrides))
+    normalized = [(name.strip().lower(), value.strip()) for name, value in overrides]
+    settings = merge_settings(defaults, normalized)
     problems: list[Problem] = []
 
     def refuse(message: str, hint: str = "remove this setting") -> None:
@@ -136,7 +141,7 @@ def server_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) -
     for name, value in settings:
         if name in RESERVED_SETTINGS:
             refuse(f"{name} is set by clusterboot, because {RESERVED_SETTINGS[name]}.")
-        elif name in _AUTH_SETTINGS or (name == "user" and value.partition(" ")[0].strip("\"'") == "default"):
+        elif name in _AUTH_SETTINGS or (name == "user" and _user_name(value) == "default"):
             what = "the user default" if name == "user" else name
             hint = (
                 "remove it; the auth option sets a random password, and the setting 'user' adds other users"
@@ -144,6 +149,11 @@ def server_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) -
             refuse(f"{what} cannot be set, because clusterboot and the replicas have to log in.", hint)
     raise_problems(problems)
     return settings
+
+
+def _user_name(user_setting: str) -> str:
+    name, _, _ = user_setting.partition(" ")
+    return name.strip("\"'")
 
 
 @dataclass(eq=False, repr=False)  # the settings may contain a passphrase
@@ -182,7 +192,7 @@ class ThrowawayCluster:
         return self
 
     def _start_servers(self, ports: Sequence[int]) -> None:
-        self._servers = [*map(self._new_server, ports)]
+        self._servers = [self._new_server(port) for port in ports]
         check_supported(self.binary, self._servers)
         if self.first_port is not None:
             check_ports(self._servers)
@@ -212,19 +222,26 @@ class ThrowawayCluster:
         first = next((row.address for row in rows if row.role == "primary"), self.addresses[0])
         # With an empty username, redis-cli fails to log in.
         login = f"default:{self.password}@" if self.password else ""
-        return f"{'rediss' if self.tls else 'redis'}://{login}{first}"
+        scheme = "rediss" if self.tls else "redis"
+        return f"{scheme}://{login}{first}"
 
     @property
     def environment(self) -> dict[str, str]:
         """The environment variables that tell a program how to reach the cluster."""
-        variables = dict.fromkeys(("CLUSTERBOOT_NODES", "REDIS_CLUSTER_NODES"), ",".join(self.addresses))
-        variables |= dict.fromkeys(("CLUSTERBOOT_URL", "REDIS_URL"), self.url)
-        variables["CLUSTERBOOT_TOPOLOGY"] = str(self.file)
+        nodes = ",".join(self.addresses)
+        variables = {
+            "CLUSTERBOOT_NODES": nodes,
+            "REDIS_CLUSTER_NODES": nodes,
+            "CLUSTERBOOT_URL": self.url,
+            "REDIS_URL": self.url,
+            "CLUSTERBOOT_TOPOLOGY": str(self.file),
+        }
         if self.password:
             variables["CLUSTERBOOT_PASSWORD"] = self.password
         if self.tls:
-            names = ("CLUSTERBOOT_TLS_CA", "CLUSTERBOOT_TLS_CERT", "CLUSTERBOOT_TLS_KEY")
-            variables |= zip(names, map(str, self._certificates), strict=True)
+            variables["CLUSTERBOOT_TLS_CA"] = str(self._certificates.ca)
+            variables["CLUSTERBOOT_TLS_CERT"] = str(self._certificates.cert)
+            variables["CLUSTERBOOT_TLS_KEY"] = str(self._certificates.key)
         return variables
 
     @property
@@ -263,7 +280,8 @@ class ThrowawayCluster:
         if changed := with_unprotected_bus(server):
             self._start(index, changed)
             return False
-        raise error_from([exited_problem(server, self.guardian.server_exits[server.port])])
+        status = self.guardian.server_exits[server.port]
+        raise error_from([exited_problem(server, status)])
 
     async def form(self, timeout: float, on_exchange: OnExchange | None = None) -> UpResult:
         """Form the cluster and return once it is Ready. Call `wait` first.
@@ -281,7 +299,12 @@ class ThrowawayCluster:
             # guardian stops the servers anyway.
             self._deadline.seconds = timeout
             request = UpRequest(
-                topology, fleet, lambda _: None, self._deadline, boost=topology.boost, local=True
+                topology,
+                fleet,
+                report=lambda _: None,
+                deadline=self._deadline,
+                boost=topology.boost,
+                local=True,
             )
             self.result = await up(request)
         finally:
@@ -304,17 +327,24 @@ class ThrowawayCluster:
         from clusterboot.topology.writer import throwaway_yaml
 
         topology = topology_on_ports(self.topology, [server.port for server in self._servers])
-        auth = Auth(password_file=self.guardian.directory / "password") if self.password else None
-        if auth and auth.password_file:
-            write(auth.password_file, f"{self.password}\n", replace=False)
-            auth.password_file.chmod(0o600)
+        auth = None
+        if self.password:
+            password_file = self.guardian.directory / "password"
+            write(password_file, f"{self.password}\n", replace=False)
+            password_file.chmod(0o600)
+            auth = Auth(password_file=password_file)
+        tls = None
+        if self.tls:
+            files = self._certificates
+            tls = Tls(ca=files.ca, cert=files.cert, key=files.key)
         nodes = tuple(node._replace(auth=auth) for node in topology.nodes)
-        topology = topology._replace(nodes=nodes, tls=Tls(*self._certificates) if self.tls else None)
+        topology = topology._replace(nodes=nodes, tls=tls)
         write(self.file, throwaway_yaml(topology, auth), replace=False)
         return topology
 
     def _choose_ports(self) -> Sequence[int]:
-        count, first = len(self.topology.nodes), self.first_port
+        count = len(self.topology.nodes)
+        first = self.first_port
         if first is None:
             return free_ports(count)
         if first not in _FIRST_PORTS or first + count - 1 not in _FIRST_PORTS:
@@ -325,11 +355,22 @@ class ThrowawayCluster:
 
     def _new_server(self, port: int) -> Server:
         directory = self.guardian.directory / str(port)
-        # A node learns its address from its peers, so a single node would give clients an empty host.
-        defaults = dict.fromkeys(self.binary.optional_settings & {"cluster-announce-ip"}, HOST)
-        defaults |= self._certificates.settings if self.tls else ()
+        defaults = {}
+        if "cluster-announce-ip" in self.binary.optional_settings:
+            # A node learns its address from its peers, so a single node would give clients an empty host.
+            defaults["cluster-announce-ip"] = HOST
+        if self.tls:
+            defaults.update(self._certificates.settings)
         settings = merge_settings(defaults.items(), self.settings)
-        return Server(f"{HOST}:{port}", HOST, port, directory, None, settings, self.password, self.tls)
+        return Server(
+            name=f"{HOST}:{port}",
+            host=HOST,
+            port=port,
+            directory=directory,
+            settings=settings,
+            password=self.password,
+            tls=self.tls,
+        )
 
     def _start(self, index: int, server: Server) -> None:
         self._servers[index] = server
@@ -339,4 +380,5 @@ class ThrowawayCluster:
     def _start_on_another_port(self, index: int) -> None:
         self.guardian.send("stop", self._servers[index].port)
         taken = [server.port for server in self._servers]
-        self._start(index, self._new_server(free_ports(1, taken)[0]))
+        [port] = free_ports(1, taken)
+        self._start(index, self._new_server(port))
