@@ -9,21 +9,11 @@ from clusterboot import render
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command
 from clusterboot.cli.completions import any_path
-from clusterboot.cli.connect import (
-    ConnectOptions,
-    limit_only_stalls,
-    load_access,
-)
+from clusterboot.cli.connect import ConnectOptions, limit_only_stalls, load_access
 from clusterboot.cli.parameters import argument
-from clusterboot.cli.process import (
-    run_async,
-)
+from clusterboot.cli.process import run_async
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    Exit,
-    Interrupted,
-    usage_error,
-)
+from clusterboot.errors import Exit, Interrupted, usage_error
 from clusterboot.runner.access import open_fleet
 
 

@@ -10,22 +10,10 @@ from clusterboot import render
 from clusterboot.base.passwords import SECRET_SETTINGS, mask_password
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command, flag, option
-from clusterboot.cli.connect import (
-    ConnectOptions,
-    default_file,
-    load_access,
-    note_default_file,
-)
-from clusterboot.cli.process import (
-    run_async,
-)
+from clusterboot.cli.connect import ConnectOptions, default_file, load_access, note_default_file
+from clusterboot.cli.process import run_async
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    Exit,
-    Problem,
-    usage_error,
-    worst_exit,
-)
+from clusterboot.errors import Exit, Problem, usage_error, worst_exit
 
 if TYPE_CHECKING:
     from clusterboot.core.results import CallResult

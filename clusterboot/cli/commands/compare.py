@@ -8,18 +8,11 @@ from typing import Annotated
 from clusterboot import render
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command
-from clusterboot.cli.connect import (
-    ConnectOptions,
-)
+from clusterboot.cli.connect import ConnectOptions
 from clusterboot.cli.parameters import argument
-from clusterboot.cli.process import (
-    run_async,
-)
+from clusterboot.cli.process import run_async
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    Exit,
-    Problem,
-)
+from clusterboot.errors import Exit, Problem
 from clusterboot.render import words
 
 

@@ -2,10 +2,7 @@
 
 from __future__ import annotations
 
-from contextlib import (
-    redirect_stderr,
-    redirect_stdout,
-)
+from contextlib import redirect_stderr, redirect_stdout
 from io import StringIO
 from typing import Annotated, Literal
 
@@ -14,9 +11,7 @@ from typer.completion import get_completion_inspect_parameters, shell_complete
 from typer.main import get_command
 
 from clusterboot.cli.app import COMPLETE_VARIABLE, app, command
-from clusterboot.cli.process import (
-    write_stdout,
-)
+from clusterboot.cli.process import write_stdout
 
 
 @command(

@@ -19,15 +19,9 @@ from clusterboot.cli.connect import (
     set_hint_file,
 )
 from clusterboot.cli.parameters import argument
-from clusterboot.cli.process import (
-    run_async,
-)
+from clusterboot.cli.process import run_async
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    Exit,
-    Refused,
-    usage_error,
-)
+from clusterboot.errors import Exit, Refused, usage_error
 from clusterboot.render import words
 from clusterboot.runner.access import Access, open_fleet
 

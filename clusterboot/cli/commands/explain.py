@@ -9,10 +9,7 @@ from clusterboot import render
 from clusterboot.cli.app import command
 from clusterboot.cli.parameters import argument
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    Exit,
-    usage_error,
-)
+from clusterboot.errors import Exit, usage_error
 from clusterboot.render import explanations
 
 

@@ -14,22 +14,11 @@ from clusterboot.base.wording import join_words
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command, option
 from clusterboot.cli.completions import any_path
-from clusterboot.cli.connect import (
-    ConnectOptions,
-    default_file,
-    load_access,
-)
+from clusterboot.cli.connect import ConnectOptions, default_file, load_access
 from clusterboot.cli.parameters import argument
-from clusterboot.cli.process import (
-    run_async,
-    write_stdout,
-)
+from clusterboot.cli.process import run_async, write_stdout
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    ClusterbootError,
-    Exit,
-    usage_error,
-)
+from clusterboot.errors import ClusterbootError, Exit, usage_error
 
 # What each verb applies to.
 _SUBJECTS = {

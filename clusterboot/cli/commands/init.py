@@ -16,23 +16,10 @@ from clusterboot.base.addresses import Endpoint
 from clusterboot.base.wording import join_words
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command, flag, option
-from clusterboot.cli.connect import (
-    DEFAULT_FILE,
-    ConnectOptions,
-    read_node_access,
-)
-from clusterboot.cli.process import (
-    run_async,
-    write_stdout,
-)
+from clusterboot.cli.connect import DEFAULT_FILE, ConnectOptions, read_node_access
+from clusterboot.cli.process import run_async, write_stdout
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    Exit,
-    Problem,
-    UsageError,
-    usage_error,
-    warning,
-)
+from clusterboot.errors import Exit, Problem, UsageError, usage_error, warning
 from clusterboot.runner.file_or_address import is_address
 
 if TYPE_CHECKING:

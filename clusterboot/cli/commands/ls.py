@@ -5,9 +5,7 @@ from __future__ import annotations
 from clusterboot import render
 from clusterboot.cli.app import command
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    Exit,
-)
+from clusterboot.errors import Exit
 
 
 @command("clusterboot ls")

@@ -13,16 +13,9 @@ from clusterboot import render
 from clusterboot.base.causes import Cause
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command, flag, option
-from clusterboot.cli.connect import (
-    ConnectOptions,
-)
+from clusterboot.cli.connect import ConnectOptions
 from clusterboot.cli.parameters import argument
-from clusterboot.cli.process import (
-    guard_stderr,
-    run_async,
-    signal_and_activity,
-    without_option,
-)
+from clusterboot.cli.process import guard_stderr, run_async, signal_and_activity, without_option
 from clusterboot.cli.shell import Shell
 from clusterboot.errors import (
     SIGNAL_EXITS,

@@ -7,17 +7,10 @@ from typing import Annotated, Literal
 from clusterboot import render
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command, option
-from clusterboot.cli.connect import (
-    default_file,
-)
-from clusterboot.cli.process import (
-    write_stdout,
-)
+from clusterboot.cli.connect import default_file
+from clusterboot.cli.process import write_stdout
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    Exit,
-    warning,
-)
+from clusterboot.errors import Exit, warning
 
 
 @command("clusterboot plan topology.yaml")

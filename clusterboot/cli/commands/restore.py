@@ -6,9 +6,7 @@ import os
 import shlex
 import sys
 from collections.abc import Iterator, Sequence
-from contextlib import (
-    AsyncExitStack,
-)
+from contextlib import AsyncExitStack
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal, NamedTuple
@@ -18,26 +16,11 @@ from clusterboot.base.wording import join_few
 from clusterboot.cli import parameters
 from clusterboot.cli.app import command, flag, option
 from clusterboot.cli.completions import any_path
-from clusterboot.cli.connect import (
-    ConnectOptions,
-    limit_only_stalls,
-    load_access,
-)
+from clusterboot.cli.connect import ConnectOptions, limit_only_stalls, load_access
 from clusterboot.cli.parameters import argument
-from clusterboot.cli.process import (
-    guard_stderr,
-    run_async,
-    without_option,
-)
+from clusterboot.cli.process import guard_stderr, run_async, without_option
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    RESUME_HINT,
-    ClusterbootError,
-    Exit,
-    OutOfTime,
-    Problem,
-    warning,
-)
+from clusterboot.errors import RESUME_HINT, ClusterbootError, Exit, OutOfTime, Problem, warning
 from clusterboot.render import words
 from clusterboot.runner.access import open_fleet
 

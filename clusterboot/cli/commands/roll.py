@@ -24,19 +24,9 @@ from clusterboot.cli.connect import (
     note_default_file,
 )
 from clusterboot.cli.parameters import timeout_option
-from clusterboot.cli.process import (
-    run_async,
-    without_option,
-)
+from clusterboot.cli.process import run_async, without_option
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    RESUME_HINT,
-    ClusterbootError,
-    Exit,
-    Interrupted,
-    Problem,
-    usage_error,
-)
+from clusterboot.errors import RESUME_HINT, ClusterbootError, Exit, Interrupted, Problem, usage_error
 from clusterboot.runner.access import open_fleet
 
 if TYPE_CHECKING:

@@ -5,9 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import (
-    suppress,
-)
+from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -15,22 +13,11 @@ from clusterboot import render
 from clusterboot.base.deadline import Deadline
 from clusterboot.base.wording import join_words, os_error_text
 from clusterboot.cli.app import command, flag, option
-from clusterboot.cli.connect import (
-    ConnectOptions,
-    read_with_deadline,
-)
+from clusterboot.cli.connect import ConnectOptions, read_with_deadline
 from clusterboot.cli.parameters import argument, timeout_option
-from clusterboot.cli.process import (
-    check_interrupted,
-    run_async,
-    set_output_timeout,
-)
+from clusterboot.cli.process import check_interrupted, run_async, set_output_timeout
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    Interrupted,
-    OutOfTime,
-    usage_error,
-)
+from clusterboot.errors import Interrupted, OutOfTime, usage_error
 
 if TYPE_CHECKING:
     from clusterboot.core.results import UpResult

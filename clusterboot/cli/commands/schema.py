@@ -3,12 +3,8 @@
 from __future__ import annotations
 
 from clusterboot.cli.app import command
-from clusterboot.cli.process import (
-    write_stdout,
-)
-from clusterboot.errors import (
-    Exit,
-)
+from clusterboot.cli.process import write_stdout
+from clusterboot.errors import Exit
 
 
 @command("clusterboot schema > topology.schema.json")

@@ -6,10 +6,7 @@ For a standalone server, it explains how to turn the server into a cluster.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import (
-    aclosing,
-    nullcontext,
-)
+from contextlib import aclosing, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -19,21 +16,10 @@ from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
 from clusterboot.cli import parameters, process
 from clusterboot.cli.app import command, flag, option
-from clusterboot.cli.connect import (
-    ConnectOptions,
-    default_file,
-    load_access,
-    read_node_access,
-)
+from clusterboot.cli.connect import ConnectOptions, default_file, load_access, read_node_access
 from clusterboot.cli.parameters import argument, timeout_option
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    Exit,
-    Interrupted,
-    Kind,
-    NodeFailed,
-    usage_error,
-)
+from clusterboot.errors import Exit, Interrupted, Kind, NodeFailed, usage_error
 from clusterboot.render import words
 from clusterboot.runner.access import Access, open_fleet
 from clusterboot.runner.file_or_address import is_node_address

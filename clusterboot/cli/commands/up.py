@@ -7,9 +7,7 @@ import shutil
 import sys
 import time
 from collections.abc import Mapping, Sequence, Sized
-from contextlib import (
-    AbstractContextManager,
-)
+from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -29,18 +27,9 @@ from clusterboot.cli.connect import (
     note_default_file,
 )
 from clusterboot.cli.parameters import timeout_option
-from clusterboot.cli.process import (
-    run_async,
-)
+from clusterboot.cli.process import run_async
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    ClusterbootError,
-    Exit,
-    Problem,
-    Refused,
-    raise_problems,
-    usage_error,
-)
+from clusterboot.errors import ClusterbootError, Exit, Problem, Refused, raise_problems, usage_error
 from clusterboot.render import words
 from clusterboot.runner.access import Access
 

@@ -7,17 +7,10 @@ from typing import Annotated
 
 from clusterboot import render
 from clusterboot.cli.app import command
-from clusterboot.cli.connect import (
-    default_file,
-)
+from clusterboot.cli.connect import default_file
 from clusterboot.cli.parameters import argument
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import (
-    Exit,
-    Location,
-    TopologyError,
-    worst_exit,
-)
+from clusterboot.errors import Exit, Location, TopologyError, worst_exit
 
 
 @command("clusterboot validate topology.yaml")
