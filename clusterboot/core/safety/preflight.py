@@ -345,7 +345,7 @@ def loopback_refusals(topology: Topology, meets: Iterable[Meet], views: Views) -
     """
     hosts: dict[str, str] = {}
     for node in topology.nodes:
-        host, _port = addressing.meet_address(node, views[node.name])
+        host, _port, _bus_port = addressing.meet_address(node, views[node.name])
         hosts[node.name] = host
     remote = next((name for name, host in hosts.items() if not is_loopback_address(host)), None)
     hint = "list it at an address that all nodes can reach, or set cluster-announce-ip and 'announce' for it"
