@@ -58,36 +58,59 @@ def with_start_advice(
 
     `has_retire` means that the topology already lists members under `retire`.
     """
-    nodes = [AwayNode(name, away[name], ids[name], views.lines_about(ids[name]).values()) for name in away]
+    nodes = []
+    for name, problem in away.items():
+        lines = views.lines_about(ids[name]).values()
+        nodes.append(AwayNode(name, problem, id=ids[name], lines=lines))
     stopped = [node for node in nodes if node.maybe_stopped or node.standalone]
     if not stopped:
         return dict(away)
-    if not any(line.slots for line in views.lines) and not any(view.key_count for view in views.values()):
+    has_data = any(line.slots for line in views.lines) or any(view.key_count for view in views.values())
+    if not has_data:
         down = [node for node in stopped if node.down]
         start = new_server_remedy(down)
-        return {**away, **{node.name: node.advised(start) for node in down}}
+        advised = {node.name: node.advised(start) for node in down}
+        return dict(away) | advised
     ordinary = ordinary_remedies(nodes, views, has_retire=has_retire)
     remedies = ordinary or _recovery_remedies(stopped, views, has_retire=has_retire)
     by_name = {node.name: node for node in stopped}
-    problems = {name: _with_remedy(by_name[name], remedy, views) for name, remedy in remedies.items()}
-    if ordinary:  # the advice releases any hold
-        problems = {name: old._replace(hides=old.hides | {"copies-held"}) for name, old in problems.items()}
-    return problems | {name: problem for name, problem in away.items() if name not in problems}
+    problems: dict[str, Problem] = {}
+    for name, remedy in remedies.items():
+        problem = _with_remedy(by_name[name], remedy, views)
+        if ordinary:  # the advice releases any hold
+            problem = problem._replace(hides=problem.hides | {"copies-held"})
+        problems[name] = problem
+    unadvised = {name: problem for name, problem in away.items() if name not in problems}
+    return problems | unadvised
 
 
 def _recovery_remedies(stopped: Sequence[AwayNode], views: Views, *, has_retire: bool) -> dict[str, Remedy]:
     """Return the remedy for each node, beginning with the nodes that must come back first."""
     former = [node for node in stopped if node.was_replaced(views) and not node.standalone]
-    copy_reason = last_copy_reason([node.id for node in former], views) if former else None
-    first = [node for node in stopped if node not in former] or former
-    first = [node for node in first if node.standalone] or first
-    next_remedy = _next_remedy(first, stopped, views)
-    remedy = next_remedy or _former_primary_remedy(first, copy_reason, views, has_retire=has_retire)
+    copy_reason = None
+    if former:
+        copy_reason = last_copy_reason([node.id for node in former], views)
+    first = _first_to_come_back(stopped, former)
+    remedy = _next_remedy(first, stopped, views)
+    if remedy is None:
+        remedy = _former_primary_remedy(first, copy_reason, views, has_retire=has_retire)
     remedies = {node.name: remedy for node in first}
-    for node in (node for node in stopped if node not in first):
-        copy = f"{_copy_disk_step([node], copy_reason)}. Then " if copy_reason and node in former else ""
-        remedies[node.name] = {"hint": f"{copy}leave it alone for now, and follow the steps above first"}
+    later = [node for node in stopped if node not in first]
+    for node in later:
+        hint = "leave it alone for now, and follow the steps above first"
+        if copy_reason and node in former:
+            hint = f"{_copy_disk_step([node], copy_reason)}. Then {hint}"
+        remedies[node.name] = {"hint": hint}
     return remedies
+
+
+def _first_to_come_back(stopped: Sequence[AwayNode], former: Sequence[AwayNode]) -> Sequence[AwayNode]:
+    """Return the nodes to deal with now: standalone servers come first, and `former` primaries last."""
+    if standalone := [node for node in stopped if node.standalone]:
+        return standalone
+    if others := [node for node in stopped if node not in former]:
+        return others
+    return former
 
 
 def with_status_first_hint(problem: Problem, views: Views, *, writes_keys: bool = False) -> Problem:
@@ -96,7 +119,8 @@ def with_status_first_hint(problem: Problem, views: Views, *, writes_keys: bool 
     `views` were taken before the member stopped, so only a new look can show how to start it safely.
     `writes_keys` means that the run writes keys, so replicas that were empty in `views` may have some by now.
     """
-    stopped = problem.cause in Cause.NOT_LISTENING | Cause.HUNG_UP and problem.node in views
+    stopped_causes = Cause.NOT_LISTENING | Cause.HUNG_UP
+    stopped = problem.cause in stopped_causes and problem.node in views
     advised = problem.server_steps or problem.urgency is Urgency.SERVER_STEP
     replicated = any(view.me.is_replica and (view.key_count or writes_keys) for view in views.values())
     if not (stopped and replicated) or advised:
@@ -132,10 +156,15 @@ def _consequence(node: AwayNode, views: Views) -> str:
 def _likely_successor(primary: LostPrimary, views: Views) -> View | None:
     """Return the replica with a lost primary's keys or, if none has received a write, any connected one."""
     empty = (view for view in views.values() if view.me.primary_id == primary.id and not view.key_count)
-    replica = primary.successor or next((view for view in empty if link_down_seconds(view) is not None), None)
+    once_connected = (view for view in empty if link_down_seconds(view) is not None)
+    replica = primary.successor or next(once_connected, None)
+    if replica is None:
+        return None
     # A replica that has just come from another shard has none of this shard's data.
     other_shards = {view.info.get("master_replid") for view in views.primaries} - {None}
-    return None if replica is None or replica.info.get("master_replid") in other_shards else replica
+    if replica.info.get("master_replid") in other_shards:
+        return None
+    return replica
 
 
 def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: Views) -> Remedy | None:
@@ -149,7 +178,8 @@ def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: 
     if wait := _await_failover_remedy(nodes, views):
         return wait
     unheld = held_syncs.unheld_nodes(views.values())
-    if unheld and not (former and all(node.down for node in nodes)):
+    former_and_down = former and all(node.down for node in nodes)
+    if unheld and not former_and_down:
         return held_syncs.hold_remedy(unheld, HOLD_BEFORE_START_HINT)
     if stranded := [name for node in nodes for name in node.stranded_replicas(views)]:
         return held_syncs.detach_remedy(stranded, views)
@@ -167,18 +197,19 @@ def _await_failover_remedy(nodes: Sequence[AwayNode], views: Views) -> Remedy | 
 
     Their data is newer than the RDB file that their primary would load if it were started.
     """
-    lost = [primary for primary in find_lost_primaries(views) if primary.id in {node.id for node in nodes}]
-    likely = [(primary, view) for primary in lost if (view := _likely_successor(primary, views))]
-    successors = [view for _, view in likely if is_electable(view, views)]
-    if not lost or len(successors) < len(lost) or not has_majority(views, len(lost)):
+    ids = {node.id for node in nodes}
+    lost = [primary for primary in find_lost_primaries(views) if primary.id in ids]
+    successors: list[View] = []
+    for primary in lost:
+        successor = _likely_successor(primary, views)
+        if successor is None or not is_electable(successor, views):
+            return None
+        successors.append(successor)
+    if not lost or not has_majority(views, len(lost)):
         return None
     seconds = 2 * successors[0].node_timeout + 2
-    # Once a primary is flagged, `rescue` reports on the election, unless the shard has never had a write.
-    if all(
-        is_lost_to_all(views.outside_lines[primary.id].values())
-        and (primary.successor or (link_down_seconds(view) or 0) > seconds)
-        for primary, view in likely
-    ):
+    pairs = zip(lost, successors, strict=True)
+    if all(_is_past_waiting(primary, successor, seconds, views) for primary, successor in pairs):
         return None
     names = join_words([view.name for view in successors])
     wait = f"up to {duration(seconds)} for {names} to take over, then {RERUN_STATUS}"
@@ -187,35 +218,52 @@ def _await_failover_remedy(nodes: Sequence[AwayNode], views: Views) -> Remedy | 
     return {"hint": f"do not start any server yet. Wait {wait}"}
 
 
+def _is_past_waiting(primary: LostPrimary, successor: View, failover_seconds: float, views: Views) -> bool:
+    """Whether it is too late to advise waiting for `successor` to take over."""
+    if not is_lost_to_all(views.outside_lines[primary.id].values()):
+        return False
+    # Once a primary is flagged, `rescue` reports on the election, unless the shard has never had a write.
+    if primary.successor:
+        return True
+    down_seconds = link_down_seconds(successor) or 0
+    return down_seconds > failover_seconds
+
+
 def _steps_if_running(nodes: Sequence[AwayNode], views: Views) -> str:
     """Return the steps for servers that may still be running, but are stuck or unreachable."""
     paused = [node.name for node in nodes if node.paused]
+    maybe_unreachable = [node.name for node in nodes if not node.down]
+    network = held_syncs.repair_network_steps(maybe_unreachable, views)
+    if not paused:
+        return network
     kill = f"only if the process stays stuck, kill {join_words(paused)} with 'kill -9'"
-    network = held_syncs.repair_network_steps([node.name for node in nodes if not node.down], views)
-    stuck = (resume_step(paused), f"{kill}. Data not yet on disk is lost") if paused else ()
-    return join_steps(*stuck, network)
+    return join_steps(resume_step(paused), f"{kill}. Data not yet on disk is lost", network)
 
 
 def _start_remedy(nodes: Sequence[AwayNode], views: Views, *, held: bool = True) -> Remedy:
     """Return the steps to start members with their nodes.conf, or to replace members whose data is lost."""
     names = [node.name for node in nodes]
-    start = f"start {join_words(names)} with {inflect('its', names)} data"
-    modules = missing_modules(None, views.values())
-    uncertain = held and not all(view.config for view in views.values())
-    backup = "back up the data directories first, because some nodes reject CONFIG and cannot hold full syncs"
+    steps = [_steps_if_running(nodes, views)]
+    if held and not all(view.config for view in views.values()):
+        steps.append(
+            "back up the data directories first, because some nodes reject CONFIG and cannot hold full syncs"
+        )
+    if modules := missing_modules(None, views.values()):
+        steps.append(f"load the {modules} on {join_words(names)}, as on the other nodes (loadmodule)")
+    if held:
+        steps.append(held_syncs.start_held_step(names, views.values()))
+    else:
+        steps.append(f"start {join_words(names)} with {inflect('its', names)} data")
+    steps.append(READ_LOG_STEP)
+    hint = RERUN_STATUS
     # An empty server must not replace a node whose replicas have keys, because they would sync from it.
     replaceable = [node.name for node in nodes if not node.replicas_at_risk(views)]
-    empty = f"only if {' or '.join(replaceable)} has lost its data, start an empty server in its place"
-    server_steps = join_steps(
-        _steps_if_running(nodes, views),
-        backup if uncertain else "",
-        f"load the {modules} on {join_words(names)}, as on the other nodes (loadmodule)" if modules else "",
-        held_syncs.start_held_step(names, views.values()) if held else start,
-        READ_LOG_STEP,
-        f"{empty}{', with the same options' if held else ''}" if replaceable else "",
-    )
-    gone = f". If the machine of {' or '.join(replaceable)} is gone, first move it from 'nodes' to 'retire'"
-    return {"server_steps": server_steps, "hint": f"{RERUN_STATUS}{gone if replaceable else ''}"}
+    if replaceable:
+        any_node = " or ".join(replaceable)
+        options = ", with the same options" if held else ""
+        steps.append(f"only if {any_node} has lost its data, start an empty server in its place{options}")
+        hint += f". If the machine of {any_node} is gone, first move it from 'nodes' to 'retire'"
+    return {"server_steps": join_steps(*steps), "hint": hint}
 
 
 def _copy_disk_step(nodes: Sequence[AwayNode], reason: str | None) -> str:
@@ -233,8 +281,10 @@ def _former_primary_remedy(
     nodes.conf they would delete their keys as soon as they learn of the slots' new owners.
     """
     names = [node.name for node in nodes]
-    if replicas := [*dict.fromkeys(view.name for node in nodes for view in node.replicas_at_risk(views))]:
-        if any(not line.flags & {"fail"} for node in nodes for line in node.lines):
+    at_risk = (view.name for node in nodes for view in node.replicas_at_risk(views))
+    replicas = list(dict.fromkeys(at_risk))  # without duplicates
+    if replicas:
+        if any("fail" not in line.flags for node in nodes for line in node.lines):
             hint = f"leave it stopped while a replica still connects to its address, and {RERUN_STATUS}"
             return {"hint": hint}
         return held_syncs.detach_remedy(replicas, views)

@@ -11,7 +11,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from clusterboot.base.command_lines import RERUN_STATUS, call_line, call_lines, config_set_lines
 from clusterboot.base.wording import inflect, it_or_them, join_few, join_words, with_verb
 from clusterboot.core.nodes.borrowed import DEFAULTS, SYNC_DELAY, original_settings
-from clusterboot.core.nodes.views import View, Views, to_int
+from clusterboot.core.nodes.views import View, Views, group_pairs, to_int
 from clusterboot.core.nodes.waiting_replicas import (
     DISKLESS_SYNC,
     SYNC_MAX_REPLICAS,
@@ -28,6 +28,7 @@ from clusterboot.errors import Exit, Kind, Problem, Remedy, Urgency, join_steps,
 # needs one command for each. The order matters there: a sync that is requested between the two commands still
 # waits for the old delay.
 _HOLD_SETTINGS = {DISKLESS_SYNC: "yes", SYNC_DELAY: "3600", SYNC_MAX_REPLICAS: "0"}
+_SETTINGS_IN_REDIS_6 = 2
 # Every hint that leads to a merge, or to serving an older copy, has this sentence.
 OLD_KEYS_CAUTION = "Deleted keys and older values may come back"
 
@@ -36,7 +37,7 @@ def hold_commands(view: View) -> tuple[str, ...]:
     """Return the commands that put a node's full syncs on hold, whatever its current settings."""
     settings = [f"{setting} {value}" for setting, value in _HOLD_SETTINGS.items()]
     if 0 < view.version.major < 7:
-        return tuple(f"CONFIG SET {setting}" for setting in settings[:2])
+        return tuple(f"CONFIG SET {setting}" for setting in settings[:_SETTINGS_IN_REDIS_6])
     return (f"CONFIG SET {' '.join(settings)}",)
 
 
@@ -58,14 +59,28 @@ def hold_remedy(views: Collection[View], reason: str) -> Remedy:
 
 def old_settings_note(views: Iterable[View]) -> str:
     """Return a hint's note on the current values that a hold overwrites. They are not saved anywhere else."""
-    names: dict[str, list[str]] = {}
-    for view in views:
-        changed = (key for key, held in _HOLD_SETTINGS.items() if view.config.get(key, held) != held)
-        old = [f"{key} {original_settings(view.config)[key]}" for key in changed]
-        names.setdefault(join_words(old), []).append(view.name)
-    same = len(names) == 1
-    settings = [f"{old}{'' if same else f' on {join_words(nodes)}'}" for old, nodes in names.items() if old]
-    return f" (original settings, to restore later: {'; '.join(settings)})" if settings else ""
+    names_by_settings = group_pairs((_overwritten_settings(view), view.name) for view in views)
+    notes = []
+    for settings, names in names_by_settings.items():
+        if not settings:
+            continue
+        if len(names_by_settings) == 1:
+            notes.append(settings)
+        else:
+            notes.append(f"{settings} on {join_words(names)}")
+    if not notes:
+        return ""
+    return f" (original settings, to restore later: {'; '.join(notes)})"
+
+
+def _overwritten_settings(view: View) -> str:
+    """Return a node's own values of the settings that a hold would change, or "" if there are none."""
+    settings = []
+    for setting, held_value in _HOLD_SETTINGS.items():
+        if setting in view.config and view.config[setting] != held_value:
+            original = original_settings(view.config)[setting]
+            settings.append(f"{setting} {original}")
+    return join_words(settings)
 
 
 def start_held_step(names: Sequence[str], views: Iterable[View], *extra_options: str) -> str:
@@ -74,10 +89,12 @@ def start_held_step(names: Sequence[str], views: Iterable[View], *extra_options:
     options = [f"--{setting} {value}" for setting, value in _HOLD_SETTINGS.items()]
     # Redis 6.2 refuses to start with the last option.
     remark = "" if majors else " (on Redis 6.2, omit the last one)"
-    options = options[:2] if 6 in majors else options
+    if 6 in majors:
+        options = options[:_SETTINGS_IN_REDIS_6]
+    all_options = " ".join([*extra_options, *options])
     return (
         f"start {join_words(names)} with {inflect('its', names)} data and these extra options{remark}, which "
-        f"keep replicas from syncing with {it_or_them(names)}:\n  {' '.join((*extra_options, *options))}"
+        f"keep replicas from syncing with {it_or_them(names)}:\n  {all_options}"
     )
 
 
@@ -90,7 +107,11 @@ def repair_network_steps(names: Sequence[str], views: Views) -> str:
         return ""
     running = f"if {join_words(names)} {inflect('is', names)} still running but unreachable"
     hosts = "its own host" if len(names) == 1 else "each node's own host"
-    commands = "".join(f"\n  {command}" for view in [*views.values()][:1] for command in hold_commands(view))
+    commands = ""
+    if views:
+        # The version of an unreachable server is unknown, so assume that of a node that answers.
+        first_view = next(iter(views.values()))
+        commands = "".join(f"\n  {command}" for command in hold_commands(first_view))
     hold = f"{running}, run this with redis-cli on {hosts}:{commands}"
     return join_steps(hold, f"{running}, repair the network now and stop here")
 
@@ -121,7 +142,7 @@ def detach_remedy(names: Sequence[str], views: Views) -> Remedy:
 def shutdown_command(views: Iterable[View]) -> str:
     """Return the command that saves the nodes' data and stops them immediately."""
     supports_now = all(view.kind == "valkey" or view.version.major >= 7 for view in views)
-    return f"SHUTDOWN SAVE{' NOW' if supports_now else ''}"
+    return "SHUTDOWN SAVE NOW" if supports_now else "SHUTDOWN SAVE"
 
 
 def hold_warnings(views: Views) -> Iterator[Problem]:
@@ -135,11 +156,15 @@ def hold_warnings(views: Views) -> Iterator[Problem]:
         yield warning("copies-held", message, names[0], hint=f"do not release the hold yet, because {reason}")
         return
     # A primary's extra keys may be new writes, or deletions that it lost in a restart.
-    extra_keys = any(view.difference and view.difference.source_only for view in views.values())
-    risk = " Deleted keys may come back if a primary has restarted from an older file." if extra_keys else ""
-    waiting = waiting_replicas(views).items()
-    if former := [view.name for name, group in waiting for view in group if is_superseded(view, views[name])]:
-        risk += f" As after any failover, unreplicated writes on {join_words(former)} are dropped."
+    differences = [view.difference for view in views.values() if view.difference]
+    risk = ""
+    if any(difference.source_only for difference in differences):
+        risk += " Deleted keys may come back if a primary has restarted from an older file."
+    former_primaries: list[str] = []
+    for source, replicas in waiting_replicas(views).items():
+        former_primaries += [replica.name for replica in replicas if is_superseded(replica, views[source])]
+    if former_primaries:
+        risk += f" As after any failover, unreplicated writes on {join_words(former_primaries)} are dropped."
     hint = (
         f"you can release the hold without losing a key.{risk} (Later, once the cluster is Ready, restore "
         "any original settings that you noted, and omit the extra options at the next start.) Run this now, "
@@ -159,7 +184,9 @@ def blocking_hold_problems(views: Views) -> Iterator[Problem]:
     """Yield the advice to release a hold as an urgent problem, if that is safe and `up` would be blocked."""
     joining = any(len(view.peers) == 1 for view in views.values()) and len(views) > 1
     waited_for = any(has_hold_delay(views[name]) for name in waiting_replicas(views))
-    for problem in hold_warnings(views) if joining or waited_for else ():
+    if not (joining or waited_for):
+        return
+    for problem in hold_warnings(views):
         if problem.kind is Kind.RELEASES_HOLD and not views.fresh:
             hides = frozenset({"copies-held", "replica-waits"})
             yield problem._replace(exit=Exit.NOT_READY, urgency=Urgency.SERVER_STEP, hides=hides)
@@ -171,21 +198,31 @@ def reasons_to_hold(views: Views) -> Iterator[str]:
     for name, view in views.items():
         replicas = waiting.get(name, [])
         for replica in replicas:
-            if not any(
-                is_safe(replica, view) for is_safe in (is_contained_in, is_superseded, is_sync_lossless)
-            ):
+            if not _may_sync(replica, view):
                 yield f"{replica.name} may have newer data than {name}"
-        in_sync = sum(other.me.primary_id == view.id and other.in_sync for other in views.values())
-        if has_hold_delay(view) and to_int(view.info.get("connected_slaves", "")) > len(replicas) + in_sync:
+        in_sync_count = sum(other.me.primary_id == view.id and other.in_sync for other in views.values())
+        known_count = len(replicas) + in_sync_count
+        if has_hold_delay(view) and to_int(view.info.get("connected_slaves", "")) > known_count:
             yield f"a server outside the topology is waiting to sync from {name} (INFO replication)"
     # A former primary becomes a replica as soon as it learns that another node has replaced it.
     if unaware := [name for name, view in views.items() if _has_missed_failover(view, views)]:
         yield f"{join_few(unaware)} may still have to switch to another primary"
 
 
+def _may_sync(replica: View, source: View) -> bool:
+    """Whether a full sync from `source` is known to be safe for the replica's keys."""
+    return (
+        is_contained_in(replica, source)
+        or is_superseded(replica, source)
+        or is_sync_lossless(replica, source)
+    )
+
+
 def _has_missed_failover(view: View, views: Views) -> bool:
     """Whether a node with keys has yet to learn that another member owns its shard's slots."""
-    primary = view.line_for(view.me.primary_id or "") or view.me
+    primary = view.line_for(view.me.primary_id or "")
+    if primary is None:
+        primary = view.me
     rivals = (other for other in views.primaries if other.id != primary.id and view.line_for(other.id))
     # A claim with a lower epoch never wins a slot (clusterUpdateSlotsConfigWith).
     claims = (other.me.slots for other in rivals if other.me.epoch >= primary.epoch)

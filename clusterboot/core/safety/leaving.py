@@ -96,33 +96,46 @@ def find_leaving(
     backed_up = nodes_from_backups(answering)
     for entry in topology.retire:
         view = retiring.get(entry.name)
-        own = view if view is not None and entry.id in (None, view.id) else None
-        if name := views.name_by_id.get(own.id if own else entry.id or ""):
-            refusals.append(_both_lists_refusal(entry, name))
+        node_id = entry.id or ""
+        own_view = None  # stays None if the server at the entry's address has a different ID
+        if view is not None and entry.id in (None, view.id):
+            node_id = view.id
+            own_view = view
+        if node_id in views.name_by_id:
+            refusals.append(_both_lists_refusal(entry, views.name_by_id[node_id]))
             continue
-        if own and (leaver := _leaver_from_view(entry, own, members)):
-            leavers.append(leaver)
-            continue
-        if own and own.me.slots:
-            warnings.append(_other_cluster_warning(entry, views))
+        if own_view is not None:
+            if leaver := _leaver_from_view(entry, own_view, members):
+                leavers.append(leaver)
+                continue
+            if own_view.me.slots:
+                warnings.append(_other_cluster_warning(entry, views))
         # The member itself did not answer. If a server did answer at its address, it may be a replacement.
-        by_id = _lines_by_id(entry, members, addresses.get(entry.name) if view is None else view.ip)
+        ip = addresses.get(entry.name) if view is None else view.ip
+        by_id = _lines_by_id(entry, members, ip)
         failure = away.get(entry.name)
         if not by_id and failure is not None and _may_be_mistyped(failure, members):
             warnings.append(_unknown_entry_warning(entry))
-        for node_id, lines in by_id.items():
+        for lost_id, lines in by_id.items():
             name_taken = any(leaver.name == entry.name for leaver in leavers)
-            leavers.append(Leaver(node_id if name_taken else entry.name, node_id, None, alive=False))
-            maybe_alive += _maybe_alive_refusals(entry, node_id, lines, failure, given_up=node_id in gone)
-            if node_id not in backed_up:
-                refusals += _lost_slots_refusals(entry.name, node_id, lines, answering)
-    flagged = tuple(_flag_orphans(leavers, views, retiring))
+            name = lost_id if name_taken else entry.name
+            leavers.append(Leaver(name, id=lost_id, node=None, alive=False))
+            maybe_alive += _maybe_alive_refusals(entry, lost_id, lines, failure, given_up=lost_id in gone)
+            if lost_id not in backed_up:
+                refusals += _lost_slots_refusals(entry.name, lost_id, lines, answering)
     known = {leaver.name for leaver in leavers if leaver.node}
-    others = [name for name in retiring if name not in known]
-    empty = tuple(name for name in others if _was_reset(retiring[name], views))
-    others += [name for name, problem in away.items() if problem.cause not in Cause.UNREACHABLE]
-    occupied = tuple(name for name in others if name not in empty)
-    return Leaving(flagged, tuple(refusals), tuple(maybe_alive), tuple(warnings), empty, occupied)
+    non_members = [name for name in retiring if name not in known]
+    empty = [name for name in non_members if _was_reset(retiring[name], views)]
+    unusable = [name for name, problem in away.items() if problem.cause not in Cause.UNREACHABLE]
+    occupied = [name for name in non_members + unusable if name not in empty]
+    return Leaving(
+        leavers=tuple(_flag_orphans(leavers, views, retiring)),
+        refusals=tuple(refusals),
+        removal_refusals=tuple(maybe_alive),
+        warnings=tuple(warnings),
+        empty=tuple(empty),
+        occupied=tuple(occupied),
+    )
 
 
 def _was_reset(view: View, staying: Views) -> bool:
@@ -140,6 +153,7 @@ def shared_command_refusals(
     argv: Callable[[Node], Sequence[str]], retiring: Iterable[Node], staying: Sequence[Node]
 ) -> Iterator[Problem]:
     """Refuse a stop command that is the same for a retiring node and for one that stays."""
+    # Backward, so that the first of several nodes with the same command is named.
     names = {tuple(argv(node)): node.name for node in reversed(staying)}
     for node in retiring:
         if other := names.get(tuple(argv(node))):
@@ -186,16 +200,19 @@ def retiring_nodes(topology: Topology, views: Views) -> Iterator[Node]:
     for entry in topology.retire:
         if entry.node is not None:
             yield entry.node._replace(name=entry.name)
-        elif (addressed := _address_line(entry, views)) is not None:
+        elif line := _address_line(entry, views):
             auth = topology.nodes[0].auth if topology.nodes else None
-            yield Node(entry.name, addressed.ip, addressed.port, auth=auth)
+            yield Node(entry.name, host=line.ip, port=line.port, auth=auth)
 
 
 def _address_line(entry: RetireEntry, views: Views) -> Peer | None:
     """Return a line with the address of an ID-only entry, or None if no member is connected to it."""
-    lines = list(views.lines_about(entry.id).values()) if entry.id else []
-    addressed = next((line for line in lines if line.ip and line.port), None)
-    return addressed if any(line.connected for line in lines) else None
+    if not entry.id:
+        return None
+    lines = views.lines_about(entry.id).values()
+    if not any(line.connected for line in lines):
+        return None
+    return next((line for line in lines if line.ip and line.port), None)
 
 
 def _leaver_from_view(entry: RetireEntry, view: View, views: Views) -> Leaver | None:
@@ -203,14 +220,18 @@ def _leaver_from_view(entry: RetireEntry, view: View, views: Views) -> Leaver | 
     if not lines and not any(peer.id in views.name_by_id for peer in view.peers):
         return None
     members = [name for name, member in views.items() if len(member.peers) > 1]
-    served = view.me.slots or any(line.slots for line in lines.values())
+    owns_slots = bool(view.me.slots) or any(line.slots for line in lines.values())
+    known_to_all = bool(lines) and all(name in lines for name in members)
     # A node that owns slots has their keys, so it stays a member until drained, even if others forgot it.
     # A node without slots that some members forgot only has to be forgotten everywhere, and reset.
-    alive = bool(served) or (bool(lines) and all(name in lines for name in members))
-    listed = _address_line(entry, views)
-    port = listed.port if listed else view.me.port
-    node = entry.node._replace(name=entry.name) if entry.node else Node(entry.name, view.ip, port)
-    return Leaver(entry.name, view.id, node, alive, view.me.is_replica)
+    alive = owns_slots or known_to_all
+    if entry.node:
+        node = entry.node._replace(name=entry.name)
+    else:
+        listed = _address_line(entry, views)
+        port = listed.port if listed else view.me.port
+        node = Node(entry.name, host=view.ip, port=port)
+    return Leaver(name=entry.name, id=view.id, node=node, alive=alive, replica=view.me.is_replica)
 
 
 def _lines_by_id(entry: RetireEntry, views: Views, ip: str | None) -> dict[str, dict[str, Peer]]:
@@ -218,12 +239,15 @@ def _lines_by_id(entry: RetireEntry, views: Views, ip: str | None) -> dict[str, 
     if entry.id is not None:
         lines = views.lines_about(entry.id)
         return {entry.id: lines} if lines else {}
-    endpoints = possible_addresses(entry.node, ip) if entry.node is not None else ()
-    at_address = {
-        node_id: {name: line for name, line in lines.items() if (line.ip, line.port) in endpoints}
-        for node_id, lines in views.outside_lines.items()
-    }
-    return {node_id: lines for node_id, lines in at_address.items() if lines}
+    if entry.node is None:
+        return {}
+    endpoints = possible_addresses(entry.node, ip)
+    by_id = {}
+    for node_id, by_member in views.outside_lines.items():
+        at_address = {name: line for name, line in by_member.items() if (line.ip, line.port) in endpoints}
+        if at_address:
+            by_id[node_id] = at_address
+    return by_id
 
 
 def _both_lists_refusal(entry: RetireEntry, name: str) -> Problem:
@@ -248,12 +272,13 @@ def _unknown_entry_warning(entry: RetireEntry) -> Problem:
 
 def _other_cluster_warning(entry: RetireEntry, views: Views) -> Problem:
     """Warn about an entry that owns slots in another cluster; the nodes in `views` may form a second one."""
-    move = (
-        f". To move its data here instead, run '{DOWN} --reset --yes' to free these "
-        f"nodes while they are empty, then '{REBALANCE}'"
-    )
     message = f"{entry.name} under 'retire' owns slots in a different cluster, so its data is not moved."
-    hint = f"delete the entry{'' if any(view.key_count for view in views.values()) else move}"
+    hint = "delete the entry"
+    if not any(view.key_count for view in views.values()):
+        hint += (
+            f". To move its data here instead, run '{DOWN} --reset --yes' to free these "
+            f"nodes while they are empty, then '{REBALANCE}'"
+        )
     return warning("retire-unknown", message, entry.name, hint=hint)
 
 
@@ -286,7 +311,7 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
         return
     with_keys = [view for view in views.values() if view.key_count]
     # A member started from a backup shows the slots of its keys as importing (verifyClusterConfigWithData).
-    importers = (view.name for view in with_keys if node_id in dict(view.me.importing).values())
+    importers = (view.name for view in with_keys if _imports_from(view, node_id))
     promoted = next((view.name for view in with_keys if was_promoted(view)), None)
     # If the node still has a replica, the remedy gives the slots to that replica, even without the keys.
     empty = next((view.name for view in views.values() if view.me.primary_id == node_id), None)
@@ -307,13 +332,19 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
         hint = "assign the slots to the node that has their keys, giving up any that it lacks:"
         remedy = give_up_keys_remedy(node_id, views, hint)
     else:
-        keys_note = (
-            f"Its replica {empty} lacks their keys" if promoted else "No surviving node has their keys"
-        )
+        if promoted:
+            keys_note = f"Its replica {empty} lacks their keys"
+        else:
+            keys_note = "No surviving node has their keys"
         remedy = give_up_keys_remedy(node_id, views)
         steps += f"\n{FROM_BACKUP_STEP}"
     member = name if name == node_id else f"{name} (ID {node_id})"
     message = f"{member} is gone but still owns slots {slots.summary}. {keys_note}."
     remedy["server_steps"] = None if replica else steps
     lasting = Lasting.TRANSIENT if replica else Lasting.UNTIL_FIXED
-    yield refusal("slots-lost", message, next(iter(lines)), name, lasting=lasting, **remedy)
+    reporter = next(iter(lines))
+    yield refusal("slots-lost", message, reporter, name, lasting=lasting, **remedy)
+
+
+def _imports_from(view: View, node_id: str) -> bool:
+    return any(source_id == node_id for _slot, source_id in view.me.importing)

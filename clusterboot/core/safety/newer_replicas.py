@@ -36,6 +36,7 @@ from clusterboot.errors import Lasting, Problem, Remedy, Urgency, refusal
 urgent_problem = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, hides=frozenset())
 # With these problems, keys are lost if the operator just waits.
 key_loss_problem = partial(urgent_problem, lasting=Lasting.RISKS_KEYS)
+_MAX_REPLICAS_DESCRIBED = 3
 
 
 class _Shard(NamedTuple):
@@ -53,7 +54,8 @@ class _Shard(NamedTuple):
     @property
     def promotable(self) -> bool:
         """Whether the best replica has every write that any other node in the shard has."""
-        source, best = self.source, self.best
+        source = self.source
+        best = self.best
         if best.me.primary_id != source.id:
             return True  # the server at that address is not a member; its keys are merged when it joins
         if not all(view.difference is None or view.difference.covered_by_newest for view in self.at_risk):
@@ -76,12 +78,9 @@ class _Shard(NamedTuple):
 
 def newer_replica_problems(views: Views) -> Iterator[Problem]:
     """Yield the problems of replicas that would lose keys in their next full sync, most urgent first."""
-    shards = []
-    for name, waiting in waiting_replicas(views).items():
-        if at_risk := [replica for replica in waiting if _is_at_risk(replica, views[name])]:
-            replicas = [view for view in views.values() if view.me.primary_id == views[name].id]
-            members = {view.name: view for view in (views[name], *waiting, *replicas)}
-            shards.append(_Shard(views[name], [*members.values()], at_risk))
+    shards = _shards_at_risk(views)
+    if not shards:
+        return
     emptied = [shard for shard in shards if not shard.source.key_count and shard.promotable]
     unheld = [shard for shard in shards if held_syncs.unheld_nodes(shard.members)]
     if any(shard not in emptied for shard in unheld):
@@ -92,13 +91,36 @@ def newer_replica_problems(views: Views) -> Iterator[Problem]:
         yield _emptied_problem(emptied, views)
     elif promotable := [shard for shard in shards if shard.promotable]:
         yield _newer_data_problem(promotable, _promote_best_remedy(promotable))
-    elif unread := [view for shard in shards for view in shard.at_risk if rejects_reads(view)]:
-        yield _newer_data_problem(shards, _allow_reads_remedy(unread))
-    elif unfinished := [shard for shard in shards if all(map(_comparison_timed_out, shard.at_risk))]:
-        hint, longer = "allow more time to compare all keys:", f"{STATUS} --timeout 3000"
-        yield _newer_data_problem(unfinished, {"hint": hint, "commands": (longer,)})
-    elif names := [replica.name for shard in shards for replica in shard.at_risk]:
-        yield _newer_data_problem(shards, held_syncs.detach_remedy(names, views))
+    else:
+        yield _unpromotable_problem(shards, views)
+
+
+def _shards_at_risk(views: Views) -> list[_Shard]:
+    shards = []
+    for name, waiting in waiting_replicas(views).items():
+        source = views[name]
+        if at_risk := [replica for replica in waiting if _is_at_risk(replica, source)]:
+            replicas = [view for view in views.values() if view.me.primary_id == source.id]
+            # By name, because a node can be in both lists.
+            members = {view.name: view for view in (source, *waiting, *replicas)}
+            shards.append(_Shard(source, list(members.values()), at_risk))
+    return shards
+
+
+def _unpromotable_problem(shards: Sequence[_Shard], views: Views) -> Problem:
+    """Return the problem of shards in which no replica is known to have all writes."""
+    at_risk = [replica for shard in shards for replica in shard.at_risk]
+    if unread := [replica for replica in at_risk if rejects_reads(replica)]:
+        return _newer_data_problem(shards, _allow_reads_remedy(unread))
+    unfinished = []
+    for shard in shards:
+        if all(_comparison_timed_out(replica) for replica in shard.at_risk):
+            unfinished.append(shard)
+    if unfinished:
+        hint = "allow more time to compare all keys:"
+        return _newer_data_problem(unfinished, {"hint": hint, "commands": (f"{STATUS} --timeout 3000",)})
+    names = [replica.name for replica in at_risk]
+    return _newer_data_problem(shards, held_syncs.detach_remedy(names, views))
 
 
 def _allow_reads_remedy(replicas: Sequence[View]) -> Remedy:
@@ -117,7 +139,10 @@ def _is_at_risk(replica: View, source: View) -> bool:
     # If the source has all of the replica's writes, the replica's extra keys have been deleted since.
     if is_sync_lossless(replica, source) or (source.key_count and is_contained_in(replica, source)):
         return False
-    down = difference.cluster_down if difference else not (source.state_ok and replica.state_ok)
+    if difference is None:
+        down = not (source.state_ok and replica.state_ok)
+    else:
+        down = difference.cluster_down
     if down and source.key_count and has_syncs_on_hold(source) and replica.me.primary_id == source.id:
         # Values cannot be read until the cluster is back up, and the hold leaves time for `up` to do that.
         return difference is not None and is_newer_than(replica, source)
@@ -145,18 +170,22 @@ def promote_remedy(names: Sequence[str], unheld: list[View], advice: str, *, old
     The commands first put the full syncs of the nodes in `unheld` on hold. `older` means that a replica may
     have keys that clients have deleted.
     """
-    commands = (*held_syncs.hold_lines(unheld), *(call_line([name], TAKEOVER) for name in names))
+    takeover_lines = tuple(call_line([name], TAKEOVER) for name in names)
+    commands = held_syncs.hold_lines(unheld) + takeover_lines
     risk = f" {held_syncs.OLD_KEYS_CAUTION}." if older else ""
     hint = f"{advice}{held_syncs.old_settings_note(unheld)}.{risk} Run this, then {RERUN_STATUS}:"
     return {"hint": hint, "commands": commands}
 
 
 def _promote_best_remedy(shards: Sequence[_Shard]) -> Remedy:
-    names, older = [shard.best.name for shard in shards], any(shard.may_undo_deletions for shard in shards)
-    reason = f"no other node has a {'key or value' if older else 'write'} that {inflect('it lacks', names)}"
+    names = [shard.best.name for shard in shards]
+    older = any(shard.may_undo_deletions for shard in shards)
+    noun = "key or value" if older else "write"
+    reason = f"no other node has a {noun} that {inflect('it lacks', names)}"
     if any(link_down_seconds(shard.best) is None for shard in shards):
         reason += " (you may have to merge keys later, because restarted servers lose their shared history)"
-    return promote_remedy(names, [], f"promote {join_words(names)}, because {reason}", older=older)
+    advice = f"promote {join_words(names)}, because {reason}"
+    return promote_remedy(names, unheld=[], advice=advice, older=older)
 
 
 def _sync_time_phrase(source: View) -> str:
@@ -169,25 +198,38 @@ def _sync_time_phrase(source: View) -> str:
 
 def _emptied_problem(shards: Sequence[_Shard], views: Views) -> Problem:
     """Return the problem of primaries that have no keys left, or of empty servers at a primary's address."""
-    best = [shard.best for shard in shards]
-    successors = [
-        view if view.difference else successor_of(view.me.primary_id or "", views) or view for view in best
-    ]
-    emptied, replicas = [shard.source.name for shard in shards], [successor.name for successor in successors]
-    keys = count_of(sum(successor.shard_keys or successor.reassigned_keys for successor in successors), "key")
+    successors = [_successor_in(shard, views) for shard in shards]
+    emptied = [shard.source.name for shard in shards]
+    replicas = [successor.name for successor in successors]
+    key_count = sum(successor.shard_keys or successor.reassigned_keys for successor in successors)
+    keys = count_of(key_count, "key")
     unheld = _unheld_members(shards)
-    advice = f"{'put full syncs on hold and ' if unheld else ''}promote {join_words(replicas)} immediately"
-    verb = "taken over" if all(was_promoted(shard.source) for shard in shards) else "started"
-    event = f"has {verb} without its data"
+    advice = f"promote {join_words(replicas)} immediately"
+    if unheld:
+        advice = f"put full syncs on hold and {advice}"
     if all(shard.source_is_ahead for shard in shards):  # by FLUSHALL, for example, which may be intended
-        event, advice = "has been emptied", f"only to undo that, {advice}"
+        event = "has been emptied"
+        advice = f"only to undo that, {advice}"
+    elif all(was_promoted(shard.source) for shard in shards):
+        event = "has taken over without its data"
+    else:
+        event = "has started without its data"
     when = _sync_time_phrase(shards[0].source)
     message = (
         f"{with_verb(emptied, event)}. {join_few(replicas)}, which still "
         f"{inflect('has', replicas)} {keys}, will sync from {it_or_them(emptied)} {when}."
     )
-    remedy = promote_remedy(replicas, unheld, advice, older=any(shard.may_undo_deletions for shard in shards))
+    older = any(shard.may_undo_deletions for shard in shards)
+    remedy = promote_remedy(replicas, unheld, advice, older=older)
     return key_loss_problem("primary-emptied", message, emptied[0], replicas[0], **remedy)
+
+
+def _successor_in(shard: _Shard, views: Views) -> View:
+    """Return the replica to promote. If the best one was not compared, `successor_of` decides."""
+    best = shard.best
+    if best.difference:
+        return best
+    return successor_of(best.me.primary_id or "", views) or best
 
 
 def _newer_data_problem(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
@@ -199,21 +241,26 @@ def _newer_data_problem(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
     replicas = [replica for shard in shards for replica in shard.at_risk]
     facts = [_describe_difference(replica, shard.source) for shard in shards for replica in shard.at_risk]
     source = shards[0].source
-    given_away = replicas[0].reassigned_keys and bytes_ahead(replicas[0], source) == inf
-    more = count_of(len(facts) - 3, "more replica")
-    message = f"{'; '.join(facts[:3])}{f'; and {more}' if facts[3:] else ''}"
+    first = replicas[0]
+    given_away = first.reassigned_keys > 0 and bytes_ahead(first, source) == inf
+    message = "; ".join(facts[:_MAX_REPLICAS_DESCRIBED])
+    if len(facts) > _MAX_REPLICAS_DESCRIBED:
+        more = count_of(len(facts) - _MAX_REPLICAS_DESCRIBED, "more replica")
+        message += f"; and {more}"
     whose = "the replica's" if len(replicas) == 1 else "the replicas'"
     message += f". A full sync will overwrite {whose} data {_sync_time_phrase(source)}."
     if given_away:
-        return key_loss_problem("keys-given-away", message, replicas[0].name, source.name, **remedy)
-    return key_loss_problem("replica-newer", message, replicas[0].name, source.name, **remedy)
+        return key_loss_problem("keys-given-away", message, first.name, source.name, **remedy)
+    return key_loss_problem("replica-newer", message, first.name, source.name, **remedy)
 
 
 def _describe_difference(replica: View, source: View) -> str:
     difference = replica.difference or KeyDifference()
     estimate = 0 if difference.complete else replica.shard_keys + replica.reassigned_keys
     missing = max(difference.missing, estimate)
-    facts = [f"{count_of(missing, 'key')} that {source.name} lacks"] if missing else []
+    facts = []
+    if missing:
+        facts.append(f"{count_of(missing, 'key')} that {source.name} lacks")
     if difference.changed:
         facts.append(f"different values from {source.name} for {count_of(difference.changed, 'key')}")
     if difference.harmless:

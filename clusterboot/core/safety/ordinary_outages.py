@@ -27,34 +27,44 @@ def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bo
     former = [node.id for node in stopped if node.was_replaced(views)]
     held = held_syncs.release_lines(views)
     # A hold shows that a recovery is under way. Only an ordinary failover proves that it is over.
-    recovering = held and (not former or len(stopped) < len(nodes) or any(held_syncs.reasons_to_hold(views)))
-    if recovering or (former and last_copy_reason(former, views)):
+    if held:
+        after_failover = former and len(stopped) == len(nodes)
+        if not after_failover or any(held_syncs.reasons_to_hold(views)):
+            return {}
+    if former and last_copy_reason(former, views):
         return {}
     rejoin = partial(_rejoin, has_retire=has_retire)
     # A running member without a view is not a sign of a typo if the topology may account for it.
-    add = partial(_start_or_fix_address, may_be_typo=not (has_retire or any(node.lines for node in nodes)))
+    accounted_for = has_retire or any(node.lines for node in nodes)
+    add = partial(_start_or_fix_address, may_be_typo=not accounted_for)
 
     def rule_for(node: AwayNode) -> _Rule | None:
-        in_shard = node.id in former or (node.lines and all(line.primary_id in former for line in node.lines))
         if node.standalone or node.replicas_at_risk(views):
             return None
         if node.lines and all(line.healthy for line in node.lines) and not held:
             return _check_access
-        if in_shard or node.is_outdated(views):
+        replicates_former = node.lines and all(line.primary_id in former for line in node.lines)
+        if node.id in former or replicates_former or node.is_outdated(views):
             return _resume if node.paused and not held else rejoin
         if held:
             return None
         if not node.lines:
             return add if _is_intact(views) else None
-        return (_resume if node.paused else _start_only_copy) if node.is_only_copy(views) else None
+        if node.is_only_copy(views):
+            return _resume if node.paused else _start_only_copy
+        return None
 
     groups = group_pairs((rule_for(node), node) for node in stopped)
     if None in groups:
         return {}
     # Replacing a node needs all the others, so `rejoin` comes last.
     rules: Sequence[_Rule] = (_start_only_copy, _resume, _check_access, add, rejoin)
-    remedies = {rule: rule(groups[rule], views) for rule in rules if rule in groups}
-    return {node.name: remedy for rule, remedy in remedies.items() for node in groups[rule]}
+    remedies: dict[str, Remedy] = {}
+    for rule in rules:
+        if group := groups.get(rule):
+            remedy = rule(group, views)
+            remedies |= {node.name: remedy for node in group}
+    return remedies
 
 
 def retire_remedy(members: Sequence[str], *, append: bool = False, command: str = REBALANCE) -> Remedy:
@@ -62,9 +72,13 @@ def retire_remedy(members: Sequence[str], *, append: bool = False, command: str 
 
     `append` means that the topology already has a `retire` list, so a second one would be an error.
     """
-    entries = '", "'.join(members)
-    line = f"""add '"{entries}"' to 'retire' in""" if append else f"""add 'retire: ["{entries}"]' to"""
-    hint = f"{line} the topology, then run '{command}'"
+    quoted = '", "'.join(members)
+    entries = f'"{quoted}"'
+    if append:
+        edit = f"add '{entries}' to 'retire' in the topology"
+    else:
+        edit = f"add 'retire: [{entries}]' to the topology"
+    hint = f"{edit}, then run '{command}'"
     return {"hint": hint, "retire": tuple(members), "commands": (command,)}
 
 
@@ -90,9 +104,10 @@ def new_server_remedy(nodes: Sequence[AwayNode]) -> Remedy:
     They are probably new. But a stopped replica with the last copy of a shard looks the same, and would sync
     from an empty node.
     """
-    servers = (
-        f"{nodes[0].name}, or fix its address" if len(nodes) == 1 else "the servers, or fix their addresses"
-    )
+    if len(nodes) == 1:
+        servers = f"{nodes[0].name}, or fix its address"
+    else:
+        servers = "the servers, or fix their addresses"
     step = f"start {servers} in the topology. {_old_data_caution(nodes)}"
     if all(node.problem.kind is Kind.SPAWNABLE for node in nodes):
         step += f". For new, empty test servers, run '{UP} --spawn'"
@@ -103,8 +118,10 @@ def new_server_remedy(nodes: Sequence[AwayNode]) -> Remedy:
 
 def _start_or_fix_address(nodes: Sequence[AwayNode], views: Views, *, may_be_typo: bool) -> Remedy:
     """Return the advice for addresses at which a working cluster has no member."""
-    outside = (lines.values() for lines in views.outside_lines.values())
-    running = {line.address for lines in outside if all(line.healthy for line in lines) for line in lines}
+    running: set[str] = set()
+    for lines in views.outside_lines.values():
+        if all(line.healthy for line in lines.values()):
+            running.update(line.address for line in lines.values())
     if not may_be_typo or len(running) != len(nodes):
         return new_server_remedy(nodes)
     return {
@@ -129,45 +146,50 @@ def _check_access(nodes: Sequence[AwayNode], views: Views) -> Remedy:
 
 def _resume(nodes: Sequence[AwayNode], views: Views) -> Remedy:
     kill = f"only if the process stays stuck, kill {join_words(_names(nodes))} with 'kill -9'"
-    loss = ". Data not yet on disk is lost" if any(node.unserved_slots(views) for node in nodes) else ""
-    return {"server_steps": join_steps(resume_step(_names(nodes)), kill + loss), "hint": RERUN_STATUS}
+    if any(node.unserved_slots(views) for node in nodes):
+        kill += ". Data not yet on disk is lost"
+    steps = join_steps(resume_step(_names(nodes)), kill)
+    return {"server_steps": steps, "hint": RERUN_STATUS}
 
 
 def _start_step(nodes: Sequence[AwayNode], views: Views) -> str:
     modules = missing_modules(None, views.values())
     start = f"start {join_words(_names(nodes))} with {inflect('its', nodes)} data"
-    start += f" and the {modules} (loadmodule)" if modules else ""
-    network = "" if all(node.down for node in nodes) else f", or repair the network to {it_or_them(nodes)}"
-    return f"{start}{network}, and stop here"
+    if modules:
+        start += f" and the {modules} (loadmodule)"
+    if not all(node.down for node in nodes):
+        start += f", or repair the network to {it_or_them(nodes)}"
+    return f"{start}, and stop here"
 
 
 def _start_only_copy(nodes: Sequence[AwayNode], views: Views) -> Remedy:
     start = f"{_start_step(nodes, views)}. Without an AOF, unsaved writes are lost"
     empty = f"only if {' or '.join(_names(nodes))} has lost its data, start an empty server in its place"
     steps = join_steps(f"{start}, and deleted keys may come back", empty)
-    gone = (
-        "" if all(node.down for node in nodes) else ". List a lost machine under 'retire' instead of 'nodes'"
-    )
-    return {"server_steps": steps, "hint": RERUN_STATUS + gone}
+    hint = RERUN_STATUS
+    if not all(node.down for node in nodes):
+        hint += ". List a lost machine under 'retire' instead of 'nodes'"
+    return {"server_steps": steps, "hint": hint}
 
 
 def _rejoin(nodes: Sequence[AwayNode], views: Views, *, has_retire: bool) -> Remedy:
     """Return the advice for nodes whose data is outdated: start them or, if they are gone, replace them."""
     former = [node.name for node in nodes if node.was_replaced(views)]
     paused = [node.name for node in nodes if node.paused]
-    release = "".join(f"\n  {line}" for line in held_syncs.release_lines(views))
+    steps = []
+    # With the hold, the next look would compare the keys, and take the deleted ones for lost writes.
+    if lines := held_syncs.release_lines(views):
+        release = "".join(f"\n  {line}" for line in lines)
+        steps.append(f"release the hold on full syncs, which is no longer needed:{release}")
+    if paused:
+        steps.append(resume_step(paused))
     start = _start_step(nodes, views)
     if former:
+        outcome = "it becomes a replica" if len(nodes) == 1 else "they become replicas"
         whose = inflect("its", nodes) if len(former) == len(nodes) else f"{join_words(former)}'s"
-        start += f": {'it becomes a replica' if len(nodes) == 1 else 'they become replicas'}. "
-        start += f"Copy {whose} data directory first if the last unreplicated writes matter"
-    server_steps = join_steps(
-        # With the hold, the next look would compare the keys, and take the deleted ones for lost writes.
-        release and f"release the hold on full syncs, which is no longer needed:{release}",
-        resume_step(paused) if paused else "",
-        start,
-    )
+        start += f": {outcome}. Copy {whose} data directory first if the last unreplicated writes matter"
+    steps.append(start)
     remedy = retire_remedy([node.id for node in nodes], append=has_retire)
     empty = "an empty server" if len(nodes) == 1 else "empty servers"
     hint = f"if {inflect('it is', nodes)} gone, list {empty} under 'nodes' instead, {remedy['hint']}"
-    return {**remedy, "server_steps": server_steps, "hint": hint}
+    return {**remedy, "server_steps": join_steps(*steps), "hint": hint}

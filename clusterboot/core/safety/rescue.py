@@ -10,7 +10,6 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from shlex import quote
 from types import MappingProxyType
 
-from clusterboot.base.addresses import Endpoint
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import REBALANCE, RERUN_STATUS, TAKEOVER, call_line, call_lines
 from clusterboot.base.wording import count_of, duration, inflect, it_or_them, join_few, join_words, with_verb
@@ -43,21 +42,26 @@ def urgent_problems(
     views: Views, ids: Mapping[str, str], away: Mapping[str, Problem] | None = None
 ) -> tuple[Problem, ...]:
     """Return the problems of the most urgent kind; `ids` maps the names of the `away` nodes to their IDs."""
+    away = away or {}
     names = {node_id: name for name, node_id in ids.items()}
     # A server that answers is not dead, whatever else is wrong with it.
-    alive = {ids[name] for name, failure in (away or {}).items() if failure.cause not in Cause.MAYBE_DEAD}
-    stopped = (ids[name] for name, failure in (away or {}).items() if failure.cause is Cause.NOT_LISTENING)
-    unnoticed = any(_is_unnoticed(node_id, views) for node_id in stopped)
-    paused = {name for name, failure in (away or {}).items() if failure.cause is Cause.SILENT}
-    kinds = (
+    alive = {ids[name] for name, failure in away.items() if failure.cause not in Cause.MAYBE_DEAD}
+    stopped = (ids[name] for name, failure in away.items() if failure.cause is Cause.NOT_LISTENING)
+    paused = {name for name, failure in away.items() if failure.cause is Cause.SILENT}
+    # These are generators, so a check runs only if the more urgent ones have found nothing.
+    checks = [
         newer_replica_problems(views),
         _rdb_ignored(views),
         _primaries_still_replicating(views),
-        # Suggest no --take-over until the other nodes have noticed every stopped primary. Before that, the
-        # suggested command would omit a primary that has just stopped.
-        () if unnoticed else _election_problems(views, names, alive, paused),
-    )
-    return next(filter(None, map(tuple, kinds)), ())
+    ]
+    # Suggest no --take-over until the other nodes have noticed every stopped primary. Before that, the
+    # suggested command would omit a primary that has just stopped.
+    if not any(_is_unnoticed(node_id, views) for node_id in stopped):
+        checks.append(_election_problems(views, names, alive, paused))
+    for check in checks:
+        if problems := tuple(check):
+            return problems
+    return ()
 
 
 def merged_cluster_problems(
@@ -96,29 +100,33 @@ def merged_cluster_problems(
             settings_note += f". The commands also raise {BARRIER} to keep replicas in their shards; "
             settings_note += f"set it back to {barriers} later"
         holds = {view.name: held_syncs.hold_commands(view) for view in unheld}
-        lines = [*call_lines(holds, all_nodes=not away and len(unheld) == len(ours))]
+        all_nodes = not away and len(unheld) == len(ours)
+        lines = list(call_lines(holds, all_nodes=all_nodes))
         for view in unheld_others:
             lines += [f"{cli[view.name]} {command}" for command in held_syncs.hold_commands(view)]
         lines += [f"{cli[view.name]} CONFIG SET {BARRIER} {_NO_MIGRATION}" for view in migratable]
         hint = f"put full syncs on hold in both clusters immediately{settings_note}"
         remedy = {"hint": f"{hint}. Run this, then {RERUN_STATUS}:", "commands": tuple(lines)}
     else:
-        stop = held_syncs.save_and_stop_step([*ours], ours.values())
-        check = f"make sure that {join_words([*away])} {inflect('is', away)} stopped as well" if away else ""
-        steps = join_steps(stop, check, held_syncs.delete_nodes_conf_step([*ours, *away]))
+        steps = [held_syncs.save_and_stop_step(list(ours), ours.values())]
+        if away:
+            steps.append(f"make sure that {join_words(list(away))} {inflect('is', away)} stopped as well")
+        steps.append(held_syncs.delete_nodes_conf_step([*ours, *away]))
         # Until they are promoted, the other cluster's nodes would sync from any server at our addresses.
         hint = (
             "leave those nodes stopped. The commands below promote the other cluster's nodes and make them "
             f"forget the stopped nodes (ignore errors about replicas). Run them, then {RERUN_STATUS}:"
         )
-        commands = _separation_lines(others, cli, [*ours.name_by_id, *away.values()], old_primaries or {})
-        remedy = {"server_steps": steps, "hint": hint, "commands": tuple(commands)}
+        our_ids = [*ours.name_by_id, *away.values()]
+        commands = _separation_lines(others, cli, our_ids, old_primaries or {})
+        remedy = {"server_steps": join_steps(*steps), "hint": hint, "commands": tuple(commands)}
     when = "in seconds" if unheld or unheld_others else "once the hold is released"
     message = (
         "a CLUSTER MEET has merged two clusters, and their nodes now replicate each other. "
         f"{with_verb(at_risk, 'loses its')} keys {when}."
     )
-    yield key_loss_problem("clusters-merged", message, at_risk[0], next(iter(others)), **remedy)
+    peer = next(iter(others))
+    yield key_loss_problem("clusters-merged", message, at_risk[0], peer, **remedy)
 
 
 def _migratable_replicas(others: Views) -> list[View]:
@@ -126,17 +134,20 @@ def _migratable_replicas(others: Views) -> list[View]:
 
     A Valkey node that is promoted in its new shard deletes its keys, because they belong to the old shard.
     """
-    barriers = ((view, view.config.get(BARRIER)) for view in others.values() if view.kind == "valkey")
-    return [
-        view for view, barrier in barriers if view.key_count and barrier and to_int(barrier) < _NO_MIGRATION
-    ]
+    migratable = []
+    for view in others.values():
+        barrier = view.config.get(BARRIER)
+        if view.kind == "valkey" and view.key_count and barrier and to_int(barrier) < _NO_MIGRATION:
+            migratable.append(view)
+    return migratable
 
 
 def _separation_lines(
     others: Views, cli: Mapping[str, str], ids: Sequence[str], old_primaries: Mapping[str, str]
 ) -> Iterator[str]:
     """Yield the command lines that make the other cluster reclaim its slots and forget our nodes (`ids`)."""
-    yield from (f"{cli[name]} CLUSTER REPLICATE {primary}" for name, primary in old_primaries.items())
+    for name, primary in old_primaries.items():
+        yield f"{cli[name]} CLUSTER REPLICATE {primary}"
     for name, view in others.items():
         # A node that is still a primary may become a replica in the meantime.
         if view.key_count and view.me.primary_id not in others.name_by_id:
@@ -184,7 +195,8 @@ def _rdb_ignored(views: Views) -> Iterator[Problem]:
         f"cluster will not have them. {held_syncs.OLD_KEYS_CAUTION}",
         held_syncs.start_held_step(names, views.values(), "--appendonly no"),
     )
-    hint, commands = "turn the AOF back on:", (call_line(names, "CONFIG SET appendonly yes"),)
+    hint = "turn the AOF back on:"
+    commands = (call_line(names, "CONFIG SET appendonly yes"),)
     yield urgent_problem("rdb-ignored", message, names[0], hint=hint, server_steps=steps, commands=commands)
 
 
@@ -221,16 +233,17 @@ def _election_problems(
     lost = sorted(find_lost_primaries(views), key=lambda primary: primary.slots.ranges)
     gone = [primary for primary in lost if is_lost_to_all(views.outside_lines[primary.id].values())]
     successors = {primary.id: primary.successor for primary in gone if primary.successor}
-    if not successors or any(primary.id in alive and primary.line.ip for primary in gone):
+    still_answers = any(primary.id in alive and primary.line.ip for primary in gone)
+    if not successors or still_answers:
         return
     can_elect = has_majority(views, len(gone))
-    stuck = [
-        primary
-        for primary in gone
-        if (successor := successors.get(primary.id))
+    stuck = []
+    for primary in gone:
+        if primary.successor is None:
+            continue
         # A node without an address is never flagged as failed.
-        if not can_elect or not is_electable(successor, views) or "noaddr" in primary.line.flags
-    ]
+        if not can_elect or not is_electable(primary.successor, views) or "noaddr" in primary.line.flags:
+            stuck.append(primary)
     if not stuck:
         replaceable = [_name_of(primary, names) for primary in gone if primary.id in successors]
         yield _failover_pending_problem(replaceable, list(successors.values()))
@@ -243,8 +256,8 @@ def _election_problems(
         # The operator must make sure that every missing primary stays stopped. A primary that is only cut
         # off from these nodes may still be serving clients.
         stuck = gone
-        total = len(gone) + sum(bool(view.me.slots) for view in views.primaries)
-        primaries = count_of(total, "primary", "primaries")
+        voters = [view for view in views.primaries if view.me.slots]
+        primaries = count_of(len(gone) + len(voters), "primary", "primaries")
         reason = f"{len(gone)} of {primaries} cannot vote, so no replica is elected"
     dead = [_name_of(primary, names) for primary in stuck]
     message = f"{with_verb(dead, 'is')} not responding. {reason}."
@@ -274,14 +287,17 @@ def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: M
     - With an AOF, the primary's data is as recent as the replica's.
     - A replica that has restarted may have older data than the primary.
     """
-    ids, dead = {primary.id for primary in gone}, [_name_of(primary, names) for primary in gone]
+    ids = {primary.id for primary in gone}
+    dead = [_name_of(primary, names) for primary in gone]
     replicas = [view for view in views.values() if view.me.primary_id in ids]
     up_to_date = all(
         link_down_seconds(view) is not None and view.info.get("aof_enabled") != "1" for view in replicas
     )
     successors = [primary.successor for primary in gone if primary.successor]
-    options = "".join(f" --take-over {quote(names.get(primary.id, primary.id))}" for primary in gone)
-    nodes, pronoun = join_words(dead), it_or_them(dead)
+    names_or_ids = [names.get(primary.id, primary.id) for primary in gone]
+    options = "".join(f" --take-over {quote(name)}" for name in names_or_ids)
+    nodes = join_words(dead)
+    pronoun = it_or_them(dead)
     network = held_syncs.repair_network_steps(dead, views)
     stop = f"make sure that {nodes} {inflect('is', dead)} stopped, and that nothing restarts {pronoun}"
     # If other nodes list a primary without an address, another server has taken that address.
@@ -300,7 +316,8 @@ def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: M
 
 
 def _failover_pending_problem(gone: Sequence[str], successors: Sequence[View]) -> Problem:
-    names, wait = [successor.name for successor in successors], duration(2 * successors[0].node_timeout + 2)
+    names = [successor.name for successor in successors]
+    wait = duration(2 * successors[0].node_timeout + 2)
     message = f"{with_verb(gone, 'is')} not responding, "
     message += f"and {join_few(names)} should take over within about {wait}."
     hint = f"do not start any server yet. Wait for the failover, then {RERUN_STATUS}"
@@ -309,9 +326,15 @@ def _failover_pending_problem(gone: Sequence[str], successors: Sequence[View]) -
 
 def _name_of(gone: LostPrimary, names: Mapping[str, str]) -> str:
     """Return a lost primary's name. Fall back to its address or, if no node knows that, to its ID."""
-    source = gone.successor.sync_source if gone.successor else Endpoint("", 0)
-    address = gone.line.address if gone.line.ip else str(source) if all(source) else f"node {gone.id[:8]}…"
-    return names.get(gone.id) or address
+    if name := names.get(gone.id):
+        return name
+    if gone.line.ip:
+        return gone.line.address
+    if gone.successor:
+        source = gone.successor.sync_source
+        if source.host and source.port:
+            return str(source)
+    return f"node {gone.id[:8]}…"
 
 
 def give_up_keys_remedy(node_id: str, views: Views, hint: str = "give up the keys in its slots:") -> Remedy:
@@ -319,8 +342,10 @@ def give_up_keys_remedy(node_id: str, views: Views, hint: str = "give up the key
     # A replica cannot forget its own primary. So if the lost node has a replica, even one without keys, that
     # replica takes over the slots instead.
     replicas = [view.name for view in views.values() if view.me.primary_id == node_id]
-    shard = {peer.id for peer in views.lines if node_id in (peer.id, peer.primary_id)}
-    gone = sorted(shard - views.name_by_id.keys())
-    forget = (call_line(views.lines_about(lost_id), f"CLUSTER FORGET {lost_id}") for lost_id in gone)
-    commands = (*((call_line(replicas[:1], TAKEOVER),) if replicas else forget), REBALANCE)
-    return {"hint": hint, "commands": commands}
+    if replicas:
+        lines = [call_line([replicas[0]], TAKEOVER)]
+    else:
+        shard = {peer.id for peer in views.lines if node_id in (peer.id, peer.primary_id)}
+        gone = sorted(shard - views.name_by_id.keys())
+        lines = [call_line(views.lines_about(lost_id), f"CLUSTER FORGET {lost_id}") for lost_id in gone]
+    return {"hint": hint, "commands": (*lines, REBALANCE)}

@@ -36,7 +36,9 @@ class _Group(NamedTuple):
 
     @property
     def rank(self) -> tuple[bool, int]:
-        return len(self.slots) == SLOT_COUNT, len(self.names)
+        """The key for sorting by size: serving all slots counts more than the number of nodes."""
+        serves_all = len(self.slots) == SLOT_COUNT
+        return serves_all, len(self.names)
 
 
 def _owning_groups(views: Views) -> list[_Group]:
@@ -44,7 +46,8 @@ def _owning_groups(views: Views) -> list[_Group]:
     for names in connected_groups(views, connected=False):
         if owners := [name for name in names if views[name].me.slots]:
             slots = union(views[name].me.slots for name in owners)
-            groups.append(_Group(names, owners, slots, sum(views[name].key_count for name in names)))
+            keys = sum(views[name].key_count for name in names)
+            groups.append(_Group(names, owners, slots, keys))
     return groups
 
 
@@ -59,25 +62,42 @@ def join_refusals(
     if len(groups) < 2 or (rebalance and not any(_overlapping_pairs(groups))):
         return
     with_keys = [cluster for cluster in groups if cluster.keys]
-    # Until a lost node is under `retire`, `unlisted_nodes` reports it and the node restored from its backup.
-    from_backup = {node.name for lost, node in nodes_from_backups(views).items() if lost not in topology.gone}
-    # If no group has keys, the largest group that serves all slots is the cluster.
-    largest, second = sorted(groups, key=lambda cluster: cluster.rank, reverse=True)[:2]
-    dominates = len(largest.slots) == SLOT_COUNT and largest.rank > second.rank
-    main = with_keys[0] if with_keys else largest if dominates else None
+    main = with_keys[0] if with_keys else _dominant_group(groups)
     if main is None:
         yield from _leftover_refusals(topology, views, fresh, groups)
         return
     if empty := [group for group in groups if not group.keys and group is not main]:
         yield _empty_groups_refusal(main, empty, views)
-    if pairs := [*_overlapping_pairs(with_keys)]:
-        # `up --rebalance` joins a node that has a copy of another's keys only if no other groups overlap.
-        distinct = [pair for pair in pairs if not any(views[group.names[0]].copy_of for group in pair)]
+    if pairs := list(_overlapping_pairs(with_keys)):
         merge = _merge_remedy(topology, with_keys, views)
-        copies = None if distinct else _copied_keys_refusal(views)
-        yield copies or _rival_keys_refusal(distinct or pairs, views, merge)
-    elif len(parts := [part for part in with_keys if part.names[0] not in from_backup]) > 1:
+        yield _shared_slots_refusal(pairs, views, merge)
+        return
+    # Until a lost node is under `retire`, `unlisted_nodes` reports it and the node restored from its backup.
+    from_backup = {node.name for lost, node in nodes_from_backups(views).items() if lost not in topology.gone}
+    parts = [part for part in with_keys if part.names[0] not in from_backup]
+    if len(parts) > 1:
         yield _outside_owner_refusal(parts, views) or _disjoint_parts_refusal(parts, views)
+
+
+def _dominant_group(groups: Sequence[_Group]) -> _Group | None:
+    """Return the group that is the cluster if no group has keys: the largest one that serves all slots."""
+    largest, second, *_ = sorted(groups, key=lambda group: group.rank, reverse=True)
+    if len(largest.slots) == SLOT_COUNT and largest.rank > second.rank:
+        return largest
+    return None
+
+
+def _shared_slots_refusal(pairs: list[tuple[_Group, _Group]], views: Views, merge: Remedy | None) -> Problem:
+    """Return the refusal for `pairs` of groups that have keys and own the same slots."""
+    # `up --rebalance` joins a node that has a copy of another's keys only if no other groups overlap.
+    distinct = []
+    for first, second in pairs:
+        is_copy = views[first.names[0]].copy_of or views[second.names[0]].copy_of
+        if not is_copy:
+            distinct.append((first, second))
+    if distinct:
+        return _rival_keys_refusal(distinct, views, merge)
+    return _copied_keys_refusal(views)
 
 
 def with_merge_caution(problem: Problem, views: Views) -> Problem:
@@ -87,7 +107,8 @@ def with_merge_caution(problem: Problem, views: Views) -> Problem:
     """
     joining = (view for view in views.primaries if len(view.peers) == 1 or not view.me.slots)
     merges = REBALANCE in problem.commands and any(view.key_count for view in joining)
-    if not merges or OLD_KEYS_CAUTION in problem.advice:  # the search only avoids repeating the sentence
+    # The advice for overlapping slots has the caution already, whenever it suggests `up --rebalance`.
+    if not merges or problem.code == "slots-overlap":
         return problem
     if problem.unmentioned_commands:  # a remark would come between the hint and its commands
         return problem._replace(message=f"{problem.message} {OLD_KEYS_CAUTION} when the nodes rejoin.")
@@ -100,10 +121,14 @@ def plan_slot_drops(views: Views) -> tuple[Views, tuple[DropSlots, ...]]:
     Returns the views as they will be afterward, and the steps. Such a node joins with keys but no slots. Any
     keys that the slots' owner lacks are then moved to the owner.
     """
-    copies = {name: view for name, view in views.items() if view.copy_of}
-    freed = {name: replace(view, peers=(view.me._replace(slots=NO_SLOTS),)) for name, view in copies.items()}
-    steps = tuple(DropSlots(name, view.copy_of, view.me.slots) for name, view in copies.items())
-    return views.with_views(freed), steps
+    freed: dict[str, View] = {}
+    steps: list[DropSlots] = []
+    for name, view in views.items():
+        if view.copy_of:
+            slotless_line = view.me._replace(slots=NO_SLOTS)
+            freed[name] = replace(view, peers=(slotless_line,))
+            steps.append(DropSlots(name, view.copy_of, slots=view.me.slots))
+    return views.with_views(freed), tuple(steps)
 
 
 def _overlapping_pairs(groups: Sequence[_Group]) -> Iterator[tuple[_Group, _Group]]:
@@ -112,11 +137,15 @@ def _overlapping_pairs(groups: Sequence[_Group]) -> Iterator[tuple[_Group, _Grou
     Yielding every pair would be too slow: 100 nodes started from one dump make 4,950 pairs, each with
     thousands of ranges.
     """
-    if len(union(owners.slots for owners in groups)) == sum(len(owners.slots) for owners in groups):
+    owned = union(group.slots for group in groups)
+    claim_count = sum(len(group.slots) for group in groups)
+    if claim_count == len(owned):  # no slot is claimed twice
         return
     for index, later in enumerate(groups):
-        if earlier := next((other for other in groups[:index] if other.slots & later.slots), None):
-            yield earlier, later
+        for earlier in groups[:index]:
+            if earlier.slots & later.slots:
+                yield earlier, later
+                break
 
 
 def outranked_owner_refusals(views: Views) -> Iterator[Problem]:
@@ -129,18 +158,19 @@ def outranked_owner_refusals(views: Views) -> Iterator[Problem]:
         return
     served = {view.id: view.me.slots for view in views.values()}
     outdated = [line for line in views.lines if line.slots - served.get(line.id, NO_SLOTS)]
-    for name, view in views.items() if outdated else ():
+    for name, view in views.items():
         for line in outdated:
             taken = (line.slots - served.get(line.id, NO_SLOTS)) & view.me.slots
-            if taken and view.me.epoch and view.me.epoch <= line.epoch and view.line_for(line.id) is None:
+            outranked = 0 < view.me.epoch <= line.epoch
+            if taken and outranked and view.line_for(line.id) is None:
                 reporters = list(views.lines_about(line.id))
                 yield refusal(
                     "slots-held",
                     f"{with_verb(reporters, 'lists')} node {line.id} as the owner of {taken.phrase}, which "
                     f"{name} owns. {name} would lose these slots and their keys.",
-                    reporters[0],
-                    name,
-                    "make the cluster forget that node:",
+                    node=reporters[0],
+                    peer=name,
+                    hint="make the cluster forget that node:",
                     commands=(call_line(reporters, f"CLUSTER FORGET {line.id}"), REBALANCE),
                 )
 
@@ -151,7 +181,22 @@ def _leftover_refusals(
     """Refuse groups without keys whose slots overlap, or differ from the layout for fresh nodes."""
     reset = f"If this is left over from an earlier attempt, '{DOWN} --reset --yes' empties the nodes"
     hint = f"{_OWN_TOPOLOGY_HINT}. {reset}"
-    for cluster in groups if topology.slots == "auto" else ():
+    if topology.slots == "auto":
+        yield from _unplanned_slots_refusals(views, fresh, groups, hint)
+    for first, second in _overlapping_pairs(groups):
+        owner, peer, shared = _rival_owners(first, second, views)
+        message = (
+            f"{owner} and {peer} do not know each other, and both own {shared.phrase}. Two clusters would "
+            "be merged."
+        )
+        yield refusal("slots-overlap", message, owner, peer, hint)
+
+
+def _unplanned_slots_refusals(
+    views: Views, fresh: Placement, groups: list[_Group], hint: str
+) -> Iterator[Problem]:
+    """Refuse each owner of slots that the layout for fresh nodes does not assign to it."""
+    for cluster in groups:
         for name in cluster.owners:
             # A retiring node gets no slots.
             planned = fresh.places[name].slots if name in fresh.places else NO_SLOTS
@@ -162,13 +207,6 @@ def _leftover_refusals(
                     "topology does not assign to it. Two clusters would be merged."
                 )
                 yield refusal("two-clusters", message, name, hint=hint)
-    for pair in _overlapping_pairs(groups):
-        owner, peer, shared = _rival_owners(*pair, views)
-        message = (
-            f"{owner} and {peer} do not know each other, and both own {shared.phrase}. Two clusters would "
-            "be merged."
-        )
-        yield refusal("slots-overlap", message, owner, peer, hint)
 
 
 def _reused_server_step(servers: Sequence[View]) -> str | None:
@@ -178,7 +216,8 @@ def _reused_server_step(servers: Sequence[View]) -> str | None:
     """
     if any(len(view.peers) > 1 or len(view.me.slots) == SLOT_COUNT for view in servers):
         return None
-    names, keys = [view.name for view in servers], count_of(sum(view.key_count for view in servers), "key")
+    names = [view.name for view in servers]
+    keys = count_of(sum(view.key_count for view in servers), "key")
     return (
         f"if the data on {join_words(names)} ({keys}) is an unwanted leftover, run 'SHUTDOWN SAVE' there, "
         f"move dump.rdb, appendonly* and nodes.conf away, start {it_or_them(names)}, and stop here"
@@ -187,39 +226,41 @@ def _reused_server_step(servers: Sequence[View]) -> str | None:
 
 def _empty_groups_refusal(main: _Group, empty: Sequence[_Group], views: Views) -> Problem:
     names = [name for group in empty for name in group.names]
-    owner = next((name for name in main.names if views[name].key_count), main.owners[0])
+    holders = [name for name in main.names if views[name].key_count]
+    owner = holders[0] if holders else main.owners[0]
     hint = f"remove {it_or_them(names)} from 'nodes'"
     # Nodes that know nodes outside the topology may belong to a live cluster.
     if all(peer.id in views.name_by_id for name in names for peer in views[name].peers):
         reset = f"run CLUSTER RESET HARD on {join_words(names)}, which {inflect('has', names)} no keys"
         hint = f"{reset}, then rerun the same command; or {hint}"
     # Taking a whole cluster apart is rarely the answer to one server with old keys.
-    formed = main.keys and any(len(group.slots) == SLOT_COUNT for group in empty)
-    return refusal(
-        "two-clusters-with-keys" if main.keys else "two-clusters",
-        f"{with_verb(names, 'owns')} {union(group.slots for group in empty).phrase} but "
-        f"{inflect('has', names)} no keys, and {inflect('does', names)} not know the cluster of {owner}, "
-        f"which {'has keys' if main.keys else 'serves all slots'}.",
-        owner,
-        hint=hint,
-        server_steps=_reused_server_step([views[name] for name in main.names]) if formed else None,
+    step = None
+    if main.keys and any(len(group.slots) == SLOT_COUNT for group in empty):
+        step = _reused_server_step([views[name] for name in main.names])
+    slots = union(group.slots for group in empty)
+    distinction = "has keys" if main.keys else "serves all slots"
+    message = (
+        f"{with_verb(names, 'owns')} {slots.phrase} but {inflect('has', names)} no keys, and "
+        f"{inflect('does', names)} not know the cluster of {owner}, which {distinction}."
     )
+    if main.keys:
+        return refusal("two-clusters-with-keys", message, owner, hint=hint, server_steps=step)
+    return refusal("two-clusters", message, owner, hint=hint)
 
 
-def _copied_keys_refusal(views: Views) -> Problem | None:
-    """Return the problem of lone nodes that have a copy of another node's keys, or None."""
+def _copied_keys_refusal(views: Views) -> Problem:
+    """Return the problem of lone nodes that have a copy of another node's keys, given that there are any."""
     copies = {name: view.copy_of for name, view in views.items() if view.copy_of}
-    if not copies:
-        return None
     keys = {name: count_of(view.key_count, "key") for name, view in views.items()}
     pairs = [f"{name} ({keys[name]}) has keys from {owner} ({keys[owner]})" for name, owner in copies.items()]
-    first, originals = next(iter(copies)), list(dict.fromkeys(copies.values()))
+    first_copy = next(iter(copies))
+    originals = list(dict.fromkeys(copies.values()))  # without duplicates
     return refusal(
         "slots-overlap",
         f"some keys exist on two separate nodes, as happens when nodes.conf is lost: {join_few(pairs)}.",
-        first,
-        copies[first],
-        f"join the nodes. {join_words(originals)} {inflect('keeps its', originals)} keys and "
+        node=first_copy,
+        peer=copies[first_copy],
+        hint=f"join the nodes. {join_words(originals)} {inflect('keeps its', originals)} keys and "
         f"{inflect('receives', originals)} those that only the other nodes have. If two values differ, the "
         f"other node's value is saved to a file. {OLD_KEYS_CAUTION}:",
         commands=(REBALANCE,),
@@ -236,28 +277,42 @@ def _rival_owners(first: _Group, second: _Group, views: Views) -> tuple[str, str
 
 def _rival_keys_refusal(pairs: list[tuple[_Group, _Group]], views: Views, merge: Remedy | None) -> Problem:
     smaller = [first if len(first.names) < len(second.names) else second for first, second in pairs]
+    first_nodes = [views[group.names[0]] for group in smaller]
+    if len(first_nodes[0].peers) > 1:
+        remedy = merge or _remove_remedy(smaller[0].names)
+    else:
+        # By name, because a node can be in several pairs.
+        lone = {view.name: view for view in first_nodes if len(view.peers) == 1}
+        remedy = _lone_servers_remedy(list(lone.values()))
     owner, peer, shared = _rival_owners(*pairs[0], views)
-    if len(views[smaller[0].names[0]].peers) > 1:
-        return _overlap_refusal(owner, peer, shared, merge or _remove_remedy(smaller[0].names))
-    lone = {view.name: view for group in smaller if len((view := views[group.names[0]]).peers) == 1}
-    # Only the operator knows which cluster these keys belong to.
-    names, keys = [*lone], count_of(sum(view.key_count for view in lone.values()), "key")
-    nodes = join_words(names)
-    remedy: Remedy = {
-        "server_steps": _reused_server_step([*lone.values()])
-        or f"if the data on {nodes} ({keys}) belongs to another cluster, remove {nodes} "
-        "from 'nodes' and stop here",
-        "hint": "if the data belongs in this cluster, merge it. The cluster's values win, and the others "
-        f"are saved to a file. {OLD_KEYS_CAUTION}:",
-        "commands": (*(call_line([name], _delslots_command(view)) for name, view in lone.items()), REBALANCE),
-    }
     return _overlap_refusal(owner, peer, shared, remedy)
+
+
+def _lone_servers_remedy(servers: Sequence[View]) -> Remedy:
+    """Return the advice for servers that know no other node, and have keys in another group's slots."""
+    # Only the operator knows which cluster these keys belong to.
+    step = _reused_server_step(servers)
+    if step is None:
+        nodes = join_words([view.name for view in servers])
+        keys = count_of(sum(view.key_count for view in servers), "key")
+        step = (
+            f"if the data on {nodes} ({keys}) belongs to another cluster, remove {nodes} from 'nodes' and "
+            "stop here"
+        )
+    hint = (
+        "if the data belongs in this cluster, merge it. The cluster's values win, and the others are saved "
+        f"to a file. {OLD_KEYS_CAUTION}:"
+    )
+    drop_lines = [call_line([view.name], _delslots_command(view)) for view in servers]
+    return {"server_steps": step, "hint": hint, "commands": (*drop_lines, REBALANCE)}
 
 
 def _delslots_command(view: View) -> str:
     if view.kind == "redis" and view.version.major < 7:
-        return f"CLUSTER DELSLOTS {' '.join(map(str, view.me.slots))}"
-    return f"CLUSTER DELSLOTSRANGE {' '.join(f'{low} {high}' for low, high in view.me.slots.ranges)}"
+        slots = " ".join(map(str, view.me.slots))
+        return f"CLUSTER DELSLOTS {slots}"
+    ranges = " ".join(f"{low} {high}" for low, high in view.me.slots.ranges)
+    return f"CLUSTER DELSLOTSRANGE {ranges}"
 
 
 def _overlap_refusal(owner: str, peer: str, shared: Slots, remedy: Remedy) -> Problem:
@@ -278,9 +333,10 @@ def _merge_remedy(topology: Topology, clusters: Sequence[_Group], views: Views) 
     Returns None unless every cluster serves all slots, because `restore` requires that. The restore is not
     among the `commands`, which scripts may run, because only the operator knows whether a merge is intended.
     """
-    listed = (union(peer.slots for peer in views[group.owners[0]].peers) for group in clusters)
-    if any(len(slots) < SLOT_COUNT for slots in listed):
-        return None
+    for group in clusters:
+        listed_slots = union(peer.slots for peer in views[group.owners[0]].peers)
+        if len(listed_slots) < SLOT_COUNT:
+            return None
     by_size = sorted(clusters, key=lambda group: group.rank, reverse=True)
     target = next((group for group in by_size if _can_read_all(group, clusters, views)), None)
     if target is None:
@@ -289,13 +345,14 @@ def _merge_remedy(topology: Topology, clusters: Sequence[_Group], views: Views) 
     nodes = {node.name: node for node in topology.nodes}
     members = [name for group in sources for name in group.names]
     hint = f"{_remove_remedy(members)['hint']}. To merge the clusters, do that first, then "
-    arguments = [nodes[group.owners[0]].address for group in sources]
     # A source given as a plain address has neither a login nor TLS.
     if topology.tls or any(nodes[name].auth or views[name].config.get("requirepass") for name in members):
         by_file = {f"source-{index}.yaml": group for index, group in enumerate(sources, 1)}
-        arguments = [*by_file]
+        arguments = list(by_file)
         files = [f"{join_words(group.names)} in a new file {file}" for file, group in by_file.items()]
         hint += f"list {'; '.join(files)}, with the 'auth' and 'tls' that they need, and "
+    else:
+        arguments = [nodes[group.owners[0]].address for group in sources]
     hint += f"copy the keys into the cluster of {target.owners[0]} (its existing keys are not overwritten):"
     return {"hint": hint, "extra_lines": tuple(map(restore_line, arguments))}
 
@@ -312,9 +369,12 @@ def _outside_owner_refusal(parts: Sequence[_Group], views: Views) -> Problem | N
 
     This happens when a node is started from the backup of a node that has since come back.
     """
-    peers = {peer.id: peer for part in parts for peer in views[part.names[0]].peers if peer.connected}
+    lines = [peer for part in parts for peer in views[part.names[0]].peers]
+    peers = {peer.id: peer for peer in lines if peer.connected}
     for peer in peers.values():
-        for part in parts if peer.id not in views.name_by_id else ():
+        if peer.id in views.name_by_id:
+            continue
+        for part in parts:
             if shared := peer.slots & part.slots:
                 return _overlap_refusal(peer.address, part.owners[0], shared, _remove_remedy(part.names))
     return None

@@ -66,7 +66,9 @@ def nodes_from_backups(views: Views) -> dict[str, NodeFromBackup]:
         slots = union(line.slots for line in lines) - served
         epoch = max(line.epoch for line in lines)
         for view in alone:
-            if not view.me.slots - slots and (view.me.epoch == 0 or view.me.epoch > epoch):
+            other_slots = view.me.slots - slots
+            can_take_slots = view.me.epoch == 0 or view.me.epoch > epoch
+            if can_take_slots and not other_slots:
                 restored.setdefault(node_id, NodeFromBackup(view.name, slots))
     return restored
 
@@ -89,21 +91,29 @@ def replacement_refusals(
     back with the same ID but without their data.
     """
     replicated = {view.me.primary_id for view in views.values()}
+
+    def is_in_use(line: Peer, name: str) -> bool:
+        """Whether the member in `line` has replicas, or has slots and would be replaced under a new ID."""
+        return line.id in replicated or (bool(line.slots) and name not in restarted)
+
     for name, (ip, port) in addresses.items():
         for reporter, view in views.items():
             lines = (line for line in view.peers if (line.ip, line.port) == (ip, port))
-            if any(line.id in replicated or (line.slots and name not in restarted) for line in lines):
-                hint = (
-                    "wait until a replica has taken over (this may take 30 s), then rerun the same command"
-                    if name in restarted
-                    else f"run '{STATUS}' to see how to start or replace it without losing keys"
-                )
-                message = (
-                    f"{name} is not running, but {reporter} lists it as a primary. An empty "
-                    "server in its place would wipe its replicas' data."
-                )
-                yield refusal("spawn-member", message, name, reporter, hint)
+            if any(is_in_use(line, name) for line in lines):
+                yield _replacement_refusal(name, reporter, is_restarted=name in restarted)
                 break
+
+
+def _replacement_refusal(name: str, reporter: str, *, is_restarted: bool) -> Problem:
+    if is_restarted:
+        hint = "wait until a replica has taken over (this may take 30 s), then rerun the same command"
+    else:
+        hint = f"run '{STATUS}' to see how to start or replace it without losing keys"
+    message = (
+        f"{name} is not running, but {reporter} lists it as a primary. An empty server in its place would "
+        "wipe its replicas' data."
+    )
+    return refusal("spawn-member", message, name, reporter, hint)
 
 
 def address_successors(lines: Mapping[str, Mapping[str, Peer]], views: Views) -> dict[str, str]:
@@ -112,14 +122,20 @@ def address_successors(lines: Mapping[str, Mapping[str, Peer]], views: Views) ->
     `lines` has the lines about IDs outside the topology, by ID and by reporting node. A loopback address
     refers to the reporting node's host, so it counts only if that host is this machine.
     """
-    addresses = {(view.me.ip or view.ip, view.me.port): name for name, view in views.items() if view.me.port}
-    return {
-        node_id: name
-        for node_id, by_node in lines.items()
-        for reporter, line in by_node.items()
-        if (name := addresses.get((line.ip, line.port))) not in (None, reporter)
-        if not is_loopback_address(line.ip) or is_loopback_address(views[reporter].ip)
-    }
+    name_at: dict[tuple[str, int], str] = {}
+    for name, view in views.items():
+        if view.me.port:
+            ip = view.me.ip or view.ip
+            name_at[ip, view.me.port] = name
+    successors: dict[str, str] = {}
+    for node_id, by_node in lines.items():
+        for reporter, line in by_node.items():
+            successor = name_at.get((line.ip, line.port))
+            if successor is None or successor == reporter:
+                continue
+            if not is_loopback_address(line.ip) or is_loopback_address(views[reporter].ip):
+                successors[node_id] = successor
+    return successors
 
 
 @dataclass(frozen=True)
@@ -141,7 +157,8 @@ class _Unlisted:
     @property
     def label(self) -> str:
         """Its address, if known, and its ID."""
-        return f"{self.peer.address if self.peer.ip else 'a node'} (ID {self.id})"
+        address = self.peer.address if self.peer.ip else "a node"
+        return f"{address} (ID {self.id})"
 
     @property
     def connected(self) -> bool:
@@ -165,37 +182,41 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
 
     `has_retire` means that the topology already lists members under `retire`.
     """
-    away = {*away}
-    lines = {node_id: by_node for node_id, by_node in views.outside_lines.items() if node_id not in away}
-    successors, restored = address_successors(lines, views), nodes_from_backups(views)
-    nodes = [_Unlisted(node_id, by_node, successors.get(node_id)) for node_id, by_node in lines.items()]
+    away_ids = set(away)
+    nodes = _find_unlisted(views, away_ids)
+    restored = nodes_from_backups(views)
     # An unlisted node may have come back without its data, and therefore with a new ID.
-    alone = [
-        name for name, view in views.items() if len(view.peers) == 1 and not (view.me.slots or view.key_count)
-    ]
-    newcomer = alone[0] if len(alone) == len(nodes) == 1 else None
+    fresh = [name for name, view in views.items() if _is_fresh(view)]
+    newcomer = fresh[0] if len(fresh) == 1 and len(nodes) == 1 else None
     suspect = None if any(node.connected for node in nodes) else newcomer
     failed = {node.id for node in nodes if is_lost_to_all(node.lines.values())}
-    gone = {node.id for node in nodes if suspect or node.dead or node.id in failed or node.id in restored}
+    gone = set()
+    for node in nodes:
+        # If there is a suspect, it has most likely replaced the only unlisted node.
+        if suspect or node.dead or node.id in failed or node.id in restored:
+            gone.add(node.id)
     # A dead primary's disk may have the last copy of its keys. Its lost replicas are given up only with it.
     unserved = (node for node in nodes if node.peer.slots - views.served_slots)
     last_copies = {node.id for node in unserved if node.dead and node.id not in restored}
     replicas = {node.id for node in nodes if node.id in gone and node.peer.primary_id in last_copies}
-    # Servers list nodes in arbitrary order.
+    # Servers list nodes in arbitrary order. The last copies come first.
     nodes.sort(key=lambda node: (node.id not in last_copies, node.peer.ip, node.peer.port, node.id))
     # A topology has only one `retire` list, so all lost members share one hint. Running members are left out.
-    to_retire = [node.id for node in nodes if node.id in gone - last_copies - replicas]
+    dispensable = gone - last_copies - replicas
+    to_retire = [node.id for node in nodes if node.id in dispensable]
     command = STATUS if release_lines(views) else REBALANCE  # `up` would wait for a held sync
     retire_gone = retire_remedy(to_retire, append=has_retire, command=command)
     # A node that is away, and that no node lists at its address, may be one of these nodes: it may have
     # moved, or its name may not resolve.
-    moved = sum(isinstance(node_id, UnknownId) for node_id in away)
+    moved_count = sum(isinstance(node_id, UnknownId) for node_id in away_ids)
     alive: dict[tuple[str, ...], list[Peer]] = defaultdict(list)
     for node in nodes:
-        if (moved and node.id in gone) or len(nodes) <= moved or node.id in replicas:
+        may_have_moved = len(nodes) <= moved_count or (moved_count > 0 and node.id in gone)
+        if may_have_moved or node.id in replicas:
             continue
         if node.id in restored:
-            yield _has_backup_refusal(node, views[restored[node.id].name], retire_gone)
+            from_backup = views[restored[node.id].name]
+            yield _has_backup_refusal(node, from_backup, retire_gone)
         elif node.dead:
             yield _dead_node_refusal(node, views, suspect, retire_gone)
         elif node.successor:
@@ -204,15 +225,37 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
             yield _lost_node_refusal(node, suspect, retire_gone)
         else:
             alive[tuple(node.lines)].append(node.peer)
-    # If more than one group of nodes is already connected, there may be several clusters.
-    several = sum(len(views[names[0]].peers) > 1 for names in connected_groups(views, connected=False)) > 1
-    leavers = [node.id if node.id in gone else node.peer.address for node in nodes]
-    retire_all = None if several else retire_remedy(leavers, append=has_retire)
-    for names, members in alive.items():
-        if len(views) - len(alone) == len(names) < len(alone) and len(names) <= len(members):
-            yield _other_cluster_refusal(names, members)
+    retire_all = None
+    if not _may_be_several_clusters(views):
+        leavers = [node.id if node.id in gone else node.peer.address for node in nodes]
+        retire_all = retire_remedy(leavers, append=has_retire)
+    for reporters, members in alive.items():
+        rest_is_fresh = len(reporters) + len(fresh) == len(views)
+        is_small_part = len(reporters) < len(fresh) and len(reporters) <= len(members)
+        if rest_is_fresh and is_small_part:
+            yield _other_cluster_refusal(reporters, members)
         else:
-            yield _live_nodes_refusal(names, members, newcomer, retire_all)
+            yield _live_nodes_refusal(reporters, members, newcomer, retire_all)
+
+
+def _find_unlisted(views: Views, away_ids: Collection[str]) -> list[_Unlisted]:
+    lines = {node_id: by_node for node_id, by_node in views.outside_lines.items() if node_id not in away_ids}
+    successors = address_successors(lines, views)
+    return [
+        _Unlisted(id=node_id, lines=by_node, successor=successors.get(node_id))
+        for node_id, by_node in lines.items()
+    ]
+
+
+def _is_fresh(view: View) -> bool:
+    return len(view.peers) == 1 and not view.me.slots and not view.key_count
+
+
+def _may_be_several_clusters(views: Views) -> bool:
+    """Whether more than one group of nodes is already connected."""
+    groups = connected_groups(views, connected=False)
+    with_peers = [names for names in groups if len(views[names[0]].peers) > 1]
+    return len(with_peers) > 1
 
 
 # Planned roles and slots are meaningless while members are missing from the topology.
@@ -222,7 +265,8 @@ _unlisted_refusal = partial(
 
 
 def _lost_contact_text(lost: _Unlisted) -> str:
-    return f"{with_verb([*lost.lines], 'has')} lost contact with {lost.label}, which is not in the topology"
+    reporters = list(lost.lines)
+    return f"{with_verb(reporters, 'has')} lost contact with {lost.label}, which is not in the topology"
 
 
 def _relist_step(lost: _Unlisted) -> str:
@@ -239,8 +283,9 @@ def _has_backup_refusal(lost: _Unlisted, restored: View, retire: Remedy) -> Prob
     names = tuple(lost.lines)
     keys = f"{restored.name} has {count_of(restored.key_count, 'key')} in its slots"
     message = f"{_lost_contact_text(lost)}. {keys}, as if restored from a backup."
-    step = None if lost.successor or not lost.peer.ip else _relist_step(lost)
-    problem = refusal("data-lost", message, names[0], restored.name, **retire)._replace(server_steps=step)
+    problem = refusal("data-lost", message, names[0], restored.name, **retire)
+    if lost.peer.ip and not lost.successor:
+        problem = problem._replace(server_steps=_relist_step(lost))
     return problem.with_remarks(f"{restored.name} then takes its place and keeps all its keys")
 
 
@@ -250,34 +295,38 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
     `retire` is the remedy that retires it, and `suspect` is the node that may once have had its ID. If the
     dead node's slots are unserved, the advice mentions that a backup may have their keys.
     """
-    names, successor = tuple(dead.lines), dead.successor
+    names = tuple(dead.lines)
+    successor = dead.successor
     address = dead.peer.address if dead.peer.ip else None
     # If it was the target of an unfinished move, it may have had some of the slot's keys. FORGET also clears
     # the open slot (clusterDelNode).
-    half_moved = any(end == dead.id for view in views.values() for _, end in view.me.migrating)
+    half_moved = any(target == dead.id for view in views.values() for _slot, target in view.me.migrating)
     lost = dead.peer.slots - views.served_slots
-    lead = detail = ""
+    lead = ""
+    detail = ""
     if successor and successor == suspect:
         lead = f"{suspect} came back empty with a new ID, and "
     elif successor:
         detail = f". {successor} now has that address, with a different ID"
     elif suspect:
-        lead, detail = f"{suspect} is empty and knows no other node, and ", ". That may be its former ID"
+        lead = f"{suspect} is empty and knows no other node, and "
+        detail = ". That may be its former ID"
     message = (
         f"{lead}{join_few(names)} still {inflect('lists', names)} a node that is gone: "
         f"{address or 'address unknown'} (ID {dead.id}){detail}."
     )
     step = FROM_BACKUP_STEP if half_moved or lost else None
     remedy = give_up_keys_remedy(dead.id, views) if lost else retire
-    # A replica of a node outside the topology cannot be in sync.
-    orphans = (
-        view for view in views.values() if view.me.is_replica and view.me.primary_id not in views.name_by_id
-    )
-    hides = frozenset(("replica-out-of-sync", view.name) for view in orphans) | {"stranger"}
+    hides: set[str | tuple[str, str]] = {"stranger"}
+    for view in views.values():
+        # A replica of a node outside the topology cannot be in sync.
+        if view.me.is_replica and view.me.primary_id not in views.name_by_id:
+            hides.add(("replica-out-of-sync", view.name))
     if suspect:  # the same run joins that node
         hides |= {"not-met", "slots-missing"}
     peer = successor or suspect or address
-    return refusal("ghost", message, names[0], peer, hides=hides, **remedy)._replace(server_steps=step)
+    problem = refusal("ghost", message, names[0], peer, hides=frozenset(hides), **remedy)
+    return problem._replace(server_steps=step)
 
 
 def _same_address_refusal(node: _Unlisted, successor: str) -> Problem:
@@ -300,10 +349,10 @@ def _lost_node_refusal(lost: _Unlisted, suspect: str | None, retire: Remedy) -> 
     names = tuple(lost.lines)
     detail = f". That may have been {suspect}, which is empty and knows no other node" if suspect else ""
     message = f"{_lost_contact_text(lost)}{detail}."
-    retire = {**retire, "server_steps": _relist_step(lost)}
+    remedy: Remedy = {**retire, "server_steps": _relist_step(lost)}
     if suspect:
-        return refusal("data-lost", message, names[0], suspect, **retire)
-    return _unlisted_refusal("stranger", message, names[0], lost.peer.address, **retire)
+        return refusal("data-lost", message, names[0], suspect, **remedy)
+    return _unlisted_refusal("stranger", message, names[0], lost.peer.address, **remedy)
 
 
 def _other_cluster_refusal(names: Sequence[str], members: Sequence[Peer]) -> Problem:
@@ -321,7 +370,7 @@ def _other_cluster_refusal(names: Sequence[str], members: Sequence[Peer]) -> Pro
         "add all its members to 'nodes'"
     )
     peer = members[0].address if len(members) == 1 else None
-    return _unlisted_refusal("stranger", message, names[0], peer, step)
+    return _unlisted_refusal("stranger", message, names[0], peer, hint=step)
 
 
 def _live_nodes_refusal(
@@ -335,17 +384,18 @@ def _live_nodes_refusal(
     wait = ""
     if newcomer:  # the other nodes need a few seconds to notice that the old node is gone
         wait = f"if {newcomer} has just lost its data, rerun the same command in 30 seconds. Otherwise, "
+    remedy: Remedy
     if retire is None:
         detail = "Either the topology lists only part of the cluster, or two clusters would be merged"
         add = "add this cluster's missing nodes to 'nodes', and give any other cluster its own topology"
-        retire = {"hint": f"{wait}{add}"}
+        remedy = {"hint": f"{wait}{add}"}
     else:
         detail = f"{inflect('it belongs', members).capitalize()} to the same cluster"
         add = f"add {it_or_them(members)} to 'nodes'"
         unlisted = "the unlisted node" if len(members) == 1 else "the unlisted nodes"
-        retire = {**retire, "server_steps": f"{wait}if {unlisted} should stay, {add} and stop here"}
+        remedy = {**retire, "server_steps": f"{wait}if {unlisted} should stay, {add} and stop here"}
     message = (
         f"{with_verb(names, 'knows')} {listed}, which {inflect('is', members)} not in the topology. {detail}."
     )
     peer = members[0].address if len(members) == 1 else None
-    return _unlisted_refusal("stranger", message, names[0], peer, **retire)
+    return _unlisted_refusal("stranger", message, names[0], peer, **remedy)
