@@ -118,14 +118,15 @@ class BusView:
         # One bit per node, as in `steps.connected_groups`.
         self._sees = dict.fromkeys(self.names, 0)
         self._lists = dict.fromkeys(self.names, 0)
-        self._seen = 0
+        self._seen = 0  # the nodes that any other node sees
         self.gaps: dict[tuple[str, str], Gap] = {}
         self.capped = False
         self._read_lines()
         self._add_one_sided_gaps()
         for node, peer in self.met:
-            if node in self._bit and peer in self._bit and not self._lists[node] & self._bit[peer]:
-                self._add(Gap(node, peer, "met", self.bus_endpoint(peer)))
+            have_views = node in self._bit and peer in self._bit
+            if have_views and not self._lists_peer(node, peer):
+                self._add(Gap(node, peer, kind="met", address=self.bus_endpoint(peer)))
 
     def peers_seen_by(self, node: str) -> list[str]:
         """Return the other nodes that a node sees."""
@@ -143,7 +144,8 @@ class BusView:
             own_bit = self._bit[name]
             if not self._seen & own_bit:
                 continue
-            others = names_in(all_nodes & ~self._lists[name] & ~own_bit, self.names)
+            unlisted = all_nodes & ~self._lists[name] & ~own_bit
+            others = names_in(unlisted, self.names)
             pairs += [(name, other) for other in others if self._sees[other] & own_bit]
             if len(pairs) > _MAX_GAPS * _MAX_GAPS:
                 break
@@ -162,9 +164,14 @@ class BusView:
     @cached_property
     def by_address(self) -> Mapping[Endpoint, list[str]]:
         """The nodes, grouped by the client address at which their peers should reach them."""
-        return group_pairs(
-            (self.bus_endpoint(name)._replace(port=self.views[name].me.port), name) for name in self.names
-        )
+        nodes: dict[Endpoint, list[str]] = {}
+        for name in self.names:
+            address = Endpoint(host=self.bus_endpoint(name).host, port=self.views[name].me.port)
+            nodes.setdefault(address, []).append(name)
+        return nodes
+
+    def _lists_peer(self, node: str, peer: str) -> bool:
+        return bool(self._lists[node] & self._bit[peer])
 
     def _read_lines(self) -> None:
         by_address: dict[Endpoint, str] = {}
@@ -196,19 +203,26 @@ class BusView:
                     missed.append((peer, line))
             self._sees[name] = int(row, 2)
             self._seen |= self._sees[name]
-            self._lists[name] = self._sees[name] | sum(self._bit[peer] for peer in dict(missed))
-            self.capped |= len(missed) > _MAX_GAPS
+            self._lists[name] = self._sees[name]
+            for peer, _line in missed:
+                self._lists[name] |= self._bit[peer]
+            if len(missed) > _MAX_GAPS:
+                self.capped = True
             for peer, line in missed[:_MAX_GAPS]:
-                self._add(Gap(name, peer, _gap_kind(line), self._gap_address(name, peer, line)))
+                address = self._gap_address(name, peer, line)
+                self._add(Gap(name, peer, kind=_gap_kind(line), address=address))
             self._add_handshakes(name, other_lines, by_address)
 
     def _add_handshakes(self, name: str, lines: Iterable[Peer], by_address: Mapping[Endpoint, str]) -> None:
         """Add a gap for each handshake with the address of a node that `name` does not list by ID yet."""
         for line in lines:
-            peer = by_address.get(Endpoint(line.ip, line.port), name)
-            new = line.handshake and line.id not in self.views.name_by_id and peer != name
-            if new and not self._lists[name] & self._bit[peer]:
-                self._add(Gap(name, peer, "handshake", self._gap_address(name, peer, line)))
+            if not line.handshake or line.id in self.views.name_by_id:
+                continue
+            peer = by_address.get(Endpoint(line.ip, line.port))
+            if peer is None or peer == name or self._lists_peer(name, peer):
+                continue
+            address = self._gap_address(name, peer, line)
+            self._add(Gap(name, peer, kind="handshake", address=address))
 
     def _add_one_sided_gaps(self) -> None:
         with_gaps = {gap.node for gap in self.gaps.values()}
@@ -218,9 +232,10 @@ class BusView:
             # already has a gap, because that gap explains why it does not list its peers.
             if self._sees[name] or name in with_gaps:
                 continue
-            for other in names_in(active & ~self._lists[name] & ~self._bit[name], self.names):
+            unlisted = active & ~self._lists[name] & ~self._bit[name]
+            for other in names_in(unlisted, self.names):
                 if self._sees[other] & self._bit[name]:
-                    self._add(Gap(name, other, "one-sided", self.bus_endpoint(other)))
+                    self._add(Gap(node=name, peer=other, kind="one-sided", address=self.bus_endpoint(other)))
 
     def _gap_address(self, name: str, other: str, line: Peer) -> Endpoint:
         return self.dialed_address(name, line) if line.ip else self.bus_endpoint(other)
@@ -242,6 +257,21 @@ class BusView:
 def _gap_kind(line: Peer) -> GapKind:
     flags: tuple[GapKind, ...] = ("noaddr", "fail", "fail?", "handshake")
     return next((flag for flag in flags if flag in line.flags), "down")
+
+
+def nodes_of(gaps: Iterable[Gap]) -> list[str]:
+    """Return the nodes that cannot reach a peer, in order and without duplicates."""
+    return list(dict.fromkeys(gap.node for gap in gaps))
+
+
+def peers_of(gaps: Iterable[Gap]) -> list[str]:
+    """Return the nodes that cannot be reached, in order and without duplicates."""
+    return list(dict.fromkeys(gap.peer for gap in gaps))
+
+
+def ports_of(gaps: Iterable[Gap]) -> list[str]:
+    """Return the bus ports that cannot be reached, as text, in order and without duplicates."""
+    return list(dict.fromkeys(str(gap.address.port) for gap in gaps))
 
 
 def gaps_by_peer(gaps: Iterable[Gap]) -> Mapping[str, list[Gap]]:

@@ -7,12 +7,12 @@ tls-cluster at runtime therefore makes the server announce a port that it does n
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.command_lines import config_set_lines
 from clusterboot.base.wording import inflect, join_few, join_words, with_verb
-from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, bus_problem
+from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, bus_problem, peers_of
 from clusterboot.core.nodes.addressing import ANNOUNCE_BUS_PORT
 from clusterboot.core.nodes.ports import bus_has_tls, default_bus_port, syncs_by_tls_cluster
 from clusterboot.core.nodes.views import View, to_int
@@ -28,7 +28,8 @@ def _derives_port(view: View) -> bool:
 def _bus_addresses(view: View) -> tuple[Endpoint, Endpoint] | None:
     """Return the bus address that a node announces, and the address it would use with tls-cluster flipped."""
     tls = bus_has_tls(view)
-    announced, other = default_bus_port(view, tls=tls), default_bus_port(view, tls=not tls)
+    announced = default_bus_port(view, tls=tls)
+    other = default_bus_port(view, tls=not tls)
     if not (_derives_port(view) and announced and other):
         return None
     return Endpoint(view.ip, announced), Endpoint(view.ip, other)
@@ -36,8 +37,9 @@ def _bus_addresses(view: View) -> tuple[Endpoint, Endpoint] | None:
 
 def possible_bus_addresses(bus: BusView) -> Iterator[Endpoint]:
     """Yield both addresses at which the bus may be listening, for each node that a peer cannot reach."""
-    for name in dict.fromkeys(gap.peer for gap in bus.gaps.values()):
-        yield from _bus_addresses(bus.views[name]) or ()
+    for name in peers_of(bus.gaps.values()):
+        if addresses := _bus_addresses(bus.views[name]):
+            yield from addresses
 
 
 def old_ports(bus: BusView, evidence: Evidence) -> dict[str, int]:
@@ -45,26 +47,28 @@ def old_ports(bus: BusView, evidence: Evidence) -> dict[str, int]:
     ports = {}
     for name in bus.names:
         view = bus.views[name]
-        if (addresses := _bus_addresses(view)) is None:
+        addresses = _bus_addresses(view)
+        if addresses is None:
             continue
-        at_announced, at_other = map(evidence.ports.get, addresses)
-        other = addresses[1].port
+        announced, other = addresses
+        at_announced = evidence.ports.get(announced)
         # The node's own line in CLUSTER NODES keeps the old port until another CONFIG SET updates it.
-        listed = view.me.bus_port == other and at_announced != "open"
-        if listed or (at_announced, at_other) == ("refused", "open"):
-            ports[name] = other
+        lists_other = view.me.bus_port == other.port and at_announced != "open"
+        listens_at_other = at_announced == "refused" and evidence.ports.get(other) == "open"
+        if lists_other or listens_at_other:
+            ports[name] = other.port
     return ports
 
 
 def old_port_problem(bus: BusView, ports: Mapping[str, int], evidence: Evidence) -> Problem:
     """Return the problem for nodes that listen on these bus `ports` but announce different ones."""
-    names = [*ports]
+    names = list(ports)
     views = [bus.views[name] for name in names]
-    announced = dict.fromkeys(str(default_bus_port(view, tls=bus_has_tls(view))) for view in views)
-    old = dict.fromkeys(map(str, ports.values()))
+    announced = _join_few_ports(default_bus_port(view, tls=bus_has_tls(view)) for view in views)
+    old = _join_few_ports(ports.values())
     message = (
-        f"{join_few(names)} still {inflect('listens on its', names)} old bus port ({join_few([*old])}) but "
-        f"{inflect('announces', names)} a new one ({join_few([*announced])}), because tls-cluster was "
+        f"{join_few(names)} still {inflect('listens on its', names)} old bus port ({old}) but "
+        f"{inflect('announces', names)} a new one ({announced}), because tls-cluster was "
         "changed without a restart."
     )
     hint = (
@@ -77,9 +81,15 @@ def old_port_problem(bus: BusView, ports: Mapping[str, int], evidence: Evidence)
     )
 
 
+def _join_few_ports(ports: Iterable[int]) -> str:
+    distinct_ports = dict.fromkeys(ports)
+    return join_few([str(port) for port in distinct_ports])
+
+
 def mixed_tls_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for a bus on which some nodes use TLS and some do not."""
-    names = list(dict.fromkeys(name for gap in gaps for name in (gap.node, gap.peer)))
+    both_ends = (name for gap in gaps for name in (gap.node, gap.peer))
+    names = list(dict.fromkeys(both_ends))  # without duplicates
     with_tls = [name for name in names if evidence.tls[name]]
     plaintext = [name for name in names if not evidence.tls[name]]
     message = (
@@ -88,7 +98,8 @@ def mixed_tls_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> 
     )
     problem = bus_problem("bus-tls-differs", message, with_tls[0], plaintext[0], lasting=Lasting.UNTIL_FIXED)
     views = {name: bus.views[name] for name in bus.names}
-    return problem.with_hint(**enable_tls_remedy(views, old_ports(bus, evidence), evidence))
+    remedy = enable_tls_remedy(views, old_ports(bus, evidence), evidence)
+    return problem.with_hint(**remedy)
 
 
 def enable_tls_remedy(views: Mapping[str, View], old: Mapping[str, int], evidence: Evidence) -> Remedy:
@@ -101,11 +112,9 @@ def enable_tls_remedy(views: Mapping[str, View], old: Mapping[str, int], evidenc
     # plaintext port, so they get the setting from their config file when they restart.
     old_redis = (name for name, view in views.items() if syncs_by_tls_cluster(view))
     replication = [name for name in old_redis if views[name].config.get("tls-replication") == "no"]
-    commands = (
-        *config_set_lines({name: {ANNOUNCE_BUS_PORT: port} for name, port in ports.items()}),
-        *config_set_lines({name: {"tls-replication": "yes"} for name in replication}),
-        *config_set_lines({name: {"tls-cluster": "yes"} for name in plaintext}),
-    )
+    commands = config_set_lines({name: {ANNOUNCE_BUS_PORT: port} for name, port in ports.items()})
+    commands += config_set_lines({name: {"tls-replication": "yes"} for name in replication})
+    commands += config_set_lines({name: {"tls-cluster": "yes"} for name in plaintext})
     server_steps = None
     if unprepared := [name for name, view in views.items() if not default_bus_port(view, tls=True)]:
         server_steps = (

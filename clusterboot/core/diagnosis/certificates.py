@@ -11,11 +11,12 @@ from collections.abc import Iterable, Sequence
 
 from clusterboot.base.command_lines import config_set_lines
 from clusterboot.base.wording import inflect, join_few, with_verb
-from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, bus_problem
+from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, bus_problem, peers_of, ports_of
 from clusterboot.core.diagnosis.gap_problems import cannot_reach_phrase, uses_tls
 from clusterboot.errors import Lasting, Problem, Remedy
 
-_CERT_FILE, _CA_FILE = "tls-cert-file", "tls-ca-cert-file"
+_CERT_FILE = "tls-cert-file"
+_CA_FILE = "tls-ca-cert-file"
 
 
 def server_only_nodes(evidence: Evidence) -> list[str]:
@@ -41,7 +42,8 @@ def server_only_problem(evidence: Evidence) -> Problem:
 
 def issuers_differ(node: str, peer: str, evidence: Evidence) -> bool:
     """Whether two nodes are known to have certificates from different CAs."""
-    first, second = evidence.certificates.get(node), evidence.certificates.get(peer)
+    first = evidence.certificates.get(node)
+    second = evidence.certificates.get(peer)
     return first is not None and second is not None and first.issuer != second.issuer
 
 
@@ -68,8 +70,8 @@ def distrust_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> P
     for gap in gaps:
         if issuers_differ(gap.node, gap.peer, evidence):
             return issuers_problem(gap.node, gap.peer, evidence)
-    peers = list(dict.fromkeys(gap.peer for gap in gaps))
-    ports = join_few(list(dict.fromkeys(str(gap.address.port) for gap in gaps)))
+    peers = peers_of(gaps)
+    ports = join_few(ports_of(gaps))
     message = (
         f"{cannot_reach_phrase(bus, gaps)} {join_few(peers)} over TLS on bus port {ports}, although this "
         "machine can connect. Either a node rejects a certificate, or a firewall is between the nodes."

@@ -6,6 +6,7 @@ every other node fails to see it. Symptoms without a known cause are reported by
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from itertools import islice
 
 from clusterboot.base.command_lines import UP
@@ -24,13 +25,10 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
     """Return every reason why the cluster is not Ready, causes first, omitting their consequences."""
     banned = wrong_address.banned_nodes(bus, evidence)
     reset = wrong_address.reset_nodes(bus)
-    # Any node that ran CLUSTER FORGET may be rejecting the forgotten node. Even if it lists that node right
-    # now, it may be about to drop it again.
-    ports = evidence.ports
-    banning = {name for name in evidence.ran_forget if ports.get(bus.bus_endpoint(name), "open") == "open"}
-    nodes = {problem.node for problem in findings.causes if problem.node}.union(*reset.values())
-    pairs = {frozenset((node, peer)) for peer, names in banned.items() for node in banning.union(names)}
-    explained = Explained(nodes, pairs)
+    explained_nodes = {problem.node for problem in findings.causes if problem.node}
+    for names in reset.values():
+        explained_nodes.update(names)
+    explained = Explained(nodes=explained_nodes, pairs=_banned_pairs(bus, evidence, banned))
     gaps = [gap for pair, gap in bus.gaps.items() if not explained(*pair) and pair not in evidence.healed]
     shown = islice(banned.items(), MAX_PER_KIND)
     causes = [wrong_address.forgotten_problem(bus, evidence, peer, names) for peer, names in shown]
@@ -41,9 +39,24 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
     # Do not report a forgotten replica as out of sync. Its peers keep dropping it, so it cannot finish its
     # first sync.
     unsynced = sync_problems(findings, evidence, bus.nodes.values())
-    replicas = (problem for problem in unsynced if problem.node not in banned)
-    causes += [*replicas, *old_owner_problems(findings)]
+    causes += [problem for problem in unsynced if problem.node not in banned]
+    causes += old_owner_problems(findings)
     return prioritize((*findings.causes, *find_symptoms(findings, explained), *causes))
+
+
+def _banned_pairs(bus: BusView, evidence: Evidence, banned: Mapping[str, list[str]]) -> set[frozenset[str]]:
+    """Return the pairs of nodes whose missing links a ban explains. `banned` is from `banned_nodes`."""
+    # Any node that ran CLUSTER FORGET may be rejecting the forgotten node. Even if it lists that node right
+    # now, it may be about to drop it again.
+    banning = set()
+    for name in evidence.ran_forget:
+        if evidence.ports.get(bus.bus_endpoint(name), "open") == "open":
+            banning.add(name)
+    pairs = set()
+    for peer, rejecting in banned.items():
+        for node in banning.union(rejecting):
+            pairs.add(frozenset((node, peer)))
+    return pairs
 
 
 def _not_met_problems(bus: BusView) -> list[Problem]:
@@ -52,8 +65,10 @@ def _not_met_problems(bus: BusView) -> list[Problem]:
     if len(groups) < 2:
         return []
     parts = [join_few(group) for group in groups[:MAX_PER_KIND]]
-    more = f" | and {len(groups) - MAX_PER_KIND} more" if len(groups) > MAX_PER_KIND else ""
-    first, second = groups[0][0], groups[1][0]
-    message = f"the nodes form {len(groups)} groups that do not know each other: {' | '.join(parts)}{more}."
+    if len(groups) > MAX_PER_KIND:
+        parts.append(f"and {len(groups) - MAX_PER_KIND} more")
+    first = groups[0][0]
+    second = groups[1][0]
+    message = f"the nodes form {len(groups)} groups that do not know each other: {' | '.join(parts)}."
     hint = f"run '{UP}' to join them"
     return [bus_problem("not-met", message, first, second, hint, commands=(UP,), lasting=Lasting.UNTIL_UP)]

@@ -21,22 +21,29 @@ def extra_syncs(stats: BufferStats, views: Views, since: int | None = 0) -> int:
 
     `since` is an earlier value of its sync_full, or None if that is unknown.
     """
-    primary = views[stats.primary].id
-    replicas = sum(view.me.primary_id == primary for view in views.values())
-    return 0 if since is None else stats.attempts - since - max(1, replicas)
+    primary_id = views[stats.primary].id
+    if since is None:
+        return 0
+    replica_count = sum(view.me.primary_id == primary_id for view in views.values())
+    expected = max(1, replica_count)
+    return stats.attempts - since - expected
 
 
 def has_frozen(info: Mapping[str, str], delay: int) -> bool:
     """Whether a replica has been unresponsive for five seconds, possibly since its link went down."""
-    down = info.get("master_link_down_since_seconds", "")
-    longest = to_int(info.get("eventloop_duration_max", "")) // 10**6  # in INFO debug, since Redis 7.2
-    return longest == _FREEZE_SECONDS and (down == "-1" or to_int(down) >= delay + _FREEZE_SECONDS)
+    longest_microseconds = to_int(info.get("eventloop_duration_max", ""))  # in INFO debug, since Redis 7.2
+    if longest_microseconds // 10**6 != _FREEZE_SECONDS:
+        return False
+    down_seconds = info.get("master_link_down_since_seconds", "")
+    never_up = down_seconds == "-1"
+    return never_up or to_int(down_seconds) >= delay + _FREEZE_SECONDS
 
 
 def has_dropped_data(info: Mapping[str, str]) -> bool:
     """Whether a replica has received data from a primary, but has never completed a sync."""
-    never = info.get("master_link_down_since_seconds") == "-1" and info.get("slave_repl_offset") in ("0", "1")
-    return never and to_int(info.get("total_net_repl_input_bytes", "")) > 0
+    never_up = info.get("master_link_down_since_seconds") == "-1"
+    never_synced = never_up and info.get("slave_repl_offset") in ("0", "1")
+    return never_synced and to_int(info.get("total_net_repl_input_bytes", "")) > 0
 
 
 def failed_syncs_problem(replica: str, primary: str, rerun: str, *, lasts: bool = True) -> Problem:

@@ -12,7 +12,16 @@ from collections.abc import Sequence
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_loopback_address
 from clusterboot.base.command_lines import UP, config_set_lines
 from clusterboot.base.wording import count_of, inflect, it_or_them, join_few, join_words, with_verb
-from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, GapKind, bus_problem
+from clusterboot.core.diagnosis.bus import (
+    BusView,
+    Evidence,
+    Gap,
+    GapKind,
+    bus_problem,
+    nodes_of,
+    peers_of,
+    ports_of,
+)
 from clusterboot.core.nodes.addressing import ANNOUNCE_IP
 from clusterboot.errors import Lasting, Problem
 
@@ -21,7 +30,8 @@ _CLEAREST_FIRST: tuple[GapKind, ...] = ("handshake", "noaddr", "fail", "fail?", 
 
 def unreachable_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for bus ports that the same set of nodes cannot reach."""
-    peers, nodes = _peers(gaps), _nodes(gaps)
+    peers = peers_of(gaps)
+    nodes = nodes_of(gaps)
     node = nodes[0] if len(nodes) == 1 else None
     symptom = symptom_text(gaps, evidence)
     if is_handshake_stuck(gaps, evidence):
@@ -84,7 +94,8 @@ def split_problem(groups: Sequence[Sequence[str]], evidence: Evidence) -> Proble
         f"the cluster bus is split: {parts}. No traffic gets from one group to another (CLUSTER NODES on all "
         "nodes)."
     )
-    first, second = groups[0][0], groups[1][0]
+    first = groups[0][0]
+    second = groups[1][0]
     hint = f"open the bus ports between {first} and {second} in both directions; {evidence.rerun}"
     return bus_problem("bus-split", message, first, second, hint)
 
@@ -100,10 +111,12 @@ def more_gaps_problem(gaps: Sequence[Gap], evidence: Evidence) -> Problem:
 
 def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for a node that does not answer at its announced address, as happens with NAT."""
-    name, address = gaps[0].peer, gaps[0].address
-    view, node = bus.views[name], bus.nodes[name]
+    name = gaps[0].peer
+    address = gaps[0].address
+    view = bus.views[name]
+    node = bus.nodes[name]
     # Omit the usual guess at the cause, because here the address is wrong.
-    symptom = f"{symptom_text(gaps, evidence)}{probe_note(gaps[:1], evidence, guess=False)}"
+    symptom = symptom_text(gaps, evidence) + probe_note([gaps[0]], evidence, guess=False)
     origin = "that the other nodes have for it"
     if node.announce and node.announce.host == address.host:
         origin = "announced in the topology"
@@ -120,7 +133,8 @@ def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evide
     # A loopback address is right only if the other nodes use one too. Containers do not.
     others = (other for other in bus.views.values() if other is not view)
     local = all(is_loopback_address(other.me.ip or other.ip) for other in others)
-    if announced and view.me.port == node.port and (local or not is_loopback_address(view.ip)):
+    peers_can_use_ip = local or not is_loopback_address(view.ip)
+    if announced and view.me.port == node.port and peers_can_use_ip:
         hint = (
             f"make {name} announce {view.ip}, both at runtime and in its config file; {evidence.rerun}. If "
             f"{address.host} is correct, open TCP port {address.port} there instead"
@@ -139,7 +153,8 @@ def is_former_address(bus: BusView, gap: Gap) -> bool:
     if gap.kind == "noaddr":
         # The noaddr flag means that a different node answered at the peer's address.
         return not bus.met
-    node, view = bus.nodes[gap.peer], bus.views[gap.peer]
+    node = bus.nodes[gap.peer]
+    view = bus.views[gap.peer]
     known = gap.kind in ("down", "fail?", "fail") and not bus.met
     announced = view.config.get("cluster-announce-ip", view.me.ip)
     elsewhere = gap.address.host != announced and gap.address != bus.bus_endpoint(gap.peer)
@@ -148,11 +163,11 @@ def is_former_address(bus: BusView, gap: Gap) -> bool:
 
 def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for nodes that their peers still dial at an old address."""
-    names = _peers(gaps)
+    names = peers_of(gaps)
     tried = [gap for gap in gaps if gap.kind != "noaddr"]
     message = f"{with_verb(names, 'has')} changed address: {symptom_text(gaps, evidence)}."
     if tried:
-        now = join_few([str(Endpoint(bus.views[name].ip, bus.nodes[name].port)) for name in names])
+        now = join_reached_addresses(bus, names)
         message = (
             f"{with_verb(names, 'is')} now at {now}, but the other nodes still try to reach "
             f"{it_or_them(names)} at {_join_addresses(tried)}: {symptom_text(tried, evidence)}."
@@ -161,7 +176,8 @@ def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Prob
     step = None
     # A node that changed address must have restarted, which resets its counters. So any MEET that it has
     # counted came after the change, as an attempt to reconnect it.
-    if met := [gap for gap in tried if gap.node in names and evidence.ran_meet & {gap.node, gap.peer}]:
+    between_moved = (gap for gap in tried if gap.node in names)
+    if met := [gap for gap in between_moved if evidence.ran_meet & {gap.node, gap.peer}]:
         message += " A MEET did not help, so the network is most likely down as well."
         step = f"repair the network between {met[0].node} and {met[0].peer} (bus ports, both directions)"
     problem = bus_problem("node-moved", message, names[0], lasting=Lasting.UNTIL_UP)
@@ -174,7 +190,8 @@ def reconnected_problem(gaps: Sequence[Gap]) -> Problem:
     Peers wait before they clear the fail flag of a node that owns slots, in case its replica takes over
     (clearNodeFailureIfNeeded).
     """
-    names, nodes = _peers(gaps), _nodes(gaps)
+    names = peers_of(gaps)
+    nodes = nodes_of(gaps)
     back = join_few(names)
     message = (
         f"{back} {inflect('has', names)} just come back: {with_verb(nodes, 'has')} reconnected "
@@ -186,16 +203,23 @@ def reconnected_problem(gaps: Sequence[Gap]) -> Problem:
 
 def cannot_reach_phrase(bus: BusView, gaps: Sequence[Gap]) -> str:
     """Return "no other node can reach" or "a and b cannot reach". The caller appends the peers."""
-    nodes = _nodes(gaps)
-    all_others = len(nodes) > 1 and len(nodes) == len(bus.names) - len(_peers(gaps))
+    nodes = nodes_of(gaps)
+    all_others = len(nodes) > 1 and len(nodes) == len(bus.names) - len(peers_of(gaps))
     return "no other node can reach" if all_others else f"{join_few(nodes)} cannot reach"
+
+
+def join_reached_addresses(bus: BusView, names: Sequence[str]) -> str:
+    """Return the addresses at which clusterboot reached the nodes, for a message."""
+    addresses = [Endpoint(host=bus.views[name].ip, port=bus.nodes[name].port) for name in names]
+    return join_few([str(address) for address in addresses])
 
 
 def _bus_port_note(bus: BusView, gaps: Sequence[Gap]) -> str:
     """Return a remark if the bus port is not the default."""
     node = bus.nodes[gaps[0].peer]
-    port = gaps[0].address[1]
-    if len(_peers(gaps)) > 1 or node.bus_port is not None or node.announce or port == node.port + BUS_OFFSET:
+    port = gaps[0].address.port
+    declared = node.bus_port is not None or node.announce
+    if len(peers_of(gaps)) > 1 or declared or port == node.port + BUS_OFFSET:
         return ""
     return f" (it reports {port}, not port + 10000)"
 
@@ -207,19 +231,26 @@ def uses_tls(gaps: Sequence[Gap], evidence: Evidence) -> bool:
 
 def is_handshake_stuck(gaps: Sequence[Gap], evidence: Evidence) -> bool:
     """Return whether the connections are established but the handshakes never finish."""
-    links = [evidence.links.get(gap.node, {}).get(gap.address) for gap in gaps if gap.kind == "handshake"]
-    return bool(links) and all(links)
+    handshakes = [gap for gap in gaps if gap.kind == "handshake"]
+    return bool(handshakes) and all(is_established(gap, evidence) for gap in handshakes)
+
+
+def is_established(gap: Gap, evidence: Evidence) -> bool:
+    """Return whether CLUSTER LINKS shows an established connection despite the gap."""
+    links = evidence.links.get(gap.node, {})
+    return links.get(gap.address, False)
 
 
 def symptom_text(gaps: Sequence[Gap], evidence: Evidence, peer: str = "") -> str:
     """Return the clearest symptom of the gaps, and the command that showed it."""
     kind = min((gap.kind for gap in gaps), key=_CLEAREST_FIRST.index)
     clearest = [gap for gap in gaps if gap.kind == kind]
-    nodes, peers = _nodes(clearest), _peers(clearest)
+    nodes = nodes_of(clearest)
+    peers = peers_of(clearest)
     names = join_few(nodes)
     peer = peer or it_or_them(peers)
     if kind == "handshake":
-        links = [evidence.links[gap.node].get(gap.address) for gap in clearest if gap.node in evidence.links]
+        links = [is_established(gap, evidence) for gap in clearest if gap.node in evidence.links]
         if links and not any(links):
             return f"CLUSTER LINKS on {names} shows no connection to {peer}"
         if links and all(links):
@@ -260,7 +291,9 @@ def probe_note(gaps: Sequence[Gap], evidence: Evidence, *, guess: bool = True) -
             likely = "the address is wrong or a route is missing"
         case None:
             return ""
-    return f". From this machine, {result}" + (f", so most likely {likely}" if guess else "")
+    if guess:
+        return f". From this machine, {result}, so most likely {likely}"
+    return f". From this machine, {result}"
 
 
 def _join_addresses(gaps: Sequence[Gap]) -> str:
@@ -268,16 +301,9 @@ def _join_addresses(gaps: Sequence[Gap]) -> str:
 
 
 def _join_ports(gaps: Sequence[Gap]) -> str:
-    return join_words(list(dict.fromkeys(str(gap.address.port) for gap in gaps)))
-
-
-def _nodes(gaps: Sequence[Gap]) -> list[str]:
-    return list(dict.fromkeys(gap.node for gap in gaps))
-
-
-def _peers(gaps: Sequence[Gap]) -> list[str]:
-    return list(dict.fromkeys(gap.peer for gap in gaps))
+    return join_words(ports_of(gaps))
 
 
 def _addresses(gaps: Sequence[Gap]) -> list[Endpoint]:
+    """Return the addresses that cannot be reached, in order and without duplicates."""
     return list(dict.fromkeys(gap.address for gap in gaps))

@@ -39,8 +39,8 @@ def explain_gaps(bus: BusView, gaps: Iterable[Gap], evidence: Evidence) -> list[
 
 def _just_reconnected(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     # Rely on CLUSTER LINKS, because CLUSTER NODES shows a link as connected while it is still being dialed.
-    established = (gap for gap in gaps if evidence.links.get(gap.node, {}).get(gap.address))
-    if returned := [gap for gap in established if gap.kind == "fail"]:
+    failed = (gap for gap in gaps if gap.kind == "fail")
+    if returned := [gap for gap in failed if gap_problems.is_established(gap, evidence)]:
         yield gap_problems.reconnected_problem(returned), returned
 
 
@@ -87,14 +87,17 @@ def _other_source_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence)
         # The hint sets cluster-announce-ip on all nodes, so it also covers gaps where this cause is
         # possible but not certain.
         unclear = {gap for gap in gaps if wrong_address.is_ambiguous(bus, gap, evidence)}
-        explained = unclear.union(gap for gap in gaps if peers & {gap.node, gap.peer})
+        involved = {gap for gap in gaps if gap.node in peers or gap.peer in peers}
+        explained = unclear | involved
         yield wrong_address.source_address_problem(bus, elsewhere, evidence), explained
 
 
 def _former_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    peers = gaps_by_peer(gaps).values()
-    former = [group for group in peers if all(gap_problems.is_former_address(bus, gap) for gap in group)]
-    if moved := [gap for group in former for gap in group]:
+    moved: list[Gap] = []
+    for group in gaps_by_peer(gaps).values():
+        if all(gap_problems.is_former_address(bus, gap) for gap in group):
+            moved += group
+    if moved:
         yield gap_problems.moved_problem(bus, moved, evidence), moved
 
 
@@ -120,10 +123,15 @@ def _cut_off_nodes(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Ite
     """Explain nodes that see no peer and that no peer sees. Three or more such nodes share one problem."""
     if len(bus.names) < 3:
         return
-    dialing, unreached = {gap.node for gap in gaps}, {gap.peer for gap in gaps}
-    isolated = [name for name in bus.names if name in dialing and (name in unreached or bus.capped)]
-    isolated = [name for name in isolated if not bus.peers_seen_by(name) and not bus.is_seen(name)]
-    for names in [[name] for name in isolated] if len(isolated) < 3 else [isolated]:
+    dialing = {gap.node for gap in gaps}
+    unreached = {gap.peer for gap in gaps}
+    suspects = [name for name in bus.names if name in dialing and (name in unreached or bus.capped)]
+    isolated = [name for name in suspects if not bus.peers_seen_by(name) and not bus.is_seen(name)]
+    if len(isolated) >= 3:
+        names_per_problem = [isolated]
+    else:
+        names_per_problem = [[name] for name in isolated]
+    for names in names_per_problem:
         explained = [gap for gap in gaps if gap.node in names or gap.peer in names]
         incoming = [gap for gap in explained if gap.peer in names]
         yield gap_problems.cut_off_problem(names, incoming, evidence), explained
@@ -157,10 +165,14 @@ def _unreachable_peers(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
     """Yield one problem per set of peers that the same nodes fail to reach in the same way, up to a limit."""
 
     def signature(group: Sequence[Gap]) -> tuple[str | None, ...]:
-        texts = gap_problems.cannot_reach_phrase(bus, group), gap_problems.symptom_text(group, evidence)
-        return *texts, evidence.ports.get(group[0].address)
+        who = gap_problems.cannot_reach_phrase(bus, group)
+        symptom = gap_problems.symptom_text(group, evidence)
+        probe = evidence.ports.get(group[0].address)
+        return who, symptom, probe
 
-    similar = group_pairs((signature(group), gap) for group in gaps_by_peer(gaps).values() for gap in group)
+    similar: dict[tuple[str | None, ...], list[Gap]] = {}
+    for group in gaps_by_peer(gaps).values():
+        similar.setdefault(signature(group), []).extend(group)
     groups = list(similar.values())
     for group in groups[:MAX_PER_KIND]:
         yield gap_problems.unreachable_problem(bus, group, evidence), group

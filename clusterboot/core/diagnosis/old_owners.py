@@ -13,25 +13,13 @@ from collections.abc import Iterator
 from clusterboot.base.command_lines import call_line
 from clusterboot.base.wording import inflect, join_words, with_verb
 from clusterboot.core.diagnosis.reasons import Findings
-from clusterboot.core.nodes.views import group_pairs
 from clusterboot.errors import Problem, not_ready
 
 
 def old_owner_problems(findings: Findings) -> Iterator[Problem]:
     """Yield a problem for each lost member that is still listed with slots that another node serves."""
-    views, members = findings.usable_views, findings.judge.names
-    reporters = group_pairs(
-        (peer.id, name)
-        for name, health in findings.verdict.nodes.items()
-        if health.stale and name in views
-        for peer in views[name].peers
-        # Consider only members that are waiting to be forgotten. Any other ID outside the topology is an
-        # unlisted node, which may have keys and may come back.
-        if peer.id not in members and peer.id not in health.unlisted
-        if peer.slots
-        and not (peer.healthy or peer.slots - views.served_slots or views[name].me.primary_id == peer.id)
-    )
-    for lost_id, names in reporters.items():
+    for lost_id, names in _reporters_by_lost_id(findings).items():
+        symptoms = {("roles-disagree", name) for name in names}
         yield not_ready(
             "old-slot-owner",
             f"{with_verb(names, 'lists')} a lost node (ID {lost_id}) as the owner of slots that another node "
@@ -39,5 +27,27 @@ def old_owner_problems(findings: Findings) -> Iterator[Problem]:
             names[0],
             hint=f"make {join_words(names)} forget the lost node ({inflect('it keeps its', names)} keys):",
             commands=(call_line(names, f"CLUSTER FORGET {lost_id}"),),
-            hides=frozenset({"state-fail", *(("roles-disagree", name) for name in names)}),
+            hides=frozenset({"state-fail", *symptoms}),
         )
+
+
+def _reporters_by_lost_id(findings: Findings) -> dict[str, list[str]]:
+    """Return the nodes that list a lost member with slots that are served, and that can forget it."""
+    views = findings.usable_views
+    member_ids = findings.judge.names
+    reporters: dict[str, list[str]] = {}
+    for name, health in findings.verdict.nodes.items():
+        if not health.stale or name not in views:
+            continue
+        view = views[name]
+        for peer in view.peers:
+            # Consider only members that are waiting to be forgotten. Any other ID outside the topology is an
+            # unlisted node, which may have keys and may come back.
+            if peer.id in member_ids or peer.id in health.unlisted:
+                continue
+            if not peer.slots or peer.healthy:
+                continue
+            unserved = peer.slots - views.served_slots
+            if not unserved and view.me.primary_id != peer.id:
+                reporters.setdefault(peer.id, []).append(name)
+    return reporters

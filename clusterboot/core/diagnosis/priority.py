@@ -22,29 +22,31 @@ def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     - While a server is down, the other problems offer no commands to paste, except for `up`.
     - While there is a refusal, `up` does nothing, so a hint to run it says to correct the refusal first.
     """
-    by_rank = group_pairs((_rank(problem), problem) for problem in dict.fromkeys(problems))
+    distinct_problems = dict.fromkeys(problems)
+    by_rank = group_pairs((_rank(problem), problem) for problem in distinct_problems)
     shown: list[Problem] = []
     hidden: set[object] = set()
     for rank in sorted(by_rank):
         shown += [problem for problem in by_rank[rank] if not is_hidden(hidden, problem)]
-        hidden.update(*(problem.hides for problem in by_rank[rank]))
-    first = _rank(shown[0]) if shown else Urgency.WARNING
+        for problem in by_rank[rank]:
+            hidden.update(problem.hides)
+    top_rank = _rank(shown[0]) if shown else Urgency.WARNING
     if any(problem.exit is Exit.NODE for problem in shown):
-        shown = [*map(_without_release_advice, shown)]
+        shown = [_without_release_advice(problem) for problem in shown]
     refused = any(_rank(problem) in (Urgency.CLONE, Urgency.REFUSAL) for problem in shown)
-    return tuple(_defer_advice(first, problem, refused=refused) for problem in shown)
+    return tuple(_defer_advice(top_rank, problem, refused=refused) for problem in shown)
 
 
 def is_hidden(hides: AbstractSet[object], problem: Problem) -> bool:
     """Whether another problem's `hides` covers `problem`."""
-    return not hides.isdisjoint((problem.code, problem.exit, (problem.code, problem.node)))
+    return problem.code in hides or problem.exit in hides or (problem.code, problem.node) in hides
 
 
 def _without_release_advice(problem: Problem) -> Problem:
     """Remove any advice to release held syncs, because an unreachable node may have newer data."""
-    releases = problem.kind is Kind.RELEASES_HOLD
-    keep = "keep full syncs on hold until each node answers or has been moved to 'retire'"
-    return problem.with_hint(keep) if releases else problem
+    if problem.kind is not Kind.RELEASES_HOLD:
+        return problem
+    return problem.with_hint("keep full syncs on hold until each node answers or has been moved to 'retire'")
 
 
 def _rank(problem: Problem) -> Urgency:
@@ -55,7 +57,7 @@ def _defer_advice(top_rank: Urgency, problem: Problem, *, refused: bool) -> Prob
     """Return a problem as it should appear below the first problem, whose urgency is `top_rank`."""
     harmless = _rank(problem) is Urgency.WARNING and not problem.commands
     in_danger = top_rank is Urgency.KEYS_IN_DANGER and not harmless
-    too_early = top_rank is Urgency.SERVER_STEP and {*problem.commands} - {UP}
+    too_early = top_rank is Urgency.SERVER_STEP and any(command != UP for command in problem.commands)
     if (in_danger or too_early) and _rank(problem) is not top_rank:
         return problem.with_hint(None)
     if refused and problem.commands == (UP,):

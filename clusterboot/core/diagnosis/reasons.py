@@ -46,7 +46,8 @@ class Findings(NamedTuple):
     @property
     def usable_views(self) -> Views:
         """The views, without the nodes that already have a problem in `causes`."""
-        return self.views.only(self.views.keys() - {problem.node for problem in self.causes})
+        unusable = {problem.node for problem in self.causes}
+        return self.views.only(self.views.keys() - unusable)
 
     def unsynced_replicas(self) -> Iterator[tuple[str, str | None]]:
         """Yield each replica that is out of sync, with its planned primary."""
@@ -79,8 +80,11 @@ class Facts:
         # Ignore what a node reported before it became unreachable. Keep a node that shares its ID with
         # another server, because it still answers.
         away = {problem.node for problem in causes if problem.exit is Exit.NODE}
-        self.judge, self.views = judge, views.only(views.keys() - away)
-        self.explained = explained or Explained({problem.node for problem in causes if problem.node})
+        self.views = views.only(views.keys() - away)
+        self.judge = judge
+        if explained is None:
+            explained = Explained(nodes={problem.node for problem in causes if problem.node})
+        self.explained = explained
         self.nodes = {name: health for name, health in verdict.nodes.items() if name in self.views}
         self.unserved = _unserved_slots(verdict, judge, views)
         self.before_redis_7 = any(0 < view.version.major < 7 for view in self.views.values())
@@ -93,7 +97,8 @@ class Facts:
 
     def is_pending(self, name: str) -> bool:
         """Whether a node only needs to start replicating its primary, or to be given unassigned slots."""
-        me, target = self.off_plan[name], self.judge.target
+        me = self.off_plan[name]
+        target = self.judge.target
         # A replica that has lost its primary is expected to take over, so treat it like a primary that is
         # still waiting for its slots.
         takes_over = me.primary_id is not None and me.primary_id not in self.judge.names
@@ -157,7 +162,9 @@ def missing_slots_problem(slots: Slots, hint: str, commands: tuple[str, ...] = (
 
 def _unserved_slots(verdict: Verdict, judge: Judge, views: Views) -> Slots:
     """Return the slots that no node serves, and that `up` would assign."""
-    unserved = NO_SLOTS if judge.mesh_only else judge.target.slots - verdict.covered
+    if judge.mesh_only:
+        return NO_SLOTS
+    unserved = judge.target.slots - verdict.covered
     if unserved and any(health.unlisted for health in verdict.nodes.values()):
         # An unlisted member may be serving them.
         unserved -= union(peer.slots for peer in views.lines if peer.healthy and peer.id not in judge.names)
@@ -172,7 +179,7 @@ def _writes_refused(facts: Facts) -> Iterator[Problem]:
     names = [name for name, view in facts.views.items() if not view.writable]
     unconfirmed = [name for name in names if not facts.views[name].misconf.startswith("MISCONF")]
     replicas = [name for name in names if facts.views[name].me.is_replica]
-    if primaries := [name for name in names if name not in (*unconfirmed, *replicas)]:
+    if primaries := [name for name in names if name not in unconfirmed and name not in replicas]:
         yield _cannot_save_problem(
             primaries,
             f"{with_verb(primaries, 'rejects')} all client writes (MISCONF) because "
@@ -206,25 +213,33 @@ def _cannot_save_problem(names: Sequence[str], message: str) -> Problem:
 def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
     """Yield, for each node, the peers that it does not see or that it lists with the wrong role or slots."""
     off_plan = facts.off_plan
-    claims = {me.id: me.assignment for me in off_plan.values()}
-    # Find the lines in which peers merely repeat what a node in `off_plan` says about itself.
-    lines = facts.views.lines if off_plan else ()
-    repeats = {id(peer) for peer in lines if peer.assignment == claims.get(peer.id)}
+    repeats = _repeating_lines(facts)
     for name, health in facts.nodes.items():
         yield from _link_problems(facts, name, health)
         stale = [other for other in health.stale if other != name or not facts.is_pending(name)]
         if any(other in off_plan for other in stale if other != name):
             repeated = {facts.judge.names[peer.id] for peer in facts.views[name].peers if id(peer) in repeats}
             stale = [other for other in stale if other == name or other not in repeated]
-        peer = stale[0] if len(stale) == 1 and stale != [name] else None
+        about_one_peer = len(stale) == 1 and stale[0] != name
+        peer = stale[0] if about_one_peer else None
         if stale and facts.explained.nodes.isdisjoint((name, peer)):
             details = join_few(["itself" if other == name else other for other in stale])
             message = f"{name} lists roles or slots for {details} that differ from the plan."
             yield symptom("roles-disagree", message, name, peer, _GOSSIP_HINT)
 
 
+def _repeating_lines(facts: Facts) -> set[int]:
+    """Return the id() of each line that merely repeats what a node in `off_plan` says about itself."""
+    if not facts.off_plan:
+        return set()
+    claims = {me.id: me.assignment for me in facts.off_plan.values()}
+    return {id(peer) for peer in facts.views.lines if peer.assignment == claims.get(peer.id)}
+
+
 def _disputed_owners(facts: Facts) -> Iterator[Problem]:
-    for owner, former, slots, dissenters in () if facts.judge.mesh_only else find_disputes(facts.views):
+    if facts.judge.mesh_only:
+        return
+    for owner, former, slots, dissenters in find_disputes(facts.views):
         yield not_ready(
             "slots-disputed",
             f"{slots.phrase} moved to {owner}, but {with_verb(dissenters, 'lists')} {former} as the owner. "
@@ -246,12 +261,16 @@ def _link_problems(facts: Facts, name: str, health: NodeHealth) -> Iterator[Prob
     if unseen:
         peer = unseen[0] if len(unseen) == 1 else None
         message = f"{name} does not see {join_few(unseen)}."
-        yield symptom("not-seen", message, name, peer, _FORGET_HINT if facts.before_redis_7 else _GOSSIP_HINT)
-    elif health.handshakes and not (health.unseen or any(name in pair for pair in explained.pairs)):
-        # If a node is unseen, the handshake is most likely with that node and needs no separate report.
-        yield symptom("handshake", f"{name} still has an unfinished handshake.", name, hint=_GOSSIP_HINT)
+        hint = _FORGET_HINT if facts.before_redis_7 else _GOSSIP_HINT
+        yield symptom("not-seen", message, name, peer, hint)
+    # If a node is unseen, the handshake is most likely with that node and needs no separate report.
+    if health.handshakes and not health.unseen:
+        in_explained_pair = any(name in pair for pair in explained.pairs)
+        if not in_explained_pair:
+            yield symptom("handshake", f"{name} still has an unfinished handshake.", name, hint=_GOSSIP_HINT)
     if health.unlisted:
-        ids = f"{'ID' if len(health.unlisted) == 1 else 'IDs'} {join_few(health.unlisted)}"
+        noun = "ID" if len(health.unlisted) == 1 else "IDs"
+        ids = f"{noun} {join_few(health.unlisted)}"
         message = f"{name} lists {ids}, which {inflect('is', health.unlisted)} not in the topology."
         yield symptom("stranger", message, name)
 
@@ -263,7 +282,10 @@ def _slots_unserved(facts: Facts) -> Iterator[Problem]:
 
 def _replicas_missing(facts: Facts) -> Iterator[Problem]:
     """Yield a problem for planned replicas that see their primary but do not replicate it yet."""
-    pairs = [pair for pair in facts.pending_replicas.items() if pair[1] not in facts.nodes[pair[0]].unseen]
+    pairs = []
+    for name, primary in facts.pending_replicas.items():
+        if primary not in facts.nodes[name].unseen:
+            pairs.append((name, primary))
     if not pairs:
         return
     name, primary = pairs[0]
@@ -303,7 +325,8 @@ def _cluster_down(facts: Facts) -> Iterator[Problem]:
     failing = [name for name in facts.nodes if not facts.views[name].state_ok]
     # By default, a server reports cluster_state:fail as long as any slot is not served.
     if failing and not (facts.judge.mesh_only or facts.unserved):
-        names = f"all {len(failing)} nodes" if len(failing) == len(facts.nodes) > 1 else join_few(failing)
+        all_fail = len(failing) > 1 and len(failing) == len(facts.nodes)
+        names = f"all {len(failing)} nodes" if all_fail else join_few(failing)
         hint = (
             "a node reports this for a few seconds after it starts, or after it has seen most primaries fail"
         )

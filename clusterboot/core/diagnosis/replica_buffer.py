@@ -19,7 +19,8 @@ _COUNTER = "client_output_buffer_limit_disconnections"
 _REPLICA_LIMITS = re.compile(r"(?:slave|replica) (\d{1,19}) (\d{1,19}) ", re.ASCII)
 # The advice is to multiply the limit by _GROWTH_FACTOR, and to set at least _MIN_MEGABYTES. Never advise
 # removing the limit. The primary could then run out of memory while it holds the only copy of a key.
-_GROWTH_FACTOR, _MIN_MEGABYTES = 4, 1024
+_GROWTH_FACTOR = 4
+_MIN_MEGABYTES = 1024
 _IDLE_KILOBYTES_PER_SECOND = 50  # more than polling causes
 
 
@@ -43,16 +44,20 @@ class BufferStats(NamedTuple):
     @classmethod
     def parse(cls, primary: str, stats: Mapping[str, str], setting: str) -> Self:
         """Build a reading from INFO stats and commandstats, and the value of client-output-buffer-limit."""
-        limits = _REPLICA_LIMITS.search(setting)
-        limit = max(map(int, limits.groups())) if limits else None
+        limit = None
+        if match := _REPLICA_LIMITS.search(setting):
+            hard, soft = match.groups()
+            limit = max(int(hard), int(soft))
         disconnections = to_int(stats[_COUNTER]) if _COUNTER in stats else None
-        rate = stats.get("instantaneous_input_kbps", "").partition(".")[0]
+        rate, _, _fraction = stats.get("instantaneous_input_kbps", "").partition(".")
         idle = bool(rate) and to_int(rate) < _IDLE_KILOBYTES_PER_SECOND
-        full, partial = (to_int(stats.get(field, "")) for field in ("sync_full", "sync_partial_ok"))
+        syncs = to_int(stats.get("sync_full", ""))
+        partial_syncs = to_int(stats.get("sync_partial_ok", ""))
         psync = dict(re.findall(r"(\w+)=(\d+)", stats.get("cmdstat_psync", "")))
         requests = to_int(psync.get("calls", "")) - to_int(psync.get("failed_calls", ""))
         # With a separate channel for the RDB file, a full sync takes a second PSYNC.
-        return cls(primary, limit, full, disconnections, idle, max(0, requests - partial - 2 * full))
+        abandoned = max(0, requests - partial_syncs - 2 * syncs)
+        return cls(primary, limit, syncs, disconnections, idle, abandoned)
 
     @property
     def attempts(self) -> int:
@@ -110,14 +115,15 @@ def overflow_remark(buffer: BufferStats, replicas: int) -> str:
     if buffer.syncs <= max(1, replicas) + 1 or not buffer.may_overflow:
         return ""
     remark = f"if the sync keeps starting over, the {LIMIT_SETTING} on {buffer.primary} may be too small"
-    return (
-        remark if buffer.limit is None else f"{remark}. If it has enough memory, run {_config_line(buffer)}"
-    )
+    if buffer.limit is not None:
+        remark += f". If it has enough memory, run {_config_line(buffer)}"
+    return remark
 
 
 def _next_limit_mb(buffer: BufferStats) -> int:
     """Return the next limit to try, in megabytes."""
-    return max(_MIN_MEGABYTES, _GROWTH_FACTOR * (buffer.limit or 0) // 2**20)
+    next_bytes = _GROWTH_FACTOR * (buffer.limit or 0)
+    return max(_MIN_MEGABYTES, next_bytes // 2**20)
 
 
 def _config_line(buffer: BufferStats) -> str:

@@ -17,19 +17,25 @@ from clusterboot.errors import Lasting, Problem, Remedy, join_steps, not_ready
 
 def setting_problems(replica: View, primary: View, views: Views, evidence: Evidence) -> Iterator[Problem]:
     """Yield a problem if a replica's tls-replication does not match the port that it dials."""
-    name, setting = replica.name, replica.config.get("tls-replication")
+    name = replica.name
+    setting = replica.config.get("tls-replication")
     if setting is None or "master_port" not in replica.info:
         return
-    tls, dialed = setting == "yes", to_int(replica.info["master_port"])
+    tls = setting == "yes"
+    dialed = to_int(replica.info["master_port"])
     has_tls_port = to_int(primary.config.get("tls-port", "")) > 0
-    right, wrong = peer_port(primary, tls=tls), peer_port(primary, tls=not tls)
+    right = peer_port(primary, tls=tls)
+    wrong = peer_port(primary, tls=not tls)
+    dials_wrong_port = dialed == wrong and dialed != right
     # The port is 0 if the primary has only a TLS port.
-    stale = right != dialed == wrong or (tls and has_tls_port and not dialed)
+    stale = dials_wrong_port or (tls and has_tls_port and dialed == 0)
     remedy: Remedy
     if replica.kind == "valkey" and stale:
+        address = Endpoint(replica.sync_source.host, dialed)
+        port_kind = "without TLS" if tls else "with TLS"
         detail = (
             f"Its tls-replication was changed to {setting} without a restart, so it still connects to "
-            f"{Endpoint(replica.sync_source.host, dialed)}, the port {'without' if tls else 'with'} TLS"
+            f"{address}, the port {port_kind}"
         )
         edit = f"add the TLS settings of {name} to its config file, including 'tls-replication {setting}'"
         remedy = _restart_remedy(name, edit, views, evidence)
@@ -43,9 +49,9 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
             remedy = _restart_remedy(name, edit, views, evidence)
             remedy["hint"] = f"set it at runtime too; {evidence.rerun}"
             remedy["commands"] = (command,)
-    elif tls and syncs_by_tls_cluster(replica) and not bus_has_tls(replica) and right != dialed == wrong:
+    elif tls and syncs_by_tls_cluster(replica) and not bus_has_tls(replica) and dials_wrong_port:
         detail = "It uses TLS on the plaintext port, because before Redis 7.2 tls-cluster chooses the port"
-        remedy = enable_tls_remedy(views, {}, evidence)
+        remedy = enable_tls_remedy(views, old={}, evidence=evidence)
     else:
         return
     message = f"{name} is not in sync with {primary.name}. {detail}."
@@ -62,7 +68,8 @@ def certificate_problems(replica: View, primary: View, evidence: Evidence) -> It
     """Yield a problem if the certificates explain why a replica does not get as far as its login."""
     if replica.config.get("tls-replication") != "yes":
         return
-    verifies = evidence.tls_settings.get(primary.name, {}).get("tls-auth-clients") in ("yes", "optional")
+    primary_settings = evidence.tls_settings.get(primary.name, {})
+    verifies = primary_settings.get("tls-auth-clients") in ("yes", "optional")
     line = replica.line_for(primary.id)
     trusted = bus_has_tls(replica) and line is not None and line.healthy
     if verifies and replica.name in certificates.server_only_nodes(evidence):

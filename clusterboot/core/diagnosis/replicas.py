@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import replace
-from itertools import chain
 from typing import Any
 
 from clusterboot.base.addresses import Endpoint
@@ -14,7 +13,12 @@ from clusterboot.base.wording import duration
 from clusterboot.core.diagnosis import failed_syncs, replica_tls
 from clusterboot.core.diagnosis.bus import Evidence
 from clusterboot.core.diagnosis.reasons import Findings
-from clusterboot.core.diagnosis.replica_buffer import overflow_problem, overflow_remark, raise_limit_remedy
+from clusterboot.core.diagnosis.replica_buffer import (
+    BufferStats,
+    overflow_problem,
+    overflow_remark,
+    raise_limit_remedy,
+)
 from clusterboot.core.nodes.masterauth import masterauth_remedy
 from clusterboot.core.nodes.ports import dialed_port, dials_old_address
 from clusterboot.core.nodes.replication_history import bytes_ahead
@@ -41,7 +45,7 @@ def sync_problems(findings: Findings, evidence: Evidence, nodes: Collection[Node
     cloned = {problem.node for problem in findings.causes if problem.urgency is Urgency.CLONE}
     for name, primary in findings.unsynced_replicas():
         replica = _Replica(views[name], primary, views, evidence, nodes)
-        problem = next(chain.from_iterable(rule(replica) for rule in _RULES))
+        problem = _first_problem(replica)
         source = replica.primary_view
         # A sync cannot finish while another server has the primary's ID, and cannot start while the primary
         # is unable to save. Both are reported as problems of the primary.
@@ -58,8 +62,10 @@ def with_sync_crash_advice(problem: Problem, views: Views) -> Problem:
     """Extend the problem of a node that stopped listening, if the node probably crashed in its first sync."""
     name = problem.node or ""
     view = views.get(name)
-    down = problem.cause is Cause.NOT_LISTENING
-    if not down or view is None or view.me.slots or (view.me.is_replica and view.in_sync):
+    if problem.cause is not Cause.NOT_LISTENING or view is None:
+        return problem
+    has_synced = view.me.is_replica and view.in_sync
+    if view.me.slots or has_synced:
         return problem
     message = f"{problem.message.removesuffix('.')}. Most likely it exited during its first sync"
     if modules := missing_modules(view, views.values()):
@@ -77,19 +83,25 @@ class _Replica:
     def __init__(
         self, view: View, primary: str | None, views: Views, evidence: Evidence, nodes: Collection[Node]
     ) -> None:
-        self.view, self.views, self.evidence, self.nodes = view, views, evidence, nodes
-        self.name, self.peer, self.primary = view.name, primary, primary or "its primary"
-        self.primary_view = views.get(self.primary)  # its primary's view
+        self.view = view
+        self.views = views
+        self.evidence = evidence
+        self.nodes = nodes
+        self.name = view.name
+        self.peer = primary  # its primary's name, if known
+        self.primary = primary or "its primary"  # the same, for messages
+        self.primary_view = views.get(self.primary)
         self.info = {**view.info, **evidence.replication.get(view.name, {})}
         self.link = self.info.get("master_link_status", "unknown")  # to its primary: up, down, …
         address = Endpoint(self.info.get("master_host", ""), to_int(self.info.get("master_port", "")))
-        self.dialed = str(address) if all(address) else self.primary  # where it connects to its primary
+        # Where it connects to its primary.
+        self.dialed = str(address) if address.host and address.port else self.primary
         primary_info = evidence.replication.get(self.primary, {})
         self.state = sync_state(view, primary_info, views)  # its state according to its primary
         # A primary lists only the replicas that it has accepted. If it lists this replica, the errors that it
         # has counted came from another one.
         refused = self.link == "down" and not self.state
-        self.auth_error = evidence.denied.get(self.primary, "") if refused else ""  # the error
+        self.auth_error = evidence.denied.get(self.primary, "") if refused else ""
         self.rejected_prefix = (
             f". Its link to {self.dialed} is down (INFO replication), and {self.primary} has rejected"
         )
@@ -97,9 +109,21 @@ class _Replica:
         replicas = to_int(primary_info.get("connected_slaves", ""))
         self.sync_repeats = evidence.syncs.get(self.primary, 0) > max(1, replicas)
         self.buffers = evidence.buffers.get(self.primary)
-        asked = self.buffers is not None and self.buffers[1].attempts > self.buffers[0].attempts
-        self.accepted = bool(self.state) or asked  # whether it gets past the login
-        self.overflow_remark = overflow_remark(self.buffers[1], replicas) if self.buffers else ""
+        asked_for_sync = False
+        self.overflow_remark = ""
+        if self.buffers:
+            earlier, later = self.buffers
+            asked_for_sync = later.attempts > earlier.attempts
+            self.overflow_remark = overflow_remark(later, replicas)
+        self.accepted = bool(self.state) or asked_for_sync  # whether it gets past the login
+
+    @property
+    def latest_buffer(self) -> BufferStats | None:
+        """The later reading of its primary's buffer limit and counters, if there is one."""
+        if self.buffers is None:
+            return None
+        _earlier, later = self.buffers
+        return later
 
     def problem(self, code: str, message: str, hint: str | None, **fields: Any) -> Problem:
         return not_ready(code, message, self.name, self.peer, hint, **fields)
@@ -111,6 +135,12 @@ class _Replica:
     def lag_problem(self, cause: str, hint: str | None, *, transient: bool = False, **fields: Any) -> Problem:
         lasting = Lasting.TRANSIENT if transient else Lasting.NETWORK
         return self.sync_problem("replica-out-of-sync", cause, hint, lasting=lasting, **fields)
+
+
+def _first_problem(replica: _Replica) -> Problem:
+    """Return the problem from the first rule that applies. The last rule always does."""
+    problems = (problem for rule in _RULES for problem in rule(replica))
+    return next(problems)
 
 
 def _versions_differ(replica: _Replica) -> Iterator[Problem]:
@@ -138,7 +168,8 @@ def _just_synced(replica: _Replica) -> Iterator[Problem]:
 
 
 def _old_primary_address(replica: _Replica) -> Iterator[Problem]:
-    view, source = replica.view, replica.primary_view
+    view = replica.view
+    source = replica.primary_view
     if source is not None and view.me.primary_id == source.id:
         # Valkey may list a different address for clients.
         known = ("", None, source.ip, source.me.ip, source.config.get("cluster-announce-ip"))
@@ -160,35 +191,44 @@ def _certificate_rejected(replica: _Replica) -> Iterator[Problem]:
 
 
 def _lacks_module(replica: _Replica) -> Iterator[Problem]:
-    evidence, primary = replica.evidence, replica.primary
-    modules = missing_modules(replica.view, [replica.primary_view] if replica.primary_view else [])
+    if replica.primary_view is None:
+        return
+    evidence = replica.evidence
+    primary = replica.primary
+    modules = missing_modules(replica.view, [replica.primary_view])
     uptime = to_int(replica.info.get("uptime_in_seconds", ""))
     restarted = uptime < _CRASH_LOOP_SECONDS + evidence.sync_delay.get(primary, 0)
     can_sync = replica.link == "down" and not replica.auth_error and primary not in evidence.failed_saves
     if modules and restarted and can_sync:
         detail = f". It lacks the {modules}, and it exits whenever a sync includes data from such a module"
-        yield replica.lag_problem(detail, None, server_steps=_LOAD_STEP.format(replica.name))
+        yield replica.lag_problem(detail, hint=None, server_steps=_LOAD_STEP.format(replica.name))
 
 
 def _primary_cannot_save(replica: _Replica) -> Iterator[Problem]:
-    primary, unsaved = replica.primary, replica.evidence.failed_saves
-    if primary in unsaved and replica.link == "down":
+    primary = replica.primary
+    failed_saves = replica.evidence.failed_saves
+    if primary in failed_saves and replica.link == "down":
         symptom = "rdb_last_bgsave_status:err in INFO persistence"
         detail = f". Syncs fail because {primary} cannot save its data ({symptom})"
         hint = f"{failed_syncs.disk_advice(primary)}; {replica.evidence.rerun}"
-        yield replica.lag_problem(detail, hint, transient=unsaved[primary] and not replica.sync_repeats)
+        is_retrying = failed_saves[primary]
+        yield replica.lag_problem(detail, hint, transient=is_retrying and not replica.sync_repeats)
 
 
 def _buffer_overflows(replica: _Replica) -> Iterator[Problem]:
-    if replica.buffers and (problem := overflow_problem(replica.name, *replica.buffers)):
+    if replica.buffers is None:
+        return
+    earlier, later = replica.buffers
+    if problem := overflow_problem(replica.name, earlier, later):
         yield problem
 
 
 def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
     if not replica.sync_repeats:
         return
-    name, primary = replica.name, replica.primary
-    buffer = replica.buffers[1] if replica.buffers else None
+    name = replica.name
+    primary = replica.primary
+    buffer = replica.latest_buffer
     # On a server that does not count disconnections, only its log shows whether the limit is the cause.
     if buffer and buffer.disconnections is None and buffer.may_overflow:
         detail = ". Full syncs keep starting over and never finish (sync_full in INFO stats)"
@@ -196,7 +236,8 @@ def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
             f"the client-output-buffer-limit on {primary} may be too small. If its log does not mention "
             f"'output buffer limits', check the disk and log of {name} instead"
         )
-        problem = replica.lag_problem(detail, None).with_hint(**raise_limit_remedy(buffer))
+        remedy = raise_limit_remedy(buffer)
+        problem = replica.lag_problem(detail, hint=None).with_hint(**remedy)
         yield problem._replace(server_steps=server_steps)
     else:
         yield failed_syncs.failed_syncs_problem(name, primary, replica.evidence.rerun)
@@ -204,22 +245,26 @@ def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
 
 def _syncs_have_failed(replica: _Replica) -> Iterator[Problem]:
     """Detect syncs that start over too rarely for `_syncs_fail`."""
-    evidence, primary, info = replica.evidence, replica.primary, replica.info
+    evidence = replica.evidence
+    primary = replica.primary
+    info = replica.info
+    stats = replica.latest_buffer
     delay = evidence.sync_delay.get(primary, 0)
-    if not (replica.buffers and replica.accepted) or replica.auth_error or delay > HOLD_MIN_SECONDS:
+    if stats is None or not replica.accepted or replica.auth_error or delay > HOLD_MIN_SECONDS:
         return
-    stats, waits = replica.buffers[1], info.get("master_sync_in_progress") != "1"
+    waits = info.get("master_sync_in_progress") != "1"
+    extra_in_run = failed_syncs.extra_syncs(stats, replica.views, since=evidence.first_syncs.get(primary))
+    extra_in_total = failed_syncs.extra_syncs(stats, replica.views)
     # One extra sync is not unusual, so it counts only if the replica shows a trace of the failure.
-    repeats = failed_syncs.extra_syncs(stats, replica.views, evidence.first_syncs.get(primary)) > 1
-    retries = waits and failed_syncs.extra_syncs(stats, replica.views) > 0
+    repeats = extra_in_run > 1
+    retries = waits and extra_in_total > 0
     frozen = retries and (replica.name in evidence.frozen or failed_syncs.has_frozen(info, delay))
     # A connection that breaks once or twice leaves the same trace as a full disk.
-    often = failed_syncs.extra_syncs(stats, replica.views) > 2
-    dropped = waits and often and failed_syncs.has_dropped_data(info)
-    if frozen or ((repeats or dropped) and not stats.may_overflow):
-        yield failed_syncs.failed_syncs_problem(
-            replica.name, primary, evidence.rerun, lasts=repeats and waits
-        )
+    dropped = waits and extra_in_total > 2 and failed_syncs.has_dropped_data(info)
+    keeps_failing = (repeats or dropped) and not stats.may_overflow
+    if frozen or keeps_failing:
+        lasts = repeats and waits
+        yield failed_syncs.failed_syncs_problem(replica.name, primary, evidence.rerun, lasts=lasts)
 
 
 def _lacks_permission(replica: _Replica) -> Iterator[Problem]:
@@ -261,23 +306,29 @@ def _sync_in_progress(replica: _Replica) -> Iterator[Problem]:
 def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
     if replica.state != "wait_bgsave":
         return
-    name, primary, source = replica.name, replica.primary, replica.primary_view
-    # If there is no delay, the primary is waiting for another save to finish.
-    cause, sooner = "has not started the sync, which happens while another save is running", ""
-    if source is not None and not source.config:
-        cause = "has not started the sync"
-    if delay := replica.evidence.sync_delay.get(primary, 0):
+    name = replica.name
+    primary = replica.primary
+    source = replica.primary_view
+    rejects_config = source is not None and not source.config
+    delay = replica.evidence.sync_delay.get(primary, 0)
+    sooner = ""
+    if delay:
         cause = f"delays each sync by {delay} s (repl-diskless-sync-delay)"
         # Do not suggest an earlier sync if the replica is ahead of its primary, which may have come back with
         # less data. The sync would delete the replica's newer writes.
         if source and bytes_ahead(replica.view, source) <= 0:
             sooner = f", or start it immediately with CONFIG SET repl-diskless-sync-delay 0 on {primary}"
+    elif rejects_config:
+        cause = "has not started the sync"
+    else:
+        # If there is no delay, the primary is waiting for another save to finish.
+        cause = "has not started the sync, which happens while another save is running"
     symptom = f"state=wait_bgsave in INFO replication on {primary}"
     detail = f" yet. It is waiting ({symptom}) because {primary} {cause}"
     log = f"If it is still waiting after that, check the disk and log of {name}"
     hint = f"wait for the sync, for example with --wait 60{sooner}. {log}"
     problem = replica.sync_problem("replica-waits", detail, hint)
-    if source is not None and not source.config:
+    if rejects_config:
         problem = problem.with_remarks(
             f"{primary} rejects CONFIG, so a held sync cannot be detected. If you put the sync on hold, back "
             f"up the data directory of {name}, then stop {primary} with 'SHUTDOWN SAVE' and start it without "
@@ -285,16 +336,26 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
         )
     problem = problem.with_remarks(replica.overflow_remark)
     # A delay as long as an hour means that the user has put full syncs on hold.
-    for held in hold_warnings(replica.views) if delay > HOLD_MIN_SECONDS else ():
-        problem = problem.with_hint(**held.remedy)._replace(kind=held.kind, lasting=Lasting.UNTIL_FIXED)
-        # While the hold has to stay, other problems come first. Keys are compared once the cluster is up.
-        if held.kind is not Kind.RELEASES_HOLD:
-            problem = problem._replace(urgency=Urgency.SYMPTOM)
+    if delay > HOLD_MIN_SECONDS:
+        problem = _with_hold_advice(problem, replica.views)
     yield problem
 
 
+def _with_hold_advice(problem: Problem, views: Views) -> Problem:
+    """Return the problem with the advice of the warning about held syncs, if there is such a warning."""
+    held = next(hold_warnings(views), None)
+    if held is None:
+        return problem
+    problem = problem.with_hint(**held.remedy)._replace(kind=held.kind, lasting=Lasting.UNTIL_FIXED)
+    # While the hold has to stay, other problems come first. Keys are compared once the cluster is up.
+    if held.kind is not Kind.RELEASES_HOLD:
+        problem = problem._replace(urgency=Urgency.SYMPTOM)
+    return problem
+
+
 def _connections_rejected(replica: _Replica) -> Iterator[Problem]:
-    if (primary := replica.primary) in replica.evidence.rejecting:
+    primary = replica.primary
+    if primary in replica.evidence.rejecting:
         detail = f"{replica.rejected_prefix} connections (rejected_connections is rising in INFO stats)"
         hint = f"raise maxclients on {primary} or, if it is below that limit, check its protected-mode"
         if replica.view.config.get("tls-replication") == "yes":
@@ -305,10 +366,9 @@ def _connections_rejected(replica: _Replica) -> Iterator[Problem]:
 def _link_down(replica: _Replica) -> Iterator[Problem]:
     never = " and has never been up" if replica.info.get("master_link_down_since_seconds") == "-1" else ""
     link = f"Its link to {replica.dialed} is {replica.link}{never}"
-    yield replica.lag_problem(
-        f". {link}, and no sync is in progress (INFO replication)",
-        f"check that {replica.name} can connect to {replica.dialed}; if it can, its log shows the cause",
-    ).with_remarks(replica.overflow_remark)
+    detail = f". {link}, and no sync is in progress (INFO replication)"
+    hint = f"check that {replica.name} can connect to {replica.dialed}; if it can, its log shows the cause"
+    yield replica.lag_problem(detail, hint).with_remarks(replica.overflow_remark)
 
 
 # The first rule that applies explains why a replica is out of sync.
@@ -347,15 +407,16 @@ def sync_state(view: View, primary_info: Mapping[str, str], views: Views) -> str
     """
     waiting = []
     for key, line in primary_info.items():
-        if key.startswith("slave") and key[5:].isdigit():
+        if key.startswith("slave") and key.removeprefix("slave").isdigit():
             fields = dict(field.split("=", 1) for field in line.split(",") if "=" in field)
             state = fields.get("state", "")
-            ports = view.me.port, dialed_port(view, view, "replication")
+            ports = (view.me.port, dialed_port(view, view, "replication"))
             if to_int(fields.get("port", "")) in ports and fields.get("ip") in (view.ip, view.me.ip):
                 return state
             if state != "online":
                 waiting.append(state)
-    unsynced = sum(
-        other.me.primary_id == view.me.primary_id and not other.in_sync for other in views.values()
-    )
-    return waiting[0] if len(waiting) >= unsynced > 0 else ""
+    siblings = (other for other in views.values() if other.me.primary_id == view.me.primary_id)
+    unsynced = [other for other in siblings if not other.in_sync]
+    if unsynced and len(waiting) >= len(unsynced):
+        return waiting[0]
+    return ""

@@ -11,8 +11,10 @@ from clusterboot.base.wording import milliseconds
 from clusterboot.core.nodes.views import group_pairs
 from clusterboot.errors import Problem, warning
 
-# A reply is late if it takes at least this many seconds, and this many times the usual response time.
-MIN_LATE_SECONDS, LATE_RATIO = 0.05, 10
+# A late reply takes at least this many seconds.
+MIN_LATE_SECONDS = 0.05
+# It also takes at least this many times the usual response time.
+LATE_RATIO = 10
 # A single late reply may be due to a fork or a lost packet, so it takes this many to call a node slow.
 LATE_REPLIES = 3
 # The maximum number of nodes that get more samples. Sampling more in parallel would keep clusterboot busy.
@@ -37,7 +39,8 @@ class Timing(NamedTuple):
 
         An average would hide a node that is blocked part of the time, since most samples miss the stalls.
         """
-        return min(sorted(self.replies)[-LATE_REPLIES:])
+        slowest = sorted(self.replies)[-LATE_REPLIES:]
+        return min(slowest)
 
     def is_often_late(self, limit: float) -> bool:
         """Return whether at least `LATE_REPLIES` replies took `limit` seconds or longer."""
@@ -56,7 +59,9 @@ def usual_times(timings: Mapping[str, Timing]) -> dict[str, float]:
         if timing.zone in medians:
             return medians[timing.zone]
         # The only node in a zone may simply be far away, so use its fastest reply as its baseline.
-        return max(overall, min(timing.replies)) if timing.zone and not timing.slow_command else overall
+        if timing.zone and not timing.slow_command:
+            return max(overall, min(timing.replies))
+        return overall
 
     return {name: usual(timing) for name, timing in timings.items()}
 
@@ -82,10 +87,12 @@ def nodes_to_resample(timings: Mapping[str, Timing]) -> dict[str, float]:
         # The first threshold excludes a node that is just far away: even with TLS and login, a look takes
         # fewer than `LATE_RATIO` round trips. The second excludes a busy machine, where all looks are slow
         # and vary widely.
-        slow_look = timing.look - usual_look >= max(late_threshold(timing.response), 2 * usual_look)
+        threshold = max(late_threshold(timing.response), 2 * usual_look)
+        slow_look = timing.look - usual_look >= threshold
         return timing.response >= limits[name] or timing.slow_command or slow_look
 
-    slowest_first = sorted(filter(is_suspect, timings), key=lambda name: -timings[name].response)
+    suspects = [name for name in timings if is_suspect(name)]
+    slowest_first = sorted(suspects, key=lambda name: timings[name].response, reverse=True)
     return {name: limits[name] for name in slowest_first[:_MAX_SUSPECTS]}
 
 

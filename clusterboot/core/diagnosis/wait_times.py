@@ -17,7 +17,8 @@ def seconds_to_confirm_all(reasons: Iterable[Problem], meet_retry: float = 0.0) 
 
     Returns inf if any reason may still clear. `meet_retry` is the seconds until a lost MEET is sent again.
     """
-    seconds = {**_CONFIRM_SECONDS, Lasting.NETWORK: _CONFIRM_SECONDS[Lasting.NETWORK] + meet_retry}
+    seconds = dict(_CONFIRM_SECONDS)
+    seconds[Lasting.NETWORK] += meet_retry
     return max((seconds.get(reason.lasting, inf) for reason in reasons), default=inf)
 
 
@@ -29,5 +30,7 @@ def seconds_to_confirm_any(reasons: Sequence[Problem]) -> float:
     # A problem that normally needs `up` may still clear while a node is unreachable, because another node may
     # take over from that node.
     away = any(reason.exit is Exit.NODE for reason in reasons)
-    seconds = {**_CONFIRM_SECONDS, Lasting.UNTIL_UP: inf if away else _CONFIRM_SECONDS[Lasting.UNTIL_FIXED]}
+    seconds = dict(_CONFIRM_SECONDS)
+    if not away:
+        seconds[Lasting.UNTIL_UP] = seconds[Lasting.UNTIL_FIXED]
     return min((seconds.get(reason.lasting, inf) for reason in reasons), default=inf)

@@ -19,8 +19,13 @@ from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_loopback_address
 from clusterboot.base.command_lines import UP, call_line, config_set_lines
 from clusterboot.base.slots import SLOT_COUNT
 from clusterboot.base.wording import inflect, it_or_them, join_few, join_words, with_verb
-from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, bus_problem
-from clusterboot.core.diagnosis.gap_problems import cannot_reach_phrase, is_handshake_stuck, symptom_text
+from clusterboot.core.diagnosis.bus import BusView, Evidence, Gap, bus_problem, nodes_of, peers_of
+from clusterboot.core.diagnosis.gap_problems import (
+    cannot_reach_phrase,
+    is_handshake_stuck,
+    join_reached_addresses,
+    symptom_text,
+)
 from clusterboot.core.nodes.addressing import ANNOUNCE_BUS_PORT, ANNOUNCE_IP, ANNOUNCE_PORT, PUBLISH_BUS_PORTS
 from clusterboot.core.nodes.ports import bus_has_tls, default_bus_port
 from clusterboot.core.nodes.views import View, group_pairs, to_int
@@ -28,12 +33,6 @@ from clusterboot.core.safety.held_syncs import unheld_nodes
 from clusterboot.core.safety.newer_replicas import promote_remedy
 from clusterboot.errors import Lasting, Problem, Remedy, Urgency, join_steps
 
-# Fields of CLUSTER INFO.
-_COUNTERS = (
-    *("cluster_stats_messages_ping_sent", "cluster_stats_messages_ping_received"),
-    *("cluster_stats_messages_meet_sent", "cluster_stats_messages_meet_received"),
-    *("cluster_current_epoch", "cluster_my_epoch"),
-)
 _ANNOUNCE_HINT = "make each node announce its address, both at runtime and in its config file"
 
 
@@ -45,16 +44,23 @@ def unexpected_sources(bus: BusView, gap: Gap, evidence: Evidence) -> set[str]:
     peer dialed, or 127.0.0.1. The node then has a handshake with itself or, after a MEET, lists the peer's ID
     at that address.
     """
-    peer, expected = bus.views[gap.peer], bus.bus_endpoint(gap.peer).host
     if not _announces_no_ip(bus, gap.peer):
         return set()
-    tried = (address for address in evidence.handshakes.get(gap.node, ()) if address.port == peer.me.port)
-    hosts = {address.host for address in tried if not {*bus.by_address.get(address, ())} - {gap.node}}
+    peer_port = bus.views[gap.peer].me.port
+    hosts = set()
+    for address in evidence.handshakes.get(gap.node, ()):
+        if address.port != peer_port:
+            continue
+        owners = bus.by_address.get(address, [])
+        if all(owner == gap.node for owner in owners):
+            hosts.add(address.host)
     dialed = gap.address.host
-    one_host = dialed != expected and (
-        dialed == bus.bus_endpoint(gap.node).host or is_loopback_address(dialed)
-    )
-    return hosts | {dialed} if bus.met and one_host else hosts
+    expected = bus.bus_endpoint(gap.peer).host
+    if bus.met and dialed != expected:
+        dials_own_host = dialed == bus.bus_endpoint(gap.node).host or is_loopback_address(dialed)
+        if dials_own_host:
+            hosts.add(dialed)
+    return hosts
 
 
 def _announces_no_ip(bus: BusView, name: str) -> bool:
@@ -64,8 +70,8 @@ def _announces_no_ip(bus: BusView, name: str) -> bool:
 
 def source_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for nodes that connect from an address other than the one they are known by."""
-    names = list(dict.fromkeys(gap.peer for gap in gaps))
-    nodes = list(dict.fromkeys(gap.node for gap in gaps))
+    names = peers_of(gaps)
+    nodes = nodes_of(gaps)
     hosts = sorted({host for gap in gaps for host in unexpected_sources(bus, gap, evidence)})
     return bus_problem(
         "announce-ip-missing",
@@ -87,14 +93,16 @@ def is_ambiguous(bus: BusView, gap: Gap, evidence: Evidence) -> bool:
 
     The node has dropped its handshake with the peer, so the address that it dialed is no longer visible.
     """
-    tried = Endpoint(gap.address.host, bus.views[gap.peer].me.port) in evidence.handshakes.get(gap.node, ())
+    client_address = Endpoint(gap.address.host, bus.views[gap.peer].me.port)
+    tried = client_address in evidence.handshakes.get(gap.node, ())
     open_here = evidence.ports.get(gap.address) == "open"
     return gap.kind == "one-sided" and open_here and not tried and _announces_no_ip(bus, gap.peer)
 
 
 def ambiguous_gap_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for nodes that cannot reach a peer, due to its source address or to a firewall."""
-    name, address = gaps[0].peer, gaps[0].address
+    name = gaps[0].peer
+    address = gaps[0].address
     nodes = [gap.node for gap in gaps]
     node = nodes[0] if len(nodes) == 1 else None
     message = (
@@ -120,30 +128,33 @@ def _announce_commands(bus: BusView) -> tuple[str, ...]:
 
 def is_port_mapped(bus: BusView, gap: Gap) -> bool:
     """Return whether the peer gives other nodes its own port, but clusterboot reaches it on another port."""
-    node, view = bus.nodes[gap.peer], bus.views[gap.peer]
+    node = bus.nodes[gap.peer]
+    view = bus.views[gap.peer]
     own = _announces_own_port(view) and view.me.port != node.port
     return own and node.announce is None and gap.address == bus.bus_endpoint(gap.peer)
 
 
 def _announces_own_port(view: View) -> bool:
     """Whether the port that a node gives its peers is the one it listens on, rather than an override."""
-    return view.me.port in (to_int(view.info.get("tcp_port", "")), to_int(view.config.get("tls-port", "")))
+    plaintext_port = to_int(view.info.get("tcp_port", ""))
+    tls_port = to_int(view.config.get("tls-port", ""))
+    return view.me.port in (plaintext_port, tls_port)
 
 
 def mapped_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for nodes that announce their port inside a container, not the published port."""
-    names = list(dict.fromkeys(gap.peer for gap in gaps))
+    names = peers_of(gaps)
     settings = {}
     for name in bus.names:
-        host, port = bus.bus_endpoint(name).host, bus.nodes[name].port
+        host = bus.bus_endpoint(name).host
+        port = bus.nodes[name].port
         if bus.views[name].me.port != port:
             settings[name] = {ANNOUNCE_IP: host, ANNOUNCE_PORT: port, ANNOUNCE_BUS_PORT: port + BUS_OFFSET}
     return bus_problem(
         "announce-port-missing",
         f"{cannot_reach_phrase(bus, gaps)} {join_few(names)} on port {bus.views[names[0]].me.port}, which "
         f"{inflect('it announces', names)}: {symptom_text(gaps, evidence)}. However, clusterboot "
-        f"reached {join_few([str(Endpoint(bus.views[name].ip, bus.nodes[name].port)) for name in names])}, "
-        "which is typical of published container ports.",
+        f"reached {join_reached_addresses(bus, names)}, which is typical of published container ports.",
         names[0],
         hint=f"{_ANNOUNCE_HINT} (before Redis 7.0, restart the node afterward); {evidence.rerun}",
         server_steps=PUBLISH_BUS_PORTS,
@@ -154,14 +165,15 @@ def mapped_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -
 
 def real_bus_addresses(bus: BusView) -> Iterator[Endpoint]:
     """Yield the real bus address of each node that announces a different port and cannot be reached."""
-    for name in dict.fromkeys(gap.peer for gap in bus.gaps.values()):
-        if (address := _real_bus_address(bus, name)) is not None:
+    for name in peers_of(bus.gaps.values()):
+        if address := _real_bus_address(bus, name):
             yield address
 
 
 def has_wrong_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> bool:
     """Return whether the peer of `gaps` announces the wrong bus port, and NAT does not explain it."""
-    name, dialed = gaps[0].peer, gaps[0].address
+    name = gaps[0].peer
+    dialed = gaps[0].address
     real = _real_bus_address(bus, name)
     if real is None or real.host != dialed.host or evidence.ports.get(real) != "open":
         return False
@@ -182,12 +194,15 @@ def _real_bus_address(bus: BusView, name: str) -> Endpoint | None:
     if not (announced and _announces_own_port(view)) or bus.nodes[name].announce:
         return None
     real = to_int(view.config.get("cluster-port", "")) or default_bus_port(view, tls=bus_has_tls(view))
-    return Endpoint(view.ip, real) if real not in (0, announced) else None
+    if real in (0, announced):
+        return None
+    return Endpoint(view.ip, real)
 
 
 def wrong_bus_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for a node that announces a bus port that it does not listen on."""
-    name, dialed = gaps[0].peer, gaps[0].address
+    name = gaps[0].peer
+    dialed = gaps[0].address
     view = bus.views[name]
     real = _real_bus_address(bus, name)
     assert real is not None, "has_wrong_bus_port has found it"
@@ -211,11 +226,14 @@ def wrong_bus_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
 
 def banned_nodes(bus: BusView, evidence: Evidence) -> dict[str, list[str]]:
     """Return each banned node with the nodes that reject it, in topology order."""
-    banned = (pair for pair in bus.one_sided_pairs() if _has_banned(bus, evidence, *pair))
-    refusing = group_pairs((peer, node) for node, peer in (*banned, *evidence.dropped))
-    return {
-        name: [node for node in bus.names if node in refusing[name]] for name in bus.names if name in refusing
-    }
+    pairs = [(node, peer) for node, peer in bus.one_sided_pairs() if _has_banned(bus, evidence, node, peer)]
+    pairs += evidence.dropped
+    rejecting = group_pairs((peer, node) for node, peer in pairs)
+    banned = {}
+    for peer in bus.names:
+        if peer in rejecting:
+            banned[peer] = [node for node in bus.names if node in rejecting[peer]]
+    return banned
 
 
 def _has_banned(bus: BusView, evidence: Evidence, node: str, peer: str) -> bool:
@@ -258,15 +276,19 @@ def forgotten_problem(bus: BusView, evidence: Evidence, peer: str, nodes: Sequen
         return problem.with_hint(**remedy)
     fallback = f"If the problem persists, open TCP port {address.port} on {peer} to {join_words(nodes)}"
     # A forgotten node without slots does not matter to clients. If slots are unserved, report those first.
-    served = len(bus.views.served_slots) in (0, SLOT_COUNT) or bus.views[peer].me.slots
-    problem = problem._replace(urgency=Urgency.CAUSE if served else Urgency.SYMPTOM)
+    partly_served = 0 < len(bus.views.served_slots) < SLOT_COUNT
+    if partly_served and not bus.views[peer].me.slots:
+        problem = problem._replace(urgency=Urgency.SYMPTOM)
     return problem.with_hint(f"run '{UP}'. {fallback}", server_steps="wait a minute", commands=(UP,))
 
 
 def _takeover_remedy(bus: BusView, name: str) -> Remedy | None:
     """Return the remedy that promotes a forgotten primary's replica, if all nodes know such a replica."""
-    primary, views = bus.views[name], bus.views.values()
-    for replica in views if primary.me.slots else ():
+    primary = bus.views[name]
+    if not primary.me.slots:
+        return None
+    views = bus.views.values()
+    for replica in views:
         in_sync = replica.me.primary_id == primary.id and replica.in_sync
         if in_sync and all(view.line_for(replica.id) for view in views):
             # Clients may still be writing to the forgotten node, which will later sync from this replica.
@@ -285,19 +307,34 @@ def reset_nodes(bus: BusView) -> dict[str, list[str]]:
 
     Returns nothing if this run has sent MEETs, because those make such nodes rejoin.
     """
+    if bus.met:
+        return {}
     views = [bus.views[name] for name in bus.names]
     # Peers simply reconnect when such a node closes its links, so they never stop listing it.
     listed_ids = {peer.id for view in views if len(view.peers) > 1 for peer in view.peers}
     by_cause: dict[str, list[str]] = {}
     for view in views:
-        if bus.met or len(view.peers) > 1 or view.id not in listed_ids:
+        if len(view.peers) > 1 or view.id not in listed_ids:
             continue
-        sent, heard, met, met_by, epoch, own = (to_int(view.cluster.get(field, "")) for field in _COUNTERS)
-        if heard and not (sent or met or met_by):
-            by_cause.setdefault("nodes.conf listed no other node at startup", []).append(view.name)
-        elif epoch > own:
-            by_cause.setdefault("CLUSTER RESET was run", []).append(view.name)
+        if cause := _reset_cause(view):
+            by_cause.setdefault(cause, []).append(view.name)
     return by_cause
+
+
+def _reset_cause(view: View) -> str | None:
+    """Return why a node knows no peers, if its CLUSTER INFO shows that."""
+
+    def counter(field: str) -> int:
+        return to_int(view.cluster.get(field, ""))
+
+    was_pinged = counter("cluster_stats_messages_ping_received") > 0
+    has_pinged = counter("cluster_stats_messages_ping_sent") > 0
+    meets = counter("cluster_stats_messages_meet_sent") + counter("cluster_stats_messages_meet_received")
+    if was_pinged and not has_pinged and not meets:
+        return "nodes.conf listed no other node at startup"
+    if counter("cluster_current_epoch") > counter("cluster_my_epoch"):
+        return "CLUSTER RESET was run"
+    return None
 
 
 def reset_problem(names: Sequence[str], cause: str) -> Problem:
