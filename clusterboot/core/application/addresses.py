@@ -52,18 +52,23 @@ class Redirect(NamedTuple):
     @property
     def is_plaintext(self) -> bool:
         """Whether it is the port without TLS, on a node that has both."""
-        tls_port, port = self.view.config.get("tls-port", ""), self.view.info.get("tcp_port", "")
-        return self.node.port != self.address.port == to_int(port) != to_int(tls_port) > 0
+        tls_port = to_int(self.view.config.get("tls-port", ""))
+        plaintext_port = to_int(self.view.info.get("tcp_port", ""))
+        has_both = tls_port > 0 and tls_port != plaintext_port
+        return has_both and self.address.port == plaintext_port and self.address.port != self.node.port
 
     @property
     def is_suspect(self) -> bool:
         """Whether the address neither is known to work nor has been declared."""
-        (host, port), config = self.address, self.view.config
+        host, port = self.address
+        config = self.view.config
         if host in _NO_HOST:
             return True
-        if self.node.announce or str(port) in map(config.get, _CLIENT_PORTS):
+        declared_ports = [config.get(setting) for setting in _CLIENT_PORTS]
+        if self.node.announce or str(port) in declared_ports:
             return False
-        declared = host in (self.view.me.hostname, *map(config.get, _HOST_SETTINGS))
+        declared_hosts = [config.get(setting) for setting in _HOST_SETTINGS]
+        declared = host == self.view.me.hostname or host in declared_hosts
         if host in (self.view.ip, self.node.host):
             listens = str(port) in (self.view.info.get("tcp_port"), config.get("tls-port"))
             return port != self.node.port and not (declared and listens)
@@ -75,18 +80,22 @@ def find_redirects(topology: Topology, views: Views) -> list[Redirect]:
     nodes = {views[node.name].id: node for node in topology.without_leaving.nodes if node.name in views}
     members = (view for view in views.values() if len(view.peers) > 1)
     by_type = group_pairs((view.config.get(ENDPOINT_TYPE, "ip"), view.name) for view in members)
-    by_ip, by_name = (views.only({*by_type.get(kind, ())}).lines for kind in ("ip", "hostname"))
+    giving_ips = set(by_type.get("ip", []))
+    giving_hostnames = set(by_type.get("hostname", []))
+    by_ip = views.only(giving_ips).lines
+    by_name = views.only(giving_hostnames).lines
     if not all(line.healthy for line in (*by_ip, *by_name)):
         return []  # The bus has to be fixed first, and that may change the addresses.
     addresses = {(line.id, Endpoint(line.ip, line.port)) for line in by_ip}
     addresses |= {(line.id, Endpoint(line.hostname, line.port)) for line in by_name if line.hostname}
     by_id = group_pairs(sorted(addresses))
-    return [
-        Redirect(node, views[node.name], address)
-        for node_id, node in nodes.items()
-        for address in by_id.get(node_id, ())
-        if address.port  # `nodes/addressing` refuses port 0, and missing hostnames
-    ]
+    redirects = []
+    for node_id, node in nodes.items():
+        view = views[node.name]
+        for address in by_id.get(node_id, []):
+            if address.port:  # `nodes/addressing` refuses port 0, and missing hostnames
+                redirects.append(Redirect(node, view, address))
+    return redirects
 
 
 def addresses_to_probe(redirects: Sequence[Redirect]) -> set[Endpoint]:
@@ -103,13 +112,17 @@ def address_warnings(
     `direct` has the nodes that clusterboot reached at an address of their own, without NAT or a tunnel.
     """
     faults: dict[str, list[Redirect]] = {}
-    for suspect in (redirect for redirect in redirects if redirect.is_suspect):
-        unreachable = "" if suspect.address in reachable else "which this machine cannot reach"
-        if fault := _evident_fault(suspect, redirects) or unreachable:
+    suspects = [redirect for redirect in redirects if redirect.is_suspect]
+    for suspect in suspects:
+        fault = _evident_fault(suspect, redirects)
+        if not fault and suspect.address not in reachable:
+            fault = "which this machine cannot reach"
+        if fault:
             faults.setdefault(fault, []).append(suspect)
     for fault, group in faults.items():
         safe = all(suspect.node.name in direct and _peers_can_follow(suspect, redirects) for suspect in group)
-        yield _warning(group, fault, _announce_remedy(group) if safe else Remedy(hint=_CHOOSE))
+        remedy = _announce_remedy(group) if safe else Remedy(hint=_CHOOSE)
+        yield _warning(group, fault, remedy)
 
 
 def _evident_fault(suspect: Redirect, redirects: Sequence[Redirect]) -> str:
@@ -127,23 +140,31 @@ def _peers_can_follow(suspect: Redirect, redirects: Sequence[Redirect]) -> bool:
     """Whether other nodes can use the host at which it was reached. If not, announcing it breaks the bus."""
     hosts = {redirect.address.host for redirect in redirects if redirect.node is suspect.node}
     on_one_machine = all(host in _NO_HOST or is_loopback_address(host) for host in hosts)
-    in_use = not hosts.isdisjoint((suspect.view.ip, suspect.node.host))
+    in_use = suspect.view.ip in hosts or suspect.node.host in hosts
     return on_one_machine or (in_use and not is_loopback_address(suspect.view.ip))
 
 
 def _announce_remedy(group: Sequence[Redirect]) -> Remedy:
     """Return the remedy that makes nodes announce the addresses at which clusterboot reached them."""
     settings: dict[str, dict[str, object]] = {}
-    for node, view, (host, port) in group:
+    for node, view, address in group:
+        host, port = address
         changes = settings.setdefault(node.name, {})
         if host not in (view.ip, node.host):
-            setting = next((name for name in _HOST_SETTINGS if host and view.config.get(name) == host), None)
-            changes[setting or ANNOUNCE_IP] = view.ip
+            changes[_setting_for_host(view, host)] = view.ip
         # Valkey 8 caches its reply to CLUSTER SLOTS. A new port clears that cache, but a new host does not.
         if port != node.port or (view.kind == "valkey" and view.version.major == 8):
             changes[setting_name(ANNOUNCE_PORT, view)] = node.port
     hint = "run this, which takes a few seconds to spread, and make the same change in the config files:"
     return Remedy(hint=hint, commands=config_set_lines(settings))
+
+
+def _setting_for_host(view: View, host: str) -> str:
+    """Return the setting that makes a node announce `host` or, if there is none, cluster-announce-ip."""
+    for setting in _HOST_SETTINGS:
+        if host and view.config.get(setting) == host:
+            return setting
+    return ANNOUNCE_IP
 
 
 def tls_address_warnings(
@@ -153,31 +174,39 @@ def tls_address_warnings(
     if plain := [redirect for redirect in redirects if redirect.is_plaintext]:
         hint = "upgrade to Redis 7.2 or later, or turn on tls-cluster as docs/security.md describes"
         yield _warning(plain, "a port without TLS", Remedy(hint=hint))
-    checked = (redirect for redirect in redirects if redirect.node.name in verified)
-    if uncovered := [
-        redirect
-        for redirect in checked
-        if redirect.address.host == redirect.view.ip != redirect.node.host
-        and redirect.address.host not in verified[redirect.node.name].addresses
-    ]:
+    uncovered = []
+    for redirect in redirects:
+        certificate = verified.get(redirect.node.name)
+        if certificate is None:
+            continue
+        host = redirect.address.host
+        ip_instead_of_name = host == redirect.view.ip and host != redirect.node.host
+        if ip_instead_of_name and host not in certificate.addresses:
+            uncovered.append(redirect)
+    if uncovered:
         yield _warning(uncovered, "which its TLS certificate does not cover", _hostname_remedy(redirects))
 
 
 def _hostname_remedy(redirects: Sequence[Redirect]) -> Remedy:
     otherwise = "If your clients expect a fixed name, set tls.server_name in the topology"
-    if not all(
-        ENDPOINT_TYPE in view.config and _VALID_HOSTNAME.fullmatch(node.host) for node, view, _ in redirects
-    ):
-        return Remedy(hint=f"add the IP addresses to the certificates. {otherwise}")
-    names = config_set_lines({node.name: {ANNOUNCE_HOSTNAME: node.host} for node, _, _ in redirects})
+    for node, view, _address in redirects:
+        can_announce_hostname = ENDPOINT_TYPE in view.config and _VALID_HOSTNAME.fullmatch(node.host)
+        if not can_announce_hostname:
+            return Remedy(hint=f"add the IP addresses to the certificates. {otherwise}")
+    nodes = [redirect.node for redirect in redirects]
+    announce_lines = config_set_lines({node.name: {ANNOUNCE_HOSTNAME: node.host} for node in nodes})
     # A node that has not heard a peer's hostname yet would give clients a question mark.
-    wait = f"sleep {max(view.node_timeout for _, view, _ in redirects) / 2 + 2:.0f}"
+    longest_timeout = max(redirect.view.node_timeout for redirect in redirects)
+    gossip_seconds = longest_timeout / 2 + 2
+    wait_line = f"sleep {gossip_seconds:.0f}"
+    switch_line = call_line((), f"CONFIG SET {ENDPOINT_TYPE} hostname")
     hint = f"make the nodes give out their hostnames, also in their config files. {otherwise} instead"
-    return Remedy(hint=hint, commands=(*names, wait, call_line((), f"CONFIG SET {ENDPOINT_TYPE} hostname")))
+    return Remedy(hint=hint, commands=(*announce_lines, wait_line, switch_line))
 
 
 def _warning(group: Sequence[Redirect], fault: str, remedy: Remedy) -> Problem:
-    first, *others = dict.fromkeys(redirect.node.name for redirect in group)
+    distinct_names = dict.fromkeys(redirect.node.name for redirect in group)
+    first, *others = distinct_names
     message = f"clients that need {first} are sent to {group[0].address}, {fault}."
     if others:
         message += f" The same goes for {join_few(others)}."

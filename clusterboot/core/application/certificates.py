@@ -15,6 +15,7 @@ _NOTICE_DAYS = 14
 
 def expiry_warnings(chains: Mapping[str, Sequence[Certificate]], now: float) -> Iterator[Problem]:
     """Yield the warnings for each node's certificate and those of its CAs. `now` is a Unix time."""
+    # A chain has the node's own certificate first, followed by those of its CAs.
     own = group_pairs((_expiry(chain[:1], now), name) for name, chain in chains.items())
     for expiry, names in own.items():
         if expiry:
@@ -38,8 +39,11 @@ def client_expiry_warnings(path: str, chain: Sequence[Certificate], now: float) 
 
 def _expiry(certificates: Sequence[Certificate], now: float) -> str:
     """Return when the first of `certificates` expires, or "" if that is far off."""
-    days = min(((certificate.expires - now) / _DAY for certificate in certificates), default=None)
-    if days is None or days > _NOTICE_DAYS:
+    if not certificates:
+        return ""
+    earliest = min(certificate.expires for certificate in certificates)
+    days = (earliest - now) / _DAY
+    if days > _NOTICE_DAYS:
         return ""
     if days < 1:
         return "expires within a day" if days > 0 else "has expired"

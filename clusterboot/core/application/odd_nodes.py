@@ -15,13 +15,17 @@ def odd_groups(values: Mapping[str, Hashable], views: Views) -> Iterator[tuple[l
     """
 
     def weight(names: list[str]) -> tuple[int, ...]:
-        owners = sum(bool(views[name].me.slots) for name in names)
-        return owners + sum(views[name].me.is_replica for name in names), owners, len(names)
+        owners = [name for name in names if views[name].me.slots]
+        replicas = [name for name in names if views[name].me.is_replica]
+        holder_count = len(owners) + len(replicas)
+        return holder_count, len(owners), len(names)
 
     groups = group_pairs((value, name) for name, value in values.items()).values()
     if len(groups) > 1:
         usual = max(groups, key=weight)
-        yield from ((names, usual) for names in groups if names is not usual)
+        for names in groups:
+            if names is not usual:
+                yield names, usual
 
 
 def name_group(names: Sequence[str]) -> str:

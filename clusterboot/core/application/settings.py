@@ -14,7 +14,13 @@ from clusterboot.core.nodes.borrowed import NODE_TIMEOUT, is_lowered_without_mar
 from clusterboot.core.nodes.views import View, Views, group_pairs
 from clusterboot.errors import Problem, warning
 
-_POLICY, _EVENTS, _COVERAGE = "maxmemory-policy", "notify-keyspace-events", "cluster-require-full-coverage"
+_POLICY = "maxmemory-policy"
+_EVENTS = "notify-keyspace-events"
+_COVERAGE = "cluster-require-full-coverage"
+# The setting appendonly for each value of aof_enabled in INFO.
+_APPENDONLY = {"0": "no", "1": "yes"}
+# The classes of keyspace events that the flag A stands for.
+_ALL_EVENT_CLASSES = "g$lshzxetd"
 COMPARED_SETTINGS = ("appendonly", "appendfsync", "save", _EVENTS, _COVERAGE)
 """The settings that are needed here, and that a look does not read."""
 
@@ -40,8 +46,11 @@ def setting_warnings(views: Views, layout: Layout) -> Iterator[Problem]:
 
 def settings_of(view: View) -> dict[str, str]:
     """Return a node's own settings, as far as CONFIG or INFO show them."""
-    settings = {_POLICY: view.info.get("maxmemory_policy"), "maxmemory": view.info.get("maxmemory")}
-    settings["appendonly"] = {"0": "no", "1": "yes"}.get(view.info.get("aof_enabled", ""))
+    settings = {
+        _POLICY: view.info.get("maxmemory_policy"),
+        "maxmemory": view.info.get("maxmemory"),
+        "appendonly": _APPENDONLY.get(view.info.get("aof_enabled", "")),
+    }
     settings |= original_settings(view.config)
     return {setting: value for setting, value in settings.items() if value is not None}
 
@@ -50,7 +59,8 @@ class _Nodes:
     """The facts that the rules share. `settings` has each node's values."""
 
     def __init__(self, views: Views, layout: Layout) -> None:
-        self.views, self.layout = views, layout
+        self.views = views
+        self.layout = layout
         self.settings = {name: settings_of(view) for name, view in views.items()}
 
     def compare(
@@ -68,10 +78,13 @@ class _Nodes:
         The hint has a command if it is `harmless` to change the odd value to the usual one.
         """
         values = {name: self.settings[name][setting] for name in names if setting in self.settings[name]}
-        for group, others in odd_groups({name: key(value) for name, value in values.items()}, self.views):
-            if not (odd := [name for name in group if name not in self.layout.leaving]):
+        comparable = {name: key(value) for name, value in values.items()}
+        for group, others in odd_groups(comparable, self.views):
+            odd = [name for name in group if name not in self.layout.leaving]
+            if not odd:
                 continue
-            old, new = values[odd[0]], values[others[0]]
+            old = values[odd[0]]
+            new = values[others[0]]
             message = f"{with_verb(odd, 'has')} {setting} {show_value(old)}, unlike {name_group(others)} "
             message += f"({show_value(new)}), so {effect}."
             problem = warning("settings-differ", message, odd[0], others[0])
@@ -91,7 +104,11 @@ def show_value(value: str) -> str:
 
 def persistence_of(settings: Mapping[str, str]) -> str:
     """Return the setting that keeps a node's keys over a restart: "appendonly", "save" or ""."""
-    return "appendonly" if settings.get("appendonly") == "yes" else "save" if settings.get("save") else ""
+    if settings.get("appendonly") == "yes":
+        return "appendonly"
+    if settings.get("save"):
+        return "save"
+    return ""
 
 
 def _persistence(nodes: _Nodes) -> Iterator[Problem]:
@@ -105,12 +122,17 @@ def _persistence(nodes: _Nodes) -> Iterator[Problem]:
     if not _shards_differ(kinds, layout):
         return
     shared = shares_a_directory(nodes.views)
+    setting = "appendonly" if with_aof else "save"
+
+    def is_off(value: str) -> bool:
+        return value in ("", "no")
+
     yield from nodes.compare(
-        "appendonly" if with_aof else "save",
+        setting,
         owners,
         "some shards lose writes in a restart",
-        key=lambda value: value in ("", "no"),
-        harmless=lambda old, new: old in ("", "no") and not shared,
+        key=is_off,
+        harmless=lambda old, new: is_off(old) and not shared,
         caution="persistence needs a writable directory with free space, and separate files for each node",
     )
 
@@ -121,21 +143,24 @@ def _shards_differ(values: Mapping[str, str], layout: Layout) -> bool:
     If only replicas persist, a failover makes the primaries differ, but all shards still have the same mix.
     """
     shards = group_pairs((layout.shard_of(name), value) for name, value in values.items())
-    return len({frozenset(shards[layout.shard_of(name)]) for name in values if name in layout.owners}) > 1
+    primaries = [layout.shard_of(name) for name in values if name in layout.owners]
+    mixes = {frozenset(shards[primary]) for primary in primaries}
+    return len(mixes) > 1
 
 
 def _eviction(nodes: _Nodes) -> Iterator[Problem]:
     caution = "on a full node, a change can evict keys or block writes"
     yield from nodes.compare(_POLICY, nodes.views, "they act differently when full", caution=caution)
     # Shards may differ in size, but a replica has to hold all of its primary's keys.
-    for shard in group_pairs((nodes.layout.shard_of(name), name) for name in nodes.views).values():
+    shards = group_pairs((nodes.layout.shard_of(name), name) for name in nodes.views)
+    for shard in shards.values():
         effect = "a failover changes how much their shard can hold"
         yield from nodes.compare("maxmemory", shard, effect, caution=caution)
 
 
 def _notifications(nodes: _Nodes) -> Iterator[Problem]:
     def classes(flags: str) -> frozenset[str]:
-        return frozenset(flags.replace("A", "g$lshzxetd"))
+        return frozenset(flags.replace("A", _ALL_EVENT_CLASSES))
 
     def only_adds(old: str, new: str) -> bool:
         return classes(old) <= classes(new)

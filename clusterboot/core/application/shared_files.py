@@ -19,9 +19,13 @@ FILE_SETTINGS = ("dir", "dbfilename", "appenddirname", "appendfilename", "cluste
 
 def shared_file_warnings(views: Views) -> Iterator[Problem]:
     """Yield a warning for each group of nodes that may share a data file."""
-    shared = group_pairs(file for neighbors in _by_directory(views) for file in _shared_files(neighbors))
-    for names, files in shared.items():
-        paths, settings = zip(*files, strict=True)
+    files_by_names: dict[tuple[str, ...], list[tuple[str, str]]] = {}
+    for neighbors in _by_directory(views):
+        for names, path, setting in _shared_files(neighbors):
+            files_by_names.setdefault(names, []).append((path, setting))
+    for names, files in files_by_names.items():
+        paths = [path for path, _ in files]
+        settings = [setting for _, setting in files]
         message = f"{join_few(names)} may share {join_words(paths)}. If so, they overwrite each other's "
         message += "data, and a restart loses keys."
         hint = f"give each node its own {join_words(settings)} in its config file. Then restart them "
@@ -36,9 +40,14 @@ def shares_a_directory(views: Views) -> bool:
 
 def _by_directory(views: Views) -> Iterator[list[View]]:
     """Yield the groups of nodes that have the same host and directory, unless they are in containers."""
-    known = (view for view in views.values() if "dir" in view.config)
-    places = (((is_loopback_address(view.ip) or view.ip, view.config["dir"]), view) for view in known)
-    for group in group_pairs(places).values():
+    views_by_place: dict[tuple[str, str], list[View]] = {}
+    for view in views.values():
+        if "dir" in view.config:
+            # All loopback addresses are on the same host.
+            host = "127.0.0.1" if is_loopback_address(view.ip) else view.ip
+            place = (host, view.config["dir"])
+            views_by_place.setdefault(place, []).append(view)
+    for group in views_by_place.values():
         processes = {view.info.get("process_id", view.name) for view in group}
         # Redis 6.2 does not show this setting.
         locks = {view.config.get("cluster-config-file", view.name) for view in group}
@@ -46,18 +55,22 @@ def _by_directory(views: Views) -> Iterator[list[View]]:
             yield group
 
 
-def _shared_files(neighbors: list[View]) -> Iterator[tuple[tuple[str, ...], tuple[str, str]]]:
+def _shared_files(neighbors: list[View]) -> Iterator[tuple[tuple[str, ...], str, str]]:
     """Yield the names of nodes that share a file, with its path and the setting that names it."""
-    for path, group in group_pairs((_path(view, "dbfilename"), view) for view in neighbors).items():
+    by_rdb_path = group_pairs((_path(view, "dbfilename"), view) for view in neighbors)
+    for path, group in by_rdb_path.items():
         # A full sync writes this file even without save points.
         if len(group) > 1 and any(view.config.get("save") or view.me.is_replica for view in group):
-            yield tuple(view.name for view in group), (path, "dbfilename")
+            names = tuple(view.name for view in group)
+            yield names, path, "dbfilename"
     with_aof = (view for view in neighbors if view.config.get("appendonly") == "yes")
-    paths = ((_path(view, "appenddirname", "appendfilename"), view.name) for view in with_aof)
-    for path, names in group_pairs(paths).items():
-        if len(names) > 1:
-            yield tuple(names), (path, "appendfilename")
+    by_aof_path = group_pairs((_path(view, "appenddirname", "appendfilename"), view) for view in with_aof)
+    for path, group in by_aof_path.items():
+        if len(group) > 1:
+            names = tuple(view.name for view in group)
+            yield names, path, "appendfilename"
 
 
 def _path(view: View, *settings: str) -> str:
-    return join(view.config["dir"], *(view.config.get(setting, "") for setting in settings))
+    parts = [view.config.get(setting, "") for setting in settings]
+    return join(view.config["dir"], *parts)

@@ -19,11 +19,13 @@ _ANY_LOGIN = "nopass"
 _FLAGS = {"on", "off", "sanitize-payload", "skip-sanitize-payload"}
 # What monitoring, replicas and administrators send. CLIENT LIST shows NULL before a client's first command.
 _NOT_DATA = {
-    *("null", "auth", "hello", "ping", "echo", "select", "readonly", "readwrite", "reset", "quit", "time"),
-    *("info", "role", "dbsize", "lastsave", "slowlog", "commandlog", "latency", "memory", "monitor"),
-    *("acl", "client", "cluster", "command", "config", "debug", "function", "module", "pubsub", "script"),
-    *("replconf", "psync", "sync", "save", "bgsave", "bgrewriteaof"),
-}
+    "null", "auth", "hello", "ping", "echo", "select", "readonly", "readwrite", "reset", "quit", "time",
+    "info", "role", "dbsize", "lastsave", "slowlog", "commandlog", "latency", "memory", "monitor",
+    "acl", "client", "cluster", "command", "config", "debug", "function", "module", "pubsub", "script",
+    "replconf", "psync", "sync", "save", "bgsave", "bgrewriteaof",
+}  # fmt: skip
+# The flags in CLIENT LIST for a primary, a replica and MONITOR.
+_NOT_APPLICATION_FLAGS = {"M", "S", "O"}
 # What client libraries send on connecting. Redis 7.0 shows NULL after CLIENT SETINFO, which it lacks.
 _HANDSHAKE = {"null", "auth", "hello", "readonly", "client|setinfo", "cluster|slots", "cluster|shards"}
 # Connections that have moved keys stay open for a while.
@@ -41,13 +43,21 @@ class User(NamedTuple):
 
     def grants(self, signs: str) -> set[str]:
         """Return the rules that start with `signs`: + for commands, ~ or % for keys, & for channels."""
-        return {rule for rules in self.rules for rule in rules if isinstance(rule, str) and rule[0] in signs}
+        granted = set()
+        for selector in self.rules:
+            for rule in selector:
+                # The other items are pairs of rules (see `_comparable_rules`).
+                if isinstance(rule, str) and rule[0] in signs:
+                    granted.add(rule)
+        return granted
 
     def __repr__(self) -> str:
         return f"User(enabled={self.enabled})"
 
 
 Users = Mapping[str, User]
+# The nodes on which a user differs, a verb for how, and the other nodes.
+_Difference = tuple[tuple[str, ...], str, tuple[str, ...]]
 
 
 def parse_users(lines: Sequence[str]) -> dict[str, User]:
@@ -58,31 +68,42 @@ def parse_users(lines: Sequence[str]) -> dict[str, User]:
         first, *selectors = definition.split(" (")
         words = first.split()
         passwords = frozenset(word for word in words if word.startswith("#") or word == _ANY_LOGIN)
-        rules = [[word for word in words if word not in passwords and word not in _FLAGS]]
-        rules += [selector.removesuffix(")").split() for selector in selectors]
-        users[name] = User("on" in words, passwords, frozenset(map(_comparable_rules, rules)))
+        main_rules = [word for word in words if word not in passwords and word not in _FLAGS]
+        rules = {_comparable_rules(main_rules)}
+        for selector in selectors:
+            selector_rules = selector.removesuffix(")").split()
+            rules.add(_comparable_rules(selector_rules))
+        users[name] = User(enabled="on" in words, passwords=passwords, rules=frozenset(rules))
     return users
 
 
 def _comparable_rules(rules: Sequence[str]) -> frozenset[object]:
     """Return the rules without their order, except where a category may override an earlier rule."""
-    pairs = combinations((rule for rule in rules if rule[0] in "+-"), 2)
-    return frozenset((*rules, *((old, new) for old, new in pairs if new[1:2] == "@" and old[0] != new[0])))
+    comparable: set[object] = set(rules)
+    command_rules = [rule for rule in rules if rule[0] in "+-"]
+    for earlier, later in combinations(command_rules, 2):
+        opposite_signs = earlier[0] != later[0]
+        if opposite_signs and later.startswith(("+@", "-@")):
+            comparable.add((earlier, later))
+    return frozenset(comparable)
 
 
 def is_data_command(command: str) -> bool:
     """Return whether a command, as CLIENT LIST and INFO name it, works with keys or messages."""
-    return command.lower().partition("|")[0] not in _NOT_DATA
+    name, _, _subcommand = command.lower().partition("|")
+    return name not in _NOT_DATA
 
 
 def is_from_application(line: str) -> bool:
     """Return whether a line of CLIENT LIST looks like an application's connection, however long idle."""
     client = parse_client(line)
-    flags, command = {*client.get("flags", "")}, client.get("cmd", "null").lower()
-    if flags & {*"MSO"} or command in _MOVING_KEYS:  # a primary, a replica, or MONITOR
+    flags = set(client.get("flags", ""))
+    command = client.get("cmd", "null").lower()
+    if flags & _NOT_APPLICATION_FLAGS or command in _MOVING_KEYS:
         return False
     kept_alive = command == "ping" and bool(client.get("lib-name"))
-    return "P" in flags or kept_alive or command in _HANDSHAKE or is_data_command(command)
+    is_subscriber = "P" in flags
+    return is_subscriber or kept_alive or command in _HANDSHAKE or is_data_command(command)
 
 
 def active_users(client_list: str) -> set[str]:
@@ -90,7 +111,7 @@ def active_users(client_list: str) -> set[str]:
     active = set()
     for line in client_list.splitlines():
         client = parse_client(line)
-        flags = {*client.get("flags", "")}
+        flags = set(client.get("flags", ""))
         has_data_command = is_data_command(client.get("cmd", "null"))
         recent = "b" in flags or to_int(client.get("idle", "")) <= _MAX_IDLE_SECONDS  # b: blocked
         # P is a subscriber, and M the stream of writes from a primary.
@@ -119,12 +140,15 @@ def locked_out(source: Users, target: Users) -> dict[str, str]:
 def declared_users(nodes: Collection[Node]) -> set[str]:
     """Return the users that may differ between `nodes`, because the topology gives them different logins."""
     logins = {node.auth or Auth() for node in nodes}
-    return {auth.username or "default" for auth in logins} if len(logins) > 1 else set()
+    if len(logins) <= 1:
+        return set()
+    return {auth.username or "default" for auth in logins}
 
 
 def name_users(names: Sequence[str]) -> str:
     """Return "the user app" or "the users app and jobs"."""
-    return f"the user{'s' if len(names) > 1 else ''} {join_few(names)}"
+    noun = "users" if len(names) > 1 else "user"
+    return f"the {noun} {join_few(names)}"
 
 
 def definitions_line(node: str) -> str:
@@ -134,17 +158,7 @@ def definitions_line(node: str) -> str:
 
 def user_warnings(topology: Topology, views: Views, users: Mapping[str, Users]) -> Iterator[Problem]:
     """Yield the warnings about users that differ. `users` has the nodes that could be asked."""
-    nodes = [node for node in topology.nodes if node.name in users]
-    declared = declared_users(nodes)
-    by_login = group_pairs((node.auth, node.name) for node in nodes).values()
-    differences = group_pairs(
-        ((tuple(staying), verb, tuple(others)), user)
-        for user in sorted(set().union(*users.values()))
-        for names in (by_login if user in declared else [[*users]])
-        for odd, verb, others in _differences({name: users[name].get(user) for name in names}, views)
-        if (staying := [name for name in odd if name not in topology.leaving])
-    )
-    for (odd, verb, others), names in differences.items():
+    for (odd, verb, others), names in _users_by_difference(topology, views, users).items():
         if verb:
             message = f"{with_verb(odd, verb)} {name_users(names)}, unlike {name_group(others)}, so "
             message += "logins may work on only some nodes."
@@ -157,23 +171,55 @@ def user_warnings(topology: Topology, views: Views, users: Mapping[str, Users]) 
         yield warning("users-differ", message, odd[0], others[0], hint=hint, extra_lines=lines)
 
 
+def _users_by_difference(
+    topology: Topology, views: Views, users: Mapping[str, Users]
+) -> dict[_Difference, list[str]]:
+    """Return the names of the users that differ, grouped by how they do. Retiring nodes are not blamed."""
+    nodes = [node for node in topology.nodes if node.name in users]
+    declared = declared_users(nodes)
+    by_login = group_pairs((node.auth, node.name) for node in nodes)
+    all_users = {user for node_users in users.values() for user in node_users}
+    differences: dict[_Difference, list[str]] = {}
+    for user in sorted(all_users):
+        if user in declared:
+            # Such a user has to be the same only on nodes with the same login.
+            groups = list(by_login.values())
+        else:
+            groups = [list(users)]
+        for group in groups:
+            user_on = {name: users[name].get(user) for name in group}
+            for odd, verb, others in _differences(user_on, views):
+                staying = tuple(name for name in odd if name not in topology.leaving)
+                if staying:
+                    difference = (staying, verb, tuple(others))
+                    differences.setdefault(difference, []).append(user)
+    return differences
+
+
 def _differences(
     user_on: Mapping[str, User | None], views: Views
 ) -> Iterator[tuple[list[str], str, list[str]]]:
     """Yield the nodes on which a user differs, a verb for how ("" for its rules), and the other nodes."""
     present = {name: user for name, user in user_on.items() if user}
     if present:
-        yield [name for name in user_on if name not in present], "lacks", [*present]
-    for odd, others in odd_groups({name: user.enabled for name, user in present.items()}, views):
-        yield odd, "has enabled" if present[odd[0]].enabled else "has disabled", others
+        lacking = [name for name in user_on if name not in present]
+        yield lacking, "lacks", list(present)
+    is_enabled = {name: user.enabled for name, user in present.items()}
+    for odd, others in odd_groups(is_enabled, views):
+        verb = "has enabled" if is_enabled[odd[0]] else "has disabled"
+        yield odd, verb, others
     enabled = {name: user for name, user in present.items() if user.enabled}
-    for odd, others in odd_groups({name: user.passwords for name, user in enabled.items()}, views):
-        is_open = _ANY_LOGIN in enabled[odd[0]].passwords
-        yield odd, "requires no password for" if is_open else "has a different password for", others
+    passwords = {name: user.passwords for name, user in enabled.items()}
+    for odd, others in odd_groups(passwords, views):
+        is_open = _ANY_LOGIN in passwords[odd[0]]
+        verb = "requires no password for" if is_open else "has a different password for"
+        yield odd, verb, others
     # Each version prints equal rules in its own way.
     known = (view for view in views.only(enabled).values() if not view.hides_info)
-    for names in group_pairs(((view.kind, view.version), view.name) for view in known).values():
-        for odd, others in odd_groups({name: enabled[name].rules for name in names}, views):
+    by_version = group_pairs(((view.kind, view.version), view.name) for view in known)
+    for names in by_version.values():
+        rules = {name: enabled[name].rules for name in names}
+        for odd, others in odd_groups(rules, views):
             yield odd, "", others
 
 
