@@ -1,7 +1,8 @@
 """Fixtures for all tests, built from tests/harness.
 
 Tests that start servers get the marker `server` from here, and run last. Unless they are marked `smoke`, they
-also get `slow`, which keeps them out of `make test`.
+also get `slow`, which keeps them out of `make test`. With `--turn`, slow cases that only repeat a test on
+another kind of server are left out (tests/harness/turns.py).
 """
 
 from __future__ import annotations
@@ -9,10 +10,11 @@ from __future__ import annotations
 import asyncio
 import gc
 import os
+import re
 import shutil
 import signal
 import uuid
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
@@ -22,6 +24,7 @@ from _pytest.mark import ParameterSet
 from hypothesis import HealthCheck, Phase, settings
 
 from tests.harness import servers as harness
+from tests.harness import turns
 from tests.harness.servers import DIFFER, KINDS, Missing, Servers
 from tests.models import virtual_clock
 
@@ -46,21 +49,80 @@ settings.register_profile(
 )
 
 _STARTS_SERVERS = {"server_kind", "any_server", "servers", "require"}
+# Set by `pytest_configure`, because `in_soak_on_all` also runs in decorators, which have no config.
+_soak_is_excluded = False
+
+
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption(
+        "--turn",
+        type=int,
+        choices=range(turns.TURNS),
+        help="run each slow test on only one of its kinds of server, as this turn of CI does",
+    )
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    global _soak_is_excluded
+    _soak_is_excluded = _excludes_soak(config.getoption("markexpr"))
+
+
+def _excludes_soak(expression: str) -> bool:
+    """Return whether an expression of `-m` has `not soak` as a condition for all tests."""
+    outside_parentheses = re.sub(r"\(.*\)", "", expression)
+    return "not soak" in outside_parentheses.split(" and ") and " or " not in outside_parentheses
+
+
+def pytest_report_header(config: pytest.Config) -> list[str]:
+    turn = config.getoption("turn")
+    if turn is None:
+        return []
+    return [f"turn: {turn}; to replay it: CLUSTERBOOT_TEST_TURN={turn} make test-turn"]
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """Keep the garbage collector from walking through all modules and thousands of tests, now and later."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.freeze()
+        gc.enable()
 
 
 @pytest.hookimpl(tryfirst=True)
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     for item in items:
         if _STARTS_SERVERS & set(getattr(item, "fixturenames", ())):
             item.add_marker(pytest.mark.server)
-        if any(map(item.get_closest_marker, ("server", "network"))) and not _is_smoke_test(item):
+        if _markers(item) & {"server", "network"} and not _is_smoke_test(item):
             item.add_marker(pytest.mark.slow)
+    turn = config.getoption("turn")
+    if turn is not None:
+        resting = _resting(items, turn)
+        config.hook.pytest_deselected(items=[item for item in items if item.nodeid in resting])
+        items[:] = [item for item in items if item.nodeid not in resting]
     items.sort(key=_order)
+    if "PYTEST_XDIST_WORKER" in os.environ:
+        # A long test near the end would leave the other workers idle.
+        items.sort(key=lambda item: item.get_closest_marker("long") is None)
 
 
-def pytest_collection_finish() -> None:
-    # Otherwise every full garbage collection walks through all modules and thousands of collected tests.
-    gc.freeze()
+def _markers(item: pytest.Item) -> set[str]:
+    return {marker.name for marker in item.iter_markers()}
+
+
+def _resting(items: Sequence[pytest.Item], turn: int) -> set[str]:
+    """Return the IDs of the slow cases that this turn leaves out."""
+    kinds = {}
+    for item in items:
+        parameters = _parameters(item)
+        kind = parameters.get("server_kind") or parameters.get("kind")
+        if isinstance(kind, str) and not _markers(item) & {"soak", "every_turn"}:
+            kinds[item.nodeid] = kind
+    slow = {item.nodeid for item in items if item.get_closest_marker("slow")}
+    return turns.left_out(kinds, turn) & slow
 
 
 def _is_smoke_test(item: pytest.Item) -> bool:
@@ -80,8 +142,8 @@ def _order(item: pytest.Item) -> tuple[bool, str, bool]:
 
     Slow tests follow the fast ones, so that a run that stops at the first failure stops early.
     """
-    server, slow = (item.get_closest_marker(name) is not None for name in ("server", "slow"))
-    return server, _parameters(item).get("server_kind", ""), slow
+    markers = _markers(item)
+    return "server" in markers, _parameters(item).get("server_kind", ""), "slow" in markers
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
@@ -109,6 +171,8 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
 def in_soak_on_all(kinds: Sequence[str]) -> list[ParameterSet]:
     """Return these kinds of server, and all others with the marker `soak`."""
     every_kind = dict.fromkeys((*KINDS, *kinds))
+    if _soak_is_excluded:  # each worker would create thousands of cases, only to deselect them
+        return [pytest.param(kind) for kind in every_kind if kind in kinds]
     return [pytest.param(kind, marks=() if kind in kinds else pytest.mark.soak) for kind in every_kind]
 
 

@@ -117,6 +117,7 @@ def changes(output: str) -> list[int]:
 
 
 @pytest.mark.parametrize("count", [2, pytest.param(6, marks=pytest.mark.soak)])
+@pytest.mark.long
 def test_the_page_forms_a_cluster_and_its_second_run_changes_nothing(example: Example, count: int) -> None:
     if count == 2:  # Ansible takes many seconds for each host
         example.hosts("12")
@@ -127,6 +128,7 @@ def test_the_page_forms_a_cluster_and_its_second_run_changes_nothing(example: Ex
     assert not (example.folder / "local").exists()
 
 
+@pytest.mark.long
 def test_only_outdated_servers_restart_and_a_host_is_drained_before_it_stops(example: Example) -> None:
     example.hosts("1234")
     example.play()

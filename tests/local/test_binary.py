@@ -18,6 +18,7 @@ from tests.local.processes import fake
 
 
 @pytest.mark.about("starting")
+@pytest.mark.every_turn
 def test_the_server_at_a_path_is_asked_for_its_version(server_kind: str) -> None:
     server = find_server(binary(server_kind))
     assert server.path == binary(server_kind)

@@ -58,6 +58,7 @@ def new_servers(tmp_path: Path) -> NewServers:
 
 
 @pytest.mark.about("starting")
+@pytest.mark.every_turn
 def test_servers_have_their_own_settings_and_private_folders(
     server_kind: str, begin: Begin, new_servers: NewServers
 ) -> None:

@@ -9,13 +9,14 @@ import pytest
 
 from tests.harness import netns
 
-_HERE = Path(__file__).parent
+# As text, because comparing the paths of all tests takes half a second.
+_HERE = f"{Path(__file__).parent}{os.sep}"
 
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     for item in items:
-        if _HERE in item.path.parents:
+        if str(item.path).startswith(_HERE):
             item.add_marker(pytest.mark.network)
 
 

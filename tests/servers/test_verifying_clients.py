@@ -54,6 +54,7 @@ def test_a_comparison_finds_every_kind_of_damage(trio: Nodes) -> None:
 
 
 @pytest.mark.about("hiding")
+@pytest.mark.every_turn
 def test_keys_that_a_node_hides_are_found(trio: Nodes) -> None:
     if trio.kind in ("redis62", "redis70", "redis74", "redis80"):
         pytest.skip("no CLUSTER SLOT-STATS: it hides none")

@@ -241,6 +241,7 @@ def test_the_command_and_the_probe_of_every_step(version: dict[str, str], adding
     ]
 
 
+@pytest.mark.every_turn
 def test_real_servers_refuse_in_known_words(server_kind: str, servers: Callable[..., Servers]) -> None:
     """A fresh node, a node without the CLUSTER command, and a server that is not a cluster node."""
     extra = ([], ["--rename-command", "CLUSTER", ""], ["--cluster-enabled", "no"])

@@ -124,6 +124,7 @@ def _clients(cluster: FilledCluster, times: Mapping[str, int]) -> Iterator[None]
 
 
 @only("redis810", "valkey91", soak=("redis82", "redis86", "valkey80", "valkey81"))
+@pytest.mark.every_turn
 def test_load_is_counted_for_a_short_time_and_shared_out(nodes: Take) -> None:
     """One key gets most of the commands, so its primary keeps that key and almost nothing else."""
     cluster = FilledCluster(nodes(3), Data(300))
@@ -191,6 +192,7 @@ def test_load_is_refused_where_a_server_cannot_count_it(trio: Nodes) -> None:
 
 
 @on("redis70", "redis810", "valkey91")
+@pytest.mark.every_turn
 def test_the_documented_rules_are_enough_to_measure(trio: Nodes) -> None:
     """Keys in multiple databases are also counted."""
     allow(trio, for_rebalance(trio.kind))

@@ -24,6 +24,7 @@ pytestmark = pytest.mark.server
         (2, "redis70", "weights roll primaries"),
     ],
 )
+@pytest.mark.long
 def test_a_short_life(seed: int, kind: str, operations: str, require: Callable[[str], str]) -> None:
     result = live(seed, require(kind), operations.split())
     assert not result.failure, result.failure

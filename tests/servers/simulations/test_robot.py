@@ -31,6 +31,7 @@ SHORT = {
 pytestmark = pytest.mark.server
 
 
+@pytest.mark.long
 def test_the_advice_saves_every_key(require: Callable[[str], str]) -> None:
     """The scenarios run concurrently, because they spend most of their time waiting.
 

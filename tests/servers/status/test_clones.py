@@ -27,6 +27,7 @@ def copied(servers: Servers, original: int, copy: int) -> None:
 
 
 @pytest.mark.about("forming")
+@pytest.mark.every_turn
 def test_the_hint_stops_a_copied_server_and_saves_its_data(
     server_kind: str, servers: Callable[..., Servers], tmp_path: Path
 ) -> None:

@@ -41,6 +41,7 @@ def stop(nodes: Nodes) -> None:
 
 
 @pytest.mark.about("forming")
+@pytest.mark.every_turn
 def test_the_steps_from_one_server_to_a_cluster_keep_every_key(
     redis_cli: str, server_kind: str, servers: Callable[..., Servers], tmp_path: Path
 ) -> None:

@@ -158,6 +158,7 @@ def test_what_jobs_cannot_move_is_copied(cluster: Cluster, monkeypatch: pytest.M
 
 
 @on_both
+@pytest.mark.every_turn
 def test_a_snapshot_waits_for_the_child_that_saves_and_needs_no_log_of_its_end(cluster: Cluster) -> None:
     fill(cluster, SOURCE, range(200, 300), 25)
     setting, least, most = (
@@ -219,6 +220,7 @@ def settle(cluster: Cluster, during: Callable[[], None]) -> bool:
 
 
 @on_both
+@pytest.mark.every_turn
 def test_jobs_of_a_killed_run_are_waited_for_unless_they_make_no_progress(cluster: Cluster) -> None:
     for slots, going_on in (((0, 9), True), ((10, 19), False)):
         cluster.hold(on=True)
@@ -237,6 +239,7 @@ def test_jobs_of_a_killed_run_are_waited_for_unless_they_make_no_progress(cluste
 
 
 @on_both
+@pytest.mark.every_turn
 def test_status_names_the_slots_that_move(cluster: Cluster) -> None:
     cluster.hold(on=True)
     cluster.start(TARGET, 100, 119)

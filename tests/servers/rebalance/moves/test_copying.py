@@ -195,6 +195,7 @@ def test_functions_that_the_target_lacks_are_copied_and_others_refused(trio: Nod
 
 
 @on("redis70", "valkey91")
+@pytest.mark.every_turn
 def test_a_key_that_would_block_its_node_too_long_is_refused(
     trio: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -15,6 +15,7 @@ _EMPTY, _TO_SOURCE, _TO_TARGET, _TO_NOBODY, _TO_ANOTHER, _UNMARKED, _BOTH = _SLO
 
 
 @on("redis70", "redis810", "valkey80-tls")
+@pytest.mark.every_turn
 def test_half_finished_moves_end_with_each_slot_where_its_keys_are(trio: Nodes) -> None:
     """All keys have moved from node 0 to node 2, and SETSLOT NODE has reached only some nodes."""
     keys = fill(trio, 0, range(_TO_SOURCE, _SLOTS[-1] + 1), 70)

@@ -92,6 +92,7 @@ def test_the_keys_of_an_unassigned_slot_move_to_its_new_owner(trio: Nodes, info:
 
 
 @pytest.mark.about("hiding")
+@pytest.mark.every_turn
 def test_a_leftover_key_does_not_reappear_when_its_slot_moves(trio: Nodes) -> None:
     keys = fill(trio, 0, _SLOT, 5)
     trio.ok(1, "CLUSTER", "BUMPEPOCH")  # as if it had owned the slot

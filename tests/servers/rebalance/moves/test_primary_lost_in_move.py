@@ -63,6 +63,7 @@ def _finish(six: Nodes, run, keys: list[str], victim: int) -> int:
 
 @pytest.mark.about("moving")
 @pytest.mark.parametrize("victim", [0, pytest.param(1, marks=pytest.mark.soak)])
+@pytest.mark.every_turn
 def test_all_slots_arrive_although_a_source_dies(server_kind: str, start: Start, victim: int) -> None:
     six, keys, up = _prepare(start, server_kind, 1500)
     process = six.servers.processes[victim]

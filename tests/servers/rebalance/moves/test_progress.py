@@ -202,6 +202,7 @@ def test_waiting_for_a_save_counts_while_it_advances(trio: Nodes, monkeypatch: p
 
 
 @on_both
+@pytest.mark.every_turn
 def test_keys_that_clients_add_do_not_keep_a_stuck_job_alive(
     trio: Nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:

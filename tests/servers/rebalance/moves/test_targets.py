@@ -111,6 +111,7 @@ def test_keys_that_a_target_of_redis_cannot_take_stay_at_their_source(start: Sta
 
 
 @pytest.mark.parametrize("kind", ["redis70", "valkey91"])
+@pytest.mark.every_turn
 def test_keys_of_modules_are_not_copied_to_a_node_without_them(kind: str, start: Start) -> None:
     """Otherwise slots would stay open. On Valkey, the user may have no access to keys."""
     need("redis70")
@@ -135,6 +136,7 @@ def test_keys_of_modules_are_not_copied_to_a_node_without_them(kind: str, start:
 
 
 @pytest.mark.parametrize("server_kind", ["redis810", "valkey91"], indirect=True)
+@pytest.mark.every_turn
 def test_a_job_stops_with_all_keys_at_their_source_when_its_target_is_full(trio: Nodes) -> None:
     """Redis imports keys beyond maxmemory, and evicts them as soon as the task finishes."""
     write(trio, *(("SET", key, "x" * 1000) for key in keys_in(range(100), 10_000)))
