@@ -100,6 +100,7 @@ def start(control: ControlPlane, command: str, *words: str) -> subprocess.Popen[
 
 
 @pytest.mark.parametrize("interpreter", SHELLS)
+@pytest.mark.slow
 def test_run_sh_passes_its_arguments_as_they_were_typed(tmp_path: Path, interpreter: str) -> None:
     typed = ["", "two  words", "\"'", "|&;<>*", "\\n\\", "a\nb\n", "$(REDIS_PASSWORD)$$", "é", "-"]
     control = ControlPlane(tmp_path, JOB, [DONE])
@@ -138,11 +139,13 @@ def test_run_sh_says_what_happens_to_its_job(
     assert len(lines) == len(messages) == sum(words in errors for words in messages), errors
 
 
+@pytest.mark.slow
 def test_run_sh_exits_when_nobody_reads_its_output(tmp_path: Path, shell: str) -> None:
     control = ControlPlane(tmp_path, JOB, [DONE | {"log": "a\n" * 100000}])
     assert start(control, f'{shell} "$0" status | head -n 1').communicate(timeout=120)[0] == "a\n"
 
 
+@pytest.mark.slow
 def test_after_ctrl_c_the_job_of_run_sh_continues(tmp_path: Path, shell: str) -> None:
     control = ControlPlane(tmp_path, JOB, [RUNNING | {"log": "moving\n"}])
     process = start(control, f'exec {shell} "$0" up')

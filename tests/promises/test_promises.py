@@ -201,6 +201,7 @@ def keeps_commands(commit: str, section: str, folder: Path, servers: Servers | N
 
 
 @each_commit
+@pytest.mark.slow
 def test_command_lines_and_documents_keep_working(commit: str, tmp_path: Path) -> None:
     keeps_commands(commit, "alone", tmp_path)
 

@@ -75,6 +75,7 @@ def test_nothing_active_gets_past_even_when_a_caller_forgot_to_clean_it() -> Non
     ),
 )
 @settings(max_examples=150, derandomize=True, deadline=None)
+@pytest.mark.slow
 def test_every_width_and_text_makes_a_table(width: int, rows: list[tuple[str, str, str, str]]) -> None:
     shown = table(width, rows)
     # A table with only empty cells is not shown.

@@ -155,6 +155,7 @@ def _clean_environment() -> dict[str, str]:
     return {**kept, "PYTHONPATH": str(ROOT), "PYTHONUTF8": "1"}
 
 
+@pytest.mark.slow
 def test_a_terminal_is_left_clean_and_coloured() -> None:
     shown = on_terminal({"TERM": "xterm-256color"})
     lines, cursor = screen(shown, 80)
@@ -167,6 +168,7 @@ def test_a_terminal_is_left_clean_and_coloured() -> None:
     assert "\x1b[1;31merror:" in shown
 
 
+@pytest.mark.slow
 def test_without_colour_the_screen_is_drawn_but_nothing_is_styled() -> None:
     shown = on_terminal({"TERM": "xterm-256color", "NO_COLOR": "1"})
     assert len(screen(shown, 80)[0]) == 3
@@ -174,6 +176,7 @@ def test_without_colour_the_screen_is_drawn_but_nothing_is_styled() -> None:
     assert not re.search(r"\x1b\[[\d;]*m", shown)
 
 
+@pytest.mark.slow
 def test_a_terminal_that_is_not_utf8_gets_ascii() -> None:
     shown = on_terminal({"TERM": "xterm", "PYTHONUTF8": "0", "PYTHONIOENCODING": "ascii"})
     lines, _ = screen(shown, 80)

@@ -67,6 +67,7 @@ def test_a_long_text_loses_its_middle() -> None:
 
 @given(st.text(st.characters(exclude_categories=()), max_size=200))
 @settings(max_examples=300, derandomize=True, deadline=None)
+@pytest.mark.slow
 def test_nothing_that_a_terminal_obeys_comes_through(given: str) -> None:
     shown = sanitize(given, 4000)
     assert shown.isprintable()
@@ -149,6 +150,7 @@ def test_json_and_the_comments_of_a_script_are_harmless_too() -> None:
 
 @given(st.lists(st.tuples(st.text(max_size=60), st.sampled_from(["", "red", "bold"])), max_size=8))
 @settings(max_examples=200, derandomize=True, deadline=None)
+@pytest.mark.slow
 def test_wrapping_loses_no_word(parts: list[tuple[str, str]]) -> None:
     shown = [(sanitize(text), style) for text, style in parts]
     to = console(40)

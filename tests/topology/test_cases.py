@@ -184,6 +184,7 @@ def test_problems_name_the_nodes_they_are_about() -> None:
     ],
     ids=["unknown keys", "unknown nodes", "settings", "duplicates"],
 )
+@pytest.mark.slow
 def test_a_file_of_nonsense_has_a_bounded_number_of_problems(text: str) -> None:
     problems = problems_in(text)
     assert len(problems) == 101
@@ -210,5 +211,6 @@ def test_a_file_of_nonsense_has_a_bounded_number_of_problems(text: str) -> None:
     ],
     ids=["entries", "address", "values"],
 )
+@pytest.mark.slow
 def test_a_file_that_is_too_large_is_refused_before_it_is_expanded(text: str, expected: str) -> None:
     assert written(problems_in(text)) == expected

@@ -164,6 +164,7 @@ def _check_any(read: Callable[..., Any], data: bytes) -> None:
 
 @examples(150)
 @given(data=STREAMS)
+@pytest.mark.slow
 def test_any_bytes_are_replies_or_a_known_error(read: Callable[..., Any], data: bytes) -> None:
     _check_any(read, data)
 

@@ -90,6 +90,7 @@ def test_odd_and_endless_replies_are_errors(data):
     ),
     st.integers(5, 2000),
 )
+@pytest.mark.slow
 def test_strings_that_look_like_replies_stay_strings(strings, size):
     assert (
         received(encode_command(*strings), size, lambda connection: connection.ask("SCAN", b"", 1)) == strings

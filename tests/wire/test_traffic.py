@@ -77,6 +77,7 @@ REPLIES = some.recursive(
     some.lists(some.sampled_from(["LIST", "GET", "SET", CANARY]), max_size=4),
     REPLIES,
 )
+@pytest.mark.slow
 def test_no_reply_of_a_command_that_reads_data_is_shown(name: str, words: list[str], reply: Reply) -> None:
     assert CANARY not in redact_reply((name, *words), reply).replace(f"{CANARY} ", "")
 

@@ -207,6 +207,7 @@ def test_a_hundred_nodes_cost_no_more_commands_than_they_must() -> None:
     assert len(fleet.sent) <= 10 * 100 + 3 * 2  # three nodes are also asked how long their links last
 
 
+@pytest.mark.slow
 def test_only_lost_meets_are_sent_again() -> None:
     fleet = Fleet("abcdef")
     lost = {fleet.ip("c"): "c", fleet.ip("e"): "e"}

@@ -192,6 +192,7 @@ def test_a_node_that_fell_silent_is_read_again_before_it_is_restored() -> None:
     assert "d" not in {name for _, name, *_ in fleet.settings}
 
 
+@pytest.mark.slow
 def test_the_replica_of_a_dead_primary_waits_for_twice_the_timeout_and_no_longer() -> None:
     fleet = Cluster(failing={"a": ALWAYS})
     restore(fleet)
@@ -325,6 +326,7 @@ def test_held_elections_wait_for_the_sync_of_their_own_node() -> None:
     assert min(time for time, name, *_ in fleet.settings if name == "e") < 0.2, "migration waits for nothing"
 
 
+@pytest.mark.slow
 def test_held_elections_wait_for_a_sync_no_longer_than_for_a_failing_primary() -> None:
     fleet = holding("d", syncing={"d": ALWAYS})
     restore(fleet)
@@ -333,6 +335,7 @@ def test_held_elections_wait_for_a_sync_no_longer_than_for_a_failing_primary() -
     assert reasons == {"d": "d has not finished its sync"}
 
 
+@pytest.mark.slow
 def test_a_sync_that_has_started_may_take_longer() -> None:
     fleet = holding("df", syncing={"d": (0.0, 30.0), "f": ALWAYS}, receiving={"d": (5.0, 30.0)})
     restore(fleet)
@@ -368,6 +371,7 @@ def test_servers_that_take_one_setting_in_a_command_tell_all_of_them() -> None:
     assert (settings, more) == (dict.fromkeys(SETTINGS, "7"), [])
 
 
+@pytest.mark.slow
 def test_a_sync_that_never_ends_does_not_keep_elections_off_forever(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("clusterboot.core.control.revert._MAX_SYNC_SECONDS", 20.0)
     fleet = holding("d", syncing={"d": ALWAYS}, receiving={"d": ALWAYS})

@@ -141,6 +141,7 @@ async def test_a_clone_is_seen_even_if_it_is_listed_only_for_moments(after: int)
     ("hidden_seconds", "overflows", "count", "seconds"),
     [(0, 0, 1, 1), (3, 0, 1, 3), (60, 0, 0, 11), pytest.param(60, 5, 0, 1, id="full send buffers")],
 )
+@pytest.mark.slow
 async def test_the_search_continues_while_a_node_keeps_reconnecting(
     hidden_seconds: int, overflows: int, count: int, seconds: int
 ) -> None:

@@ -141,6 +141,7 @@ def test_a_run_that_did_nothing_has_no_outcome() -> None:
     assert run.ended.warnings == tuple(run.warned.values())
 
 
+@pytest.mark.slow
 def test_a_run_that_is_cancelled_restores_and_dismisses_the_helper() -> None:
     for moment in range(1, 20):
         fleet = Fleet()

@@ -153,6 +153,7 @@ def test_a_refused_run_does_not_restore_settings_that_another_run_may_hold() -> 
     assert fleet.lowered == ["a", "b"]
 
 
+@pytest.mark.slow
 def test_repeated_meets_are_not_progress(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each MEET is resent after the lifetime of a handshake, and none counts as progress."""
     monkeypatch.setattr(Fleet, "_join", lambda *nodes: None)

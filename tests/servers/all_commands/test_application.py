@@ -52,7 +52,6 @@ def log_in(scene, index=0):
 
 
 @pytest.mark.about("forming")
-@pytest.mark.smoke("valkey91")
 def test_no_slot_moves_to_a_node_that_would_reject_the_application(scene):
     scene.start(2)
     scene.list_first(1)

@@ -124,7 +124,6 @@ def test_a_ready_result_has_the_keys_and_memory_of_a_replica_after_its_sync(
 
 @pytest.mark.about("clusterboot")
 @pytest.mark.parametrize("password", [None, "hunter2"])
-@pytest.mark.smoke("valkey91")
 def test_two_clusters_with_keys_are_merged_as_the_hint_says(
     server_kind: str, password: str | None, cluster: Clusters, tmp_path: Path
 ) -> None:

@@ -56,7 +56,6 @@ def retiring(nodes: Nodes, **keys: object):
 
 @pytest.mark.parametrize("options", [AOF, ()], ids=["AOF", "only a dump.rdb"])
 @pytest.mark.about("leaving")
-@pytest.mark.smoke("valkey91")
 def test_a_retired_replica_restarts_empty(start: Start, server_kind: str, options) -> None:
     nodes = pair(start, server_kind, *options)
     assert "disk-outdated" not in nodes.up(retiring(nodes), "--rebalance", "-o", "json").codes("warnings")

@@ -27,7 +27,7 @@ pytestmark = pytest.mark.about("clusterboot")
 @pytest.mark.parametrize(
     ("moment", "first", "step", "with_helper"),
     [
-        ("answered", 1, 18, True),
+        pytest.param("answered", 1, 18, True, marks=pytest.mark.smoke("valkey91")),
         ("sent", 10, 18, False),
         *(
             pytest.param(moment, 1, 1, with_helper, marks=pytest.mark.soak)
@@ -36,7 +36,6 @@ pytestmark = pytest.mark.about("clusterboot")
         ),
     ],
 )
-@pytest.mark.smoke("valkey91")
 def test_the_next_run_completes_a_killed_one(
     nodes: Take, moment: str, first: int, step: int, with_helper: bool
 ) -> None:

@@ -33,6 +33,7 @@ def versions(nodes: Nodes) -> set[str]:
 @pytest.mark.parametrize(
     ("old", "new"), [("redis70", "redis810"), ("valkey91", "valkey91"), ("valkey80-tls", "valkey80")]
 )
+@pytest.mark.long
 def test_no_write_is_lost_while_every_server_restarts(start: Start, old: str, new: str) -> None:
     six = start(6, kind=old, node_timeout=2000, extra=QUICK)
     file = six.file(replicas=1)
@@ -318,8 +319,9 @@ def test_roll_refuses_wrong_commands_and_clusters_before_the_first_restart(start
         assert run("roll", file, *words, exit=2).err.startswith(f"error: {message}")
 
 
-@pytest.mark.parametrize(("command", "waits"), [(("INFO",), 0), (("GET", "key"), 1)])
-@pytest.mark.smoke
+@pytest.mark.parametrize(
+    ("command", "waits"), [pytest.param(("INFO",), 0, marks=pytest.mark.smoke), (("GET", "key"), 1)]
+)
 def test_a_roll_waits_only_for_applications(start: Start, command: tuple, waits: int) -> None:
     two = start(2, node_timeout=2000, extra=QUICK)
     file = two.file(replicas=1)

@@ -129,7 +129,6 @@ def test_the_helper_restores_what_a_killed_run_has_lowered(nodes: Take) -> None:
     assert three.all_timers() == [OLD] * 3
 
 
-@pytest.mark.smoke
 def test_lowered_settings_are_named_by_a_dry_run_and_restored_by_refused_runs_and_resets(
     any_nodes: Take,
 ) -> None:
