@@ -2,6 +2,7 @@
 #   make demo   environment, embedded server, six local nodes, one cluster, and nothing left running
 #   make test   environment, servers, lint, types, the fast tests, and each command on real servers
 # make test-all also runs the slow tests, which make test-slow runs alone.
+# make test-turn runs the slow tests as CI does, most of them on only one of their server versions.
 # make clients changes clusters while ioredis, node-redis and GLIDE use them. It needs Node.js and npm.
 # The rest: make redis-py (the client with the oldest redis-py), make containers (Docker Compose and the image),
 # make soak (the long tests, more kinds of servers, and make mutants), make bench (the benchmarks), make pictures
@@ -11,25 +12,38 @@ PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
 PYTEST := $(BIN)/python -m pytest
+# In make test, the limit for a Hypothesis test. The slow tests repeat it with all its examples.
+FEW_EXAMPLES := 10
+# Three at a time keep two cores busy. More only starve the servers, whose timeouts are short in tests.
+WORKERS := 3
+SLOW_TESTS := $(PYTEST) -m "(slow or hypothesis) and not soak" -n $(WORKERS) --dist worksteal
 # As in pyproject.toml.
 OLDEST_REDIS_PY := 6.2
 
 # If it is set, every process that the tests start recompiles all modules.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-slow test-all check redis-py clients containers soak mutants bench pictures package format schema clean
+.PHONY: demo test fast-tests test-slow test-all test-turn check redis-py clients containers soak mutants bench
+.PHONY: pictures package format schema clean
 
 demo: $(VENV)/.installed
 	@sh examples/demo.sh $(BIN)/clusterboot topologies/local.yaml
 
-test: check $(VENV)/.servers
-	$(PYTEST) -m "not slow and not soak" -n 4 --dist worksteal
+# The checks run beside the tests, because they use only one core.
+test: $(VENV)/.developing $(VENV)/.servers
+	@$(MAKE) --no-print-directory --jobs=2 check fast-tests
 
-# Three at a time keep two cores busy. More only starve the servers, whose timeouts are short in tests.
+fast-tests: $(VENV)/.compiled
+	CLUSTERBOOT_TEST_EXAMPLES=$(FEW_EXAMPLES) $(PYTEST) -m "not slow and not soak" -n 4 --dist worksteal
+
 test-slow: $(VENV)/.servers
-	$(PYTEST) -m "slow and not soak" -n 3 --dist worksteal
+	$(SLOW_TESTS)
 
 test-all: test test-slow
+
+# Without CLUSTERBOOT_TEST_TURN, the commit chooses the turn (tests/harness/turns.py).
+test-turn: $(VENV)/.servers
+	$(SLOW_TESTS) --turn "$${CLUSTERBOOT_TEST_TURN:-$$($(BIN)/python -m tests.harness.turns)}"
 
 check: $(VENV)/.developing
 	$(BIN)/ruff check
@@ -38,7 +52,7 @@ check: $(VENV)/.developing
 
 # Reruns the client tests. pip installs that redis-py into a separate directory, which goes first on the path.
 redis-py: $(VENV)/.redis-py $(VENV)/.servers
-	PYTHONPATH=$(CURDIR)/$(VENV)/redis-py CLUSTERBOOT_REDIS_PY=$(OLDEST_REDIS_PY). $(PYTEST) -m "not soak" -n 3 \
+	PYTHONPATH=$(CURDIR)/$(VENV)/redis-py CLUSTERBOOT_REDIS_PY=$(OLDEST_REDIS_PY). $(PYTEST) -m "not soak" -n $(WORKERS) \
 		tests/wire tests/servers/up/test_ready.py tests/servers/all_commands/test_secrets.py
 
 clients: $(VENV)/.clients $(VENV)/.servers
@@ -70,7 +84,7 @@ package: $(VENV)/.packaging
 	rm -rf dist
 	$(BIN)/python -m build
 	$(BIN)/python -m twine check --strict dist/*
-	$(PYTEST) -n 3 tests/package/checks.py
+	$(PYTEST) -n $(WORKERS) tests/package/checks.py
 
 format: $(VENV)/.developing
 	$(BIN)/ruff check --fix
@@ -97,6 +111,10 @@ $(VENV)/.installed: $(VENV)/.pip pyproject.toml
 $(VENV)/.developing: $(VENV)/.installed pyproject.toml
 	$(BIN)/python -m pip install --quiet --group dev
 	@touch $@
+
+# Otherwise each worker of the first run would compile all modules. That run reports any error.
+$(VENV)/.compiled: $(VENV)/.developing
+	@$(PYTEST) --collect-only -m "not soak" >/dev/null 2>&1; touch $@
 
 # If a server cannot be fetched, its tests are skipped.
 $(VENV)/.servers: tests/harness/fetch.py $(VENV)/.developing

@@ -169,7 +169,9 @@ def free_ports(count: int, host: str = "127.0.0.1") -> list[int]:
     may take a port before the caller uses it, so the caller must be ready to choose again.
     """
     # Test processes run in parallel, so each uses only the client and bus ports with its own remainder.
+    # That is its worker's number. .ci/run gives another one to the pytest that runs beside the workers.
     process = os.environ.get("PYTEST_XDIST_WORKER", "").removeprefix("gw")
+    process = process or os.environ.get("CLUSTERBOOT_TEST_PORT_REMAINDER", "")
     ports = range(10000 + int(process) % 16, 22000, 16) if process else range(10000, 22000)
     chosen: list[int] = []
     for port in random.sample(ports, len(ports)):

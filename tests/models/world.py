@@ -37,9 +37,9 @@ from clusterboot.topology import Node, Topology
 
 
 def examples(count: int) -> settings:
-    """Run `count` examples in the soak and half as many in `make test`, the same on every machine.
+    """Run `count` examples in the soak and half as many in `make test-all`, the same on every machine.
 
-    CLUSTERBOOT_TEST_EXAMPLES is the limit for one test.
+    CLUSTERBOOT_TEST_EXAMPLES is the limit for one test. `make test` sets a low one.
     """
     most = int(os.environ.get("CLUSTERBOOT_TEST_EXAMPLES", count // 2))
     return settings(max_examples=min(count, most), deadline=None, derandomize=True, database=None)
