@@ -27,8 +27,10 @@ DBSIZE: Command = ("DBSIZE",)
 # A node that rejects all writes because it cannot save its data also rejects PING (processCommand).
 PING: Command = ("PING",)
 
-# Seconds between two looks. FAST_POLL_SECONDS applies while clients are blocked.
-POLL_SECONDS, FAST_POLL_SECONDS = 0.05, 0.005
+# Seconds between two looks.
+POLL_SECONDS = 0.05
+# Seconds between two looks while clients are blocked.
+FAST_POLL_SECONDS = 0.005
 # Seconds to wait for a node's reply.
 ANSWER_SECONDS = 5.0
 
@@ -88,10 +90,11 @@ async def ask_atomically(fleet: Asker, name: str, *commands: Command) -> list[Re
 
     If the user cannot run MULTI or the node has no memory to queue them, they run without a transaction.
     """
+    # In a transaction, `replies` only say QUEUED, and the reply to EXEC lists the results.
     _, *replies, results = await fleet.ask(name, ("MULTI",), *commands, ("EXEC",))
     if any(isinstance(reply, Rejected) and reply.startswith("OOM") for reply in replies):
         return await fleet.ask(name, *commands)
-    if not isinstance(results, list):
+    if not isinstance(results, list):  # no transaction has run
         return replies
     return [with_command(command, reply) for command, reply in zip(commands, results, strict=False)]
 
@@ -137,14 +140,22 @@ async def ask_all(
             return error.problems[0]
 
     names = tuple(names)
-    results = dict(zip(names, await asyncio.gather(*map(attempt, names)), strict=True))
-    problems = {name: result for name, result in results.items() if isinstance(result, Problem)}
-    return {name: result for name, result in results.items() if not isinstance(result, Problem)}, problems
+    outcomes = await asyncio.gather(*map(attempt, names))
+    outcome_by_name = dict(zip(names, outcomes, strict=True))
+    results: dict[str, T] = {}
+    problems: dict[str, Problem] = {}
+    for name, outcome in outcome_by_name.items():
+        if isinstance(outcome, Problem):
+            problems[name] = outcome
+        else:
+            results[name] = outcome
+    return results, problems
 
 
 async def ask_each(fleet: Asker, names: Iterable[str], command: Command) -> dict[str, Reply]:
     """Return each node's reply to one command. Raises NodeFailed if a node does not answer."""
-    replies, away = await ask_all(dict.fromkeys(names), lambda name: fleet.ask(name, command))
+    unique_names = dict.fromkeys(names)  # unlike a set, this keeps the order
+    replies, away = await ask_all(unique_names, lambda name: fleet.ask(name, command))
     if away:
         raise NodeFailed(*away.values())
     return {name: reply for name, [reply] in replies.items()}
@@ -163,7 +174,9 @@ async def poll_while(
         reason = await why_wait()
         if not reason or now() >= end:
             return reason
-        await asyncio.sleep(max(pause, min(10 * pause, now() - start)))
+        call_seconds = now() - start
+        pause_after_slow_call = min(10 * pause, call_seconds)
+        await asyncio.sleep(max(pause, pause_after_slow_call))
 
 
 async def finish_tasks(tasks: Iterable[asyncio.Task[None]], seconds: float) -> asyncio.CancelledError | None:
@@ -171,14 +184,20 @@ async def finish_tasks(tasks: Iterable[asyncio.Task[None]], seconds: float) -> a
 
     Returns the last cancellation received while waiting, which the caller must raise.
     """
-    end, cancelled = now() + seconds, None
-    while running := [task for task in tasks if not task.done()]:
-        seconds = end - now()
-        if seconds <= 0:
+    end = now() + seconds
+    cancelled = None
+    while True:
+        running = [task for task in tasks if not task.done()]
+        if not running:
+            return cancelled
+        timeout: float | None = None
+        seconds_left = end - now()
+        if seconds_left > 0:
+            timeout = seconds_left
+        else:
             for task in running:
                 task.cancel()
         try:
-            await asyncio.wait(running, timeout=seconds if seconds > 0 else None)
+            await asyncio.wait(running, timeout=timeout)
         except asyncio.CancelledError as cancellation:
             cancelled = cancellation
-    return cancelled

@@ -6,7 +6,7 @@ A failed command is never resent. The main loop first checks the nodes and then 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from copy import copy
 from functools import partial
@@ -22,7 +22,7 @@ from clusterboot.base.x509 import Certificate
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.topology import Credential, Node, Topology
 from clusterboot.wire import failures
-from clusterboot.wire.ask import ANSWER_SECONDS, Pacing, now
+from clusterboot.wire.ask import ANSWER_SECONDS, PING, Pacing, now
 from clusterboot.wire.connection import Connection, exchange
 from clusterboot.wire.open_files import raise_nofile_limit
 from clusterboot.wire.pauses import timeout_without_pauses
@@ -35,6 +35,8 @@ from clusterboot.wire.traffic import OnExchange, Recorder
 CONNECT_SECONDS = 3.0
 _MIN_IDLE_SECONDS = 1.0
 _PROBE_SECONDS = 0.3
+# A node gets this long to answer even if the deadline has passed.
+_MIN_TIMEOUT_SECONDS = 0.05
 # Maximum seconds to wait for replies to commands sent in advance (`prefetch`). Nearby nodes answer in time.
 _PREFETCH_SECONDS = 0.05
 # The number of connections that `ask_parallel` uses.
@@ -63,11 +65,13 @@ class _Link:
     def sibling(self) -> _Link:
         """Return another link to the same server."""
         link = _Link(self.node)
-        link.ip, link.answered = self.ip, self.answered
+        link.ip = self.ip
+        link.answered = self.answered
         return link
 
     def drop(self) -> None:
-        connection, self.connection = self.connection, None
+        connection = self.connection
+        self.connection = None
         if connection is not None:
             connection.abort()
 
@@ -115,7 +119,8 @@ class Fleet:
         """Yield a fleet with separate connections to the same nodes, and close them when the block ends."""
         fleet = copy(self)
         fleet._links = {name: link.sibling() for name, link in self._links.items()}
-        fleet._pools, fleet._prefetched = {}, {}
+        fleet._pools = {}
+        fleet._prefetched = {}
         try:
             yield fleet
         finally:
@@ -126,12 +131,19 @@ class Fleet:
         """Yield a separate connection to a node for raw bytes, and close it when the block ends."""
         raise_nofile_limit(len(self._links) * (1 + _RAW_FILES_PER_NODE))
         link = self._links[name].sibling()
-        recorder = None if self._on_exchange is None else Recorder(self._on_exchange, name, (), now)
+        recorder = None
+        if self._on_exchange is not None:
+            recorder = Recorder(self._on_exchange, node=name, commands=(), clock=now)
         async with self._drop_on_failure(link, recorder):
             connection = await self._connect(link, recorder)
         try:
-            explain = partial(self._explain, link=link)
-            yield RawConnection(connection.streams, name, connection.user, explain, self._on_exchange)
+            yield RawConnection(
+                streams=connection.streams,
+                node=name,
+                user=connection.user,
+                explain=partial(self._explain, link=link),
+                on_exchange=self._on_exchange,
+            )
         finally:
             link.drop()
 
@@ -154,9 +166,9 @@ class Fleet:
 
         This lets the nodes prepare their replies while this process imports the modules that handle them.
         """
-        for name in self._links:
-            task = asyncio.ensure_future(self._ask(self._links[name], commands, ANSWER_SECONDS, None))
-            task.add_done_callback(lambda done: done.cancelled() or done.exception())  # `ask` handles errors
+        for name, link in self._links.items():
+            task = asyncio.ensure_future(self._ask(link, commands, ANSWER_SECONDS, pacing=None))
+            task.add_done_callback(_mark_error_as_seen)
             self._prefetched[name, commands] = task
         await asyncio.wait(self._prefetched.values(), timeout=_PREFETCH_SECONDS)
 
@@ -172,12 +184,14 @@ class Fleet:
         with the named node's credentials. Error replies are `Rejected` values. Raises NodeFailed if the node
         is unreachable, rejects the credentials or does not answer in time. The next `ask` then reconnects.
         """
-        if (prefetched := self._prefetched.pop((name, commands), None)) is not None:
+        prefetched = self._prefetched.pop((name, commands), None)
+        if prefetched is not None:
             was_done = prefetched.done()
             await asyncio.wait([prefetched], timeout=_PREFETCH_SECONDS)
-            if was_done or not prefetched.done() or prefetched.exception() is None:
+            # If it failed just now, it may have timed out while modules were being imported, so ask again.
+            failed_just_now = not was_done and prefetched.done() and prefetched.exception() is not None
+            if not failed_just_now:
                 return await prefetched
-            # The prefetch failed just now, possibly by timing out while modules were being imported.
         return await self._ask(self._links[name], commands, timeout, pacing)
 
     async def ask_parallel(
@@ -192,23 +206,33 @@ class Fleet:
         if name not in self._pools:
             raise_nofile_limit(len(self._links) + _POOL_SIZE * (len(self._pools) + 1))
             self._pools[name] = [self._links[name].sibling() for _ in range(_POOL_SIZE)]
-        parts = [commands[start::_POOL_SIZE] for start in range(min(_POOL_SIZE, len(commands)))]
-        links = self._pools[name][: len(parts)]
+        # Deal the commands out to the links in turn, like cards.
+        link_count = min(_POOL_SIZE, len(commands))
+        links = self._pools[name][:link_count]
+        parts = [commands[start::_POOL_SIZE] for start in range(link_count)]
         async with self._links[name].parallel_lock:
-            pings = [self._ask(link, (("PING",),), timeout, None) for link in links if not link.connected]
-            if await asyncio.gather(*pings, return_exceptions=True) != [["PONG"]] * len(pings):
-                return await self.ask(name, *commands, timeout=timeout)  # no extra connections available
-            pairs = [*zip(links, parts, strict=True)]
-            for write in [link.connection.prepare_write(part) for link, part in pairs if link.connection]:
+            all_connected = await self._connect_all(links, timeout)
+            if not all_connected:  # no extra connections available
+                return await self.ask(name, *commands, timeout=timeout)
+            pairs = list(zip(links, parts, strict=True))
+            writes = [link.connection.prepare_write(part) for link, part in pairs if link.connection]
+            for write in writes:
                 write()
-            requests = (self._ask(*pair, timeout, None, sent=True) for pair in pairs)
+            requests = [self._ask(link, part, timeout, pacing=None, sent=True) for link, part in pairs]
             results = await asyncio.gather(*requests, return_exceptions=True)
         replies: list[list[Reply]] = []
         for result in results:
             if isinstance(result, BaseException):
                 raise result
             replies.append(result)
+        # Collect the replies in the order in which the commands were dealt out.
         return [replies[index % _POOL_SIZE][index // _POOL_SIZE] for index in range(len(commands))]
+
+    async def _connect_all(self, links: list[_Link], timeout: float) -> bool:
+        """Send PING over each link that is not connected, and return whether all of them answer."""
+        pings = [self._ask(link, (PING,), timeout, pacing=None) for link in links if not link.connected]
+        answers = await asyncio.gather(*pings, return_exceptions=True)
+        return all(answer == ["PONG"] for answer in answers)
 
     async def _ask(
         self,
@@ -220,17 +244,23 @@ class Fleet:
         sent: bool = False,
     ) -> list[Reply]:
         name = link.node.name
-        recorder = None if self._on_exchange is None else Recorder(self._on_exchange, name, commands, now)
+        recorder = None
+        if self._on_exchange is not None:
+            recorder = Recorder(self._on_exchange, node=name, commands=commands, clock=now)
         async with link.lock, self._drop_on_failure(link, recorder):
             if not sent:
                 await _drop_if_closed(link)
-            connection = link.connection or await self._connect(link, recorder)
+            connection = link.connection
+            if connection is None:
+                connection = await self._connect(link, recorder)
             timeout = self._cap_timeout(timeout, link)
             # Record the time before the exchange, because the server may close the connection as idle
             # (its `timeout` setting) while thousands of replies are still being read.
             link.asked_at = now()
             secrets = {link.password}
-            if Login in map(type, chain.from_iterable(commands)):
+            words = chain.from_iterable(commands)
+            has_login = Login in map(type, words)  # no Python code per word, since there may be millions
+            if has_login:
                 commands = tuple(self._fill_in_login(command, secrets) for command in commands)
             try:
                 async with timeout_without_pauses(timeout, self._deadline_of(link)) as limit:
@@ -253,8 +283,11 @@ class Fleet:
         self._drop()
 
     def _drop(self) -> None:
-        for link in chain(self._links.values(), *self._pools.values()):
+        for link in self._links.values():
             link.drop()
+        for pool in self._pools.values():
+            for link in pool:
+                link.drop()
 
     @asynccontextmanager
     async def _drop_on_failure(self, link: _Link, recorder: Recorder | None = None) -> AsyncIterator[None]:
@@ -263,7 +296,8 @@ class Fleet:
             try:
                 yield
             except (RedisError, OSError, ValueError) as error:
-                raise NodeFailed(await self._explain(error, link)) from error
+                problem = await self._explain(error, link)
+                raise NodeFailed(problem) from error
         except BaseException as failure:
             if recorder is not None:
                 recorder.on_failure(failure)
@@ -279,22 +313,20 @@ class Fleet:
         username, password = self._credential(node)
         link.password = password or ""
         if recorder is not None:
-            login = ("AUTH", *([username] if username else []), "(hidden)") if password else ()
-            recorder.on_connect(node.address, *(["TLS"] if self.tls else []), *login)
-        try:
-            seconds = self._cap_timeout(CONNECT_SECONDS, link)
-            async with timeout_without_pauses(seconds, self._deadline_of(link)):
-                is_address = is_ip_address(node.host) or is_unix_socket(node.host)
-                addresses = (node.host,) if is_address else await resolve(node.host, node.port)
-        except TimeoutError as timed_out:
-            raise NodeFailed(failures.dns_timeout_problem(node)) from timed_out
-        seconds = left = self._cap_timeout(CONNECT_SECONDS, link)
-        addresses = tuple(sorted(addresses, key=lambda ip: not (link.answered and ip == link.ip)))
+            recorder.on_connect(*self._connect_log_words(node, username, password))
+        addresses = await self._addresses_of(link)
+        seconds = self._cap_timeout(CONNECT_SECONDS, link)
+        seconds_left = seconds
+        if link.answered:
+            addresses = sorted(addresses, key=lambda ip: ip != link.ip)  # False sorts first
         problems: dict[str, Problem] = {}
         for index, ip in enumerate(addresses):
             link.ip = ip
-            start, share = now(), self._cap_timeout(left / (len(addresses) - index), link)
-            connection = Connection(ip, node.port, username, password, self._tls_arguments(node))
+            start = now()
+            untried = len(addresses) - index
+            share = self._cap_timeout(seconds_left / untried, link)
+            tls = self._tls_arguments(node)
+            connection = Connection(ip=ip, port=node.port, username=username, password=password, tls=tls)
             try:
                 async with self._drop_on_failure(link):
                     link.connection = connection
@@ -304,8 +336,32 @@ class Fleet:
                 return connection
             except NodeFailed as error:
                 problems[ip] = error.problems[0]
-            left -= min(now() - start, share)  # at most `share`, in case this process was suspended
+            seconds_left -= min(now() - start, share)  # at most `share`, in case this process was suspended
         raise NodeFailed(failures.all_addresses_problem(node, problems))
+
+    def _connect_log_words(self, node: Node, username: str | None, password: str | None) -> list[str]:
+        """Return how the log describes a new connection. The password is hidden."""
+        words = [node.address]
+        if self.tls:
+            words.append("TLS")
+        if password:
+            words.append("AUTH")
+            if username:
+                words.append(username)
+            words.append("(hidden)")
+        return words
+
+    async def _addresses_of(self, link: _Link) -> Sequence[str]:
+        """Return the numeric addresses of the node's host, or the path of its Unix socket."""
+        node = link.node
+        try:
+            seconds = self._cap_timeout(CONNECT_SECONDS, link)
+            async with timeout_without_pauses(seconds, self._deadline_of(link)):
+                if is_ip_address(node.host) or is_unix_socket(node.host):
+                    return (node.host,)
+                return await resolve(node.host, node.port)
+        except TimeoutError as timed_out:
+            raise NodeFailed(failures.dns_timeout_problem(node)) from timed_out
 
     async def _open(self, connection: Connection, link: _Link, share: float, seconds: float) -> None:
         """Connect within `share` seconds. A failure reports `seconds`, the total for all addresses."""
@@ -322,7 +378,8 @@ class Fleet:
             raise NodeFailed(failures.connect_timeout_problem(node, link.ip, seconds)) from timed_out
         except ResponseError as error:
             # Do not chain the exception, because a server without AUTH echoes the password in its error.
-            reply = Rejected(hide_secrets((link.password,), str(error)), command="AUTH")
+            text = hide_secrets([link.password], str(error))
+            reply = Rejected(text, command="AUTH")
             raise NodeFailed(failures.login_problem(reply, node, link.password)) from None
 
     def _fill_in_login(self, command: Command, secrets: set[str]) -> Command:
@@ -347,7 +404,8 @@ class Fleet:
         problem = failures.explain_failure(error, link.node, link.ip, self.tls)
         if problem.cause is not Cause.HUNG_UP or is_unix_socket(link.ip):
             return problem
-        if await probe_port(link.ip, link.node.port, _PROBE_SECONDS) == "refused":
+        port_state = await probe_port(link.ip, link.node.port, _PROBE_SECONDS)
+        if port_state == "refused":
             return failures.server_died_problem(link.node, link.ip)
         if self.tls and not link.answered and link.connection and link.connection.accepted:
             # A TLS 1.3 server checks the client's certificate after the client has completed the handshake.
@@ -355,11 +413,20 @@ class Fleet:
         return failures.hung_up_problem(link.node, link.ip, answered=link.answered)
 
     def _cap_timeout(self, seconds: float, link: _Link) -> float:
-        return min(seconds, max(0.05, self._deadline_of(link) - now()))
+        until_deadline = max(_MIN_TIMEOUT_SECONDS, self._deadline_of(link) - now())
+        return min(seconds, until_deadline)
 
     def _deadline_of(self, link: _Link) -> float:
         """Return the loop time by which a node must answer. The deadline applies only to its first reply."""
-        return inf if link.answered or self._deadline is None else self._deadline
+        if link.answered or self._deadline is None:
+            return inf
+        return self._deadline
+
+
+def _mark_error_as_seen(task: asyncio.Task[list[Reply]]) -> None:
+    """Keep asyncio from logging the error of a prefetch that nobody awaits. `ask` handles errors."""
+    if not task.cancelled():
+        task.exception()
 
 
 async def _drop_if_closed(link: _Link) -> None:
@@ -375,6 +442,8 @@ async def _drop_if_closed(link: _Link) -> None:
         # A busy event loop needs two iterations to notice that the connection is closed.
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-    closed = link.connection is not None and link.connection.closed
-    if closed and await probe_port(link.ip, link.node.port, _PROBE_SECONDS) == "open":
+    if link.connection is None or not link.connection.closed:
+        return
+    port_state = await probe_port(link.ip, link.node.port, _PROBE_SECONDS)
+    if port_state == "open":
         link.drop()

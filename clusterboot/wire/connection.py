@@ -41,8 +41,18 @@ from clusterboot.wire.traffic import Recorder
 # number of bytes of them: a single name or element may have 512 MB, MEMORY USAGE only samples a value, and a
 # compact value is scanned in one go. So a request with one of them gets higher limits (see `resp`).
 _USER_DATA_COMMANDS = {
-    *("CLUSTER GETKEYSINSLOT", "SCAN", "DUMP", "LRANGE", "ZRANGE", "HSCAN", "HGET", "SSCAN"),
-    *("FUNCTION LIST", "CLIENT LIST", "CLUSTER GETSLOTMIGRATIONS", "CLUSTER MIGRATION"),
+    "CLUSTER GETKEYSINSLOT",
+    "SCAN",
+    "DUMP",
+    "LRANGE",
+    "ZRANGE",
+    "HSCAN",
+    "HGET",
+    "SSCAN",
+    "FUNCTION LIST",
+    "CLIENT LIST",
+    "CLUSTER GETSLOTMIGRATIONS",
+    "CLUSTER MIGRATION",
 }
 
 
@@ -53,9 +63,11 @@ class Connection(AbstractConnection):
         self, ip: str, port: int, username: str | None, password: str | None, tls: dict[str, Any]
     ) -> None:
         """Take a numeric address or the path of a Unix socket, and the TLS arguments of `open_connection`."""
+        if not password:
+            username = None
         super().__init__(
             # Without a username, the old form of AUTH is sent, which servers before Redis 6 also understand.
-            username=username if password else None,
+            username=username,
             password=password,
             protocol=2,
             socket_timeout=None,
@@ -65,9 +77,12 @@ class Connection(AbstractConnection):
         # Skip CLIENT SETINFO, which a node might reject. redis-py 7 uses driver_info, and earlier versions
         # use lib_name and lib_version.
         self.driver_info = self.lib_name = self.lib_version = None
-        self.user = (username if password else None) or "default"
-        self._ip, self._port, self._tls = ip, port, tls
-        self.handshake_begun = self.accepted = False
+        self.user = username or "default"
+        self._ip = ip
+        self._port = port
+        self._tls = tls
+        self.handshake_begun = False
+        self.accepted = False
 
     async def _connect(self) -> None:
         if is_unix_socket(self._ip):
@@ -100,7 +115,8 @@ class Connection(AbstractConnection):
         """
         self._replies.reset_limits(on_progress if user_data else None)
         assert self._writer is not None, "connect comes first"
-        await write_chunks(writer := self._writer, encode(commands), on_progress)
+        writer = self._writer  # `abort` may clear the attribute in the meantime
+        await write_chunks(writer, encode(commands), on_progress)
         await writer.drain()
 
     def prepare_write(self, commands: Sequence[Command]) -> Callable[[], None]:
@@ -114,7 +130,8 @@ class Connection(AbstractConnection):
 
         See `ReplyReader.read` for the errors, and for `line_filter`, which applies to the first reply.
         """
-        return [await self._replies.read(line_filter), *self._replies.read_buffered(limit - 1)]
+        first = await self._replies.read(line_filter)
+        return [first, *self._replies.read_buffered(limit - 1)]
 
     async def read_response(self, *_: Any, **__: Any) -> Any:
         """Return the next reply, or raise it if it is an error. redis-py calls this for the AUTH reply."""
@@ -151,8 +168,9 @@ class Connection(AbstractConnection):
 
 
 async def _connected_socket(ip: str, port: int) -> socket.socket:
+    family = socket.AF_INET6 if ":" in ip else socket.AF_INET
     # asyncio sets TCP_NODELAY only if the protocol is given explicitly.
-    tcp = socket.socket(socket.AF_INET6 if ":" in ip else socket.AF_INET, proto=socket.IPPROTO_TCP)
+    tcp = socket.socket(family, proto=socket.IPPROTO_TCP)
     try:
         tcp.setblocking(False)
         await asyncio.get_running_loop().sock_connect(tcp, (ip, port))
@@ -178,33 +196,41 @@ async def exchange(
     `secrets` are hidden in error replies. `recorder` receives every command and reply. `sent` means that the
     commands have already been sent.
     """
-    size, depth, interval = pacing or Pacing(max(1, len(commands)))
+    if pacing is None:
+        pacing = Pacing(commands=max(1, len(commands)))  # a single packet
+    size = pacing.commands
     packets = deque(commands[start : start + size] for start in range(0, len(commands), size))
+    user_data = _returns_user_data(commands)
+    # With more unanswered commands than this, another packet would exceed the depth.
+    max_unanswered = size * (pacing.depth - 1)
     replies: list[Reply] = []
-    awaited, due, user_data = 0, 0.0, _returns_user_data(commands)
-    while packets or len(replies) < awaited:
-        if packets and awaited - len(replies) <= size * (depth - 1):
-            if interval:
-                await asyncio.sleep(due - now())
-                due = now() + interval
+    sent_count = 0
+    next_packet_at = 0.0  # loop time
+    while packets or len(replies) < sent_count:
+        unanswered = sent_count - len(replies)
+        if packets and unanswered <= max_unanswered:
+            if pacing.interval:
+                await asyncio.sleep(next_packet_at - now())
+                next_packet_at = now() + pacing.interval
             packet = packets.popleft()
             if recorder is not None:
                 recorder.on_send(len(packet))
             if not sent:
                 await connection.send(packet, on_progress, user_data=user_data)
-            awaited += len(packet)
+            sent_count += len(packet)
             continue
         command = commands[len(replies)]
         line_filter = command.line_filter if isinstance(command, FilteredCommand) else ""
         try:
-            received = await connection.receive(awaited - len(replies), line_filter)
+            received = await connection.receive(unanswered, line_filter)
         except (OSError, ValueError) as error:
             if problem := _explain(error, node, command, replies):
                 raise NodeFailed(problem) from error
             raise
-        if isinstance(received[0], Rejected):
-            received[0] = Rejected(hide_secrets(secrets, received[0]), connection.user, command_name(command))
-            packets.clear()
+        if isinstance(received[0], Rejected):  # `receive` returns an error only as the first reply
+            text = hide_secrets(secrets, received[0])
+            received[0] = Rejected(text, user=connection.user, command=command_name(command))
+            packets.clear()  # an error stops the sending
         replies += received
         if recorder is not None:
             recorder.on_replies(received)
@@ -214,8 +240,9 @@ async def exchange(
 
 def _returns_user_data(commands: Sequence[Command]) -> bool:
     # A filtered reply has no size limit, so it must not extend its timeout.
-    starts = {command[:2] for command in commands if type(command) is not FilteredCommand}
-    return not _USER_DATA_COMMANDS.isdisjoint(map(command_name, starts))
+    first_two_words = {command[:2] for command in commands if type(command) is not FilteredCommand}
+    names = map(command_name, first_two_words)
+    return not _USER_DATA_COMMANDS.isdisjoint(names)
 
 
 def _explain(error: Exception, node: str, command: Command, replies: list[Reply]) -> Problem | None:

@@ -30,7 +30,8 @@ _NO_CONNECTION_TEXTS = {
     Cause.NO_ROUTE: "no route",
 }
 # X509_V_ERR_*
-_NOT_YET_VALID, _EXPIRED = 9, 10
+_NOT_YET_VALID = 9
+_EXPIRED = 10
 _UNKNOWN_CA = (18, 19, 20, 21)
 _WRONG_NAME = (62, 64)
 
@@ -52,8 +53,10 @@ def explain_failure(error: BaseException, node: Node, ip: str, tls: Tls | None) 
     for exception in chain:
         if isinstance(exception, ssl.SSLError):
             return _handshake_problem(exception, node, tls)
-    problems = (_network_problem(exception, node, ip, tls) for exception in chain)
-    return next(filter(None, problems), None) or hung_up_problem(node, ip, answered=False)
+    for exception in chain:
+        if problem := _network_problem(exception, node, ip, tls):
+            return problem
+    return hung_up_problem(node, ip, answered=False)
 
 
 def _network_problem(exception: BaseException, node: Node, ip: str, tls: Tls | None) -> Problem | None:
@@ -61,13 +64,13 @@ def _network_problem(exception: BaseException, node: Node, ip: str, tls: Tls | N
     if isinstance(exception, socket.gaierror):
         hint = "check the name and this machine's name server"
         text = "cannot be found because its hostname does not resolve."
-        return _problem("name-not-resolved", text, node, hint, "")
+        return _problem("name-not-resolved", text, node, hint, ip="")
     if isinstance(exception, ConnectionRefusedError):
         return _not_listening_problem(node, ip, tls)
     if isinstance(exception, (ConnectionResetError, ConnectionAbortedError, BrokenPipeError)):
         return hung_up_problem(node, ip, answered=False)
     if isinstance(exception, TimeoutError):  # the kernel timed out an established connection
-        return connect_timeout_problem(node, ip, None)
+        return connect_timeout_problem(node, ip, seconds=None)
     if isinstance(exception, ValueError):
         hint = "check the host and port. If the server requires TLS, add 'tls' to the topology"
         return _problem("not-redis", "answers, but not like a Redis or Valkey server.", node, hint, ip)
@@ -94,7 +97,7 @@ def _handshake_problem(error: ssl.SSLError, node: Node, tls: Tls | None) -> Prob
     cert = tls.cert if tls else None
     if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"):
         hint = "remove 'tls' from the topology, or use the server's tls-port"
-        return _problem("tls-not-spoken", "does not use TLS.", node, hint, "")
+        return _problem("tls-not-spoken", "does not use TLS.", node, hint, ip="")
     if "PROTOCOL" in reason and ("VERSION" in reason or "UNSUPPORTED" in reason or "AVAILABLE" in reason):
         least = f" (tls.min_version is {tls.min_version})" if tls and tls.min_version else ""
         hint = "lower tls.min_version, or allow more versions in the server's tls-protocols"
@@ -102,7 +105,7 @@ def _handshake_problem(error: ssl.SSLError, node: Node, tls: Tls | None) -> Prob
     # Before TLS 1.3, there is no separate alert for a missing client certificate.
     missing = cert is None and reason.endswith("ALERT_HANDSHAKE_FAILURE")
     if missing or reason == "TLSV13_ALERT_CERTIFICATE_REQUIRED":
-        return client_cert_problem(node, None)
+        return client_cert_problem(node, cert=None)
     if cert is not None and reason in _ALERTS:
         return client_cert_problem(node, cert, _ALERTS[reason])
     hint = "compare 'tls' in the topology with the server's tls- settings, and check the server's log"
@@ -228,21 +231,28 @@ def login_problem(reply: Rejected, node: Node, password: str) -> Problem:
     problem = explain_reply(reply, node.name)
     if not reply.wrong_login:
         return problem
-    source, auth = "the password", node.auth or Auth()
+    auth = node.auth or Auth()
+    source = "the password"
     if auth.password_env:
         source += f" in the environment variable {auth.password_env}"
     elif auth.password_file:
         source += f" in the file {auth.password_file}"
-    login = {"the username": auth.username or "", source: password}
-    notes = [f"{part} has {join_words(flaws)}" for part, text in login.items() if (flaws := _flaws_in(text))]
+    notes = []
+    if username_flaws := _flaws_in(auth.username or ""):
+        notes.append(f"the username has {join_words(username_flaws)}")
+    if password_flaws := _flaws_in(password):
+        notes.append(f"{source} has {join_words(password_flaws)}")
     check = AUTH_HINT
     if auth.password_env or auth.password_file:
-        check = f"check {source}" + (f", and the username {auth.username}" if auth.username else "")
+        check = f"check {source}"
+        if auth.username:
+            check += f", and the username {auth.username}"
     if not notes:
         return problem.with_hint(check)
     message = f"{problem.message.removesuffix('.')}. Note that {join_words(notes)}."
     hint = f"remove any stray characters, or {check}"
-    if auth.password and (variable := re.fullmatch(r"\$\{(\w+)\}", password)):
+    variable = re.fullmatch(r"\$\{(\w+)\}", password)
+    if auth.password and variable:
         hint = f"replace 'password' with 'password_env: {variable[1]}' in the topology"
     return problem._replace(message=message).with_hint(hint)
 
@@ -277,7 +287,10 @@ def _format_address(node: Node, ip: str) -> str:
 
 
 def _problem(code: str, text: str, node: Node, hint: str, ip: str | None = None) -> Problem:
-    """Return a problem whose message starts with the node's name and, if `ip` is given, the address tried."""
+    """Return a problem whose message starts with the node's name and, if `ip` is given, the address tried.
+
+    With an empty `ip`, that is only the address in the topology.
+    """
     subject = node.name
     if ip is not None:
         where = _format_address(node, ip)

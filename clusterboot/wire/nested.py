@@ -8,9 +8,16 @@ from clusterboot.wire.replies import Rejected
 
 Nested: TypeAlias = "bytes | int | Rejected | list[Nested] | None"
 
-_STRING, _LIST, _INTEGER, _STATUS, _ERROR = b"$*:+-"
+# The first byte of a value gives its kind.
+_STRING = ord("$")
+_LIST = ord("*")
+_INTEGER = ord(":")
+_STATUS = ord("+")
+_ERROR = ord("-")
+_KINDS_WITH_LENGTH = (_STRING, _LIST)
 # The reply to COMMAND has ten levels.
-_MAX_DEPTH, _MAX_LINE_BYTES = 16, 2**16
+_MAX_DEPTH = 16
+_MAX_LINE_BYTES = 2**16
 
 
 class _Incomplete(Exception):
@@ -23,30 +30,40 @@ def parse_values(data: bytes) -> tuple[list[Nested], list[int], int]:
     Raises ValueError for invalid RESP2.
     """
     values: list[Nested] = []
-    ends, position = [], 0
+    ends: list[int] = []
+    position = 0
     try:
         while True:
-            value, position = _read_items(data, position, 1, 0)
-            values += value
+            items, position = _read_items(data, position, count=1, depth=0)
+            values += items
             ends.append(position)
     except _Incomplete as incomplete:
-        return values, ends, incomplete.args[0] - len(data)
+        needed_size = incomplete.args[0]
+        return values, ends, needed_size - len(data)
 
 
 def _read_items(data: bytes, start: int, count: int, depth: int) -> tuple[list[Nested], int]:
     """Return `count` values, and where they end."""
     items: list[Nested] = []
-    find, size = data.find, len(data)
+    size = len(data)
     for _ in range(count):
-        if (end := find(b"\r\n", start)) < 0:
-            raise _Incomplete(size + 1) if size - start <= _MAX_LINE_BYTES else ValueError("line is too long")
-        kind, text, start = data[start], data[start + 1 : end], end + 2
-        if kind == _STRING and (end := start + int(text)) >= start:
+        line_end = data.find(b"\r\n", start)
+        if line_end < 0:
+            if size - start > _MAX_LINE_BYTES:
+                raise ValueError("line is too long")
+            raise _Incomplete(size + 1)
+        kind = data[start]
+        text = data[start + 1 : line_end]
+        start = line_end + 2  # after the \r\n
+        # A string or a list with the length -1 is nil. Like the other kinds, it has only this line.
+        length = int(text) if kind in _KINDS_WITH_LENGTH else -1
+        if kind == _STRING and length >= 0:
+            end = start + length
             if end + 2 > size:
                 raise _Incomplete(end + 2)
             items.append(data[start:end])
             start = end + 2
-        elif kind == _LIST and (length := int(text)) >= 0 and depth < _MAX_DEPTH:
+        elif kind == _LIST and length >= 0 and depth < _MAX_DEPTH:
             inner, start = _read_items(data, start, length, depth + 1)
             items.append(inner)
         else:
@@ -61,6 +78,6 @@ def _one_line_value(kind: int, text: bytes) -> Nested:
         return text
     if kind == _ERROR:
         return Rejected(text.decode(errors="replace"))
-    if kind in (_STRING, _LIST) and text == b"-1":
+    if kind in _KINDS_WITH_LENGTH and text == b"-1":
         return None
     raise ValueError("not a valid RESP2 reply")

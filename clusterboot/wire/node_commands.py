@@ -32,32 +32,34 @@ class Spec(NamedTuple):
 
 
 _DEFAULT_SPEC = Spec()
-_PUBLIC, _READ_RULE = Spec("all"), ("+@read",)
+_PUBLIC = Spec("all")
+_READ_RULE = ("+@read",)
 _REPLAY_RULES = ("+@list", "+@set", "+@hash", "+@sortedset", "+@stream", "+@bitmap", "+@string")
 # Commands with the same properties share a row.
 _TABLE = {
     "CONNECT": _PUBLIC,  # stands for opening a connection
     "PING, INFO, ROLE, DBSIZE, SELECT, FLUSHALL, CLIENT GETNAME, CLIENT KILL": _PUBLIC,
     "SAVE, BGSAVE, BGREWRITEAOF": _PUBLIC,
-    "ASKING, READONLY, MULTI, CLUSTER MYID, CLUSTER GETSLOTMIGRATIONS": Spec("all", ""),
-    "EXEC": Spec("command", ""),
+    "ASKING, READONLY, MULTI, CLUSTER MYID, CLUSTER GETSLOTMIGRATIONS": Spec("all", probe=""),
+    "EXEC": Spec("command", probe=""),
     "CLUSTER INFO, CLUSTER NODES, CLUSTER LINKS, CLUSTER SLOTS, CLUSTER COUNTKEYSINSLOT, WAIT": _PUBLIC,
-    "CLUSTER MEET": Spec("all", "x 0"),
+    "CLUSTER MEET": Spec("all", probe="x 0"),
     "CLUSTER FORGET, CLUSTER REPLICATE, CLUSTER FAILOVER, CLUSTER RESET": _PUBLIC,
     "CLUSTER CANCELSLOTMIGRATIONS": _PUBLIC,
     "CLUSTER BUMPEPOCH, CLUSTER SET-CONFIG-EPOCH, CLUSTER ADDSLOTS, CLUSTER DELSLOTS": _PUBLIC,
-    "CLUSTER ADDSLOTSRANGE, CLUSTER SETSLOT": Spec("all", "x x"),
-    "CLUSTER SLOT-STATS": Spec("all", "SLOTSRANGE x x"),
-    "CLUSTER GETKEYSINSLOT": Spec("command", "x x"),
+    "CLUSTER ADDSLOTSRANGE, CLUSTER SETSLOT": Spec("all", probe="x x"),
+    "CLUSTER SLOT-STATS": Spec("all", probe="SLOTSRANGE x x"),
+    "CLUSTER GETKEYSINSLOT": Spec("command", probe="x x"),
     # CANCELSLOTMIGRATIONS has no harmless probe, so its rule is listed with MIGRATESLOTS.
     "CLUSTER MIGRATESLOTS": Spec(
-        "all", "SLOTSRANGE x x NODE x", ("+cluster|migrateslots", "+cluster|cancelslotmigrations")
+        "all", probe="SLOTSRANGE x x NODE x", rules=("+cluster|migrateslots", "+cluster|cancelslotmigrations")
     ),
-    "CLUSTER MIGRATION": Spec("all", "STATUS ALL"),
+    "CLUSTER MIGRATION": Spec("all", probe="STATUS ALL"),
     # How much of a CONFIG command is shown depends on the setting (see `traffic`).
     "CONFIG GET, CLIENT LIST, FUNCTION LIST, ACL CAT": Spec("command"),
-    "CONFIG SET": Spec("command", "x x"),
-    "CLIENT SETNAME": Spec("all", "", ("+client|setname", "+client|getname", "+client|list")),  # for `lock`
+    "CONFIG SET": Spec("command", probe="x x"),
+    # These are the rules that `lock` needs.
+    "CLIENT SETNAME": Spec("all", probe="", rules=("+client|setname", "+client|getname", "+client|list")),
     "CLIENT UNPAUSE": _PUBLIC,
     "CLIENT PAUSE": Spec(rules=("+client|pause", "+client|unpause")),  # UNPAUSE has no harmless probe
     # Servers check key permissions only once the command is allowed, so "~*" is suggested along with it.
@@ -66,7 +68,7 @@ _TABLE = {
     "RESTORE": Spec(probe=f"{_NO_KEY} x x", rules=("+restore", "~*")),
     "REPLCONF": Spec(rules=("+psync", "+replconf")),
     "PSYNC": Spec(probe="only-a-permission-check 0 FAILOVER", rules=("+psync", "+replconf")),
-    "COMMAND COUNT": Spec("all", "", ("+command",)),
+    "COMMAND COUNT": Spec("all", probe="", rules=("+command",)),
     "PEXPIRE, PEXPIREAT": Spec(probe=f"{_NO_KEY} x"),
     # These stand for all commands that `migrate` replays.
     "LSET, HINCRBY, ZADD, XDEL, SETBIT, SETRANGE": Spec(probe=f"{_NO_KEY} x x", rules=_REPLAY_RULES),
@@ -78,23 +80,60 @@ _TABLE = {
     "HSCAN, HGET, SSCAN, SISMEMBER": Spec(probe=f"{_NO_KEY} 0", rules=_READ_RULE),
     "GETRANGE, LRANGE, ZRANGE": Spec(probe=f"{_NO_KEY} 0 0", rules=_READ_RULE),
 }
+# The same table with one entry per command.
 _SPECS: Mapping[str, Spec] = {name: row for names, row in _TABLE.items() for name in names.split(", ")}
 # Commands with subcommands.
 _CONTAINER_COMMANDS = ("CLUSTER", "CONFIG", "CLIENT", "ACL", "FUNCTION", "MEMORY", "COMMAND")
 # Read-only commands that users often run with `clusterboot call`.
 _READ_ONLY_COMMANDS = {
-    *("PING", "ECHO", "INFO", "ROLE", "DBSIZE", "TIME", "LASTSAVE", "CONFIG GET", "FUNCTION LIST"),
-    *("CLIENT LIST", "CLIENT INFO", "ACL LIST", "ACL USERS", "ACL GETUSER", "ACL WHOAMI", "MODULE LIST"),
-    *("CLUSTER INFO", "CLUSTER NODES", "CLUSTER MYID", "CLUSTER SLOTS", "CLUSTER SHARDS", "CLUSTER LINKS"),
-    *("CLUSTER KEYSLOT", "CLUSTER COUNTKEYSINSLOT", "CLUSTER GETKEYSINSLOT", "CLUSTER SLOT-STATS"),
-    *("MEMORY USAGE", "MEMORY STATS", "MEMORY DOCTOR", "SLOWLOG GET", "SLOWLOG LEN", "LATENCY LATEST"),
-    *("GET", "EXISTS", "TYPE", "TTL", "PTTL", "SCAN", "KEYS", "RANDOMKEY"),
+    "PING",
+    "ECHO",
+    "INFO",
+    "ROLE",
+    "DBSIZE",
+    "TIME",
+    "LASTSAVE",
+    "CONFIG GET",
+    "FUNCTION LIST",
+    "CLIENT LIST",
+    "CLIENT INFO",
+    "ACL LIST",
+    "ACL USERS",
+    "ACL GETUSER",
+    "ACL WHOAMI",
+    "MODULE LIST",
+    "CLUSTER INFO",
+    "CLUSTER NODES",
+    "CLUSTER MYID",
+    "CLUSTER SLOTS",
+    "CLUSTER SHARDS",
+    "CLUSTER LINKS",
+    "CLUSTER KEYSLOT",
+    "CLUSTER COUNTKEYSINSLOT",
+    "CLUSTER GETKEYSINSLOT",
+    "CLUSTER SLOT-STATS",
+    "MEMORY USAGE",
+    "MEMORY STATS",
+    "MEMORY DOCTOR",
+    "SLOWLOG GET",
+    "SLOWLOG LEN",
+    "LATENCY LATEST",
+    "GET",
+    "EXISTS",
+    "TYPE",
+    "TTL",
+    "PTTL",
+    "SCAN",
+    "KEYS",
+    "RANDOMKEY",
 }
 
 
 def is_read_only(command: Sequence[str]) -> bool:
     """Return whether a command is known to change nothing."""
-    return any(" ".join(command[:words]).upper() in _READ_ONLY_COMMANDS for words in (1, 2))
+    first_word = " ".join(command[:1]).upper()
+    first_two_words = " ".join(command[:2]).upper()
+    return first_word in _READ_ONLY_COMMANDS or first_two_words in _READ_ONLY_COMMANDS
 
 
 def is_own_command(name: str) -> bool:
@@ -104,7 +143,10 @@ def is_own_command(name: str) -> bool:
 
 def command_name(command: Sequence[str]) -> str:
     """Return a command's name, including its subcommand if it has one."""
-    return " ".join(command[: 2 if command and command[0] in _CONTAINER_COMMANDS else 1])
+    if not command:
+        return ""
+    word_count = 2 if command[0] in _CONTAINER_COMMANDS else 1
+    return " ".join(command[:word_count])
 
 
 def log_visibility(name: str) -> Literal["all", "command", "size"]:
@@ -114,12 +156,17 @@ def log_visibility(name: str) -> Literal["all", "command", "size"]:
 
 def acl_rules_for(name: str) -> tuple[str, ...]:
     """Return the ACL rules that allow a command."""
-    return _SPECS.get(name, _DEFAULT_SPEC).rules or (f"+{name.lower().replace(' ', '|')}",)
+    spec = _SPECS.get(name, _DEFAULT_SPEC)
+    if spec.rules:
+        return spec.rules
+    own_rule = "+" + name.lower().replace(" ", "|")  # such as +cluster|meet
+    return (own_rule,)
 
 
 def acl_probe(name: str) -> tuple[str, ...]:
     """Return a command, such as "CLUSTER MEET", with arguments that change nothing (see `Spec`)."""
-    return (*name.split(), *_SPECS.get(name, _DEFAULT_SPEC).probe.split())
+    spec = _SPECS.get(name, _DEFAULT_SPEC)
+    return (*name.split(), *spec.probe.split())
 
 
 def acl_probes(*names: str) -> tuple[tuple[str, ...], ...]:

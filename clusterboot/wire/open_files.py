@@ -20,6 +20,6 @@ def raise_nofile_limit(connections: int) -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
     except (ValueError, OSError) as error:
         limit = soft if hard == resource.RLIM_INFINITY else hard
-        message = f"{connections} nodes need {needed} open files, but this process is limited "
+        message = f"{connections} nodes need {needed} open files, but this process is limited to {limit}."
         hint = f"raise the limit first, with 'ulimit -n {needed}' or, for a service, LimitNOFILE="
-        raise NodeFailed.of("too-few-open-files", f"{message}to {limit}.", hint=hint) from error
+        raise NodeFailed.of("too-few-open-files", message, hint=hint) from error

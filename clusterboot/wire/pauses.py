@@ -23,10 +23,11 @@ def call_after_pauses(callback: Callable[[float], None]) -> Iterator[None]:
 
     def tick() -> None:
         nonlocal timer
-        due, now = timer.when(), loop.time()
+        now = loop.time()
+        late_seconds = now - timer.when()
         timer = loop.call_at(now + _TICK_SECONDS, tick)
-        if now - due > _TICK_SECONDS:
-            callback(now - due)
+        if late_seconds > _TICK_SECONDS:
+            callback(late_seconds)
 
     timer = loop.call_later(_TICK_SECONDS, tick)
     try:
@@ -40,7 +41,8 @@ async def timeout_without_pauses(seconds: float, latest: float = inf) -> AsyncIt
     """Like `asyncio.timeout`, but each pause extends the limit, up to `latest` (loop time)."""
 
     def extend(paused: float) -> None:
-        if (end := limit.when()) is not None and end < latest and not limit.expired():
+        end = limit.when()  # `limit` is set below, before any timer can fire
+        if end is not None and end < latest and not limit.expired():
             limit.reschedule(min(end + paused, latest))
 
     with call_after_pauses(extend):

@@ -24,19 +24,28 @@ async def missing_permissions(
     for node, extra_probe in extra_probes:
         probes[node][extra_probe] = False
     for node, planned in commands:
-        probes[node][acl_probe(command_name(planned))] = True
-    answers = await asyncio.gather(*(fleet.ask(node, *needed) for node, needed in probes.items()))
+        probe = acl_probe(command_name(planned))
+        probes[node][probe] = True
+    requests = [fleet.ask(node, *needed) for node, needed in probes.items()]
+    answers = await asyncio.gather(*requests)
     unsupported: list[Problem] = []
     denied: defaultdict[str, list[Rejected]] = defaultdict(list)
     # Collect each user's missing ACL rules across all nodes, so that every hint lists them all. In a later
     # run, a node may need the permissions that only another node needs now.
-    rules: defaultdict[str, dict[str, None]] = defaultdict(dict)
+    rules_by_user: defaultdict[str, list[str]] = defaultdict(list)
     for (node, needed), replies in zip(probes.items(), answers, strict=True):
         for must_exist, reply in zip(needed.values(), replies, strict=True):
-            if isinstance(reply, Rejected) and reply.denied:
+            if not isinstance(reply, Rejected):
+                continue
+            if reply.denied:
                 denied[node].append(reply)
-                rules[reply.user] |= dict.fromkeys(missing_rules([reply]))
-            elif must_exist and isinstance(reply, Rejected) and reply.denied_or_unknown:
+                for rule in missing_rules([reply]):
+                    if rule not in rules_by_user[reply.user]:
+                        rules_by_user[reply.user].append(rule)
+            elif must_exist and reply.denied_or_unknown:
                 unsupported.append(explain_reply(reply, node))
-    lacking = (permission_problem(node, refused, rules[refused[0].user]) for node, refused in denied.items())
-    return [*lacking, *unsupported]
+    not_allowed = []
+    for node, refused in denied.items():
+        user = refused[0].user
+        not_allowed.append(permission_problem(node, refused, rules_by_user[user]))
+    return not_allowed + unsupported

@@ -31,8 +31,13 @@ Pieces: TypeAlias = tuple[bytes | memoryview, ...]
 # Called with the index and the size of a reply of more than a MiB, before it is read.
 OnBigReply: TypeAlias = Callable[[int, int], Awaitable[None]]
 
-# The send queue is watched only for requests that may take long to send.
-_SEND_POLL_SECONDS, _SMALL_REQUEST_BYTES = 0.5, 2**15
+# Seconds between two looks at the send queue.
+_SEND_POLL_SECONDS = 0.5
+# The send queue is watched only for bigger requests, which may take long to send.
+_SMALL_REQUEST_BYTES = 2**15
+# A request is recognized by this many bytes from the start of each of its first few pieces.
+_SAMPLE_BYTES = 256
+_SAMPLED_PIECES = 3
 _CHUNK_BYTES = 2**20
 _MAX_LINE_BYTES = 2**16
 _CACHED_SIZES = 1000
@@ -43,6 +48,8 @@ _COMMON_REPLIES: dict[bytes, RawReply] = {b":-1": -1, b"$-1": None}
 
 
 class _Headers(dict[int, bytes]):
+    """The RESP header of a string, by its size. Sizes that are not stored are formatted on demand."""
+
     def __missing__(self, size: int) -> bytes:
         return b"$%d\r\n" % size
 
@@ -52,26 +59,34 @@ _HEADERS = _Headers({size: line + b"\r\n" for line, size in _SIZE_BY_HEADER.item
 
 def bulk_headers(strings: Iterable[bytes]) -> Iterator[bytes]:
     """Yield the RESP length header for each string. Looking a header up is faster than formatting it."""
-    return map(_HEADERS.__getitem__, map(len, strings))
+    sizes = map(len, strings)
+    return map(_HEADERS.__getitem__, sizes)
 
 
 def encode_command(*words: bytes) -> bytes:
     """Encode a command as RESP."""
-    return b"*%d\r\n%b" % (len(words), b"".join(b"$%d\r\n%b\r\n" % (len(word), word) for word in words))
+    strings = [b"$%d\r\n%b\r\n" % (len(word), word) for word in words]
+    return b"*%d\r\n%b" % (len(words), b"".join(strings))
 
 
 def encode_per_key(names: Iterable[str], keys: Sequence[bytes]) -> list[bytes]:
     """Return one RESP string per key, which runs each command in `names` (such as "MEMORY USAGE") on it."""
-    templates = (encode_command(*name.encode().split(), b"") for name in names)
-    first, *others = (template.removesuffix(b"$0\r\n\r\n") for template in templates)
-    # The key goes between these parts.
-    parts = (first, *(b"\r\n" + start for start in others), b"\r\n")
-    return [*map(bytes.join, map(add, bulk_headers(keys), keys), repeat(parts))]
+    # The key goes between these parts. Each part but the first starts with the line end after the key.
+    parts = []
+    line_end = b""
+    for name in names:
+        with_empty_key = encode_command(*name.encode().split(), b"")
+        parts.append(line_end + with_empty_key.removesuffix(b"$0\r\n\r\n"))
+        line_end = b"\r\n"
+    parts.append(line_end)
+    # This is `(header + key).join(parts)` for each key, without running Python code per key.
+    keys_with_headers = map(add, bulk_headers(keys), keys)
+    return list(map(bytes.join, keys_with_headers, repeat(parts)))
 
 
 def pipeline(commands: Sequence[bytes | Pieces]) -> Pieces:
     """Return encoded commands as few pieces to send."""
-    with suppress(TypeError):  # big values are rare
+    with suppress(TypeError):  # joining fails if a command is in pieces, but such big values are rare
         return (b"".join(cast("Sequence[bytes]", commands)),)
     pieces: list[bytes | memoryview] = []
     for kind, group in groupby(commands, type):
@@ -84,7 +99,7 @@ def pipeline(commands: Sequence[bytes | Pieces]) -> Pieces:
 
 def any_rejected(replies: Iterable[Nested]) -> bool:
     """Return whether any of the replies is an error."""
-    return Rejected in {*map(type, replies)}
+    return Rejected in set(map(type, replies))  # no Python code per reply
 
 
 async def write_chunks(
@@ -93,7 +108,8 @@ async def write_chunks(
     """Write `data`, and call `on_progress` after each MiB, because a big value can outlast any timeout."""
     start = 0
     while len(data) - start > _CHUNK_BYTES:
-        writer.write(data[start : (start := start + _CHUNK_BYTES)])
+        writer.write(data[start : start + _CHUNK_BYTES])
+        start += _CHUNK_BYTES
         await writer.drain()
         on_progress()
     writer.write(data[start:])
@@ -101,10 +117,12 @@ async def write_chunks(
 
 def _bulk_pieces(size: int, lines: Iterable[bytes]) -> list[bytes]:
     """Collect the `lines` that make up a string of `size` bytes with line breaks. It may be incomplete."""
-    pieces, length = [], -2
+    pieces = []
+    length = -2  # each line counts with the \r\n before it, which the first one lacks
     for line in lines:
         pieces.append(line)
-        if (length := length + 2 + len(line)) >= size:
+        length += 2 + len(line)
+        if length >= size:
             break
     if length > size:
         raise ValueError("string is longer than its declared length")
@@ -152,10 +170,12 @@ class RawConnection:
         pieces = (commands,) if isinstance(commands, bytes) else commands
         size = sum(map(len, pieces))
         # Repeating a request is not progress. Its size and its start tell it from the others.
-        request = (self.node, size, *(bytes(piece[:256]) for piece in pieces[:3]))
-        sending, receiving = progress_counter("send", *request), progress_counter("receive", *request)
+        samples = [bytes(piece[:_SAMPLE_BYTES]) for piece in pieces[:_SAMPLED_PIECES]]
+        sending = progress_counter("send", self.node, size, *samples)
+        receiving = progress_counter("receive", self.node, size, *samples)
+        watch = self._watch_send_queue(sending) if size > _SMALL_REQUEST_BYTES else nullcontext()
         async with self._translate_errors():
-            with self._watch_send_queue(sending) if size > _SMALL_REQUEST_BYTES else nullcontext():
+            with watch:
                 for piece in pieces:
                     await write_chunks(self._writer, piece, sending)
                 replies = await self._read_replies(label, count, max_bytes, receiving, on_big_reply)
@@ -164,7 +184,9 @@ class RawConnection:
 
     async def ask_nested(self, label: str, commands: bytes | Pieces, count: int) -> list[Nested]:
         """Like `ask`, but slower, and for any commands. The replies may be nested lists of any size."""
-        start, rest, missing = asyncio.get_running_loop().time(), b"", 1
+        start = asyncio.get_running_loop().time()
+        rest = b""  # received, but not parsed yet
+        missing = 1  # the least number of bytes that the next reply lacks
         replies: list[Nested] = []
         request = commands if isinstance(commands, bytes) else b"".join(commands)
         async with self._translate_errors():
@@ -172,22 +194,34 @@ class RawConnection:
             while len(replies) < count:
                 rest = await self._read_more(rest, missing, lambda _: note_progress())
                 values, ends, missing = parse_values(rest)
-                replies, rest = replies + values, rest[ends[-1] :] if ends else rest
+                replies += values
+                if ends:
+                    rest = rest[ends[-1] :]
         self._log(label, len(request), count, replies, start)
         if not any_rejected(replies):
             return replies
-        return [
-            Rejected(reply, self._user, label) if isinstance(reply, Rejected) else reply for reply in replies
-        ]
+        for index, reply in enumerate(replies):
+            if isinstance(reply, Rejected):
+                replies[index] = Rejected(reply, user=self._user, command=label)
+        return replies
 
     def _log(self, label: str, size: int, count: int, replies: Sequence[Nested], start: float) -> None:
-        if self._on_exchange is not None:
-            # Show only the error codes, because the rest of an error may contain a key name.
-            errors = [reply.partition(" ")[0] for reply in replies if isinstance(reply, Rejected)]
-            answer = f"({count_of(len(errors), 'error')}: {', '.join(sorted({*errors}))})" if errors else "OK"
-            sent = f"{label} ({count_of(count, 'command')}, {size:,} bytes)"
-            seconds = asyncio.get_running_loop().time() - start
-            self._on_exchange(Exchange(self.node, sent, answer, bool(errors), seconds))
+        if self._on_exchange is None:
+            return
+        # Show only the error codes, because the rest of an error may contain a key name.
+        codes = [reply.partition(" ")[0] for reply in replies if isinstance(reply, Rejected)]
+        answer = "OK"
+        if codes:
+            distinct_codes = ", ".join(sorted(set(codes)))
+            answer = f"({count_of(len(codes), 'error')}: {distinct_codes})"
+        exchange = Exchange(
+            node=self.node,
+            command=f"{label} ({count_of(count, 'command')}, {size:,} bytes)",
+            reply=answer,
+            failed=bool(codes),
+            seconds=asyncio.get_running_loop().time() - start,
+        )
+        self._on_exchange(exchange)
 
     @contextmanager
     def _watch_send_queue(self, on_progress: Callable[[], object]) -> Iterator[None]:
@@ -197,7 +231,8 @@ class RawConnection:
 
         def poll(previous: int) -> None:
             nonlocal timer
-            if (unsent := self._unsent_bytes()) != previous:
+            unsent = self._unsent_bytes()
+            if unsent != previous:
                 on_progress()
             timer = loop.call_later(_SEND_POLL_SECONDS, poll, unsent)
 
@@ -210,7 +245,7 @@ class RawConnection:
     def _unsent_bytes(self) -> int:
         if self._writer.is_closing():
             return 0
-        queued = bytes(4)
+        queued = bytes(4)  # a C int that is 0
         with suppress(OSError, ValueError):  # only Linux reports the kernel's queue
             queued = fcntl.ioctl(self._writer.get_extra_info("socket"), termios.TIOCOUTQ, queued)
         return self._writer.transport.get_write_buffer_size() + int.from_bytes(queued, sys.byteorder)
@@ -219,7 +254,8 @@ class RawConnection:
         """Select a database on a new connection."""
         if database:  # SELECT requires a permission, and database 0 is usable without it
             command = encode_command(b"SELECT", b"%d" % database)
-            raise_errors(self.node, *await self.ask("SELECT", command, 1, _MAX_LINE_BYTES))
+            replies = await self.ask("SELECT", command, count=1, max_bytes=_MAX_LINE_BYTES)
+            raise_errors(self.node, *replies)
 
     async def _read_replies(
         self,
@@ -230,22 +266,27 @@ class RawConnection:
         on_big_reply: OnBigReply | None,
     ) -> list[RawReply]:
         replies: list[RawReply] = []
-        rest, missing, expected = b"", 1, count
+        rest = b""  # received, but not parsed yet
+        missing = 1  # the least number of bytes that the next reply lacks
+        expected = count
         while len(replies) < expected:
             if not 0 < missing <= max_bytes:
                 raise ValueError("reply is too long")
             if missing > _CHUNK_BYTES:
-                start = rest.partition(b"\r\n")[2]
+                _header, _, start = rest.partition(b"\r\n")
                 if on_big_reply:
-                    await on_big_reply(len(replies), len(start) + missing - 2)
+                    size = len(start) + missing - 2  # without the final \r\n
+                    await on_big_reply(len(replies), size)
                 replies.append(await self._read_big_string(start, missing, on_progress))
-                rest, missing, max_bytes = b"", 1, max_bytes - missing
+                max_bytes -= missing
+                rest = b""
+                missing = 1
                 continue
             data = await self._read_more(rest, missing, on_progress)
             max_bytes -= len(data) - len(rest)
             rest, missing, extra_replies = self._parse(name, data, replies)
             expected += extra_replies
-        if not count <= len(replies) == expected:
+        if len(replies) != expected or len(replies) < count:
             raise ValueError("number of replies does not match number of commands")
         return replies
 
@@ -256,11 +297,14 @@ class RawConnection:
         value = BytesIO()
         value.write(start)
         while missing:
-            if not (size := value.write(await self._reader.read(min(missing, _CHUNK_BYTES)))):
+            chunk = await self._reader.read(min(missing, _CHUNK_BYTES))
+            size = value.write(chunk)
+            if not size:
                 raise ConnectionResetError("the stream ended in the middle of a reply")
             missing -= size
             on_progress(size)
-        end = value.seek(value.tell() - 2)
+        end = value.tell() - 2  # before the final \r\n
+        value.seek(end)
         if value.read() != b"\r\n":
             raise ValueError("string is longer than its declared length")
         value.truncate(end)
@@ -272,30 +316,49 @@ class RawConnection:
         Returns the remaining data, the minimum number of bytes needed to complete it, and how many extra
         replies to expect, since list items count as replies.
         """
-        if data.startswith(_OK) and data == _OK * (ok_count := len(data) // len(_OK)):
-            replies += [b"OK"] * ok_count
-            return b"", 1, 0
+        # Two shortcuts: the data has only OKs, or only numbers.
+        if data.startswith(_OK):
+            ok_count = len(data) // len(_OK)
+            if data == _OK * ok_count:
+                replies += [b"OK"] * ok_count
+                return b"", 1, 0
         if _INTEGERS.fullmatch(data):
-            replies += map(int, data[1:].split(b":"))
+            replies += map(int, data[1:].split(b":"))  # `int` ignores the line ends
             return b"", 1, 0
         # A copy spends most of its time here, and one `split` is much faster than reading reply by reply.
         *complete, last = data.split(b"\r\n")
-        lines, extra_replies, size_of = iter(complete), 0, _SIZE_BY_HEADER.get
+        lines = iter(complete)
+        size_of = _SIZE_BY_HEADER.get
+        extra_replies = 0
         for line in lines:
-            if (size := size_of(line)) is None and line in _COMMON_REPLIES:
-                replies.append(_COMMON_REPLIES[line])
-            elif size is not None or (kind := line[:1]) == b"$":
-                size = size or int(line[1:])
-                if (value := next(lines, None)) is None or len(value) != size:
-                    pieces = _bulk_pieces(size, chain(() if value is None else (value,), lines))
-                    if not pieces or len(value := b"\r\n".join(pieces)) < size:
-                        rest = b"\r\n".join([line, *pieces, last])
-                        return rest, len(line) + size + 4 - len(rest), extra_replies
-                replies.append(value)
-            elif kind == b"*" and name in ("SCAN", "EXEC"):
-                extra_replies += max(0, int(line[1:])) - 1
-            else:
-                replies.append(int(line[1:]) if kind == b":" else self._line_reply(name, line))
+            size = size_of(line)
+            if size is None:  # anything but the header of a short string
+                if line in _COMMON_REPLIES:
+                    replies.append(_COMMON_REPLIES[line])
+                    continue
+                kind = line[:1]
+                if kind == b":":
+                    replies.append(int(line[1:]))
+                    continue
+                if kind == b"*" and name in ("SCAN", "EXEC"):
+                    item_count = max(0, int(line[1:]))
+                    extra_replies += item_count - 1  # the items take the place of the list
+                    continue
+                if kind != b"$":
+                    replies.append(self._line_reply(name, line))
+                    continue
+                size = int(line[1:])
+            # `line` is the header of a string, which is usually all of the next line.
+            value = next(lines, None)
+            if value is None or len(value) != size:  # it has line breaks, or is incomplete
+                string_lines = lines if value is None else chain((value,), lines)
+                pieces = _bulk_pieces(size, string_lines)
+                value = b"\r\n".join(pieces)
+                if not pieces or len(value) < size:
+                    rest = b"\r\n".join([line, *pieces, last])
+                    full_size = len(line) + 2 + size + 2  # the header and the string, each with its \r\n
+                    return rest, full_size - len(rest), extra_replies
+            replies.append(value)
         if len(last) > _MAX_LINE_BYTES:
             raise ValueError("line is too long")
         return last, 1, extra_replies
@@ -304,7 +367,7 @@ class RawConnection:
         if line[:1] == b"+":
             return line[1:]
         if line[:1] == b"-":
-            return Rejected(line[1:].decode(errors="replace"), self._user, name)
+            return Rejected(line[1:].decode(errors="replace"), user=self._user, command=name)
         raise ValueError("not a valid RESP2 reply")
 
     async def _read_more(
@@ -313,11 +376,12 @@ class RawConnection:
         """Return `data` extended by at least `missing` bytes. `on_progress` gets the size of each piece."""
         parts = [data]
         while missing > 0:
-            parts.append(await self._reader.read(_CHUNK_BYTES))
-            if not parts[-1]:
+            chunk = await self._reader.read(_CHUNK_BYTES)
+            if not chunk:
                 raise ConnectionResetError("the stream ended in the middle of a reply")
-            missing -= len(parts[-1])
-            on_progress(len(parts[-1]))
+            parts.append(chunk)
+            missing -= len(chunk)
+            on_progress(len(chunk))
         return b"".join(parts)
 
     async def psync(self) -> int:
@@ -327,26 +391,34 @@ class RawConnection:
             self._writer.write(encode_command(b"PSYNC", b"?", b"-1"))
             answer = await self._read_line()
             if self._on_exchange is not None:
-                text, seconds = answer[1:].decode(errors="replace"), asyncio.get_running_loop().time() - start
-                self._on_exchange(Exchange(self.node, "PSYNC ? -1", text, answer.startswith(b"-"), seconds))
+                exchange = Exchange(
+                    node=self.node,
+                    command="PSYNC ? -1",
+                    reply=answer[1:].decode(errors="replace"),
+                    failed=answer.startswith(b"-"),
+                    seconds=asyncio.get_running_loop().time() - start,
+                )
+                self._on_exchange(exchange)
             self._expect(b"+FULLRESYNC", answer)
-            return int(answer.split()[-1])
+            return int(answer.split()[-1])  # +FULLRESYNC REPLICATION-ID OFFSET
 
     async def rdb_file(self) -> AsyncGenerator[bytes]:
         """Yield the file that `psync` requested, in chunks."""
         async with self._translate_errors():
             header = await self._read_line()
             self._expect(b"$", header)
-            # With repl-diskless-sync, the length is unknown and a random delimiter ends the file.
-            eof = header.removeprefix(b"$EOF:")
-            has_length = eof == header
-            async for piece in self._read_exactly(int(header[1:])) if has_length else self._read_until(eof):
+            if header.startswith(b"$EOF:"):
+                # With repl-diskless-sync, the length is unknown and a random delimiter ends the file.
+                pieces = self._read_until(header.removeprefix(b"$EOF:"))
+            else:
+                pieces = self._read_exactly(int(header[1:]))
+            async for piece in pieces:
                 yield piece
 
     async def read_writes(self) -> bytes:
         """Return the next bytes of the replication stream that follows the file."""
         async with self._translate_errors():
-            return await self._read_more(b"", 1)
+            return await self._read_more(b"", missing=1)
 
     def acknowledge_nothing(self) -> None:
         """Tell a primary that this reader is alive, with an offset that never satisfies a client's WAIT."""
@@ -361,24 +433,27 @@ class RawConnection:
 
     async def _read_line(self) -> bytes:
         # Until the file starts, the server sends a newline every second, even if its save is stuck.
-        while (line := await self._reader.readline()) == b"\n":
-            pass
+        line = await self._reader.readline()
+        while line == b"\n":
+            line = await self._reader.readline()
         if not line.endswith(b"\r\n"):
             raise ConnectionResetError("the stream ended before the file")
-        return line[:-2]
+        return line.removesuffix(b"\r\n")
 
     async def _read_exactly(self, length: int) -> AsyncIterator[bytes]:
         while length > 0:
             # Read no further, because writes may follow the file.
-            if not (piece := await self._reader.read(min(length, _CHUNK_BYTES))):
+            piece = await self._reader.read(min(length, _CHUNK_BYTES))
+            if not piece:
                 raise ConnectionResetError("the stream ended in the middle of a reply")
             length -= len(piece)
             yield piece
 
     async def _read_until(self, eof: bytes) -> AsyncIterator[bytes]:
-        tail = b""
+        tail = b""  # the last bytes so far, which are held back because they may be the delimiter
         while tail != eof:
-            data = await self._read_more(tail, len(eof) + 1 - len(tail))
+            missing = len(eof) + 1 - len(tail)  # for a full tail, and at least one byte to yield
+            data = await self._read_more(tail, missing)
             tail = data[-len(eof) :]
             yield data[: -len(eof)]
 
@@ -387,4 +462,5 @@ class RawConnection:
         try:
             yield
         except (OSError, ValueError) as error:
-            raise NodeFailed(await self._explain(error)) from error
+            problem = await self._explain(error)
+            raise NodeFailed(problem) from error

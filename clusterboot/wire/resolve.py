@@ -10,7 +10,6 @@ import socket
 import threading
 from collections.abc import Mapping
 from contextlib import suppress
-from functools import partial
 from typing import Literal
 
 from clusterboot.base.addresses import is_ip_address, is_loopback_address
@@ -30,16 +29,26 @@ async def resolve(host: str, port: int) -> tuple[str, ...]:
     loop = asyncio.get_running_loop()
     answer: asyncio.Future[tuple[str, ...]] = loop.create_future()
 
+    def deliver(outcome: tuple[str, ...] | OSError) -> None:
+        if answer.done():  # canceled
+            return
+        if isinstance(outcome, OSError):
+            answer.set_exception(outcome)
+        else:
+            answer.set_result(outcome)
+
     def look_up() -> None:
+        outcome: tuple[str, ...] | OSError
         try:
             infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-            deliver = partial(answer.set_result, tuple(dict.fromkeys(str(info[4][0]) for info in infos)))
+            ips = [str(socket_address[0]) for *_, socket_address in infos]
+            outcome = tuple(dict.fromkeys(ips))  # drops duplicates, and keeps the order
         except OSError as error:
-            deliver = partial(answer.set_exception, error)
+            outcome = error
         except UnicodeError as error:
-            deliver = partial(answer.set_exception, socket.gaierror(str(error)))
+            outcome = socket.gaierror(str(error))
         with suppress(RuntimeError):  # the loop may be closed by now
-            loop.call_soon_threadsafe(lambda: answer.done() or deliver())
+            loop.call_soon_threadsafe(deliver, outcome)
 
     threading.Thread(target=look_up, name=f"resolve {host}", daemon=True).start()
     return await answer
@@ -74,15 +83,25 @@ async def resolve_announced(
                 hint = "check announce.host in the topology, and this machine's name server"
                 return node_problem("name-not-resolved", message, node.name, hint=hint)
             addresses = ()
-        # A machine may resolve its own name to a loopback address, which other nodes cannot reach.
-        reachable = (ip for ip in addresses if not is_loopback_address(ip))
-        ip = reached_ip if reached_ip in addresses else next(reachable, reached_ip)
+        ip = _ip_for_other_nodes(addresses, reached_ip)
         return node._replace(announce=announce._replace(host=ip))
 
     results = await asyncio.gather(*map(resolve_node, topology.nodes))
     if problems := [result for result in results if isinstance(result, Problem)]:
         raise NodeFailed(*problems)
-    return topology._replace(nodes=tuple(result for result in results if isinstance(result, Node)))
+    nodes = tuple(result for result in results if isinstance(result, Node))
+    return topology._replace(nodes=nodes)
+
+
+def _ip_for_other_nodes(addresses: tuple[str, ...], reached_ip: str) -> str:
+    """Choose among the `addresses` of a node's announced name. The node has answered at `reached_ip`."""
+    if reached_ip in addresses:
+        return reached_ip
+    for ip in addresses:
+        # A machine may resolve its own name to a loopback address, which other nodes cannot reach.
+        if not is_loopback_address(ip):
+            return ip
+    return reached_ip
 
 
 async def probe_port(

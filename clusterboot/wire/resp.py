@@ -19,12 +19,16 @@ MAX_ELEMENTS = 60_000
 MAX_DEPTH = 8
 # Replies with user data get this many times the limits: 1 GiB.
 _DATA_FACTOR = 128
-# The maximum line length and the size of each read, in bytes.
-_MAX_LINE_BYTES, _CHUNK_BYTES = 2**16, 2**16
+_MAX_LINE_BYTES = 2**16
+# The size of each read.
+_CHUNK_BYTES = 2**16
+_MEBIBYTE = 2**20
 # Keys are binary, so bytes that are not valid UTF-8 become lone surrogates and are sent back unchanged.
 # `render/words` and `render/json` escape them.
 KEEP_BYTES = "surrogateescape"
-_NUMBERS, _STATUSES = re.compile(r"(?::-?[0-9]+\r\n)+"), re.compile(r"(?:\+[^\r\n]*\r\n)+")
+# Each of these matches a run of replies of one kind, so that they can be parsed in one go.
+_NUMBERS = re.compile(r"(?::-?[0-9]+\r\n)+")
+_STATUSES = re.compile(r"(?:\+[^\r\n]*\r\n)+")
 _ASCII_STRINGS = re.compile(r"(?:\$[0-9]+\r\n[ -~]*\r\n)+")
 
 
@@ -34,12 +38,18 @@ class ReplyTooLong(ValueError):
 
 def encode(commands: Sequence[Command]) -> bytes:
     """Encode commands. redis-py's encoder takes many times as long."""
-    words = [*chain.from_iterable(commands)]
+    words = list(chain.from_iterable(commands))
     if not all(map(str.isascii, words)):
+        # Use one character per byte, so that a word's length is its size in bytes.
         words = [word.encode(errors=KEEP_BYTES).decode("latin-1") for word in words]
+    # One template covers all commands. It takes two values for each word: its length, and the word.
+    word_counts = map(len, commands)
+    template = "".join(map(_template, word_counts))
     values: list[object] = [None] * (2 * len(words))
-    values[::2], values[1::2] = map(len, words), words
-    return ("".join(map(_template, map(len, commands))) % tuple(values)).encode("latin-1")
+    values[::2] = map(len, words)
+    values[1::2] = words
+    text = template % tuple(values)
+    return text.encode("latin-1")
 
 
 @lru_cache(maxsize=256)
@@ -52,8 +62,8 @@ class ReplyReader:
 
     def __init__(self, stream: asyncio.StreamReader) -> None:
         self._stream = stream
-        # The received data, one character per byte, and the offset at which the next reply starts.
-        self._data, self._offset = "", 0
+        self._data = ""  # the received data, one character per byte
+        self._offset = 0  # where the next reply starts
         self.reset_limits()
 
     def reset_limits(self, on_progress: Callable[[], None] | None = None) -> None:
@@ -61,9 +71,11 @@ class ReplyReader:
 
         With `on_progress`, the higher limits for user data apply, and it is called for each MiB received.
         """
-        self._on_progress, self._received = on_progress, 0
+        self._on_progress = on_progress
+        self._received = 0  # the bytes since the last full MiB
         self._factor = _DATA_FACTOR if on_progress else 1
-        self._bytes_left, self._elements_left = self._factor * MAX_BYTES, self._factor * MAX_ELEMENTS
+        self._bytes_left = self._factor * MAX_BYTES
+        self._elements_left = self._factor * MAX_ELEMENTS
 
     async def read(self, line_filter: str = "", depth: int = 1) -> Reply:
         """Return the next reply. Error replies are `Rejected` values.
@@ -76,7 +88,8 @@ class ReplyReader:
         if depth > MAX_DEPTH:
             raise ValueError("reply is nested too deeply")
         line = await self._read_line()
-        kind, content = line[:1], line[1:]
+        kind = line[:1]
+        content = line[1:]
         if kind == "+":
             return _decode(content, "replace")
         if kind == "-":
@@ -94,7 +107,9 @@ class ReplyReader:
             return await self._read_list(length, depth)
         if line_filter:
             return await self._read_lines_with(line_filter, length)
-        return _decode((await self._read_exactly(length + 2))[:-2])
+        string = await self._read_exactly(length + 2)
+        string = string[:-2]  # drop the \r\n
+        return _decode(string)
 
     async def _read_list(self, length: int, depth: int) -> list[Reply]:
         self._elements_left -= length
@@ -110,11 +125,16 @@ class ReplyReader:
 
     def _read_ascii_strings(self, limit: int) -> list[str]:
         """Return up to `limit` strings from the buffer, if they are like most key names: one line of text."""
-        if not (match := _ASCII_STRINGS.match(self._data, self._offset)):
+        match = _ASCII_STRINGS.match(self._data, self._offset)
+        if not match:
             return []
+        # Each string has two lines: a header with its length, and its text.
         *lines, tail = match[0].split("\r\n", 2 * limit)
+        headers = lines[::2]
         strings = lines[1::2]
-        if "".join(lines[::2]) != "$%d" * len(strings) % tuple(map(len, strings)):
+        header_template = "$%d" * len(strings)
+        expected_headers = header_template % tuple(map(len, strings))
+        if "".join(headers) != expected_headers:
             return []  # a string has a line break
         self._consume(len(match[0]) - len(tail))
         return strings
@@ -125,37 +145,50 @@ class ReplyReader:
         This is the fast path for nearly all replies. Awaiting thousands of them one by one would dominate the
         run time.
         """
-        data, offset = self._data, self._offset
+        data = self._data
+        offset = self._offset
         replies: list[Reply] = []
         while len(replies) < limit:
-            if match := _NUMBERS.match(data, offset) or _STATUSES.match(data, offset):
+            match = _NUMBERS.match(data, offset) or _STATUSES.match(data, offset)
+            if match:
                 *lines, tail = match[0].split("\r\n", limit - len(replies))
                 if match.re is _NUMBERS:
-                    replies += map(int, "".join(lines)[1:].split(":"))
+                    numbers = "".join(lines)  # such as ":1:0:25"
+                    replies += map(int, numbers[1:].split(":"))
                 else:
                     replies += [_decode(line[1:], "replace") for line in lines]
                 offset = match.end() - len(tail)
                 continue
-            if not data.startswith("$", offset) or (end := data.find("\r\n", offset)) < 0:
+            # A string is "$LENGTH\r\nTEXT\r\n".
+            if not data.startswith("$", offset):
                 break
-            stop = end + 2 + int(data[offset + 1 : end])
-            if stop < end + 2 or stop + 2 > len(data):
+            header_end = data.find("\r\n", offset)
+            if header_end < 0:
                 break
-            replies.append(_decode(data[end + 2 : stop]))
-            offset = stop + 2
+            length = int(data[offset + 1 : header_end])
+            text_start = header_end + 2
+            text_end = text_start + length
+            if length < 0 or text_end + 2 > len(data):  # nil, or incomplete
+                break
+            replies.append(_decode(data[text_start:text_end]))
+            offset = text_end + 2
         self._consume(offset - self._offset)
         return replies
 
     async def _read_line(self) -> str:
-        while (end := self._data.find("\r\n", self._offset)) < 0:
+        end = self._data.find("\r\n", self._offset)
+        while end < 0:
             if len(self._data) - self._offset > _MAX_LINE_BYTES:
                 raise ValueError("line is too long")
             await self._receive()
-        return self._consume(end + 2 - self._offset)[:-2]
+            end = self._data.find("\r\n", self._offset)
+        line = self._consume(end + 2 - self._offset)  # with its \r\n
+        return line[:-2]
 
     async def _read_lines_with(self, line_filter: str, length: int) -> str:
         """Return the lines of a bulk reply that contain `line_filter`. Only those count toward MAX_BYTES."""
-        matches, tail = [], ""
+        matches = []
+        tail = ""  # the start of a line that is not complete yet
         while length:
             part = await self._read_exactly(min(length, _CHUNK_BYTES))
             length -= len(part)
@@ -165,13 +198,14 @@ class ReplyReader:
                     matches.append(line)
                 else:
                     self._bytes_left += len(line) + 1
-        await self._read_exactly(2)
+        await self._read_exactly(2)  # skip the final \r\n
         return _decode("\n".join([*matches, tail]))
 
     async def _read_exactly(self, length: int) -> str:
         if length > self._bytes_left:
             raise self._size_error()
-        await self._receive(length - len(self._data) + self._offset)
+        buffered = len(self._data) - self._offset
+        await self._receive(length - buffered)
         return self._consume(length)
 
     async def _receive(self, missing: int = 1) -> None:
@@ -183,14 +217,19 @@ class ReplyReader:
                 raise ConnectionResetError("the stream ended in the middle of a reply")
             parts.append(data.decode("latin-1"))
             missing -= len(data)
-            mebibytes, self._received = divmod(self._received + len(data), 2**20)
-            if mebibytes and self._on_progress:
-                self._on_progress()
+            self._received += len(data)
+            if self._received >= _MEBIBYTE:
+                self._received %= _MEBIBYTE
+                if self._on_progress:
+                    self._on_progress()
         if parts:
-            self._data, self._offset = "".join([self._data[self._offset :], *parts]), 0
+            unread = self._data[self._offset :]
+            self._data = "".join([unread, *parts])
+            self._offset = 0
 
     def _size_error(self) -> ReplyTooLong:
-        return ReplyTooLong(f"more than {self._factor * MAX_BYTES >> 20:,} MiB")
+        mebibytes = self._factor * MAX_BYTES // _MEBIBYTE
+        return ReplyTooLong(f"more than {mebibytes:,} MiB")
 
     def _consume(self, length: int) -> str:
         self._bytes_left -= length
@@ -200,7 +239,8 @@ class ReplyReader:
         self._offset += length
         if self._offset == len(self._data):
             # Otherwise each connection would keep its last reply in memory.
-            self._data, self._offset = "", 0
+            self._data = ""
+            self._offset = 0
         return taken
 
 

@@ -36,7 +36,8 @@ def tls_context(tls: Tls) -> ssl.SSLContext:
         _check_pem_file(tls.ca, "ca", _PEM_CERTIFICATE, "certificate")
         _load(lambda: context.load_verify_locations(cafile=tls.ca), "ca", tls.ca)
     if tls.cert is not None and tls.key is not None:
-        cert, key = tls.cert, tls.key
+        cert = tls.cert
+        key = tls.key
         _check_pem_file(cert, "cert", _PEM_CERTIFICATE, "certificate")
         _check_pem_file(key, "key", _PEM_KEY, "private key")
 
@@ -50,7 +51,8 @@ def tls_context(tls: Tls) -> ssl.SSLContext:
 def _check_pem_file(path: Path, setting: str, pem_label: bytes, content: str) -> None:
     try:
         if not path.is_file():
-            raise _file_error(setting, path, "it is not a file" if path.exists() else "it does not exist")
+            reason = "it is not a file" if path.exists() else "it does not exist"
+            raise _file_error(setting, path, reason)
         with path.open("rb") as stream:
             data = stream.read(_MAX_FILE_BYTES)
     except OSError as error:
@@ -69,7 +71,8 @@ def _load(load: Callable[[], None], setting: str, path: Path) -> None:
         reason = ssl_reason(error) or "the file is damaged"
         raise _file_error(setting, path, f"OpenSSL rejected it ({reason})") from None
     except OSError as error:
-        raise _file_error(setting, path, (error.strerror or "it cannot be read").lower()) from None
+        reason = error.strerror or "it cannot be read"
+        raise _file_error(setting, path, reason.lower()) from None
 
 
 def ssl_reason(error: ssl.SSLError) -> str:
@@ -90,13 +93,14 @@ async def read_certificate(context: ssl.SSLContext, ip: str, port: int) -> Certi
         return None
     certificates = peer_certificates(writer)
     writer.transport.abort()
-    return next(iter(certificates), None)
+    return certificates[0] if certificates else None
 
 
 def unverified_context() -> ssl.SSLContext:
     """Return a context that accepts any certificate, for connections that only read it."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     return context
 
 
@@ -115,14 +119,16 @@ def peer_certificates(writer: asyncio.StreamWriter) -> list[Certificate]:
 def certificates_in_file(path: Path) -> list[Certificate]:
     """Return the certificates in a PEM file; none if it cannot be read right now."""
     try:
-        blocks = path.read_bytes().split(_PEM_CERTIFICATE)[1:]
+        _preamble, *blocks = path.read_bytes().split(_PEM_CERTIFICATE)
     except OSError:
         return []
-    return _parse_chain(b64decode(block.partition(b"-")[0]) for block in blocks)
+    base64_texts = [block.partition(b"-")[0] for block in blocks]  # up to "-----END CERTIFICATE-----"
+    # Decode lazily, so that `_parse_chain` also catches invalid base64.
+    return _parse_chain(b64decode(text) for text in base64_texts)
 
 
 def _parse_chain(chain: Iterable[bytes]) -> list[Certificate]:
     try:
-        return [*map(parse_certificate, chain)]
+        return [parse_certificate(der) for der in chain]
     except ValueError:
         return []

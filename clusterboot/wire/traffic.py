@@ -56,7 +56,8 @@ class Recorder:
 
     def on_connect(self, *where: str) -> None:
         """Record that a connection is being opened. It is logged as CONNECT, and its reply is the address."""
-        self._pending.append((("CONNECT", *where), self._clock()))
+        command = ("CONNECT", *where)
+        self._pending.append((command, self._clock()))
 
     def on_send(self, count: int) -> None:
         """Note that the next `count` commands are being sent."""
@@ -71,7 +72,7 @@ class Recorder:
     def on_reply(self, reply: Reply) -> None:
         """Report the oldest unanswered command with this reply."""
         command, sent_at = self._pending.popleft()
-        self._report(command, sent_at, redact_reply(command, reply), isinstance(reply, Rejected))
+        self._report(command, sent_at, redact_reply(command, reply), failed=isinstance(reply, Rejected))
 
     def on_failure(self, error: BaseException) -> None:
         """Report the unanswered commands, with the reason."""
@@ -81,20 +82,31 @@ class Recorder:
 
     def _report(self, command: Command, sent_at: float, reply: str, failed: bool) -> None:
         seconds = self._clock() - sent_at
-        self._on_exchange(Exchange(self._node, redact_command(command), reply, failed, seconds))
+        shown = redact_command(command)
+        exchange = Exchange(node=self._node, command=shown, reply=reply, failed=failed, seconds=seconds)
+        self._on_exchange(exchange)
 
 
 def redact_command(command: Command) -> str:
     """Return a command in redacted form."""
-    name, visible = command_name(command), _visible_word_count(command)
+    name = command_name(command)
     if name == "CONFIG SET":
         return f"{name} {_redact_settings(command[2:])}"
-    words, hidden = command[:visible], command[visible:]
-    shown = [f"(login of {word}, if any)" if isinstance(word, Login) else word or _EMPTY for word in words]
-    if hidden and words[-1] == "KEYS":
+    visible_count = _visible_word_count(command)
+    visible = command[:visible_count]
+    hidden = command[visible_count:]
+    shown = []
+    for word in visible:
+        if isinstance(word, Login):
+            shown.append(f"(login of {word}, if any)")
+        else:
+            shown.append(word or _EMPTY)
+    if hidden and visible[-1] == "KEYS":
         shown.append(_size_placeholder(hidden, "key"))
+    elif len(hidden) == 1:
+        shown.append(_size_placeholder(hidden[0]))  # in bytes
     elif hidden:
-        shown.append(_size_placeholder(hidden if len(hidden) > 1 else hidden[0]))
+        shown.append(_size_placeholder(hidden))
     return " ".join(shown)
 
 
@@ -104,10 +116,12 @@ def _visible_word_count(command: Command) -> int:
     if log_visibility(name) != "size":
         return len(command)
     if name == "MIGRATE" and "KEYS" in command:
-        before = command[: command.index("KEYS")]
-        if not any(word.upper() in ("AUTH", "AUTH2") for word in before if not isinstance(word, Login)):
-            return len(before) + 1
-    return name.count(" ") + 1
+        before_keys = command[: command.index("KEYS")]
+        plain_words = [word.upper() for word in before_keys if not isinstance(word, Login)]
+        has_password = "AUTH" in plain_words or "AUTH2" in plain_words
+        if not has_password:
+            return len(before_keys) + 1
+    return name.count(" ") + 1  # only the name
 
 
 def redact_reply(command: Command, reply: Reply) -> str:
@@ -115,43 +129,56 @@ def redact_reply(command: Command, reply: Reply) -> str:
     name = command_name(command)
     if isinstance(reply, Rejected):
         return _redact_error(command, reply)
-    if log_visibility(name) == "all" or not isinstance(reply, (str, list)) or reply in _STATUS_REPLIES:
+    if log_visibility(name) == "all":
+        return _format_reply(reply)
+    if not isinstance(reply, (str, list)) or reply in _STATUS_REPLIES:  # it cannot contain user data
         return _format_reply(reply)
     if name == "CONFIG GET" and isinstance(reply, list):
         words = [word for word in reply if isinstance(word, str)]
-        return _redact_settings(words) if words == reply else _size_placeholder(reply)
+        has_only_strings = len(words) == len(reply)
+        return _redact_settings(words) if has_only_strings else _size_placeholder(reply)
     if name == "EXEC" and isinstance(reply, list):
         # clusterboot uses transactions only to read and change settings.
         return ", ".join(redact_reply(("CONFIG", "GET"), settings) for settings in reply)
-    return _size_placeholder(reply, "key" if name == "CLUSTER GETKEYSINSLOT" else "item")
+    noun = "key" if name == "CLUSTER GETKEYSINSLOT" else "item"
+    return _size_placeholder(reply, noun)
 
 
 def _redact_error(command: Command, text: str) -> str:
     # A server that does not know CONFIG echoes the values of CONFIG SET.
     echoes_values = command_name(command) == "CONFIG SET" and "with args" in text
-    all_shown = _visible_word_count(command) == len(command) and not echoes_values
-    part = None if all_shown else _SAFE_ERROR_PREFIX.match(text)
-    return text if part is None else truncate_with_note(text, part.end())
+    if _visible_word_count(command) == len(command) and not echoes_values:
+        return text
+    safe_prefix = _SAFE_ERROR_PREFIX.match(text)
+    assert safe_prefix is not None, "the pattern also matches an empty prefix"
+    return truncate_with_note(text, safe_prefix.end())
 
 
 def _format_reply(reply: Reply) -> str:
     if isinstance(reply, list):
-        return f"[{', '.join(map(_format_reply, reply))}]"
+        items = ", ".join(map(_format_reply, reply))
+        return f"[{items}]"
     return "nil" if reply is None else str(reply)
 
 
 def _redact_settings(words: Sequence[str]) -> str:
     """Format settings and their values: "cluster-node-timeout 15000 masterauth (hidden)"."""
-    pairs = zip(words[::2], words[1::2], strict=False)
-    return " ".join(
-        f"{key} {value or _EMPTY}" if not value or _PUBLIC_SETTINGS.fullmatch(key) else f"{key} (hidden)"
-        for key, value in pairs
-    )
+    shown = []
+    for setting, value in zip(words[::2], words[1::2], strict=False):
+        if not value:
+            shown.append(f"{setting} {_EMPTY}")
+        elif _PUBLIC_SETTINGS.fullmatch(setting):
+            shown.append(f"{setting} {value}")
+        else:
+            shown.append(f"{setting} (hidden)")
+    return " ".join(shown)
 
 
 def _size_placeholder(data: str | Sequence[Reply], noun: str = "item") -> str:
     """Return the placeholder for hidden data: "(64 keys)", "(1,234 bytes)"."""
     length = len(data)
     if isinstance(data, str):
-        length, noun = len(data.encode(errors="surrogateescape")), "byte"
-    return f"({length:,} {noun if length == 1 else noun + 's'})"
+        length = len(data.encode(errors="surrogateescape"))
+        noun = "byte"
+    ending = "" if length == 1 else "s"
+    return f"({length:,} {noun}{ending})"
