@@ -77,7 +77,9 @@ class AddressPattern:
 
     def addresses(self) -> Iterator[tuple[str, int, int | None]]:
         """Yield host, port and bus port (or None), host by host. Raises AddressError at an invalid host."""
-        padded = [[str(number).zfill(digits) for number in numbers] for numbers, digits in self.host_ranges]
+        padded = []
+        for host_range, digits in self.host_ranges:
+            padded.append([str(number).zfill(digits) for number in host_range])
         bus_ports = self.bus_ports or [None] * len(self.ports)
         for numbers in product(*padded):
             host = check_host(self.host.format(*numbers))
@@ -96,24 +98,40 @@ def parse(text: str) -> AddressPattern:
             raise AddressError(f"an address must be host:port, without a scheme or credentials; {_AUTH_HINT}")
         scheme = text.partition("://")[0] + "://"
         raise AddressError(f"an address must be host:port, without {excerpt(scheme)}")
-    address, at, bus = _BRACED_PORTS.sub(r"\1-\2", text).rpartition("@")
-    if not at:
-        address = bus
-    elif may_have_password(address) or ":" not in address or not _PORTS.fullmatch(bus):
-        # Do not quote the text before the @, because it may be a password.
-        raise AddressError(f"only a bus port may follow '@', as in 10.0.0.1:7001@17001; {_AUTH_HINT}")
+    text = _BRACED_PORTS.sub(r"\1-\2", text)
+    address, bus = _split_bus_port(text)
     host, port = _split_host_port(address)
     ports = _parse_ports(port, "port")
-    bus_ports = _parse_ports(bus, "bus port") if at else None
+    bus_ports = _parse_ports(bus, "bus port") if bus else None
     if bus_ports is not None and len(bus_ports) != len(ports):
         raise AddressError(_port_count_message(ports, bus_ports))
+    template, host_ranges = _parse_host(host)
+    return AddressPattern(host=template, host_ranges=host_ranges, ports=ports, bus_ports=bus_ports)
+
+
+def _split_bus_port(text: str) -> tuple[str, str]:
+    """Split host:port@bus into the address and the bus port, which is empty if there is none."""
+    if "@" not in text:
+        return text, ""
+    address, _, bus = text.rpartition("@")
+    if may_have_password(address) or ":" not in address or not _PORTS.fullmatch(bus):
+        # Do not quote the text before the @, because it may be a password.
+        raise AddressError(f"only a bus port may follow '@', as in 10.0.0.1:7001@17001; {_AUTH_HINT}")
+    return address, bus
+
+
+def _parse_host(host: str) -> tuple[str, tuple[tuple[range, int], ...]]:
+    """Return the `host` and the `host_ranges` of an `AddressPattern`."""
     pieces = _BRACES.split(host)  # alternates between text and ranges
-    if any("{" in text or "}" in text for text in pieces[::2]):
+    texts = pieces[::2]
+    if any("{" in text or "}" in text for text in texts):
         raise AddressError(f"{excerpt(host)} has an unmatched brace; a range looks like {{0..5}}")
-    template, numbers = "{}".join(pieces[::2]), tuple(map(_parse_range, pieces[1::2]))
+    template = "{}".join(texts)
+    host_ranges = tuple(_parse_range(piece) for piece in pieces[1::2])
     for end in (0, -1):  # an invalid host is usually at one end of a range
-        check_host(template.format(*(str(values[end]).zfill(digits) for values, digits in numbers)))
-    return AddressPattern(template, numbers, ports, bus_ports)
+        numbers = [str(host_range[end]).zfill(digits) for host_range, digits in host_ranges]
+        check_host(template.format(*numbers))
+    return template, host_ranges
 
 
 def _refuse_list(text: str) -> None:
@@ -130,15 +148,24 @@ def split_list(text: str) -> list[str]:
 
     If any entries contain credentials, return only those entries, which `parse` then rejects.
     """
-    entries = [entry.strip() for entry in _without_hostnames(text).split(",") if entry.strip()]
+    pieces = _without_hostnames(text).split(",")
+    entries = [piece.strip() for piece in pieces if piece.strip()]
     # A comma in a password (user:pass,word@host:port) splits it. Drop the first piece, because the error for
     # that piece would print it.
-    return [entry for entry in entries if may_have_password(entry.rpartition(":")[0])] or entries
+    with_credentials = []
+    for entry in entries:
+        before_port = entry.rpartition(":")[0]  # an @ after the port only starts the bus port
+        if may_have_password(before_port):
+            with_credentials.append(entry)
+    return with_credentials or entries
 
 
 def client_address(text: str) -> str:
     """Return host:port if `text` is an address with a bus port. Other text, such as an ID, is unchanged."""
-    return _without_hostnames(text).partition("@")[0] if _ADDRESS_COLUMN.fullmatch(text) else text
+    if not _ADDRESS_COLUMN.fullmatch(text):
+        return text
+    address, _, _bus_port = _without_hostnames(text).partition("@")
+    return address
 
 
 def _without_hostnames(text: str) -> str:
@@ -164,7 +191,9 @@ def parse_endpoint(text: str) -> Endpoint | None:
     """Return the canonical form of the address in `text`, or None unless it is exactly one address."""
     with suppress(AddressError):
         pattern = parse(text)
-        return endpoint_of(*next(pattern.addresses())[:2]) if pattern.count == 1 else None
+        if pattern.count == 1:
+            host, port, _bus_port = next(pattern.addresses())
+            return endpoint_of(host, port)
     return None
 
 
@@ -197,8 +226,11 @@ def _parse_ports(text: str, noun: str) -> range:
         if _BRACES.search(text):
             rule = "a port range must look like 7001-7006 or {7001..7006}"
         raise AddressError(f"{rule}, not {excerpt(text)}")
-    low, high = int(match[1]), int(match[2] or match[1])
-    for digits in filter(None, match.groups()):
+    low = int(match[1])
+    high = int(match[2] or match[1])
+    for digits in match.groups():
+        if digits is None:  # a single port has no second number
+            continue
         if digits.startswith("0") and digits != "0":
             raise AddressError(f"the {noun} {excerpt(digits)} has a leading zero; use {int(digits)}")
         if not 1 <= int(digits) <= MAX_PORT:
@@ -221,11 +253,13 @@ def _parse_range(piece: str) -> tuple[range, int]:
     if match is None:
         wanted = "a range of numbers such as {0..5} or {00..11}"
         raise AddressError(f"braces must contain {wanted}, not {excerpt(piece)}")
-    low, high = int(match[1]), int(match[2])
-    if low > high:
-        raise AddressError(f"the range {{{piece}}} is reversed; use {{{match[2]}..{match[1]}}}")
-    padded = any(len(end) > 1 and end.startswith("0") for end in match.groups())
-    return range(low, high + 1), max(map(len, match.groups())) if padded else 0
+    first, last = match.groups()
+    if int(first) > int(last):
+        suggestion = "{" + f"{last}..{first}" + "}"
+        raise AddressError(f"the range {{{piece}}} is reversed; use {suggestion}")
+    padded = any(len(end) > 1 and end.startswith("0") for end in (first, last))
+    width = max(len(first), len(last)) if padded else 0
+    return range(int(first), int(last) + 1), width
 
 
 @lru_cache(maxsize=4096)
@@ -236,7 +270,8 @@ def check_host(host: str) -> str:
     """
     if _DIGITS_AND_DOTS.fullmatch(host):
         return _check_ipv4(host)
-    host_range, labels = _HOST_RANGE.fullmatch(host), host.removesuffix(".").split(".")
+    host_range = _HOST_RANGE.fullmatch(host)
+    labels = host.removesuffix(".").split(".")
     if not host_range and len(host) <= 253 and all(map(_DNS_LABEL.fullmatch, labels)):
         return host
     for pattern, message in _NOT_IN_A_HOST.items():
@@ -245,7 +280,8 @@ def check_host(host: str) -> str:
     if ":" in host:
         return _check_ipv6(host)
     if host_range:
-        suggestion = f"{host_range[1]}{{{host_range[2]}..{host_range[3]}}}"
+        network, first, last = host_range.groups()
+        suggestion = network + "{" + f"{first}..{last}" + "}"
         raise AddressError(f"{excerpt(host)} is not a valid host; for a range of hosts, use {suggestion}")
     if not host.isascii():
         raise AddressError(f"the host {excerpt(host)} must be in its ASCII form, which starts with xn--")
@@ -267,7 +303,9 @@ def _check_ipv4(host: str) -> str:
             raise AddressError(f"{excerpt(host)} {wrong}")
         if len(octet) > 3 or int(octet) > 255:
             raise AddressError(f"{excerpt(host)} is not a valid IPv4 address: {excerpt(octet)} is above 255")
-    if {*octets} in ({"0"}, {"255"}) or 224 <= int(octets[0]) < 240:  # any address, broadcast, multicast
+    is_any_or_broadcast = host in ("0.0.0.0", "255.255.255.255")  # noqa: S104 - nothing binds to it
+    is_multicast = 224 <= int(octets[0]) < 240
+    if is_any_or_broadcast or is_multicast:
         raise AddressError(f"{excerpt(host)} is not the address of a single node")
     return host
 

@@ -33,49 +33,92 @@ def bracket_typo(text: str, place: Span) -> Typo | None:
     if typo_in_lines(text, place.line):
         return None  # the brackets are not at fault, as in nodes:[h:1]
     *above, line = text.splitlines()[: place.line]
-    last_key_line = next((row for row in reversed(above) if re.search(r":(?!\S)", row)), "")
-    if re.search(_AUTH_KEYWORD, last_key_line) and not re.match(r" *- |nodes:|retire:", line):
+    is_about_nodes = re.match(r" *- |nodes:|retire:", line)
+    if re.search(_AUTH_KEYWORD, _last_key_line(above)) and not is_about_nodes:
         return None  # this may be a password on the line below its key
+    # Ignore a comment, and anything that may be a password.
     line = re.split(rf"{_AUTH_KEYWORD}|\s#", line[:MAX_LENGTH])[0]
     values = [value for value in re.finditer(_VALUE, line) if value.end() >= place.column]
     if not values or values[0].start() >= place.column:
         return None
-    replacements = [replacement for value in values if (replacement := _replacement(value))]
-    keys = re.findall(r"(\w+): ", re.sub(_ONE_LINE_MAPPING, "", line[: values[0].start()]))
-    if replacements:
-        changes, conditions = (list(dict.fromkeys(texts)) for texts in zip(*replacements, strict=True))
-        hint = f"{''.join(conditions)}replace {join_words(changes)}"
-    elif keys[-1:] in ([], ["nodes"], ["retire"]):
+    first = values[0]
+    replacement_hint = _replacement_hint(values)
+    before_first = re.sub(_ONE_LINE_MAPPING, "", line[: first.start()])
+    keys = re.findall(r"(\w+): ", before_first)
+    if replacement_hint:
+        hint = replacement_hint
+    elif not keys or keys[-1] in ("nodes", "retire"):
         hint = 'write it like 10.0.0.1:7001-7006, "redis-{1..6}:6379" or "[::1]:7001"'
     else:
         return None  # other text, such as a zone, only needs quotes
-    brackets = "[ ] as a list" if "[" in values[0][0] else "{ } as a mapping"
+    brackets = "[ ] as a list" if "[" in first.group() else "{ } as a mapping"
     message = f"YAML reads {brackets}, not as part of this address"
-    return Typo(message, Span(place.line, values[0].start() + 1), hint)
+    span = Span(line=place.line, column=first.start() + 1)
+    return Typo(message, span, hint)
+
+
+def _last_key_line(lines: list[str]) -> str:
+    """Return the last of `lines` that has a key, or an empty string."""
+    for line in reversed(lines):
+        if re.search(r":(?!\S)", line):
+            return line
+    return ""
+
+
+def _replacement_hint(values: list[re.Match[str]]) -> str | None:
+    """Return a hint with the replacement for each of `values` that has one."""
+    changes = []
+    conditions = []
+    for value in values:
+        replacement = _replacement(value)
+        if replacement is None:
+            continue
+        change, condition = replacement
+        if change not in changes:
+            changes.append(change)
+        if condition not in conditions:
+            conditions.append(condition)
+    if not changes:
+        return None
+    return f"{''.join(conditions)}replace {join_words(changes)}"
 
 
 def _replacement(value: re.Match[str]) -> tuple[str, str] | None:
     """Return "OLD with NEW" and its condition. For a range in `host` or `port`, OLD is the whole node."""
-    line, before = value.string, value.string[: value.start()].rstrip()
-    old = value[0]
+    line = value.string
+    before = line[: value.start()].rstrip()
+    old = value.group()
     meant: object = old
     if before.endswith(("host:", "port:")):
-        mappings = re.finditer(_ONE_LINE_MAPPING, line)
-        old = next((node[0] for node in mappings if node.start() < value.start() < node.end()), "")
-        meant, before = _read_mapping(old), line[: line.find(old)].rstrip()
+        old = _mapping_around(line, value.start())
+        meant = _read_mapping(old)
+        before = line[: line.find(old)].rstrip()
     nodes, condition = rewrite_nodes(meant)
     new = ", ".join(nodes)
     if before.endswith(("nodes:", "retire:")):
         new = f"[{new}]"
     elif before.endswith(":"):
         return None  # this is the value of another key, such as 'replica_of'
-    elif nodes[1:] and before.strip() == "-":
-        return "\n- ".join(("this line with:", *nodes)), condition
-    return (f"{old} with {new}", condition) if nodes else None
+    elif len(nodes) > 1 and before.strip() == "-":
+        entries = "".join(f"\n- {node}" for node in nodes)
+        return f"this line with:{entries}", condition
+    if not nodes:
+        return None
+    return f"{old} with {new}", condition
+
+
+def _mapping_around(line: str, index: int) -> str:
+    """Return the mapping in { } that contains `line[index]`, or an empty string."""
+    for mapping in re.finditer(_ONE_LINE_MAPPING, line):
+        if mapping.start() < index < mapping.end():
+            return mapping.group()
+    return ""
 
 
 def _read_mapping(text: str) -> object:
     """Return the values of a mapping as if its ranges had quotes, or nothing if that fails."""
+    with_quotes = re.sub(_VALUE, r'"\g<0>"', text)
     with suppress(TopologyError):
-        return read_yaml(re.sub(_VALUE, r'"\g<0>"', text), Problems(""))[0]
+        values, _span = read_yaml(with_quotes, Problems(""))
+        return values
     return {}

@@ -31,19 +31,23 @@ INVALID: Final = object()
 _CONTROL_CHARACTER = re.compile("[^\t\n\r\x20-\x7e\x85\xa0-\ud7ff\ue000-\ufffd\U00010000-\U0010ffff]")
 # Encodings by byte-order mark. UTF-32 comes first, because its mark starts with the UTF-16 mark.
 _ENCODINGS = {
-    **dict.fromkeys((codecs.BOM_UTF32_LE, codecs.BOM_UTF32_BE), "utf-32"),
-    **dict.fromkeys((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE), "utf-16"),
+    codecs.BOM_UTF32_LE: "utf-32",
+    codecs.BOM_UTF32_BE: "utf-32",
+    codecs.BOM_UTF16_LE: "utf-16",
+    codecs.BOM_UTF16_BE: "utf-16",
 }
 # Unquoted scalars follow YAML 1.2, except that yes/no/on/off are booleans, as in YAML 1.1. Numbers that the
 # two versions read differently (octal, 7_001, 12:30) remain text, so that a port is never misread.
 _INT = re.compile(r"[-+]?(?:0|[1-9][0-9]{0,17})")
 _FLOAT = re.compile(r"[-+]?(?:\.[0-9]+|(?:0|[1-9][0-9]*)(?:\.[0-9]*)?)(?:[eE][-+]?[0-9]{1,4})?")
 _YAML_KEYWORDS: dict[str, object] = {
+    # Each row has all spellings of one value.
     **dict.fromkeys(("", "~", "null", "Null", "NULL"), EMPTY),
-    **{variant: True for word in ("true", "yes", "on") for variant in (word, word.title(), word.upper())},
-    **{variant: False for word in ("false", "no", "off") for variant in (word, word.title(), word.upper())},
-    **{sign + word: float(sign + "inf") for sign in ("", "-", "+") for word in (".inf", ".Inf", ".INF")},
-    **{word: float("nan") for word in (".nan", ".NaN", ".NAN")},
+    **dict.fromkeys(("true", "True", "TRUE", "yes", "Yes", "YES", "on", "On", "ON"), True),
+    **dict.fromkeys(("false", "False", "FALSE", "no", "No", "NO", "off", "Off", "OFF"), False),
+    **dict.fromkeys((".inf", ".Inf", ".INF", "+.inf", "+.Inf", "+.INF"), float("inf")),
+    **dict.fromkeys(("-.inf", "-.Inf", "-.INF"), float("-inf")),
+    **dict.fromkeys((".nan", ".NaN", ".NAN"), float("nan")),
 }
 _Value = tuple[Any, Span]
 
@@ -52,8 +56,9 @@ def decode(data: bytes, problems: Problems) -> str:
     """Decode a file as UTF-8, or according to its byte-order mark. Raises TopologyError if that fails."""
     if len(data) > MAX_BYTES:
         problems.fail("topology-too-large", "the topology file is larger than the limit of 1 MiB", None)
-    encoding = next((name for bom, name in _ENCODINGS.items() if data.startswith(bom)), "utf-8")
+    encoding = _declared_encoding(data)
     hint = "save the file as UTF-8"
+    # In UTF-16, one of the two bytes of an ASCII character is zero.
     if encoding == "utf-8" and data[:2].count(0) == 1:
         message = "this file is UTF-16 or UTF-32 without a byte-order mark"
         problems.fail("topology-encoding", message, None, hint)
@@ -62,9 +67,18 @@ def decode(data: bytes, problems: Problems) -> str:
     except UnicodeDecodeError as error:
         valid = data[: error.start].decode(encoding).removeprefix("\ufeff")
         message = f"the file has a byte (0x{data[error.start]:02x}) that is not valid {encoding.upper()}, "
-        is_default = encoding == "utf-8"
-        message += "the encoding of topology files" if is_default else "which its byte-order mark declares"
+        if encoding == "utf-8":
+            message += "the encoding of topology files"
+        else:
+            message += "which its byte-order mark declares"
         problems.fail("topology-encoding", message, span_of_index(valid, len(valid)), hint)
+
+
+def _declared_encoding(data: bytes) -> str:
+    for byte_order_mark, encoding in _ENCODINGS.items():
+        if data.startswith(byte_order_mark):
+            return encoding
+    return "utf-8"
 
 
 def read_yaml(text: str, problems: Problems) -> _Value:
@@ -82,7 +96,8 @@ def read_yaml(text: str, problems: Problems) -> _Value:
         from clusterboot.topology.syntax import explain_error
 
         problems.is_yaml = False
-        problems.fail("topology-syntax", *explain_error(error, text))
+        reason, span, fix = explain_error(error, text)
+        problems.fail("topology-syntax", reason, span, hint=fix)
     if document is None or document[0] is EMPTY:
         hint = "start with the two lines 'version: 1' and 'nodes:'"
         problems.fail("topology-empty", "the file is empty; it needs 'version' and 'nodes'", None, hint)
@@ -94,31 +109,34 @@ class _Parser:
         self._events: Any = yaml.parse(text, Loader=_LOADER)
         self._text = text
         self._problems = problems
-        # By anchor name: the value, and how many values it contains (0 while it is still being read).
-        self._anchors: dict[str, tuple[_Value, int]] = {}
+        # By anchor name: the value, its span, and how many values it contains (0 while it is being read).
+        self._anchors: dict[str, tuple[Any, Span, int]] = {}
         self._value_count = 0
 
     def read_document(self) -> _Value | None:
         document = None
         for event in self._events:
             if isinstance(event, yaml.NodeEvent):
-                document = self._read_value(event, 0)
+                document = self._read_value(event, depth=0)
             elif isinstance(event, yaml.DocumentStartEvent) and document is not None:
                 message = "a second YAML document starts here, but a topology file can have only one"
-                span, hint = span_of_mark(event.start_mark), "use one file per cluster"
+                span = span_of_mark(event.start_mark)
+                hint = "use one file per cluster"
                 self._problems.fail("topology-documents", message, span, hint)
         return document
 
     def _read_value(self, event: Any, depth: int) -> _Value:
-        span, before = span_of_mark(event.start_mark), self._value_count
+        span = span_of_mark(event.start_mark)
+        count_before = self._value_count
         value: Any = INVALID
         if isinstance(event, yaml.AliasEvent):
             return self._resolve_alias(event.anchor or "", span)
         if event.anchor:
-            self._anchors[event.anchor] = ((INVALID, span), 0)
+            self._anchors[event.anchor] = (INVALID, span, 0)
         span.source = self._text[event.start_mark.index : event.end_mark.index]
         if isinstance(event, yaml.ScalarEvent):
-            span.text, span.unquoted = event.value, event.implicit[0]
+            span.text = event.value
+            span.unquoted = event.implicit[0]  # PyYAML's flag for a plain scalar without a tag
             if event.tag in (None, "!", _TAG_PREFIX + "str"):
                 value = plain_value(event.value) if span.unquoted else event.value
             else:
@@ -129,27 +147,35 @@ class _Parser:
         else:
             if event.tag not in (None, "!", _TAG_PREFIX + "map", _TAG_PREFIX + "seq"):
                 self._report_tag(span)
-            sequence = isinstance(event, yaml.SequenceStartEvent)
-            value = self._read_list(span, depth + 1) if sequence else self._read_mapping(span, depth + 1)
+            if isinstance(event, yaml.SequenceStartEvent):
+                value = self._read_list(span, depth + 1)
+            else:
+                value = self._read_mapping(span, depth + 1)
         self._add_to_count(1, span)
         if event.anchor:
-            self._anchors[event.anchor] = ((value, span), self._value_count - before)
+            self._anchors[event.anchor] = (value, span, self._value_count - count_before)
         return value, span
 
     def _read_list(self, span: Span, depth: int) -> list[Any]:
         values: list[Any] = []
-        while not isinstance(event := next(self._events), yaml.SequenceEndEvent):
-            value, span.items[len(values)] = self._read_value(event, depth)
+        for event in self._events:
+            if isinstance(event, yaml.SequenceEndEvent):
+                break
+            value, value_span = self._read_value(event, depth)
+            span.items[len(values)] = value_span
             values.append(value)
         return values
 
     def _read_mapping(self, span: Span, depth: int) -> dict[str, Any]:
         values: dict[str, Any] = {}
         merged: list[_Value] = []
-        while not isinstance(event := next(self._events), yaml.MappingEndEvent):
+        for event in self._events:
+            if isinstance(event, yaml.MappingEndEvent):
+                break
             _, key_span = self._read_value(event, depth)
             key = key_span.text
-            value, value_span = self._read_value(next(self._events), depth)
+            value_event = next(self._events)
+            value, value_span = self._read_value(value_event, depth)
             if key is None:
                 message = "a key must be a word, not a list or a mapping"
                 hint = "if a value starts with '{' or '[', put it in quotes"
@@ -162,13 +188,16 @@ class _Parser:
                 hint = "remove one of them"
                 self._problems.add("topology-duplicate-key", message, key_span, hint=hint, secret=True)
             else:
-                values[key], span.keys[key], span.items[key] = value, key_span, value_span
+                values[key] = value
+                span.keys[key] = key_span
+                span.items[key] = value_span
         for source, source_span in merged:
             self._add_to_count(len(source), span)
             for key, value in source.items():
                 if key not in values:
                     values[key] = value
-                    span.keys[key], span.items[key] = source_span.keys[key], source_span.items[key]
+                    span.keys[key] = source_span.keys[key]
+                    span.items[key] = source_span.items[key]
         return values
 
     def _mappings_to_merge(self, value: Any, span: Span) -> list[_Value]:
@@ -183,10 +212,10 @@ class _Parser:
         return []
 
     def _resolve_alias(self, name: str, span: Span) -> _Value:
-        anchored, size = self._anchors.get(name, ((INVALID, span), 0))
+        value, value_span, size = self._anchors.get(name, (INVALID, span, 0))
         self._add_to_count(size + 1, span)
         if size:
-            return anchored
+            return value, value_span
         # Do not show the name, because it may be a password that starts with *.
         message = "'*' starts a YAML alias, but no anchor ('&') with that name comes before it"
         if name in self._anchors:

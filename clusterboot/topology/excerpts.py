@@ -48,10 +48,13 @@ def span_of_mark(mark: Any) -> Span:
 def span_of_index(text: str, index: int, start: Span | None = None) -> Span:
     """Return the position of `text[index]`. `text` begins at `start`, by default the start of the file."""
     # YAML has the same line breaks as splitlines, except for control characters, which YAML rejects.
-    lines = f"{text[:index]}^".splitlines()
-    line, column = len(lines), len(lines[-1])
-    before = start or Span(1, 1)
-    return Span(before.line + line - 1, column if line > 1 else before.column + column - 1)
+    lines = f"{text[:index]}^".splitlines()  # the ^ stands for the character at `index`
+    if start is None:
+        start = Span(line=1, column=1)
+    column = len(lines[-1])
+    if len(lines) == 1:
+        column += start.column - 1
+    return Span(line=start.line + len(lines) - 1, column=column)
 
 
 def may_have_password(text: str) -> bool:
@@ -69,8 +72,14 @@ def excerpt(text: str) -> str:
 
     Anything after a password keyword, as in 'requirepass x' or 'h:1 -a x', is masked.
     """
-    shown = truncate(PASSWORD_AFTER_KEYWORD.sub(r"\1*****", text), _MAX_QUOTED_LENGTH)
-    return f"'{''.join(char if char.isprintable() else repr(char)[1:-1] for char in shown)}'"
+    masked = PASSWORD_AFTER_KEYWORD.sub(r"\1*****", text)
+    shown = ""
+    for char in truncate(masked, _MAX_QUOTED_LENGTH):
+        if char.isprintable():
+            shown += char
+        else:
+            shown += repr(char).strip("'")  # its escape, such as \x1b
+    return f"'{shown}'"
 
 
 def found_clause(text: str) -> str:

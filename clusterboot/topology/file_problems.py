@@ -9,6 +9,8 @@ from clusterboot.topology.excerpts import Span
 from clusterboot.topology.typos import typo_in_value
 
 MAX_PROBLEMS = 100
+# A line and a column. It is empty for the whole file, which therefore sorts first.
+_Position = tuple[int, int] | tuple[()]
 
 
 class Problems:
@@ -19,7 +21,7 @@ class Problems:
 
     def __init__(self, file: str) -> None:
         self._file = file
-        self._problems: dict[tuple[tuple[()] | tuple[int, int], str], Problem] = {}
+        self._problems: dict[tuple[_Position, str], Problem] = {}  # by position and message
         self.warnings: tuple[Problem, ...] = ()
         self.is_yaml = True
         self._overflowed = False
@@ -43,17 +45,21 @@ class Problems:
         If there is a typo at that position, the typo is reported instead. `secret` means that the text at
         that position may be a password.
         """
-        if span and (typo := typo_in_value(span, message, secret)):
+        typo = typo_in_value(span, message, secret) if span else None
+        if typo:
             message, span, hint = typo
         position = (span.line, span.column) if span else ()
-        if (position, message) not in self._problems and not self.is_full():
-            problem = Problem(code, message, node, peer, hint, Exit.USAGE, Location(self._file, *position))
-            self._problems[position, message] = problem
+        if (position, message) in self._problems or self.is_full():
+            return
+        location = Location(self._file, *position)
+        problem = Problem(code, message, node=node, peer=peer, hint=hint, exit=Exit.USAGE, location=location)
+        self._problems[position, message] = problem
 
     def warn(self, code: str, message: str, span: Span, node: str | None, hint: str) -> None:
         """Add a warning about something that is valid, but probably a mistake."""
         location = Location(self._file, span.line, span.column)
-        self.warnings += (Problem(code, message, node, None, hint, Exit.DONE, location),)
+        problem = Problem(code, message, node=node, hint=hint, exit=Exit.DONE, location=location)
+        self.warnings += (problem,)
 
     def fail(self, code: str, message: str, span: Span | None, hint: str | None = None) -> NoReturn:
         """Add a problem that prevents further checks, and raise TopologyError with all problems."""
@@ -73,6 +79,7 @@ class Problems:
         problems = [self._problems[key] for key in sorted(self._problems)]
         if self._overflowed:
             more = f"there are more problems; only the first {MAX_PROBLEMS} found are listed"
-            code, hint = "topology-more-problems", "fix the problems above first"
+            code = "topology-more-problems"
+            hint = "fix the problems above first"
             problems.append(Problem(code, more, hint=hint, exit=Exit.USAGE, location=Location(self._file)))
         raise TopologyError(*problems) from None

@@ -97,14 +97,31 @@ def _parse_path(text: str) -> Path:
 
 
 def _format_setting(value: str | float | bool) -> str:
-    if not (value.isprintable() if isinstance(value, str) else isfinite(value)):
+    if isinstance(value, bool):
+        return "yes" if value else "no"
+    is_valid = value.isprintable() if isinstance(value, str) else isfinite(value)
+    if not is_valid:
         raise ValueError
-    return ("yes" if value else "no") if isinstance(value, bool) else str(value)
+    return str(value)
+
+
+def _format_repeated_setting(given: str | float | bool | list[str]) -> str | list[str]:
+    if isinstance(given, list):
+        return given  # its entries have already been formatted
+    return _format_setting(given)
+
+
+def _tls_from_boolean(on: bool) -> Tls | None:
+    return Tls() if on else None
 
 
 def _setting_lines(given: Mapping[str, str | list[str]]) -> tuple[tuple[str, str], ...]:
-    lists = {name: value if isinstance(value, list) else [value] for name, value in given.items()}
-    return tuple((name, value) for name, values in lists.items() for value in values)
+    lines = []
+    for name, setting in given.items():
+        values = setting if isinstance(setting, list) else [setting]
+        for value in values:
+            lines.append((name, value))
+    return tuple(lines)
 
 
 def _parse_member(text: str) -> AddressPattern | str:
@@ -133,16 +150,22 @@ def _parse_slots(given: str | int | list[str | int]) -> Slots:
 
 
 def _check_slot_range(given: str | int) -> str | int:
-    _parse_slots(given)
+    _parse_slots(given)  # raises if it is invalid
     return given
 
 
 def _schema(kind: str, **limits: Any) -> Schema:
     """Return the schema for a value of this type. `limits` are JSON Schema keywords."""
-    return dict(sorted({"type": kind, **limits}.items()))
+    return _sorted_by_keyword({"type": kind, **limits})
 
 
-_STRING, _INTEGER, _BOOLEAN = {"type": "string"}, {"type": "integer"}, {"type": "boolean"}
+def _sorted_by_keyword(schema: Schema) -> Schema:
+    return dict(sorted(schema.items()))
+
+
+_STRING = {"type": "string"}
+_INTEGER = {"type": "integer"}
+_BOOLEAN = {"type": "boolean"}
 _SLOT_RANGE = {"anyOf": [_STRING, _INTEGER]}
 _SLOTS = {"oneOf": [_SLOT_RANGE, {"items": _SLOT_RANGE, "minItems": 1, "type": "array"}]}
 _SETTING = {"anyOf": [_STRING, _INTEGER, {"type": "number"}, _BOOLEAN]}
@@ -194,7 +217,7 @@ SETTING = Spec("a single line of text, a number, true or false", _SETTING, _form
 REPEATED_SETTING = Spec(
     "a single line of text, or a list of such lines",
     _REPEATED_SETTING,
-    lambda given: given if isinstance(given, list) else _format_setting(given),
+    _format_repeated_setting,
     entry=SETTING,
 )
 SETTINGS = Spec(
@@ -208,12 +231,12 @@ ANNOUNCE = Spec("a mapping with 'host'", {"$ref": "#/$defs/AnnounceForm"}, secti
 AUTH = Spec("a mapping with password_env, password_file or password", _AUTH, section="auth")
 PLAN = Spec("a mapping", {"$ref": "#/$defs/PlanForm"}, section="plan")
 SERVERS = Spec("a mapping", {"$ref": "#/$defs/ServersForm"}, section="servers")
-TLS = Spec("true, false or a mapping", _TLS, lambda on: Tls() if on else None, section="tls")
+TLS = Spec("true, false or a mapping", _TLS, _tls_from_boolean, section="tls")
 _ADDRESS = f"an address such as {EXAMPLES}"
-NODE = Spec(f"{_ADDRESS}, or a mapping with 'host' and 'port'", _NODE, parse, "nodes")
+NODE = Spec(f"{_ADDRESS}, or a mapping with 'host' and 'port'", _NODE, parse, section="nodes")
 NODES = Spec("a list of at least one node", {"items": _NODE, "minItems": 1, "type": "array"}, entry=NODE)
 _ADDRESS_OR_ID = f"{_ADDRESS}, a node ID of 40 hex digits, or a mapping with 'host' and 'port' or with 'id'"
-MEMBER = Spec(_ADDRESS_OR_ID, _MEMBER, _parse_member, "retire")
+MEMBER = Spec(_ADDRESS_OR_ID, _MEMBER, _parse_member, section="retire")
 MEMBERS = Spec("a list of members to remove", {"items": _MEMBER, "type": "array"}, entry=MEMBER)
 TOPOLOGY = Spec("a mapping with the keys 'version' and 'nodes'", {"type": "object"}, section="")
 
@@ -230,8 +253,8 @@ _FILE_KEYS = {
         PRIMARIES, "Number of primaries with slots. --rebalance changes that number only if this key is set."
     ),
     "replicas": Key(REPLICAS, "Replicas per primary, unless every node's role is set. Default: 0."),
-    "slots": Key(SLOTS_MODE, "auto: assign all 16384 slots. none: only join the nodes.", "auto"),
-    "balance": Key(BALANCE, "What --rebalance balances across the primaries.", "slots"),
+    "slots": Key(SLOTS_MODE, "auto: assign all 16384 slots. none: only join the nodes.", default="auto"),
+    "balance": Key(BALANCE, "What --rebalance balances across the primaries.", default="slots"),
     "plan": Key(PLAN),
     "auth": Key(AUTH, "How to authenticate with every node."),
     "tls": Key(TLS, "TLS for client connections. true: use the system's CA certificates."),
@@ -273,19 +296,23 @@ _AUTH_KEYS = {
 }
 _PLAN_KEYS = {
     "strategy": Key(
-        STRATEGY, "star: one hub meets every other node. chain: each node meets the next.", "star"
+        STRATEGY, "star: one hub meets every other node. chain: each node meets the next.", default="star"
     ),
     "hub": Key(HUB, "Name or address of the node at the center of the star. Default: chosen automatically."),
-    "boost": Key(BOOLEAN, "Lower the timers on fresh nodes while they meet, then restore them.", True),
+    "boost": Key(
+        BOOLEAN, "Lower the timers on fresh nodes while they meet, then restore them.", default=True
+    ),
     "extra_meets": Key(
-        BOOLEAN, "Send extra MEETs, so that a live cluster learns about new or moved nodes sooner.", True
+        BOOLEAN,
+        "Send extra MEETs, so that a live cluster learns about new or moved nodes sooner.",
+        default=True,
     ),
 }
 _TLS_KEYS = {
     "ca": Key(FILE, "CA certificates. Default: the system's CA certificates."),
     "cert": Key(FILE, "Client certificate. Requires key."),
     "key": Key(FILE, "Client key. Requires cert."),
-    "verify": Key(BOOLEAN, "Verify the server's certificate.", True),
+    "verify": Key(BOOLEAN, "Verify the server's certificate.", default=True),
     "server_name": Key(
         SERVER_NAME, "Name to expect in certificates, if it differs from the host. Also sent as SNI."
     ),
@@ -297,31 +324,48 @@ _SERVERS_KEYS = {
 }
 SECTIONS = {
     "": Section(
-        "clusterboot topology, version 1", "A topology file.", dict, _FILE_KEYS, ("version", "nodes")
+        title="clusterboot topology, version 1",
+        description="A topology file.",
+        build=dict,
+        keys=_FILE_KEYS,
+        required=("version", "nodes"),
     ),
-    "nodes": Section("NodeForm", "One node in long form.", NodeDraft, _NODE_KEYS, ("host", "port")),
+    "nodes": Section(
+        title="NodeForm",
+        description="One node in long form.",
+        build=NodeDraft,
+        keys=_NODE_KEYS,
+        required=("host", "port"),
+    ),
     "announce": Section(
-        "AnnounceForm",
-        "How other nodes reach this node, if that differs from its address in the topology.",
-        Announce,
-        _ANNOUNCE_KEYS,
-        ("host",),
+        title="AnnounceForm",
+        description="How other nodes reach this node, if that differs from its address in the topology.",
+        build=Announce,
+        keys=_ANNOUNCE_KEYS,
+        required=("host",),
     ),
     "auth": Section(
-        "AuthForm",
-        "How to authenticate: one of the three password keys, plus a username unless it is `default`.",
-        Auth,
-        _AUTH_KEYS,
+        title="AuthForm",
+        description=(
+            "How to authenticate: one of the three password keys, plus a username unless it is `default`."
+        ),
+        build=Auth,
+        keys=_AUTH_KEYS,
     ),
     "retire": Section(
-        "RetireForm",
-        "One member to remove, in long form: its address, its node ID, or both.",
-        NodeDraft,
-        _MEMBER_KEYS,
+        title="RetireForm",
+        description="One member to remove, in long form: its address, its node ID, or both.",
+        build=NodeDraft,
+        keys=_MEMBER_KEYS,
     ),
-    "plan": Section("PlanForm", "How the nodes meet.", dict, _PLAN_KEYS),
-    "tls": Section("TlsForm", "TLS for client connections.", Tls, _TLS_KEYS),
-    "servers": Section("ServersForm", "How --spawn and run start servers.", Servers, _SERVERS_KEYS),
+    "plan": Section(title="PlanForm", description="How the nodes meet.", build=dict, keys=_PLAN_KEYS),
+    "tls": Section(title="TlsForm", description="TLS for client connections.", build=Tls, keys=_TLS_KEYS),
+    "servers": Section(
+        title="ServersForm",
+        description="How --spawn and run start servers.",
+        build=Servers,
+        keys=_SERVERS_KEYS,
+    ),
 }
 """Each section, by the key that it appears under. The top level of the file is under ""."""
 
@@ -337,17 +381,22 @@ def json_schema() -> Schema:
 
 
 def _section_schema(section: Section) -> Schema:
-    required = {"required": list(section.required)} if section.required else {}
-    return {
+    schema = {
         "additionalProperties": False,
         "description": section.description,
         "properties": {name: _key_schema(key) for name, key in section.keys.items()},
-        **required,
         "title": section.title,
         "type": "object",
     }
+    if section.required:
+        schema["required"] = list(section.required)
+    return _sorted_by_keyword(schema)
 
 
 def _key_schema(key: Key) -> Schema:
-    notes = {"default": key.default, "description": key.description}
-    return dict(sorted({**key.spec.schema, **{word: text for word, text in notes.items() if text}}.items()))
+    schema = dict(key.spec.schema)
+    if key.default:
+        schema["default"] = key.default
+    if key.description:
+        schema["description"] = key.description
+    return _sorted_by_keyword(schema)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from clusterboot.errors import Location, TopologyError
+from clusterboot.errors import TopologyError
 from clusterboot.topology.document import decode, read_yaml
 from clusterboot.topology.excerpts import Span
 from clusterboot.topology.file_problems import Problems
@@ -29,20 +29,21 @@ def load(data: bytes | str, file: str) -> Topology:
     except TopologyError as error:
         from clusterboot.topology import brackets, syntax
 
-        lines = [at.line for problem in error.problems if (at := problem.location) and at.line]
+        locations = [problem.location for problem in error.problems if problem.location]
+        lines = [location.line for location in locations if location.line]
         if foreign := syntax.find_foreign_format(text, lines, parsed=problems.is_yaml):
             # Report only the line from another format, not all the problems that it caused.
             Problems(file).fail("topology-syntax", *foreign)
-        if not problems.is_yaml and (repaired := syntax.add_missing_colons(text)) != text:
+        if problems.is_yaml:
+            raise
+        repaired = syntax.add_missing_colons(text)
+        if repaired != text:
             return load(repaired, file)
-        _, line, column = error.problems[-1].location or Location(file)
-        if (
-            not problems.is_yaml
-            and line
-            and column
-            and (typo := brackets.bracket_typo(text, Span(line, column)))
-        ):
-            Problems(file).fail("topology-syntax", *typo)
+        failed_at = error.problems[-1].location
+        if failed_at and failed_at.line and failed_at.column:
+            typo = brackets.bracket_typo(text, Span(failed_at.line, failed_at.column))
+            if typo:
+                Problems(file).fail("topology-syntax", *typo)
         raise
 
 
@@ -56,7 +57,8 @@ def _load(text: str, directory: Path, problems: Problems) -> Topology:
     problems.raise_if_any()
     simple_keys = ("name", "primaries", "replicas", "slots", "balance", "tls", "servers")
     fields = {key: given[key] for key in simple_keys if key in given}
-    topology = Topology((), **fields, **given.get("plan", {}))
+    plan_fields = given.get("plan", {})
+    topology = Topology(nodes=(), **fields, **plan_fields)
     drafts = expand("nodes", given["nodes"], span, problems)
     problems.raise_if_any()
     retiring = expand_retired(given.get("retire", []), topology, span, problems)
@@ -66,14 +68,17 @@ def _load(text: str, directory: Path, problems: Problems) -> Topology:
     problems.raise_if_any()
     auth = given.get("auth")
     nodes = tuple(_build_node(draft, auth) for draft in drafts)
-    retire = tuple(
-        RetireEntry(draft.name, draft.id, _build_node(draft, auth) if draft.host else None, draft.span.line)
-        for draft in retiring
-    )
+    retire = tuple(_build_retire_entry(draft, auth) for draft in retiring)
     return topology._replace(nodes=nodes, hub=hub, retire=retire, warnings=problems.warnings)
 
 
 def _build_node(draft: NodeDraft, auth: Auth | None) -> Node:
     """Return the node with its own auth, or with the top-level auth if it has none."""
     fields = {field: getattr(draft, field) for field in Node._fields}
-    return Node(**{**fields, "auth": draft.auth or auth})
+    fields["auth"] = draft.auth or auth
+    return Node(**fields)
+
+
+def _build_retire_entry(draft: NodeDraft, auth: Auth | None) -> RetireEntry:
+    node = _build_node(draft, auth) if draft.host else None
+    return RetireEntry(name=draft.name, id=draft.id, node=node, line=draft.span.line)

@@ -170,8 +170,11 @@ class Topology(NamedTuple):
     @property
     def all_nodes(self) -> tuple[Node, ...]:
         """All nodes that clusterboot connects to: `nodes`, then the retiring members that have an address."""
-        return (*self.nodes, *(member.node for member in self.retire if member.node is not None))
+        retiring = [member.node for member in self.retire if member.node is not None]
+        return (*self.nodes, *retiring)
 
     def with_strategy(self, strategy: Strategy | None) -> Topology:
         """Return the topology with this strategy, or unchanged for None. A new strategy drops the hub."""
-        return self if strategy in (None, self.strategy) else self._replace(strategy=strategy, hub=None)
+        if strategy is None or strategy == self.strategy:
+            return self
+        return self._replace(strategy=strategy, hub=None)

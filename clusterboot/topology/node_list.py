@@ -27,29 +27,46 @@ def expand(key: str, entries: Entries, span: Span, problems: Problems) -> list[N
         message = f"'{key}' expands to {number} nodes, but a topology can have at most {MAX_NODES:,}"
         problems.fail("topology-too-many-nodes", message, span.at(key))
     drafts: list[NodeDraft] = []
-    for entry, place in zip(entries, span.items[key].items.values(), strict=True):
+    places = span.items[key].items.values()
+    for entry, place in zip(entries, places, strict=True):
         if isinstance(entry, AddressPattern):
             try:
-                drafts.extend(NodeDraft(*address, span=place) for address in entry.addresses())
+                for host, port, bus_port in entry.addresses():
+                    drafts.append(NodeDraft(host, port, bus_port, span=place))
             except AddressError as error:
                 problems.add("topology-invalid-address", str(error), place)
+        elif isinstance(entry, str):
+            drafts.append(NodeDraft(id=entry, span=place))
         else:
-            drafts.append(NodeDraft(id=entry) if isinstance(entry, str) else entry)
-            drafts[-1].span = place
+            entry.span = place
+            drafts.append(entry)
     for draft in drafts:
-        draft.name = draft.name or (str(Endpoint(draft.host, draft.port)) if draft.host else draft.id or "")
+        if not draft.name:
+            if draft.host:
+                draft.name = str(Endpoint(draft.host, draft.port))
+            elif draft.id:
+                draft.name = draft.id
         draft.endpoint = endpoint_of(draft.host, draft.port)
     return drafts
 
 
 def index_drafts(drafts: Iterable[NodeDraft]) -> Index:
     """Return the drafts by name and by endpoint."""
-    return {key: draft for draft in drafts for key in (draft.name, draft.endpoint)}
+    index: Index = {}
+    for draft in drafts:
+        index[draft.name] = draft
+        index[draft.endpoint] = draft
+    return index
 
 
 def find_draft(text: str, index: Index) -> NodeDraft | None:
     """Return the node whose name or address is `text`."""
-    return index.get(text) or index.get(parse_endpoint(text) or "")
+    return index.get(text) or _find_by_address(text, index)
+
+
+def _find_by_address(text: str, index: Index) -> NodeDraft | None:
+    endpoint = parse_endpoint(text)
+    return index.get(endpoint) if endpoint else None
 
 
 def check_unique(drafts: list[NodeDraft], problems: Problems) -> Index:
@@ -58,12 +75,13 @@ def check_unique(drafts: list[NodeDraft], problems: Problems) -> Index:
     for draft in drafts:
         if "name" not in draft.span.keys:
             continue
-        place, name = draft.span.at("name"), excerpt(draft.name)
+        place = draft.span.at("name")
+        name = excerpt(draft.name)
         first = index.setdefault(draft.name, draft)
         if first is not draft:
             message = f"the name {name} is used twice, first on line {first.span.line}"
             problems.add("topology-duplicate-name", message, place, node=draft.name)
-        node = index.get(parse_endpoint(draft.name) or "")
+        node = _find_by_address(draft.name, index)
         if node is not None and node is not draft:
             message = f"the name {name} is the address of the node on line {node.span.line}"
             problems.add("topology-duplicate-name", message, place, node=draft.name)
@@ -73,8 +91,11 @@ def check_unique(drafts: list[NodeDraft], problems: Problems) -> Index:
 def _check_listed_once(drafts: Iterable[NodeDraft], code: str, hint: str, problems: Problems) -> Index:
     """Return the drafts by address, and report addresses that are listed twice."""
     index: Index = {}
-    firsts = [(draft, index.setdefault(draft.endpoint, draft)) for draft in drafts]
-    duplicates = [(draft, first) for draft, first in firsts if first is not draft]
+    duplicates = []
+    for draft in drafts:
+        first = index.setdefault(draft.endpoint, draft)
+        if first is not draft:
+            duplicates.append((draft, first))
     for draft, first, subject in _group_by_entry(duplicates):
         message = f"{subject} listed twice, first on line {first.span.line}"
         problems.add(code, message, draft.span, node=draft.name, hint=hint)
@@ -90,11 +111,15 @@ def _group_by_entry(
     """
     groups: dict[tuple[int, int], list[tuple[NodeDraft, NodeDraft]]] = {}
     for draft, other in pairs:
-        groups.setdefault((id(draft.span), id(other.span)), []).append((draft, other))
+        entries = (id(draft.span), id(other.span))  # the drafts of one entry share its span
+        groups.setdefault(entries, []).append((draft, other))
     for group in groups.values():
         draft, other = group[0]
         address = excerpt(str(Endpoint(draft.host, draft.port)))
-        yield draft, other, f"{address} and {len(group) - 1} more are" if group[1:] else f"{address} is"
+        if len(group) > 1:
+            yield draft, other, f"{address} and {len(group) - 1} more are"
+        else:
+            yield draft, other, f"{address} is"
 
 
 def check_addresses(drafts: list[NodeDraft], retiring: list[NodeDraft], problems: Problems) -> None:
@@ -106,18 +131,21 @@ def check_addresses(drafts: list[NodeDraft], retiring: list[NodeDraft], problems
 
 def _check_announced(drafts: list[NodeDraft], problems: Problems) -> None:
     """Find nodes that announce the same address or bus address as another node."""
-    seen: dict[tuple[str, str, int], NodeDraft] = {}
+    seen: dict[tuple[str, Endpoint], NodeDraft] = {}
     for draft in drafts:
-        public, addresses = draft.announce or draft, []
+        public = draft.announce or draft
+        addresses = []  # for each: its name in a message, its port, and the key that sets it
         if draft.announce:
             addresses.append(("announced address", public.port or draft.port, "announce"))
         if bus_port := public.bus_port or draft.bus_port:
             key = "announce" if draft.announce and public.bus_port else "bus_port"
             addresses.append(("bus address", bus_port, key))
         for noun, port, key in addresses:
-            first = seen.setdefault((noun, *endpoint_of(public.host, port)), draft)
+            endpoint = endpoint_of(public.host, port)
+            first = seen.setdefault((noun, endpoint), draft)
             if first.endpoint != draft.endpoint:
-                address, place = excerpt(str(Endpoint(public.host, port))), draft.span.at(key)
+                address = excerpt(str(Endpoint(public.host, port)))
+                place = draft.span.at(key)
                 message = f"{excerpt(first.name)} already has the {noun} {address}; each node needs its own"
                 problems.add("topology-duplicate-address", message, place, node=draft.name, peer=first.name)
 
@@ -126,17 +154,21 @@ def _check_bus_ports(drafts: list[NodeDraft], problems: Problems) -> None:
     """Find bus ports that equal the client port or would be above 65535. Such a server cannot start."""
     too_high: dict[int, list[NodeDraft]] = {}
     for draft in drafts:
-        bus_port = draft.bus_port or (draft.announce and draft.announce.bus_port)
+        announced_bus_port = draft.announce.bus_port if draft.announce else None
+        bus_port = draft.bus_port or announced_bus_port
         if draft.bus_port == draft.port:
             message = f"{excerpt(draft.name)} has the same bus port and client port; they must differ"
             problems.add("topology-bus-port", message, draft.span.at("bus_port"), node=draft.name)
         elif draft.port + BUS_OFFSET > MAX_PORT and not bus_port:
-            too_high.setdefault(id(draft.span), []).append(draft)
+            too_high.setdefault(id(draft.span), []).append(draft)  # one group per entry in the file
     for group in too_high.values():
         draft = group[0]
         ports = sorted({node.port for node in group})
-        port_list = f"port{'s' if ports[1:] else ''} {join_words([str(port) for port in ports])}"
-        if len(ports) > 3:
+        if len(ports) == 1:
+            port_list = f"port {ports[0]}"
+        elif len(ports) <= 3:
+            port_list = "ports " + join_words([str(port) for port in ports])
+        else:
             port_list = f"ports {ports[0]} to {ports[-1]}"
         message = f"the default bus port (port + {BUS_OFFSET}) would be above {MAX_PORT} for {port_list}"
         hint = "set the bus port (bus_port, or host:port@bus_port), or use a port up to 55535"
@@ -150,7 +182,12 @@ def expand_retired(entries: Entries, topology: Topology, span: Span, problems: P
         hint = "remove 'retire', or set slots: auto"
         problems.add("topology-no-effect", message, span.keys["retire"], hint=hint)
     members = expand("retire", entries, span, problems)
-    return [member for member in members if _check_member_entry(member, problems)]
+    identified = []
+    for member in members:
+        is_identified = _check_member_entry(member, problems)
+        if is_identified:
+            identified.append(member)
+    return identified
 
 
 def _check_member_entry(member: NodeDraft, problems: Problems) -> bool:
@@ -176,15 +213,21 @@ def _check_retiring(retiring: list[NodeDraft], drafts: list[NodeDraft], problems
     once = "list each member once"
     ids: dict[str, NodeDraft] = {}
     for member in retiring:
-        first = ids.setdefault(member.id, member) if member.id else member
+        if not member.id:
+            continue
+        first = ids.setdefault(member.id, member)
         if first is not member:
             message = f"the ID {member.id} is listed twice, first on line {first.span.line}"
             problems.add("topology-retire", message, member.span.at("id"), node=member.name, hint=once)
     with_address = [member for member in retiring if member.host]
     _check_listed_once(with_address, "topology-retire", once, problems)
-    announced = ((node.announce, node) for node in drafts if node.announce)
-    staying = {endpoint_of(announce.host, announce.port or node.port): node for announce, node in announced}
-    staying |= {node.endpoint: node for node in drafts}
+    staying: dict[Endpoint, NodeDraft] = {}
+    for node in drafts:
+        if node.announce:
+            announced = endpoint_of(node.announce.host, node.announce.port or node.port)
+            staying[announced] = node
+    for node in drafts:  # a listed address takes precedence over an announced one
+        staying[node.endpoint] = node
     both = [(member, staying[member.endpoint]) for member in with_address if member.endpoint in staying]
     for member, draft, subject in _group_by_entry(both):
         where = "listed under 'nodes'" if draft.endpoint == member.endpoint else "announced by the node"
@@ -202,10 +245,11 @@ def _check_names(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: P
         draft = find_draft(member.name, staying)
         first = seen.setdefault(member.name, member)
         # A member with the same address or ID has already been reported.
-        same = (member.host and member.endpoint == first.endpoint) or (member.id and member.id == first.id)
+        same_address = bool(member.host) and member.endpoint == first.endpoint
+        same_id = bool(member.id) and member.id == first.id
         if draft is not None and draft.endpoint != member.endpoint:
             where = f"already used under 'nodes', on line {draft.span.line}"
-        elif not same:
+        elif not same_address and not same_id:
             where = f"used twice, first on line {first.span.line}"
         else:
             continue

@@ -50,12 +50,14 @@ def read_values(values: Any, span: Span, directory: Path = Path()) -> tuple[Any,
     Relative paths in the file are resolved against `directory`.
     """
     reader = _Reader(directory)
-    return reader.read(TOPOLOGY, values, span, ()), reader.violations
+    converted = reader.read(TOPOLOGY, values, span, path=())
+    return converted, reader.violations
 
 
 def is_valid(spec: Spec, value: str | int) -> bool:
     """Return whether a scalar satisfies `spec`, so that a hint never suggests another invalid value."""
-    return _Reader(Path()).read(spec, value, Span(1, 1), ()) is not INVALID
+    reader = _Reader(directory=Path())
+    return reader.read(spec, value, Span(line=1, column=1), path=()) is not INVALID
 
 
 class _Reader:
@@ -71,7 +73,8 @@ class _Reader:
             return self._read_section(spec, value, span, path)
         reason = ""
         # Reject a list with more than MAX_NODES entries without reading them.
-        if _has_type(value, spec.schema) and not (spec in (NODES, MEMBERS) and len(value) > MAX_NODES):
+        too_many_nodes = isinstance(value, list) and len(value) > MAX_NODES and spec in (NODES, MEMBERS)
+        if _has_type(value, spec.schema) and not too_many_nodes:
             inner = self._read_entries(spec, value, span, path)
             if inner is INVALID:
                 return INVALID
@@ -80,32 +83,33 @@ class _Reader:
             except ValueError as error:
                 reason = str(error)
             else:
-                limits = _LIMIT_CHECKS.keys() & spec.schema.keys()
-                if all(_LIMIT_CHECKS[limit](value, spec.schema[limit]) for limit in limits):
+                if _is_within_limits(value, spec.schema):
                     return self._directory / parsed if isinstance(parsed, Path) else parsed
         self.violations.append(Violation(path, span, value, spec, reason))
         return INVALID
 
     def _read_section(self, spec: Spec, values: dict[str, Any], span: Span, path: KeyPath) -> Any:
-        section, parsed = SECTIONS[spec.section or ""], {}
+        section = SECTIONS[spec.section or ""]
+        parsed = {}
         for name, key in section.keys.items():
             if name in values:
                 parsed[name] = self.read(key.spec, values[name], span.items[name], (*path, name))
             elif name in section.required:
                 parsed[name] = INVALID
-                self.violations.append(Violation((*path, name), span, MISSING, key.spec))
-        unknown = [name for name in values if name not in section.keys]
-        self.violations += [Violation((*path, name), span, UNKNOWN, spec) for name in unknown]
+                self.violations.append(Violation(path=(*path, name), span=span, value=MISSING, spec=key.spec))
+        for name in values:
+            if name not in section.keys:
+                self.violations.append(Violation(path=(*path, name), span=span, value=UNKNOWN, spec=spec))
         return section.build(**parsed)
 
     def _read_entries(self, spec: Spec, values: Any, span: Span, path: KeyPath) -> Any:
         """Read the entries of a list, or the values of free-form keys. A scalar is returned unchanged."""
         if spec.entry is None or not span.items:
             return values
-        parsed = {
-            step: self.read(spec.entry_by_key.get(step, spec.entry), values[step], at, (*path, step))
-            for step, at in span.items.items()
-        }
+        parsed = {}
+        for step, entry_span in span.items.items():  # a step is a key or a list index
+            entry_spec = spec.entry_by_key.get(step, spec.entry)
+            parsed[step] = self.read(entry_spec, values[step], entry_span, (*path, step))
         if any(entry is INVALID for entry in parsed.values()):
             return INVALID
         return parsed if isinstance(values, dict) else list(parsed.values())
@@ -115,5 +119,14 @@ def _has_type(value: Any, schema: Schema) -> bool:
     options = schema.get("anyOf") or schema.get("oneOf")
     if options:
         return any(_has_type(value, option) for option in options)
-    allowed, actual = schema.get("type"), _JSON_TYPES.get(type(value), "")
-    return actual == allowed or (actual, allowed) == ("integer", "number")
+    allowed = schema.get("type")
+    actual = _JSON_TYPES.get(type(value), "")
+    return actual == allowed or (actual == "integer" and allowed == "number")
+
+
+def _is_within_limits(value: Any, schema: Schema) -> bool:
+    for keyword in _LIMIT_CHECKS.keys() & schema.keys():
+        check = _LIMIT_CHECKS[keyword]
+        if not check(value, schema[keyword]):
+            return False
+    return True

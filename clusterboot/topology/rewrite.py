@@ -35,20 +35,22 @@ _ROLES = {
     **dict.fromkeys(("replica", "replicas", "slave", "slaves"), "replica"),
 }
 
-_OPEN_BRACKET, _RANGE_SEPARATOR, _CLOSE_BRACKET = r"[\[{(]", r"(?:-|:|\.{2,3})", r"[\])}]"
+_OPEN_BRACKET = r"[\[{(]"
+_RANGE_SEPARATOR = r"(?:-|:|\.{2,3})"
+_CLOSE_BRACKET = r"[\])}]"
 # Patterns in other tools' addresses, and our equivalents. The order matters.
 _ADDRESS_REWRITES = (
-    (r"^\w+://|/\d*$", ""),
+    (r"^\w+://|/\d*$", ""),  # the scheme and the database of a URL
     # Ansible uses redis[01:06]. Other tools use redis-[1-6] or redis-{1-6}.
     (rf"{_OPEN_BRACKET}(\d+){_RANGE_SEPARATOR}(\d+){_CLOSE_BRACKET}", r"{\1..\2}"),
     (r"(?<![\d{])(\d+)\.\.(\d+)(?=[\w.-]*:)", r"{\1..\2}"),  # redis-1..6:6379
-    (r"^((?:\d+\.){3})(\d+)-(?:[\d.]+\.)?(\d+)(?=:)", r"\1{\2..\3}"),
-    (r":(\d*)\{(\d+)\.\.(\d+)\}$", r":\1\2-\1\3"),
-    (r":(\d+)\.{2,3}(\d+)$", r":\1-\2"),
+    (r"^((?:\d+\.){3})(\d+)-(?:[\d.]+\.)?(\d+)(?=:)", r"\1{\2..\3}"),  # 10.0.0.1-6:6379
+    (r":(\d*)\{(\d+)\.\.(\d+)\}$", r":\1\2-\1\3"),  # h:700{1..6}
+    (r":(\d+)\.{2,3}(\d+)$", r":\1-\2"),  # h:7001..7006
     # Ranges with an abbreviated end, such as 7001-6 and 7001-12.
     (r":(\d+)(\d)-(\d)$", r":\1\2-\1\3"),
     (r":(\d+)(\d\d)-(\d\d)$", r":\1\2-\1\3"),
-    (r"^([\da-fA-F]*:[\da-fA-F:]*:[\da-fA-F]*):(\d+)$", r"[\1]:\2"),
+    (r"^([\da-fA-F]*:[\da-fA-F:]*:[\da-fA-F]*):(\d+)$", r"[\1]:\2"),  # IPv6 without brackets
 )
 # redis-{1,2,3}:6379 and 10.0.0.1:{7001,7002}
 _BRACED_LIST = rf"(?<![^\s,])([^\s,]*){_OPEN_BRACKET}([\w.-]+(?:, ?[\w.-]+)+){_CLOSE_BRACKET}(\S*)"
@@ -69,7 +71,8 @@ def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
     if path and path[0] not in values:
         # The nodes may be listed under another key, such as 'servers', which is never a list in our format.
         lists = {key: nodes for key, nodes in values.items() if isinstance(nodes, list) and key != "retire"}
-        value = lists if lists.keys() <= _ROLES.keys() else [*lists.values()]
+        is_by_role = all(key in _ROLES for key in lists)
+        value = lists if is_by_role else list(lists.values())
     else:
         for step in path:
             value = value[step]
@@ -80,12 +83,13 @@ def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
         return None
     if len(path) < 2:
         head = f"use this instead:\n{path[0]}:" if path else "use this instead:\nversion: 1\nnodes:"
-        return "\n  - ".join((condition + head, *nodes))
+        return condition + head + "".join(f"\n  - {node}" for node in nodes)
     # In a mapping, the problem points at one value, but the text replaces all keys.
-    head = condition + ("replace the whole entry with:" if isinstance(value, dict) else "use this instead:")
-    if span.at(*path[:-1]).source == "[" or not nodes[1:]:
-        return f"{head} {', '.join(nodes)}"
-    return "\n- ".join((head, *nodes))
+    head = "replace the whole entry with:" if isinstance(value, dict) else "use this instead:"
+    is_in_brackets = span.at(*path[:-1]).source == "["
+    if is_in_brackets or len(nodes) == 1:
+        return f"{condition}{head} {', '.join(nodes)}"
+    return condition + head + "".join(f"\n- {node}" for node in nodes)
 
 
 def rewrite_nodes(value: Any) -> tuple[list[str], str]:
@@ -110,14 +114,17 @@ def _valid_nodes(value: Any) -> list[str]:
         nodes = list(islice(_format_nodes(value), _MAX_LINES + 1))
     except AddressError:
         return []
-    return nodes if 0 < len(nodes) <= _MAX_LINES and _is_node_list(", ".join(nodes)) else []
+    if not nodes or len(nodes) > _MAX_LINES:
+        return []
+    return nodes if _is_node_list(", ".join(nodes)) else []
 
 
 def _is_node_list(entries: str) -> bool:
     """Return whether `entries`, placed between brackets, is a structurally valid node list."""
     problems = Problems("")
-    _, violations = read_values(*read_yaml(f"version: 1\nnodes: [{entries}]", problems))
-    return not (problems or violations)
+    values, span = read_yaml(f"version: 1\nnodes: [{entries}]", problems)
+    _, violations = read_values(values, span)
+    return not problems and not violations
 
 
 def _format_nodes(value: Any) -> Iterator[str]:
@@ -127,9 +134,12 @@ def _format_nodes(value: Any) -> Iterator[str]:
             yield format_value(address)
             continue
         pattern = parse(address)
-        if not keys.keys() <= _NODE_KEYS.keys() or ("name" in keys and pattern.count > 1):
+        if any(key not in _NODE_KEYS for key in keys):
             raise AddressError
+        if "name" in keys and pattern.count > 1:
+            raise AddressError  # several nodes cannot share a name
         for host, port, bus_port in pattern.addresses():
+            # The None only puts the name first, if `keys` has one.
             text = format_mapping({"name": None, "host": host, "port": port, "bus_port": bus_port, **keys})
             if "auth" in keys or not is_showable(text):
                 raise AddressError
@@ -140,12 +150,17 @@ def translate_node_key(key: str, value: Any) -> tuple[str, Any]:
     """Translate a node's key and value into topology syntax. Unknown keys are returned unchanged."""
     role = _ROLES.get(key.lower())
     if role and isinstance(value, bool):
-        return "role", "primary" if value is (role == "primary") else "replica"
+        # As in 'master: true' or 'slave: false'.
+        is_primary = value if role == "primary" else not value
+        return "role", "primary" if is_primary else "replica"
     key = _KEY_BY_FOREIGN_KEY.get(key.lower(), key)
     if key == "role":
         return key, _ROLES.get(str(value).lower(), value)
-    if key == "replica_of" and (address := re.fullmatch(r"(\S+) +(\d+)", str(value))):
-        return key, f"{address[1]}:{address[2]}"  # as in redis.conf
+    if key == "replica_of":
+        address = re.fullmatch(r"(\S+) +(\d+)", str(value))  # as in redis.conf
+        if address:
+            host, port = address.groups()
+            return key, f"{host}:{port}"
     return key, value
 
 
@@ -166,36 +181,64 @@ def _nodes_in_mapping(values: Mapping[str, Any]) -> Iterator[Entry]:
     if len(keys) < len(values):
         raise AddressError  # two keys mean the same, such as 'hostname' and 'ip'
     if "host" in keys:
-        host, port = keys.pop("host"), keys.pop("port", "")
-        hosts = host if isinstance(host, list) else [host]
-        addresses = [address for host in hosts for address in _addresses_in(_short_form(str(host), port))]
-        if "name" in keys and addresses[1:]:
-            raise AddressError
-        for address in addresses:
-            yield address, keys
-        return
-    if all(key in _ROLES for key in values):
-        roles = [(_ROLES[key], node) for key, nodes in values.items() for node in _nodes_in(nodes)]
-        primaries = [address for role, (address, _) in roles if role == "primary"]
-        for role, (address, more) in roles:
-            of = {"replica_of": primaries[0]} if role == "replica" and len(primaries) == 1 else {"role": role}
-            yield address, {**of, **more}
-        return
+        yield from _nodes_with_host(keys)
+    elif all(key in _ROLES for key in values):
+        yield from _nodes_by_role(values)
+    else:
+        yield from _nodes_by_key(keys)
+
+
+def _nodes_with_host(keys: dict[str, Any]) -> Iterator[Entry]:
+    """Yield the nodes of a mapping with 'host', which may be a list of hosts."""
+    given = keys["host"]
+    hosts = given if isinstance(given, list) else [given]
+    port = keys.get("port", "")
+    other_keys = {key: value for key, value in keys.items() if key not in ("host", "port")}
+    addresses: list[str] = []
+    for host in hosts:
+        addresses += _addresses_in(_short_form(str(host), port))
+    if "name" in keys and len(addresses) > 1:
+        raise AddressError  # several nodes cannot share a name
+    for address in addresses:
+        yield address, other_keys
+
+
+def _nodes_by_role(values: Mapping[str, Any]) -> Iterator[Entry]:
+    """Yield the nodes of a mapping such as {master: …, slaves: […]}."""
+    nodes = []
+    for role_name, listed in values.items():
+        for address, keys in _nodes_in(listed):
+            nodes.append((_ROLES[role_name], address, keys))
+    primaries = [address for role, address, _ in nodes if role == "primary"]
+    for role, address, keys in nodes:
+        if role == "replica" and len(primaries) == 1:
+            yield address, {"replica_of": primaries[0], **keys}
+        else:
+            yield address, {"role": role, **keys}
+
+
+def _nodes_by_key(keys: dict[str, Any]) -> Iterator[Entry]:
+    """Yield the nodes of a mapping whose keys are names or addresses."""
     node_keys = {key: value for key, value in keys.items() if key in _NODE_KEYS}
-    others = {key: value for key, value in keys.items() if key not in _NODE_KEYS}
-    if node_keys and not (len(others) == 1 and re.search("[.:]", next(iter(others)))):
+    others = [key for key in keys if key not in _NODE_KEYS]
+    is_one_address = len(others) == 1 and re.search("[.:]", others[0])
+    if node_keys and not is_one_address:
         raise AddressError  # only an address may appear alongside node keys
-    for key, value in others.items():
-        yield from _nodes_in_item(key, value, node_keys)
+    for key in others:
+        yield from _nodes_in_item(key, keys[key], node_keys)
 
 
 def _nodes_in_item(key: str, value: Any, keys: dict[str, Any]) -> Iterator[Entry]:
     """Yield the nodes of `key: value`, where the key is an address, a host or a name."""
     if isinstance(value, dict):
-        has_host = any(translate_node_key(name, "")[0] == "host" for name in value)
-        yield from _nodes_in_mapping({"name" if has_host else "host": key, **value, **keys})
+        inner_keys = dict(translate_node_key(name, "") for name in value)
+        if "host" in inner_keys:
+            yield from _nodes_in_mapping({"name": key, **value, **keys})
+        else:
+            yield from _nodes_in_mapping({"host": key, **value, **keys})
     elif words := re.fullmatch(r"(\S+?),?\s+(\w+)", key):  # - 10.0.0.1:7001 role: primary
-        yield from _nodes_in_mapping({"host": words[1], words[2]: value, **keys})
+        address, inner_key = words.groups()
+        yield from _nodes_in_mapping({"host": address, inner_key: value, **keys})
     elif value is EMPTY:
         yield from _nodes_in_mapping({"host": key, **keys})
     elif isinstance(value, list) or re.fullmatch(r"[\d\s,-]+", str(value)):
@@ -209,8 +252,10 @@ def _short_form(host: str, port: Any) -> str:
     if isinstance(port, list | dict):
         port = ",".join(map(str, port)).replace(":", "-")  # Ansible writes [7001:7006]
     if re.fullmatch(r"[\da-fA-F.]*:[\da-fA-F.]*:[\da-fA-F:.]*", host):
-        host = f"[{host}]"
-    return f"{host}:{port}" if port and not host.endswith(f":{port}") else host
+        host = f"[{host}]"  # IPv6
+    if not port or host.endswith(f":{port}"):
+        return host
+    return f"{host}:{port}"
 
 
 def _addresses_in(text: str) -> Iterator[str]:
@@ -219,8 +264,9 @@ def _addresses_in(text: str) -> Iterator[str]:
         raise AddressError
     text = re.sub(r"(?<=\d) +(?:-|to) +(?=\d)", "-", text)  # 7001 - 7006
     text = re.sub(r"(?<!\S)([\w-]*[A-Za-z.][\w.-]*) +(?=\d+(?!\S))", r"\1:", text)  # as in redis.conf
-    host = ""
-    for piece in re.findall(r"[^\s,;\\]+", re.sub(_BRACED_LIST, _expand_list, text)):
+    text = re.sub(_BRACED_LIST, _expand_list, text)
+    host = ""  # of the previous address
+    for piece in re.findall(r"[^\s,;\\]+", text):
         for pattern, form in _ADDRESS_REWRITES:
             piece = re.sub(pattern, form, piece)
         if re.fullmatch(r"[\d-]+", piece):  # another port, as in a:7001,7002

@@ -28,16 +28,20 @@ def resolve_nodes(
     topology: Topology, drafts: list[NodeDraft], retiring: list[NodeDraft], span: Span, problems: Problems
 ) -> str | None:
     """Check references between nodes and to `retiring`, fill in roles, and return the hub's name."""
-    find = partial(_find_node, check_unique(drafts, problems), index_drafts(retiring), problems)
+    index = check_unique(drafts, problems)
+    find = partial(_find_node, index, index_drafts(retiring), problems)
     _check_roles(drafts, find, problems)
-    # Check the counts only if no other problem could distort them.
-    check_counts = _check_counts if topology.primaries is None else partial(_check_primaries, bool(retiring))
-    primaries = 0 if problems else check_counts(drafts, topology, span, problems)
+    if problems:
+        primaries = 0  # check the counts only if no other problem could distort them
+    elif topology.primaries is None:
+        primaries = _check_counts(drafts, topology, span, problems)
+    else:
+        primaries = _check_primaries(drafts, topology, span, problems, retires=bool(retiring))
     _check_unused_keys(drafts, topology, problems)
     if topology.slots == "none" and topology.balance != "slots":
         message = "'balance' has no effect with slots: none, which assigns no slots"
-        place, hint = span.keys["balance"], "remove 'balance', or set slots: auto"
-        problems.add("topology-no-effect", message, place, hint=hint)
+        hint = "remove 'balance', or set slots: auto"
+        problems.add("topology-no-effect", message, span.keys["balance"], hint=hint)
     _check_overlaps(drafts, problems)
     if not problems and topology.slots == "auto":
         _check_coverage(drafts, primaries, problems)
@@ -56,17 +60,21 @@ def _find_node(
 
     `name` is the name of the node that contains the reference.
     """
-    if (node := find_draft(text, index)) or problems.is_full():
-        return node  # searching for the closest name is slow
+    if node := find_draft(text, index):
+        return node
+    if problems.is_full():
+        return None  # searching for the closest name is slow
+    peer = None
     if member := find_draft(text, retiring):
+        peer = member.name
         line = member.span.line
         message = f"{excerpt(member.name)} is under 'retire' on line {line}; use a node that stays"
     else:
-        closest = closest_match(text[:128], (draft.name for draft in index.values()))
+        closest = closest_match(text, (draft.name for draft in index.values()))
         question = f"; did you mean {excerpt(closest)}?" if closest else ""
         given = "given here" if may_have_password(text) else excerpt(text)
         message = f"no node has the name or address {given}{question}"
-    problems.add("topology-unknown-node", message, place, node=name, peer=member.name if member else None)
+    problems.add("topology-unknown-node", message, place, node=name, peer=peer)
     return None
 
 
@@ -85,26 +93,29 @@ def _check_roles(drafts: list[NodeDraft], find: FindNode, problems: Problems) ->
     for draft, primary in primaries.items():
         if draft in cyclic:
             continue
-        draft.replica_of = peer = primary.name
-        place, hint = draft.span.at("replica_of"), None
+        draft.replica_of = primary.name
+        place = draft.span.at("replica_of")
+        hint = None
         if cycle := _cycle_from(draft, primaries):
             cyclic |= cycle.keys()
             names = join_few([excerpt(node.name) for node in cycle])
             message = f"{names} are replicas of each other; one of them must be a primary"
         elif primary.role == "replica":
             upstream = primaries.get(primary)
-            of = f" of {excerpt(upstream.name)}" if upstream else ""
-            message = f"{excerpt(peer)} is itself a replica{of}, but replica_of must name a primary"
-            hint = f"set replica_of: {upstream.name}" if upstream and upstream not in primaries else None
+            of_upstream = f" of {excerpt(upstream.name)}" if upstream else ""
+            name = excerpt(primary.name)
+            message = f"{name} is itself a replica{of_upstream}, but replica_of must name a primary"
+            if upstream and upstream not in primaries:
+                hint = f"set replica_of: {upstream.name}"
         else:
             primary.role = "primary"
             continue
-        problems.add("topology-replica-of", message, place, node=draft.name, peer=peer, hint=hint)
+        problems.add("topology-replica-of", message, place, node=draft.name, peer=primary.name, hint=hint)
 
 
 def _cycle_from(draft: NodeDraft, primaries: dict[NodeDraft, NodeDraft]) -> dict[NodeDraft, None]:
     """Follow the chain of primaries from `draft`, and return its nodes if it leads back to `draft`."""
-    cycle: dict[NodeDraft, None] = {}
+    cycle: dict[NodeDraft, None] = {}  # a set that keeps its order
     node = draft
     while node in primaries and node not in cycle:
         cycle[node] = None
@@ -118,10 +129,10 @@ def _find_primaries(
     """Map each replica to the node that its `replica_of` names."""
     primaries: dict[NodeDraft, NodeDraft] = {}
     for draft in drafts:
-        if (text := draft.replica_of) is None:
+        if draft.replica_of is None:
             continue
         place = draft.span.at("replica_of")
-        primary = find(text, place, draft.name)
+        primary = find(draft.replica_of, place, draft.name)
         if primary is draft:
             message = f"{excerpt(draft.name)} cannot be a replica of itself"
             problems.add("topology-replica-of", message, place, node=draft.name)
@@ -134,7 +145,9 @@ def _check_unused_keys(drafts: list[NodeDraft], topology: Topology, problems: Pr
     """Find slots and weights that have no effect."""
     given = [(draft, key) for draft in drafts for key in ("slots", "weight") if key in draft.span.keys]
     for draft, key in given:
-        code, hint, name = "topology-no-effect", None, excerpt(draft.name)
+        code = "topology-no-effect"
+        hint = None
+        name = excerpt(draft.name)
         if draft.role == "replica":
             code = "topology-role"
             message = f"{name} is a replica and owns no slots; '{key}' only applies to primaries"
@@ -158,7 +171,8 @@ def _check_hub(topology: Topology, span: Span, find: FindNode, problems: Problem
     if topology.strategy == "chain":
         message = "a chain has no hub, so 'hub' has no effect"
         problems.add("topology-no-effect", message, place, hint="remove 'hub', or set strategy: star")
-    return hub.name if (hub := find(topology.hub, place, None)) else None
+    hub = find(topology.hub, place, None)
+    return hub.name if hub else None
 
 
 def _check_counts(drafts: list[NodeDraft], topology: Topology, span: Span, problems: Problems) -> int:
@@ -173,17 +187,19 @@ def _check_counts(drafts: list[NodeDraft], topology: Topology, span: Span, probl
         if replicas == total:
             message = "every node is a replica; at least one must be a primary"
             problems.add("topology-replicas", message, span.at("nodes"))
-        for draft in drafts:
-            if replicas and draft.role is None:
-                draft.role = "primary"
+        if replicas:
+            for draft in drafts:
+                if draft.role is None:
+                    draft.role = "primary"
         return total - replicas
     primaries = total // (1 + topology.replicas)
     max_replicas = total - primaries
     layout = f"{count_of(primaries, 'primary', 'primaries')} and {count_of(max_replicas, 'replica')}"
     rule = f"replicas: {topology.replicas} turns {count_of(total, 'node')} into {layout}"
-    message, needed = "", 1 + topology.replicas
+    message = ""
     hint: str | None = "remove 'replicas' so that every node that is not a replica becomes a primary"
     if primaries == 0:
+        needed = 1 + topology.replicas
         message = f"replicas: {topology.replicas} needs at least {needed} nodes, but the file lists {total}"
         hint = None
     elif explicit > primaries:
@@ -204,17 +220,23 @@ def _per_primary_hint(replicas: int, nodes: int) -> str | None:
     The user may have counted all replicas or, as in Kubernetes, all nodes. That is likely if the value leaves
     no primary, or a single primary with more replicas than requested.
     """
-    if replicas < 2 or nodes == 1 + replicas or nodes >= 2 * (1 + replicas):
+    shard_size = 1 + replicas
+    if replicas < 2 or nodes == shard_size or nodes >= 2 * shard_size:
         return None
-    meant = max(1, replicas // (nodes - replicas)) if replicas < nodes else int(nodes >= 6)
+    if replicas < nodes:  # the user counted all replicas
+        primaries = nodes - replicas
+        meant = max(1, replicas // primaries)
+    else:  # the user counted all nodes, and six are enough for three primaries with a replica each
+        meant = 1 if nodes >= 6 else 0
     return f"'replicas' is per primary; did you mean {meant}?"
 
 
 def _check_primaries(
-    retires: bool, drafts: list[NodeDraft], topology: Topology, span: Span, problems: Problems
+    drafts: list[NodeDraft], topology: Topology, span: Span, problems: Problems, *, retires: bool
 ) -> int:
     """Check `primaries` against the roles and nodes, and return it plus the primaries with slots: none."""
-    wanted, place = topology.primaries or 0, span.at("primaries")
+    wanted = topology.primaries or 0
+    place = span.at("primaries")
     if topology.slots == "none":
         message = "'primaries' has no effect with slots: none, which assigns no slots"
         problems.add("topology-no-effect", message, place, hint="remove 'primaries', or set slots: auto")
@@ -223,25 +245,28 @@ def _check_primaries(
     replicas = sum(draft.role == "replica" for draft in drafts)
     least = sum(draft.role == "primary" for draft in drafts) - empty
     most = len(drafts) - replicas - empty
+    left = len(drafts) - wanted - empty  # the nodes that are left for replicas
     if wanted < least:
         defined = f"role, slots or replica_of define {least} primaries with slots"
         message = f"'primaries' is {wanted}, but {defined}"
         hint = f"set primaries: {least}, or remove those keys from the nodes that should become replicas"
         problems.add("topology-primaries", message, place, hint=hint)
     elif wanted > most:
-        excluded = {"replicas (set by role or replica_of)": replicas, "nodes with slots: none": empty}
-        others = [words for words, number in {**excluded, "nodes under 'retire'": retires}.items() if number]
         nodes = f"only {count_of(most, 'node')}" if most else "no node"
         message = f"'primaries' is {wanted}, but {nodes} can own slots"
-        message += f"; {join_words(others)} do not count" if others else ""
-        hint = "add nodes" + (", or remove role and replica_of from some replicas" if replicas else "")
-        hint = f"set primaries: {most}, or {hint}" if most else hint
+        message += _not_counted_clause(replicas, empty, retires)
+        hint = "add nodes"
+        if replicas:
+            hint += ", or remove role and replica_of from some replicas"
+        if most:
+            hint = f"set primaries: {most}, or {hint}"
         problems.add("topology-primaries", message, place, hint=hint)
-    elif (left := len(drafts) - wanted - empty) < wanted * topology.replicas:
+    elif left < wanted * topology.replicas:
         needed = wanted * (1 + topology.replicas) + empty
         message = f"primaries: {wanted} with replicas: {topology.replicas} needs {needed} nodes, "
         message += f"but the file lists {len(drafts)}, "
-        message += f"so {count_of(left, 'node')} {inflect('is', range(left))} left for replicas"
+        verb = "is" if left == 1 else "are"
+        message += f"so {count_of(left, 'node')} {verb} left for replicas"
         hint = f"add {count_of(needed - len(drafts), 'node')}, or set replicas: {left // wanted}"
         if left == topology.replicas and left >= wanted:
             hint = f"'replicas' is per primary; did you mean {left // wanted}?"
@@ -249,20 +274,39 @@ def _check_primaries(
     return wanted + empty
 
 
+def _not_counted_clause(replicas: int, empty: int, retires: bool) -> str:
+    """Return the end of a message that lists the kinds of nodes in this file that cannot own slots."""
+    kinds = []
+    if replicas:
+        kinds.append("replicas (set by role or replica_of)")
+    if empty:
+        kinds.append("nodes with slots: none")
+    if retires:
+        kinds.append("nodes under 'retire'")
+    return f"; {join_words(kinds)} do not count" if kinds else ""
+
+
 def _check_overlaps(drafts: list[NodeDraft], problems: Problems) -> None:
     given = [draft.slots or Slots() for draft in drafts]
-    claims = sorted((*ends, number) for number, slots in enumerate(given) for ends in slots.ranges)
-    top, owner = -1, -1  # the highest slot claimed so far, and the node that claims it
-    for low, high, number in claims:
+    claims = []
+    for number, slots in enumerate(given):
+        for low, high in slots.ranges:
+            claims.append((low, high, number))
+    top = -1  # the highest slot claimed so far
+    owner = -1  # the number of the node that claims it
+    for low, high, number in sorted(claims):
         if low <= top and number != owner:
-            first, second = (drafts[index] for index in sorted((number, owner)))
+            first = drafts[min(number, owner)]
+            second = drafts[max(number, owner)]
             shared = given[number] & given[owner]
             are_given = f"{shared.phrase} {inflect('is', shared)} assigned"
             message = f"{are_given} to both {excerpt(first.name)} and {excerpt(second.name)}"
-            place, hint = second.span.at("slots"), "assign each slot to only one primary"
+            place = second.span.at("slots")
+            hint = "assign each slot to only one primary"
             problems.add("topology-slots", message, place, node=second.name, peer=first.name, hint=hint)
         if high > top:
-            top, owner = high, number
+            top = high
+            owner = number
 
 
 def _check_coverage(drafts: list[NodeDraft], primaries: int, problems: Problems) -> None:
@@ -276,7 +320,10 @@ def _check_coverage(drafts: list[NodeDraft], primaries: int, problems: Problems)
     if free and not takers:
         message = f"no primary is left for slots {free.summary}, because every primary has its own 'slots'"
         hint = "assign these slots to a primary, or remove 'slots' from one primary"
-        hint = next(filter(None, map(_slot_range_hint, given)), hint)
+        for draft in given:
+            if range_hint := _slot_range_hint(draft):
+                hint = range_hint
+                break
         problems.add("topology-slots", message, place, hint=hint)
     elif takers > len(free):
         slots = f"{len(free)} of {SLOT_COUNT} slots {inflect('is', free)} left"
@@ -289,16 +336,22 @@ def _check_coverage(drafts: list[NodeDraft], primaries: int, problems: Problems)
 
 def _slot_range_hint(draft: NodeDraft) -> str | None:
     """Return a hint if a list of two slots, such as [0, 5460], looks like it was meant as a range."""
-    ends = [slot.text or "" for slot in draft.span.at("slots").items.values()]
-    if len(ends) != 2 or not all(map(str.isdecimal, ends)) or int(ends[0]) + 1 >= int(ends[1]):
+    entries = draft.span.at("slots").items.values()
+    ends = [entry.text or "" for entry in entries]
+    if len(ends) != 2 or not all(end.isdecimal() for end in ends):
         return None
-    return f"if you meant a range, set slots: {'-'.join(ends)}"
+    low, high = ends
+    if int(high) - int(low) < 2:  # no slot lies between them
+        return None
+    return f"if you meant a range, set slots: {low}-{high}"
 
 
 def _warn_of_slot_pairs(drafts: list[NodeDraft], problems: Problems) -> None:
     """Warn about lists such as [0, 5460], which assign only two slots and not the range between them."""
     for draft in drafts:
-        if draft.slots and (hint := _slot_range_hint(draft)):
+        if not draft.slots:
+            continue
+        if hint := _slot_range_hint(draft):
             message = f"{excerpt(draft.name)} gets only the two slots {draft.slots}"
             problems.warn("topology-slots", message, draft.span.at("slots"), draft.name, hint)
 
@@ -306,11 +359,16 @@ def _warn_of_slot_pairs(drafts: list[NodeDraft], problems: Problems) -> None:
 def _check_weights(drafts: list[NodeDraft], primaries: int, topology: Topology, problems: Problems) -> None:
     """Check that each weight yields at least one slot. Skipped if clusterboot chooses the primaries."""
     candidates = sum(draft.role != "replica" for draft in drafts)
-    chosen = primaries < candidates if topology.primaries else topology.replicas
-    if chosen and any(draft.role is None for draft in drafts):
+    if topology.primaries:
+        has_choice = primaries < candidates
+    else:
+        has_choice = topology.replicas > 0
+    if has_choice and any(draft.role is None for draft in drafts):
         return
     takers = [draft for draft in drafts if draft.role != "replica" and draft.slots is None]
-    shares = split_by_weight(_free_slots(drafts), [draft.weight for draft in takers]) if takers else []
+    if not takers:
+        return
+    shares = split_by_weight(_free_slots(drafts), [draft.weight for draft in takers])
     hint = "if that is intended, give the node slots: none"
     if topology.balance != "slots":
         hint = "increase the weight, or make this node a replica"
@@ -327,7 +385,11 @@ def _free_slots(drafts: list[NodeDraft]) -> Slots:
 
 def _warn_of_loopback(drafts: list[NodeDraft], problems: Problems) -> None:
     """Warn about the first loopback address if other nodes have non-loopback addresses."""
-    local = [draft for draft in drafts if is_loopback((draft.announce or draft).host)]
+    local = []
+    for draft in drafts:
+        public_host = draft.announce.host if draft.announce else draft.host
+        if is_loopback(public_host):
+            local.append(draft)
     if local and len(local) < len(drafts):
         name = local[0].name
         only = f"{excerpt(name)} has a loopback address, but other nodes do not"
@@ -338,11 +400,15 @@ def _warn_of_loopback(drafts: list[NodeDraft], problems: Problems) -> None:
 
 def _warn_of_zones(drafts: list[NodeDraft], problems: Problems) -> None:
     """Warn about zone names that only look the same, because a replica could land in its primary's zone."""
-    firsts: dict[str, str] = {}
+    first_spellings: dict[str, str] = {}  # by how they look
     reported: set[str] = set()
     for draft in drafts:
         zone = draft.zone
-        if zone and zone not in (first := firsts.setdefault(to_ascii(zone).strip("'\""), zone), *reported):
+        if not zone:
+            continue
+        look = to_ascii(zone).strip("'\"")
+        first = first_spellings.setdefault(look, zone)
+        if zone != first and zone not in reported:
             reported.add(zone)
             zones = f"the zones {excerpt(first)} and {excerpt(zone)}"
             message = f"{zones} look alike, but count as different zones"
@@ -353,10 +419,15 @@ def _warn_of_zones(drafts: list[NodeDraft], problems: Problems) -> None:
 def check_auth_tls_servers(span: Span, drafts: Iterable[NodeDraft], problems: Problems) -> None:
     """Check the `auth`, `tls` and `servers` mappings, both at the top level (`span`) and in each node."""
     checks = {"auth": _check_auth, "tls": _check_tls, "servers": _check_servers}
-    owners = (*(draft.span for draft in drafts), span)
-    places = ((check, owner.items.get(key)) for owner in owners for key, check in checks.items())
-    # Several nodes may share a mapping through an alias.
-    for check, place in {id(place): (check, place) for check, place in places if place}.values():
+    owners = [draft.span for draft in drafts]
+    owners.append(span)
+    # Several nodes may share a mapping through an alias, so collect the mappings by identity.
+    pending = {}
+    for owner in owners:
+        for key, check in checks.items():
+            if place := owner.items.get(key):
+                pending[id(place)] = (check, place)
+    for check, place in pending.values():
         check(place, problems)
 
 
@@ -366,8 +437,9 @@ def _check_auth(span: Span, problems: Problems) -> None:
         message = "'auth' has no password; it needs password_env, password_file or password"
         problems.add("topology-auth", message, span)
     elif len(given) > 1:
-        place = max((span.keys[key] for key in given), key=lambda at: (at.line, at.column))
-        problems.add("topology-auth", f"'auth' has {join_words(given)}; only one of them is allowed", place)
+        places = [span.keys[key] for key in given]
+        last = max(places, key=lambda place: (place.line, place.column))
+        problems.add("topology-auth", f"'auth' has {join_words(given)}; only one of them is allowed", last)
     place = span.at("password")
     if variable := re.fullmatch(r"\$(?:\{(\w+)[^{}]*\}|[A-Z_]+)", place.text or ""):
         message = "'password' looks like a variable, but variables are not expanded in a topology file"
@@ -386,7 +458,9 @@ def _check_tls(span: Span, problems: Problems) -> None:
 
 def _check_servers(span: Span, problems: Problems) -> None:
     config = span.items.get("config")
-    for name, place in config.keys.items() if config else ():
+    if config is None:
+        return
+    for name, place in config.keys.items():
         setting = name.lower().replace("_", "-")
         if setting in RESERVED_SETTINGS:
             message = f"{excerpt(name)} is set by clusterboot, because {RESERVED_SETTINGS[setting]}"

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from contextlib import suppress
 from itertools import islice
 
@@ -11,7 +11,14 @@ import yaml
 
 from clusterboot.topology.address import HOSTNAME
 from clusterboot.topology.excerpts import Span, is_showable, span_of_mark
-from clusterboot.topology.typos import ANY_KEY, LINE_START, Typo, typo_in_closing_char, typo_in_lines
+from clusterboot.topology.typos import (
+    ANY_KEY,
+    LINE_START,
+    Typo,
+    has_content,
+    typo_in_closing_char,
+    typo_in_lines,
+)
 
 _Reason = tuple[str, Span | None, str | None]
 """The message, the position, and a hint if there is a likely fix."""
@@ -111,52 +118,69 @@ def explain_error(error: yaml.YAMLError | ValueError, text: str) -> _Reason:
         return "an escape refers to a character that does not exist", None, None
     if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
         return "this is not valid YAML", None, None
-    mark, opened, problem = error.problem_mark, error.context_mark, error.problem or ""
+    mark = error.problem_mark
+    opened = error.context_mark
+    problem = error.problem or ""
     at_end = mark.line >= len(text.splitlines()) or "stream end" in problem or "end of stream" in problem
     if at_end and opened is not None:
         return _explain_unclosed(text, opened, error.context or "")
-    return typo_in_lines(text, mark.line + 1) or next(_explain_line(text, mark, opened, problem))
+    return typo_in_lines(text, mark.line + 1) or _explain_line(text, mark, opened, problem)
 
 
 def _explain_unclosed(text: str, opened: yaml.Mark, context: str) -> _Reason:
     typo = typo_in_lines(text, opened.line + 1) or typo_in_closing_char(text, opened.index)
-    what = next(words for part, words in _UNCLOSED_CONSTRUCTS if part in context)
-    return typo or (f"{what} starts here but is never closed", span_of_mark(opened), None)
+    if typo:
+        return typo
+    what = next(words for part, words in _UNCLOSED_CONSTRUCTS if part in context)  # the last row always fits
+    return f"{what} starts here but is never closed", span_of_mark(opened), None
 
 
-def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem: str) -> Iterator[_Reason]:
-    """Yield the possible causes of the parser's failure at `mark`, most likely first."""
-    lines, place = text.splitlines(), span_of_mark(mark)
+def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem: str) -> _Reason:
+    """Return the most likely cause of the parser's failure at `mark`."""
+    lines = text.splitlines()
+    place = span_of_mark(mark)
     line = lines[mark.line] if mark.line < len(lines) else ""
+    before_mark = line[: mark.column]
+    from_mark = line[mark.column :]
     if re.match(r" *\t|.*\t$", line[: mark.column + 1]):
-        yield "found a tab, but YAML can only be indented with spaces", place, "replace the tab with spaces"
-    if "mapping values" in problem and (typo := _overindent_typo(text, mark.line, mark.column)):
-        yield typo
-    if (keys := re.fullmatch(_KEYS_IN_LINE, line)) and is_showable(line):
-        yield "several keys on one line must be inside braces", place, f"change it to {keys[1]}{{{keys[2]}}}"
-    if "expected ':'" in problem and opened and (node := re.fullmatch(_BARE_ADDRESS, lines[opened.line])):
-        yield "a '- ' is missing before this node", span_of_mark(opened), f"change it to - {node[1]}"
-    if "<document start>" in problem and text.lstrip("\r\n")[:1] == " ":
-        yield "this line is indented less than the first line", place, "indent both lines equally"
-    if line[: mark.column].endswith("host: [") and (
-        ip := re.match(r"(::[\da-f:.]{1,40})\]", line[mark.column :])
-    ):
-        yield "'host' takes an IPv6 address without brackets", place, f'replace [{ip[1]}] with "{ip[1]}"'
-    if line[mark.column :].strip() == ",":
-        yield "there is a stray ',' at the end of this line", place, "delete it"
-    yield from ((message, place, hint) for part, message, hint in _MESSAGES if part in problem)
-    yield f"this is not valid YAML: {re.sub(_QUOTED, '…', problem)}", place, None
+        return "found a tab, but YAML can only be indented with spaces", place, "replace the tab with spaces"
+    if "mapping values" in problem:
+        typo = _overindent_typo(text, mark.line, mark.column)
+        if typo:
+            return typo
+    keys_in_line = re.fullmatch(_KEYS_IN_LINE, line)
+    if keys_in_line and is_showable(line):
+        dash, keys = keys_in_line.groups()
+        return "several keys on one line must be inside braces", place, f"change it to {dash}{{{keys}}}"
+    if "expected ':'" in problem and opened:
+        node = re.fullmatch(_BARE_ADDRESS, lines[opened.line])
+        if node:
+            return "a '- ' is missing before this node", span_of_mark(opened), f"change it to - {node[1]}"
+    if "<document start>" in problem and text.lstrip("\r\n").startswith(" "):
+        return "this line is indented less than the first line", place, "indent both lines equally"
+    ip = re.match(r"(::[\da-f:.]{1,40})\]", from_mark)
+    if ip and before_mark.endswith("host: ["):
+        return "'host' takes an IPv6 address without brackets", place, f'replace [{ip[1]}] with "{ip[1]}"'
+    if from_mark.strip() == ",":
+        return "there is a stray ',' at the end of this line", place, "delete it"
+    for part, message, hint in _MESSAGES:
+        if part in problem:
+            return message, place, hint
+    without_quotes = re.sub(_QUOTED, "…", problem)
+    return f"this is not valid YAML: {without_quotes}", place, None
 
 
 def _overindent_typo(text: str, line: int, column: int) -> Typo | None:
     """Return the problem if a key is indented more than the key above it, which already has a value."""
     *rows, row = text.splitlines()[: line + 1]
     key = re.match(rf"{LINE_START}(?:{ANY_KEY})", row)
-    above = next((line for line in reversed(rows) if re.match(r"\s*[^\s#]", line)), "")
+    rows_with_content = [earlier for earlier in rows if has_content(earlier)]
+    above = rows_with_content[-1] if rows_with_content else ""
     key_above = re.match(rf"{LINE_START}({ANY_KEY}):", above)
     if key is None or key_above is None or key.end() != column:
         return None
-    place = Span(line + 1, len(row) - len(row.lstrip()) + 1)
+    indentation = len(row) - len(row.lstrip())
+    place = Span(line=line + 1, column=indentation + 1)
     hint = f"align it with '{key_above[1]}'"
     return Typo("this line is indented more than the one above", place, hint)
 
@@ -164,12 +188,19 @@ def _overindent_typo(text: str, line: int, column: int) -> Typo | None:
 def add_missing_colons(text: str) -> str:
     """Add a colon after each address in `text` that has keys below it, so that YAML reads it as a mapping."""
     rows = text.splitlines(keepends=True)
-    above, at = None, 0
-    for number, row in enumerate(rows):
-        if row.strip() and not row.lstrip().startswith("#"):
-            if above and re.match(rf"{above[1]} +\w+:\s", row):
-                rows[at] = f"{above[0]}:{rows[at][above.end() :]}"
-            above, at = re.match(_ADDRESS_ENTRY, row), number
+    entry_above = None  # set if the previous line with content is only an address
+    index_above = 0
+    for index, row in enumerate(rows):
+        if not has_content(row):
+            continue
+        if entry_above:
+            indentation = entry_above[1]
+            is_key_below_entry = re.match(rf"{indentation} +\w+:\s", row)
+            if is_key_below_entry:
+                rest_of_line = rows[index_above][entry_above.end() :]
+                rows[index_above] = f"{entry_above.group()}:{rest_of_line}"
+        entry_above = re.match(_ADDRESS_ENTRY, row)
+        index_above = index
     return "".join(rows)
 
 
@@ -183,26 +214,39 @@ def find_foreign_format(text: str, lines: Iterable[int], *, parsed: bool) -> Typ
     if not parsed:
         # The parser may read a line as the start of multi-line text, and fail on the next line.
         for line in tuple(suspects):
-            suspects.add(next((at for at in range(line - 1, 0, -1) if rows[at - 1].strip()), 1))
+            suspects.add(_nonblank_line_above(rows, line))
+    suspect_rows = [row for number, row in enumerate(rows, 1) if number in suspects]
     for pattern, (message, hint) in _FOREIGN_FORMATS.items():
-        if any(re.match(pattern, row) for line in suspects for row in rows[line - 1 : line]):
-            matches = ((number, re.match(pattern, row)) for number, row in enumerate(rows, 1))
-            number, match = next((number, match) for number, match in matches if match)
-            return Typo(message, Span(number, match.start(match.lastindex or 0) + 1), match.expand(hint))
+        if not any(re.match(pattern, row) for row in suspect_rows):
+            continue
+        # Report the first such line in the file, even if the parser accepted it.
+        for number, row in enumerate(rows, 1):
+            if match := re.match(pattern, row):
+                group = match.lastindex or 0  # a pattern's group, if it has one, marks the foreign text
+                span = Span(line=number, column=match.start(group) + 1)
+                return Typo(message, span, hint=match.expand(hint))
     return _split_address_typo(text, suspects)
 
 
-def _split_address_typo(text: str, lines: Iterable[int]) -> Typo | None:
+def _nonblank_line_above(rows: list[str], line: int) -> int:
+    """Return the number of the nearest line above `line` that is not blank, or 1. Both count from 1."""
+    for number in range(line - 1, 0, -1):
+        if rows[number - 1].strip():
+            return number
+    return 1
+
+
+def _split_address_typo(text: str, lines: set[int]) -> Typo | None:
     """Return the problem if YAML splits a CLUSTER NODES address on one of `lines` at its comma."""
-    rows = text.splitlines()
-    commas = {
-        (line, address.end() + 1)
-        for line in lines
-        for row in rows[line - 1 : line]
-        for address in _BEFORE_HOSTNAME.finditer(row)
-    }
+    commas = set()  # by line and column
+    for line, row in enumerate(text.splitlines(), 1):
+        if line in lines:
+            for address in _BEFORE_HOSTNAME.finditer(row):
+                commas.add((line, address.end() + 1))
+    if not commas:
+        return None
     # Only the scanner knows whether a comma is inside brackets and outside quotes.
-    tokens = yaml.scan(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader)) if commas else ()
+    tokens = yaml.scan(text, getattr(yaml, "CSafeLoader", yaml.SafeLoader))
     with suppress(yaml.YAMLError, ValueError):
         for token in islice(tokens, _MAX_TOKENS):
             place = span_of_mark(token.start_mark)

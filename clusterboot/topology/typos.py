@@ -18,12 +18,13 @@ _ASCII_BY_CHAR = {
     **dict.fromkeys("−•·⁃", "-"),
     **dict.fromkeys("‘’‚‛′", "'"),
     **dict.fromkeys("“”„‟″«»", '"'),
-    **dict(zip("∶。、【】", ":.,[]", strict=True)),
+    **dict(zip("∶。、【】", ":.,[]", strict=True)),  # paired by position, as in the last row
     "…": "..",
     **dict(zip("асеорхуі", "aceopxyi", strict=True)),
 }
 _ASCII_BY_CATEGORY = {"Cf": "", "Zs": " ", "Zl": " ", "Zp": " ", "Pd": "-"}
-ANY_KEY = "|".join({key: None for section in SECTIONS.values() for key in section.keys})
+_ALL_KEYS = [key for section in SECTIONS.values() for key in section.keys]
+ANY_KEY = "|".join(dict.fromkeys(_ALL_KEYS))  # each key once, in a fixed order
 LINE_START = r"^\s*(?:-\s+)*"
 # The patterns are strings, so that they are compiled only on first use.
 _NO_SPACE = rf"{LINE_START}({ANY_KEY})\s*(?::(?=[^\s,}}])|=)"
@@ -35,6 +36,9 @@ _BEFORE_VALUE = rf"(?:{LINE_START}|[{{,]\s*)['\"]?(?:{ANY_KEY})['\"]?\s*:\s*"
 _STRUCTURE = rf"{_BEFORE_VALUE}|{LINE_START}"
 _STRUCTURE_AND_QUOTE = rf"{_BEFORE_VALUE}['\"]?|{LINE_START}"
 _BUS_PORT = r"[^@]*:[\d-]+@[\d-]+"
+_CLOSING_CHARS = {"[": "]", "{": "}", "'": "'", '"': '"'}
+# Comparing long words is slow, so only this many characters are compared.
+_MAX_COMPARED_LENGTH = 64
 
 
 class Typo(NamedTuple):
@@ -49,7 +53,9 @@ def ascii_of(char: str) -> str | None:
     """Return the ASCII text that `char` looks like, "" if it is invisible, or None if not a lookalike."""
     if char.isascii():
         return None
-    plain = _ASCII_BY_CHAR.get(char, _ASCII_BY_CATEGORY.get(unicodedata.category(char)))
+    plain = _ASCII_BY_CHAR.get(char)
+    if plain is None:
+        plain = _ASCII_BY_CATEGORY.get(unicodedata.category(char))
     if plain is None:  # full-width forms, digits of other scripts, ligatures
         digit = unicodedata.decimal(char, None)
         plain = unicodedata.normalize("NFKC", char) if digit is None else str(digit)
@@ -58,7 +64,25 @@ def ascii_of(char: str) -> str | None:
 
 def to_ascii(text: str) -> str:
     """Return `text` with each lookalike character replaced by its ASCII equivalent."""
-    return "".join(char if (plain := ascii_of(char)) is None else plain for char in text)
+    parts = []
+    for char in text:
+        plain = ascii_of(char)
+        parts.append(char if plain is None else plain)
+    return "".join(parts)
+
+
+def _to_ascii_in_place(text: str) -> str:
+    """Like `to_ascii`, but every character keeps its column. An invisible character becomes a space."""
+    chars = []
+    for char in text:
+        plain = ascii_of(char)
+        if plain is None:
+            chars.append(char)
+        elif plain == "":
+            chars.append(" ")
+        else:
+            chars.append(plain[0])
+    return "".join(chars)
 
 
 def typo_in_value(span: Span, message: str, secret: bool) -> Typo | None:
@@ -70,10 +94,13 @@ def typo_in_value(span: Span, message: str, secret: bool) -> Typo | None:
     if typo := _space_typo(re.match(_NO_SPACE, text), span):
         return typo
     as_ascii = to_ascii(text)
-    if secret or ("@" in as_ascii and not re.fullmatch(_BUS_PORT, as_ascii)):
+    has_login = "@" in as_ascii and not re.fullmatch(_BUS_PORT, as_ascii)
+    if secret or has_login:
         return None
     typo = _lookalike_typo(text, range(len(text)), span)
-    return typo and typo._replace(message=f"{typo.message}; {message}")
+    if typo is None:
+        return None
+    return typo._replace(message=f"{typo.message}; {message}")
 
 
 def typo_in_lines(text: str, line: int) -> Typo | None:
@@ -84,33 +111,56 @@ def typo_in_lines(text: str, line: int) -> Typo | None:
     lines = text.splitlines()[:line]
     first = None
     for number in range(len(lines), 0, -1):
-        row, start = lines[number - 1], Span(number, 1)
-        # An invisible character becomes a space, so that every character keeps its column.
-        as_ascii = "".join(char if ascii_of(char) is None else (ascii_of(char) or " ")[0] for char in row)
+        row = lines[number - 1]
         # Check the opening quote only on the failing line. On earlier lines, the parser has accepted it.
         structure = _STRUCTURE_AND_QUOTE if number == line else _STRUCTURE
-        indexes = (at for part in re.finditer(structure, as_ascii) for at in range(*part.span()))
-        typo = _space_typo(re.match(_NO_SPACE_IN_LINE, row), start) or _lookalike_typo(row, indexes, start)
-        typo = typo or _colon_typo(row, start)
-        if typo is None and number < line and row.strip() and not row.lstrip().startswith("#"):
+        typo = _typo_in_structure(row, structure, Span(line=number, column=1))
+        if typo:
+            first = typo
+        elif number < line and has_content(row):
             break
-        first = typo or first
     return first
+
+
+def has_content(row: str) -> bool:
+    """Return whether a line is neither blank nor a comment."""
+    text = row.strip()
+    return text != "" and not text.startswith("#")
+
+
+def _typo_in_structure(row: str, structure: str, start: Span) -> Typo | None:
+    """Return the typo in one line. Lookalikes count only in the parts that match the pattern `structure`."""
+    if typo := _space_typo(re.match(_NO_SPACE_IN_LINE, row), start):
+        return typo
+    for part in re.finditer(structure, _to_ascii_in_place(row)):
+        if typo := _lookalike_typo(row, range(part.start(), part.end()), start):
+            return typo
+    return _colon_typo(row, start)
 
 
 def typo_in_closing_char(text: str, start: int) -> Typo | None:
     """Return the lookalike that was meant to close the quote or bracket that opens at `start`."""
-    partner = {"[": "]", "{": "}", "'": "'", '"': '"'}.get(text[start : start + 1], "no character")
-    return _lookalike_typo(text, (at for at in range(start + 1, len(text)) if ascii_of(text[at]) == partner))
+    opening = text[start : start + 1]  # empty at the end of the text
+    closing = _CLOSING_CHARS.get(opening)
+    if closing is None:
+        return None
+    indexes = (index for index in range(start + 1, len(text)) if ascii_of(text[index]) == closing)
+    return _lookalike_typo(text, indexes)
 
 
 def _space_typo(key: re.Match[str] | None, start: Span) -> Typo | None:
     if key is None:
         return None
-    meant = f"{key[1]}:" if key[1] else "-"
-    message, end, hint = f"a space is missing after '{meant}'", key.end(), f"change '{meant}' to '{meant} '"
-    if key[0].endswith("="):
-        message, end, hint = f"'{key[1]}' is followed by '=' instead of ':'", end - 1, "change '=' to ': '"
+    name = key[1]  # None if the match is the dash of a list entry
+    if key.group().endswith("="):
+        message = f"'{name}' is followed by '=' instead of ':'"
+        hint = "change '=' to ': '"
+        end = key.end() - 1
+    else:
+        meant = f"{name}:" if name else "-"
+        message = f"a space is missing after '{meant}'"
+        hint = f"change '{meant}' to '{meant} '"
+        end = key.end()
     return Typo(message, span_of_index(key.string, end, start), hint)
 
 
@@ -125,19 +175,34 @@ def _colon_typo(row: str, start: Span) -> Typo | None:
 def _lookalike_typo(text: str, indexes: Iterable[int], start: Span | None = None) -> Typo | None:
     """Return the first lookalike at one of `indexes`."""
     for at in indexes:
-        char, meant = text[at], ascii_of(text[at])
+        char = text[at]
+        meant = ascii_of(char)
+        if meant is None:
+            continue
         # A letter with no ASCII letter next to it probably belongs to a word in another script, so skip it.
-        if meant is None or (meant.isalpha() and not re.search("[A-Za-z]", text[max(0, at - 1) : at + 2])):
+        with_neighbors = text[max(0, at - 1) : at + 2]
+        if meant.isalpha() and not re.search("[A-Za-z]", with_neighbors):
             continue
         name = "byte-order mark" if char == "\ufeff" else unicodedata.name(char).lower()
-        wrong, place = f"found U+{ord(char):04X} ({name})", span_of_index(text, at, start)
+        wrong = f"found U+{ord(char):04X} ({name})"
+        place = span_of_index(text, at, start)
         if not meant:
             return Typo(f"{wrong}, which is invisible", place, "delete it")
-        what = "a space" if meant == " " else f'"{meant}"' if meant == "'" else f"'{meant}'"
-        several = sum(text.count(letter) for letter in set(text) if ascii_of(letter) == meant) > 1
-        hint = f"replace {'each occurrence' if several else 'it'} with {what}"
+        what = _describe(meant)
+        occurrences = sum(text.count(letter) for letter in set(text) if ascii_of(letter) == meant)
+        which = "each occurrence" if occurrences > 1 else "it"
+        hint = f"replace {which} with {what}"
         return Typo(f"{wrong} instead of {what}", place, hint)
     return None
+
+
+def _describe(text: str) -> str:
+    """Return how a message shows the ASCII text that was meant."""
+    if text == " ":
+        return "a space"
+    if text == "'":
+        return f'"{text}"'
+    return f"'{text}'"
 
 
 def closest_match(word: str, names: Iterable[str]) -> str | None:
@@ -145,7 +210,7 @@ def closest_match(word: str, names: Iterable[str]) -> str | None:
     from difflib import get_close_matches
 
     normalized = {_normalize(name): name for name in names}
-    close = get_close_matches(_normalize(word[:64]), normalized, n=1, cutoff=0.65)
+    close = get_close_matches(_normalize(word[:_MAX_COMPARED_LENGTH]), normalized, n=1, cutoff=0.65)
     return normalized[close[0]] if close else None
 
 

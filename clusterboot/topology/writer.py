@@ -34,7 +34,8 @@ def starter_yaml(
 
     Every comment line after `version` can be uncommented. One of them adds a node at `spare`.
     """
-    lines = [f"# {_KEYS_TIP}", "version: 1", "nodes:", *(f"  - {format_value(entry)}" for entry in entries)]
+    lines = [f"# {_KEYS_TIP}", "version: 1", "nodes:"]
+    lines += [f"  - {format_value(entry)}" for entry in entries]
     if spare is not None:
         node = format_mapping({"host": spare.host, "port": spare.port, "zone": "eu-1a"})
         lines.append(f"  # - {node}  # replicas avoid their primary's zone")
@@ -45,7 +46,8 @@ def starter_yaml(
         lines.append("# auth: {password_env: REDIS_PASSWORD}  # the variable that holds the password")
     if tls is None:
         lines.append("# tls: {ca: ca.pem}  # or 'tls: true' for a public CA")
-    return "\n".join((*lines, *_auth_and_tls_lines(auth, tls), ""))
+    lines += _auth_and_tls_lines(auth, tls)
+    return "\n".join(lines) + "\n"
 
 
 def live_cluster_yaml(
@@ -60,31 +62,45 @@ def live_cluster_yaml(
     lines += [f"  - {format_mapping(_node_fields(node))}" for node in topology.nodes]
     if topology.retire:
         lines.append("# Members without their own address. Uncomment any that are permanently lost:")
-        lines += ["# retire:", *(f"#   - {format_mapping({'id': entry.id})}" for entry in topology.retire)]
+        lines.append("# retire:")
+        for entry in topology.retire:
+            member = format_mapping({"id": entry.id})
+            lines.append(f"#   - {member}")
     if any(node.slots for node in topology.nodes):
         lines.append("# 'slots' is the current distribution. Without it, --rebalance spreads slots evenly.")
     if topology.replicas:
         lines.append(f"replicas: {topology.replicas}  # per primary; applies to nodes that you add")
+    primaries = [node for node in topology.nodes if node.role != "replica" and node.slots != NO_SLOTS]
     if topology.slots == "none":
         lines.append("slots: none")
-    elif primaries := sum(node.role != "replica" and node.slots != NO_SLOTS for node in topology.nodes):
-        lines.append(_PRIMARIES_COMMENT.format(primaries))
-    return "\n".join((*lines, *_auth_and_tls_lines(auth, tls), ""))
+    elif primaries:
+        lines.append(_PRIMARIES_COMMENT.format(len(primaries)))
+    lines += _auth_and_tls_lines(auth, tls)
+    return "\n".join(lines) + "\n"
 
 
 def throwaway_yaml(topology: Topology, auth: Auth | None) -> str:
     """Return the file of a throwaway cluster, whose nodes have explicit roles and slots and share `auth`."""
-    nodes = (f"  - {format_mapping(_node_fields(node._replace(auth=None)))}" for node in topology.nodes)
-    lines = ["version: 1", "nodes:", *nodes, *(["slots: none"] if topology.slots == "none" else [])]
-    return "\n".join((*lines, *_auth_and_tls_lines(auth, topology.tls), ""))
+    lines = ["version: 1", "nodes:"]
+    for node in topology.nodes:
+        fields = _node_fields(node._replace(auth=None))
+        lines.append(f"  - {format_mapping(fields)}")
+    if topology.slots == "none":
+        lines.append("slots: none")
+    lines += _auth_and_tls_lines(auth, topology.tls)
+    return "\n".join(lines) + "\n"
 
 
 def _auth_and_tls_lines(auth: Auth | None, tls: Tls | None) -> Iterator[str]:
     if auth is not None:
         yield f"auth: {format_mapping(_auth_fields(auth))}"
     if tls is not None:
-        given = {key: value for key, value in tls._asdict().items() if value != getattr(Tls(), key)}
-        yield f"tls: {format_mapping(given) if given else 'true'}"
+        defaults = Tls()._asdict()
+        given = {key: value for key, value in tls._asdict().items() if value != defaults[key]}
+        if given:
+            yield f"tls: {format_mapping(given)}"
+        else:
+            yield "tls: true"
 
 
 def _auth_fields(auth: Auth) -> dict[str, object]:
@@ -92,21 +108,34 @@ def _auth_fields(auth: Auth) -> dict[str, object]:
 
 
 def _node_fields(node: Node) -> dict[str, object]:
-    announce = node.announce
+    slots = None
+    if node.slots is not None:
+        slots = str(node.slots) if node.slots else "none"
+    announce = None
+    if node.announce:
+        announce = {
+            "host": node.announce.host,
+            "port": node.announce.port,
+            "bus_port": node.announce.bus_port,
+        }
     return {
         "name": None if node.name == node.address else node.name,
-        **{key: getattr(node, key) for key in ("host", "port", "bus_port", "zone", "replica_of")},
+        "host": node.host,
+        "port": node.port,
+        "bus_port": node.bus_port,
+        "zone": node.zone,
+        "replica_of": node.replica_of,
         "role": None if node.replica_of else node.role,
-        "slots": None if node.slots is None else str(node.slots) or "none",
-        "announce": announce and {key: getattr(announce, key) for key in ("host", "port", "bus_port")},
-        "auth": node.auth and _auth_fields(node.auth),
+        "slots": slots,
+        "announce": announce,
+        "auth": _auth_fields(node.auth) if node.auth else None,
     }
 
 
 def format_mapping(values: Mapping[str, object]) -> str:
     """Return a mapping as one line of YAML, omitting keys whose value is None."""
     pairs = (f"{key}: {format_value(value)}" for key, value in values.items() if value is not None)
-    return f"{{{', '.join(pairs)}}}"
+    return "{" + ", ".join(pairs) + "}"
 
 
 def format_value(value: object) -> str:
@@ -114,10 +143,20 @@ def format_value(value: object) -> str:
     if isinstance(value, Mapping):
         return format_mapping(value)
     if isinstance(value, list):
-        return f"[{', '.join(map(format_value, value))}]"
+        return "[" + ", ".join(map(format_value, value)) + "]"
     if value in (EMPTY, INVALID):
         return "null"
-    text = str(value).lower() if isinstance(value, bool) else str(value)
-    if isinstance(value, int | float) or (_NEEDS_NO_QUOTES.fullmatch(text) and plain_value(text) == text):
+    if isinstance(value, bool):
+        return "true" if value else "false"
+    text = str(value)
+    if isinstance(value, int | float):
         return text
-    return _NEEDS_ESCAPE.sub(lambda char: f"\\u{ord(char[0]):04x}", json.dumps(text, ensure_ascii=False))
+    # Text such as "no" or "7" needs quotes too, or it would be read as a boolean or a number.
+    if _NEEDS_NO_QUOTES.fullmatch(text) and plain_value(text) == text:
+        return text
+    quoted = json.dumps(text, ensure_ascii=False)
+    return _NEEDS_ESCAPE.sub(_unicode_escape, quoted)
+
+
+def _unicode_escape(char: re.Match[str]) -> str:
+    return f"\\u{ord(char.group()):04x}"

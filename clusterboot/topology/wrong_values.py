@@ -29,6 +29,8 @@ from clusterboot.topology.typos import closest_match, to_ascii
 from clusterboot.topology.writer import format_value
 
 _MODERN_TERMS = {"master": "primary", "slave": "replica"}
+# How much of a wrong value is compared with the valid choices.
+_MAX_WORD_LENGTH = 40
 # Alternative names for keys: the section, a pattern for the name, and our key.
 _KEY_ALIASES = (
     ("", "hosts|members|instances|endpoints|seeds|startup_nodes", "nodes"),
@@ -68,14 +70,18 @@ def explain_violations(violations: Iterable[Violation], values: Any, span: Span,
             return  # building the messages is slow
         of_node = list(group)
         first = of_node[0]
-        rewritten = rewrite_hint(path, values, span) if any(map(_looks_foreign, of_node)) else None
+        rewritten = None
+        if any(_looks_foreign(violation) for violation in of_node):
+            rewritten = rewrite_hint(path, values, span)
         if first.value in (MISSING, UNKNOWN) and _has_address_key(first, rewritten):
             message = "this node is a mapping without 'host' and 'port'"
             hint = rewritten or "use host:port without a space, as in 10.0.0.1:6379"
             problems.add("topology-missing-key", message, first.span, hint=hint)
             continue
         if rewritten:
-            of_node = [next((violation for violation in of_node if violation.value is not MISSING), first)]
+            # Report only one violation, and prefer one that points at something in the file.
+            present = [violation for violation in of_node if violation.value is not MISSING]
+            of_node = [present[0] if present else first]
         for violation in of_node:
             if problems.is_full():
                 return
@@ -88,38 +94,50 @@ def explain_violations(violations: Iterable[Violation], values: Any, span: Span,
 
 
 def _is_in_node_list(violation: Violation) -> bool:
-    return violation.path[:1] in (("nodes",), ("retire",))
+    return bool(violation.path) and violation.path[0] in ("nodes", "retire")
 
 
 def _node_path(violation: Violation) -> KeyPath:
     """Return the path of the node that a violation is about, or its own path if it is not about a node."""
-    return violation.path[:2] if _is_in_node_list(violation) else violation.path
+    if _is_in_node_list(violation):
+        return violation.path[:2]  # the key of the list, and the index in it
+    return violation.path
 
 
 def _looks_foreign(violation: Violation) -> bool:
     """Return whether a violation suggests another tool's node format, rather than a single wrong key."""
-    key = violation.path[2:]
+    if not violation.path:  # the whole file
+        return True
     if not _is_in_node_list(violation):
-        return not violation.path
-    if key == ("port",) and re.fullmatch("[0-9_]+", violation.span.text or ""):
+        return False
+    path_in_node = violation.path[2:]  # after the key of the list, and the index in it
+    if not path_in_node:  # the whole node, or the whole list
+        return True
+    if path_in_node == ("port",) and re.fullmatch("[0-9_]+", violation.span.text or ""):
         return False  # it only has extra quotes or zeros
-    return violation.value is MISSING or key in ((), ("host",), ("port",))
+    return violation.value is MISSING or path_in_node == ("host",) or path_in_node == ("port",)
 
 
 def _has_address_key(violation: Violation, rewritten: str | None) -> bool:
     """Return whether one of a mapping's keys is an address, as in `- 10.0.0.1: 6379`."""
-    path, names = violation.path, list(violation.span.keys)
-    if len(path) != 3 or not _is_in_node_list(violation) or "host" in names or "port" in names:
+    path = violation.path
+    names = list(violation.span.keys)
+    is_key_of_node = _is_in_node_list(violation) and len(path) == 3  # such as ("nodes", 0, "port")
+    if not is_key_of_node or "host" in names or "port" in names:
         return False
+    if rewritten is not None:
+        return True
     valid_keys = SECTIONS[str(path[0])].keys
-    return rewritten is not None or (len(names) == 1 and not closest_match(names[0], valid_keys))
+    return len(names) == 1 and not closest_match(names[0], valid_keys)
 
 
 def _report_missing_key(violation: Violation, problems: Problems, rewritten: str | None) -> None:
-    path, span = violation.path, violation.span
+    path = violation.path
+    span = violation.span
     for key in islice(span.keys, MAX_PROBLEMS):
         # The key may be there, but misspelled, after an invisible character, or without a space (port:6379).
-        bare_key = re.split("[:=]", to_ascii(key))[0].strip(" '\"")
+        before_separator = re.split("[:=]", to_ascii(key))[0]
+        bare_key = before_separator.strip(" '\"")
         if path[-1] in (bare_key, _intended_key(key, _section_of(path))):
             return  # the problem about the unknown key already explains this
     owner = "the file"
@@ -132,12 +150,15 @@ def _report_missing_key(violation: Violation, problems: Problems, rewritten: str
 
 def _section_of(path: KeyPath) -> str:
     """Return the name of the section that a key is in."""
-    return next((step for step in reversed(path[:-1]) if isinstance(step, str)), "")
+    for step in reversed(path[:-1]):
+        if isinstance(step, str):  # not a list index
+            return step
+    return ""
 
 
 def _intended_key(word: str, section: str) -> str | None:
     """Return the key in `section` that was most likely meant by `word`."""
-    modern = re.sub("master|slave", lambda old: _MODERN_TERMS[old[0]], word.lower())
+    modern = re.sub("master|slave", lambda old: _MODERN_TERMS[old.group()], word.lower())
     for owner, pattern, key in _KEY_ALIASES:
         if owner == section and re.fullmatch(pattern, modern):
             return key
@@ -145,12 +166,41 @@ def _intended_key(word: str, section: str) -> str | None:
 
 
 def _report_unknown_key(violation: Violation, problems: Problems, rewritten: str | None) -> None:
-    path, word, section = violation.path, str(violation.path[-1]), violation.spec.section or ""
-    intended, hint, value = _intended_key(word, section), rewritten, violation.span.items[word]
+    word = str(violation.path[-1])
+    section = violation.spec.section or ""
+    intended, hint = _guess_unknown_key(violation, word, section, rewritten)
+    in_section = f" in {section!r}" if section else ""
+    valid_keys = join_words(list(SECTIONS[section].keys))
+    allowed = f"valid keys{in_section} are {valid_keys}"
+    # Under auth, a key may be a password, as in {hunter2}.
+    hide = may_have_password(word) or "auth" in violation.path[:-1]
+    message = "unknown key" if hide else f"unknown key {excerpt(word)}"
+    owners = [name for name, other in SECTIONS.items() if name and word in other.keys]
+    if intended:
+        message += f"; did you mean '{intended}'?"
+        hint = hint or allowed
+    elif section == "retire" and word in SECTIONS["nodes"].keys:
+        # To retire a node, users usually move its whole line from 'nodes' to 'retire'.
+        message = f"{excerpt(word)} does not apply to a retiring member; {allowed}"
+    elif owners and not hide:
+        message += f"; '{word}' goes under '{owners[0]}'"
+    else:
+        message += f"; {allowed}"
+    problems.add("topology-unknown-key", message, violation.span.keys[word], hint=hint, secret=hide)
+
+
+def _guess_unknown_key(
+    violation: Violation, word: str, section: str, rewritten: str | None
+) -> tuple[str | None, str | None]:
+    """Return the key that was probably meant by `word`, and a hint. A later guess replaces an earlier one."""
+    intended = _intended_key(word, section)
+    hint = rewritten
+    value = violation.span.items[word]
     if section == "nodes" and value.text is not None:
         key, modern = translate_node_key(word, plain_value(value.text))
         if key != word and is_showable(value.text):
-            intended, hint = key, hint or f"replace it with {key}: {format_value(modern)}"
+            intended = key
+            hint = rewritten or f"replace it with {key}: {format_value(modern)}"
     if not section and "nodes" in value.keys:
         hint = "delete this line, and unindent the lines below it"
     if not section and word in ("masters", "shards") and value.text:
@@ -159,27 +209,15 @@ def _report_unknown_key(violation: Violation, problems: Problems, rewritten: str
         hint = "put the slots in quotes if they contain a ','"
     if word in ("password", "requirepass") and section != "auth":
         hint = _AUTH_HINT
-    valid_keys = join_words(list(SECTIONS[section].keys))
-    allowed = f"valid keys{f' in {section!r}' if section else ''} are {valid_keys}"
-    # Under auth, a key may be a password, as in {hunter2}.
-    hide = may_have_password(word) or "auth" in path[:-1]
-    message = "unknown key" if hide else f"unknown key {excerpt(word)}"
-    owner = next((name for name, other in SECTIONS.items() if name and word in other.keys), None)
-    if intended:
-        message, hint = f"{message}; did you mean '{intended}'?", hint or allowed
-    elif section == "retire" and word in SECTIONS["nodes"].keys:
-        # To retire a node, users usually move its whole line from 'nodes' to 'retire'.
-        message = f"{excerpt(word)} does not apply to a retiring member; {allowed}"
-    else:
-        message += f"; '{word}' goes under '{owner}'" if owner and not hide else f"; {allowed}"
-    problems.add("topology-unknown-key", message, violation.span.keys[word], hint=hint, secret=hide)
+    return intended, hint
 
 
 def _report_wrong_value(violation: Violation, problems: Problems, rewritten: str | None) -> None:
     code, message, hint = _explain_value(violation)
     secret = _may_be_password(violation) and violation.path[-1] not in ("password_env", "password_file")
     # Any printable character is valid in free text, so do not report lookalikes as typos.
-    free_text = violation.spec in (keys.TEXT, keys.SETTING) and (violation.span.text or "").isprintable()
+    text = violation.span.text or ""
+    free_text = violation.spec in (keys.TEXT, keys.SETTING) and text.isprintable()
     problems.add(code, message, violation.span, hint=rewritten or hint, secret=secret or free_text)
 
 
@@ -191,9 +229,11 @@ def _explain_value(violation: Violation) -> tuple[str, str, str | None]:
         return "topology-invalid-value", f"a topology file must be {spec.expected}{suffix}", None
     # Setting names are free text, so they are quoted like values.
     name = f"an entry of '{path[-2]}'" if isinstance(path[-1], int) else excerpt(path[-1])
-    name = "this key" if may_have_password(name) else name
+    if may_have_password(name):
+        name = "this key"
     if value is EMPTY:
-        return "topology-no-value", *_explain_empty(violation, name)
+        message, hint = _explain_empty(violation, name)
+        return "topology-no-value", message, hint
     if spec is keys.VERSION and type(value) is int:
         message = f"version {value} is not supported; this release of clusterboot reads version 1"
         return "topology-version", message, "set version: 1, or upgrade clusterboot"
@@ -201,12 +241,16 @@ def _explain_value(violation: Violation) -> tuple[str, str, str | None]:
         noun = "nodes" if spec is keys.NODES else "members under 'retire'"
         message = f"{name} has {len(value):,} entries, but a topology can have at most {MAX_NODES:,} {noun}"
         return "topology-too-many-nodes", message, None
-    if reason and not ("slots" in path and may_have_password(span.text or "")):
+    # The reason for invalid slots quotes them in full.
+    reason_may_leak = "slots" in path and may_have_password(span.text or "")
+    if reason and not reason_may_leak:
         is_address = spec in (keys.HOST, keys.ANNOUNCED_HOST, keys.SERVER_NAME, keys.NODE, keys.MEMBER)
         code = "topology-invalid-address" if is_address else "topology-invalid-value"
         return code, truncate(reason), _value_hint(violation)
-    message, choices = f"{name} must be {spec.expected}{suffix}", spec.schema.get("enum", ())
-    intended = _MODERN_TERMS.get(str(value).lower()) or closest_match(str(value)[:40], choices)
+    message = f"{name} must be {spec.expected}{suffix}"
+    choices = spec.schema.get("enum", ())
+    given = str(value)[:_MAX_WORD_LENGTH]
+    intended = _MODERN_TERMS.get(given.lower()) or closest_match(given, choices)
     if intended and isinstance(value, str):
         message += f"; did you mean '{intended}'?"
     return "topology-invalid-value", message, _value_hint(violation)
@@ -232,10 +276,15 @@ def _is_under_auth(path: KeyPath) -> bool:
 
 def _may_be_password(violation: Violation) -> bool:
     """Return whether a value may be a password: under 'auth', or in a setting such as requirepass."""
-    path, span, _, spec, _ = violation
-    is_value = spec is keys.SETTING or spec is keys.REPEATED_SETTING
-    setting = spec is keys.SETTINGS or (is_value and any(may_be_secret(str(step)) for step in path[-2:]))
-    return _is_under_auth(path) or bool(setting and span.text)
+    if _is_under_auth(violation.path):
+        return True
+    if not violation.span.text:
+        return False
+    spec = violation.spec
+    if spec is keys.SETTING or spec is keys.REPEATED_SETTING:
+        # The setting's name is the last step, or the one before it if the value is in a list.
+        return any(may_be_secret(str(step)) for step in violation.path[-2:])
+    return spec is keys.SETTINGS
 
 
 def _found_suffix(value: Any, span: Span) -> str:
@@ -255,13 +304,15 @@ def _found_suffix(value: Any, span: Span) -> str:
 
 def _value_hint(violation: Violation) -> str | None:
     """Return a hint if YAML read the value differently from how it was meant."""
-    path, span, value, spec, _ = violation
-    text, kind = span.text, spec.schema.get("type")
+    path, span, value, spec, _reason = violation
+    text = span.text
     if text is None:
         is_ipv6 = path[-1] == "host" and isinstance(value, list) and ":" in str(value)
         return 'put an IPv6 address in quotes: "::1"' if is_ipv6 else None
     for specs, pattern, hint in _HINTS:
-        if spec in specs and (match := re.fullmatch(pattern, text, re.DOTALL)):
+        if spec not in specs:
+            continue
+        if match := re.fullmatch(pattern, text, re.DOTALL):
             return match.expand(hint)
     if not isinstance(value, str):
         return _hint_to_quote(violation, text)
@@ -269,7 +320,9 @@ def _value_hint(violation: Violation) -> str | None:
         ends = [int(number) for number in re.findall(r"\d{1,5}", text[:100])]
         is_range = len(ends) == 2 and ends[0] < ends[1] < SLOT_COUNT
         return f"set slots: {ends[0]}-{ends[1]}" if is_range else None
-    return _hint_for_number(violation, text) if kind in ("integer", "number") else None
+    if spec.schema.get("type") in ("integer", "number"):
+        return _hint_for_number(violation, text)
+    return None
 
 
 def _hint_to_quote(violation: Violation, text: str) -> str | None:
@@ -291,4 +344,6 @@ def _hint_for_number(violation: Violation, text: str) -> str | None:
         return f"use {digits}, without {extras}" if is_valid(violation.spec, int(digits)) else None
     if violation.path[-1] == "port" and set(text) <= set("0123456789-:"):
         return "use the short form for a range of ports, as in 10.0.0.1:7001-7006"
-    return "use a decimal number, as in 6379" if text[:2].lower() in ("0x", "0o", "0b") else None
+    if text.lower().startswith(("0x", "0o", "0b")):
+        return "use a decimal number, as in 6379"
+    return None
