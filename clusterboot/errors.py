@@ -210,12 +210,20 @@ class Problem(NamedTuple):
     @property
     def advice(self) -> str:
         """The operator's next steps as text; `render` adds the commands and fills in the file name."""
-        steps = [step for step in (*re.split(r"\n(?! )", self.server_steps or ""), self.hint) if step]
+        # An indented line belongs to the step above it.
+        steps = [step for step in re.split(r"\n(?! )", self.server_steps or "") if step]
+        if self.hint:
+            steps.append(self.hint)
         if self.remarks:
-            steps[-1:] = ["; ".join((*(step.removesuffix(":") for step in steps[-1:]), *self.remarks))]
+            remarks = "; ".join(self.remarks)
+            if steps:
+                steps[-1] = f"{steps[-1].removesuffix(':')}; {remarks}"
+            else:
+                steps.append(remarks)
         if len(steps) > 1:
-            steps = [f"{number}. {step}".replace("\n", "\n ") for number, step in enumerate(steps, 1)]
-        return "\n".join((*steps, *self.extra_lines))
+            indented = [step.replace("\n", "\n ") for step in steps]
+            steps = [f"{number}. {step}" for number, step in enumerate(indented, 1)]
+        return "\n".join([*steps, *self.extra_lines])
 
     @property
     def unmentioned_commands(self) -> tuple[str, ...]:
@@ -232,13 +240,22 @@ class Problem(NamedTuple):
         extra_lines: tuple[str, ...] = (),
     ) -> Problem:
         """Return the problem with all of its advice replaced."""
-        problem = self._replace(hint=hint, remarks=(), extra_lines=extra_lines)
-        return problem._replace(server_steps=server_steps, commands=commands, retire=retire)
+        return self._replace(
+            hint=hint,
+            remarks=(),
+            extra_lines=extra_lines,
+            server_steps=server_steps,
+            commands=commands,
+            retire=retire,
+        )
 
     def with_command_replaced(self, old: str, new: str) -> Problem:
         """Return the problem with the command line `new` in place of `old`, in its hint and its commands."""
         commands = tuple(new if command == old else command for command in self.commands)
-        return self._replace(hint=self.hint and self.hint.replace(old, new), commands=commands)
+        hint = self.hint
+        if hint:
+            hint = hint.replace(old, new)
+        return self._replace(hint=hint, commands=commands)
 
     def as_server_step(self) -> Problem:
         """Return the problem with its hint moved to `server_steps`, where scripts expect such steps."""
@@ -255,14 +272,16 @@ class Problem(NamedTuple):
 
     def with_remarks(self, *remarks: str) -> Problem:
         """Return the problem with `remarks` added after its hint."""
-        return self._replace(remarks=(*self.remarks, *filter(None, remarks)))
+        added = tuple(remark for remark in remarks if remark)
+        return self._replace(remarks=(*self.remarks, *added))
 
 
 def join_steps(*lines: str) -> str:
     """Join the non-empty lines into `server_steps`. A step may end with an indented line to paste."""
-    return "\n".join(filter(None, lines))
+    return "\n".join(line for line in lines if line)
 
 
+# These four create a `Problem`, each with its own defaults.
 warning = partial(Problem, exit=Exit.DONE)
 # A refusal hides `stranger` problems, which only report that a node knows an unlisted member. The refusal
 # says more about such members.
@@ -349,7 +368,10 @@ def worst_exit(exits: Iterable[Exit]) -> Exit:
     """Return the worst of `exits`, in the order below, or DONE if there are none."""
     statuses = set(exits)
     order = (Exit.DEFECT, *SIGNAL_EXITS, Exit.USAGE, Exit.NODE, Exit.REFUSED, Exit.NOT_READY)
-    return next((status for status in order if status in statuses), Exit.DONE)
+    for status in order:
+        if status in statuses:
+            return status
+    return Exit.DONE
 
 
 def error_from(problems: Iterable[Problem]) -> ClusterbootError:
@@ -358,11 +380,14 @@ def error_from(problems: Iterable[Problem]) -> ClusterbootError:
     status = worst_exit(problem.exit for problem in problems)
     if status in SIGNAL_EXITS:
         return Interrupted(*problems)
-    kinds = {kind.exit_status: kind for kind in (UsageError, Refused, OutOfTime, NodeFailed)}
-    return kinds.get(status, ClusterbootError)(*problems)
+    for error_class in (UsageError, Refused, OutOfTime, NodeFailed):
+        if error_class.exit_status == status:
+            return error_class(*problems)
+    return ClusterbootError(*problems)
 
 
 def raise_problems(problems: Iterable[Problem | None]) -> None:
     """Raise the problems, if there are any. None stands for a check that has passed."""
-    if present := [problem for problem in problems if problem]:
+    present = [problem for problem in problems if problem]
+    if present:
         raise error_from(present)

@@ -122,8 +122,8 @@ class Warnings:
 
     def __init__(self, report: Reporter) -> None:
         self._report = report
-        self._reported: dict[Problem, None] = {}
-        self.revise: Callable[[Iterable[Problem]], Iterable[Problem]] = iter
+        self._reported: dict[Problem, None] = {}  # a set that keeps its order
+        self.revise: Callable[[Iterable[Problem]], Iterable[Problem]] = lambda problems: problems
 
     def __iter__(self) -> Iterator[Problem]:
         return iter(self._reported)

@@ -28,8 +28,9 @@ def is_ip_address(host: str) -> bool:
     """Return whether `host` is an IP address rather than a hostname."""
     from ipaddress import ip_address
 
+    without_scope = host.partition("%")[0]  # as in fe80::1%eth0
     try:
-        ip_address(host.partition("%")[0])
+        ip_address(without_scope)  # raises if it is no address
     except ValueError:
         return False
     return True
@@ -37,7 +38,8 @@ def is_ip_address(host: str) -> bool:
 
 def is_loopback_address(ip: str) -> bool:
     """Return whether the numeric address `ip` (IPv6 in its shortest form) is in 127.0.0.0/8 or is ::1."""
-    return ip.partition("%")[0] == "::1" or _IPV4_LOOPBACK.fullmatch(ip) is not None
+    without_scope = ip.partition("%")[0]
+    return without_scope == "::1" or _IPV4_LOOPBACK.fullmatch(ip) is not None
 
 
 def is_loopback(host: str) -> bool:

@@ -21,8 +21,11 @@ _START_CODE = "import os; exec(os.environ.pop('START'))"
 # GitHub and Azure runners (JobExtension.cs) and Jenkins (ProcessTree.java) find the processes to kill by
 # these environment variables.
 _CI_TRACKING_VARIABLES = {
-    *("RUNNER_TRACKING_ID", "VSTS_PROCESS_LOOKUP_ID"),
-    *("JENKINS_NODE_COOKIE", "JENKINS_SERVER_COOKIE", "HUDSON_COOKIE"),
+    "RUNNER_TRACKING_ID",
+    "VSTS_PROCESS_LOOKUP_ID",
+    "JENKINS_NODE_COOKIE",
+    "JENKINS_SERVER_COOKIE",
+    "HUDSON_COOKIE",
 }
 
 
@@ -32,13 +35,14 @@ def python_command(function: str, *arguments: object) -> tuple[list[str], dict[s
     `arguments` must be literals. They are passed in the environment, so they must not contain secrets.
     """
     module, _, name = function.rpartition(".")
-    root = str(Path(__file__).parents[2].absolute())
+    root = str(Path(__file__).parents[2].absolute())  # the directory that contains the package
     literals = ", ".join(map(repr, arguments))
     code = f"import sys; sys.path.append({root!r}); from {module} import {name}; {name}({literals})"
     # Avoid the virtual environment's Python, because its path may contain "clusterboot".
     executable = getattr(sys, "_base_executable", sys.executable)
-    env = {name: value for name, value in os.environ.items() if name not in _CI_TRACKING_VARIABLES}
-    return [executable, "-I", "-S", "-c", _START_CODE], {**env, "START": code}
+    env = {key: value for key, value in os.environ.items() if key not in _CI_TRACKING_VARIABLES}
+    env["START"] = code
+    return [executable, "-I", "-S", "-c", _START_CODE], env
 
 
 def call_with_timeout(seconds: float | None, work: Callable[[], T]) -> T:

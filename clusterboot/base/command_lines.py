@@ -16,7 +16,9 @@ TAKEOVER = "CLUSTER FAILOVER TAKEOVER"
 
 def call_line(names: Iterable[str], command: str, *, ask_pass: bool = False) -> str:
     """Return the line that sends `command` (already shell-quoted) to `names`. No names means all nodes."""
-    options = "".join(f" --node {quote(name)}" for name in names) + (" --ask-pass" if ask_pass else "")
+    options = "".join(f" --node {quote(name)}" for name in names)
+    if ask_pass:
+        options += " --ask-pass"
     return f"clusterboot call TOPOLOGY{options} -- {command}"
 
 
@@ -30,18 +32,22 @@ def call_lines(commands: Mapping[str, Iterable[str]], *, all_nodes: bool = False
 
     Set `all_nodes` if `commands` covers the whole topology. A line that goes to every node then omits --node.
     """
-    nodes: dict[str, list[str]] = {}
-    for name, lines in commands.items():
-        for command in lines:
-            nodes.setdefault(command, []).append(name)
-    total = len(commands) if all_nodes else 0
-    return tuple(call_line(() if len(names) == total else names, command) for command, names in nodes.items())
+    names_by_command: dict[str, list[str]] = {}
+    for name, node_commands in commands.items():
+        for command in node_commands:
+            names_by_command.setdefault(command, []).append(name)
+    lines = []
+    for command, names in names_by_command.items():
+        if all_nodes and len(names) == len(commands):
+            lines.append(call_line((), command))
+        else:
+            lines.append(call_line(names, command))
+    return tuple(lines)
 
 
 def config_set_lines(settings: Mapping[str, Mapping[str, object]]) -> tuple[str, ...]:
     """Return the lines that apply each node's `settings`; nodes with the same value share a line."""
-    commands = {
-        name: [f"CONFIG SET {setting} {quote(str(value))}" for setting, value in values.items()]
-        for name, values in settings.items()
-    }
+    commands = {}
+    for name, values in settings.items():
+        commands[name] = [f"CONFIG SET {setting} {quote(str(value))}" for setting, value in values.items()]
     return call_lines(commands)

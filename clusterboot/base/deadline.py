@@ -43,7 +43,11 @@ class Deadline:
 
     def restart(self) -> None:
         """Restart the clock after a step of unpredictable length, such as typing a password."""
-        self._start = self._countdown_start = self._last_progress = self._last_report = time.monotonic()
+        now = time.monotonic()
+        self._start = now
+        self._countdown_start = now
+        self._last_progress = now
+        self._last_report = now
 
     @property
     def end(self) -> float:
@@ -75,10 +79,14 @@ class Deadline:
         A repeated step or a sync that starts over therefore does not count as progress. Each value of `key`
         has its own set of counters. A call without numbers always counts as progress.
         """
-        now, highest = time.monotonic(), self._highest.get(key)
+        now = time.monotonic()
+        advanced = True
         if counters:
-            self._highest[key] = tuple(map(max, counters, highest or counters))
-        advanced = not counters or self._highest[key] != highest or now - self._last_report > self._max_gap
+            before = self._highest.get(key)
+            highest = counters if before is None else tuple(map(max, counters, before))  # of each pair
+            self._highest[key] = highest
+            after_long_pause = now - self._last_report > self._max_gap
+            advanced = highest != before or after_long_pause
         self._last_report = now
         if advanced:
             self._furthest.clear()
@@ -111,10 +119,12 @@ class Deadline:
         """Raise TimeoutError in a block that runs past the remaining time."""
         import asyncio
 
-        self._countdown_start = time.monotonic() + self.remaining() - self.seconds
+        end = time.monotonic() + self.remaining()  # a little later than `self.end` if time is nearly up
+        self._countdown_start = end - self.seconds
         outer = _enforced.set(self)
         try:
-            async with asyncio.timeout_at(self.end) as self._timeout:
+            async with asyncio.timeout_at(self.end) as timeout:
+                self._timeout = timeout
                 yield
         finally:
             self._timeout = None  # a task that the block started may still report progress
@@ -148,7 +158,8 @@ def progress_counter(*work: object) -> Callable[..., None]:
     Its argument is the size of the piece, 1 by default. The pieces count as progress for the enforced
     deadline, unless they only repeat the same `work` (see `Deadline.note_work`).
     """
-    deadline, total = _enforced.get(), 0
+    deadline = _enforced.get()
+    total = 0
 
     def count(size: int = 1) -> None:
         nonlocal total

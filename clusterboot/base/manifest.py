@@ -9,7 +9,8 @@ from typing import Any, NamedTuple
 
 from clusterboot.base.slots import Slots
 
-MANIFEST_FILE, TOPOLOGY_FILE = "manifest.json", "topology.yaml"
+MANIFEST_FILE = "manifest.json"
+TOPOLOGY_FILE = "topology.yaml"
 VERSION = 1
 # The first bytes of an RDB file contain its format version.
 RDB_HEADER_BYTES = 9
@@ -64,12 +65,27 @@ def loads(text: bytes) -> list[Shard]:
 
 
 def _parse_shard(entry: Any) -> Shard:
-    file, slots, node, server = (_require(entry, name, str) for name in ("file", "slots", "node", "server"))
+    file = _require(entry, "file", str)
+    slots = _require(entry, "slots", str)
+    node = _require(entry, "node", str)
+    server = _require(entry, "server", str)
     if not _FILE_NAME.fullmatch(file):
         raise ValueError("'file' does not name a file in the same directory")
-    rdb, size = (_require(entry, name, int) for name in ("rdb", "bytes"))
-    keys = entry["keys"] if type(entry.get("keys")) is int and 0 <= entry["keys"] < 2**63 else 0
-    return Shard(file, Slots.parse(slots), node, server, rdb, size, _require(entry, "sha256", str), keys)
+    rdb = _require(entry, "rdb", int)
+    size = _require(entry, "bytes", int)
+    keys = entry.get("keys")
+    if type(keys) is not int or not 0 <= keys < 2**63:
+        keys = 0  # the count is only an estimate, so a bad one is no reason to reject a backup
+    return Shard(
+        file=file,
+        slots=Slots.parse(slots),
+        node=node,
+        server=server,
+        rdb=rdb,
+        bytes=size,
+        sha256=_require(entry, "sha256", str),
+        keys=keys,
+    )
 
 
 def _require(mapping: Any, name: str, kind: type) -> Any:

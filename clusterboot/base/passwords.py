@@ -35,17 +35,23 @@ def mask_password(argument: str) -> str:
     login, at, rest = argument.rpartition("@")
     if PASSWORD_AFTER_KEYWORD.search(login):  # the @ may be part of the password
         return "*****"
-    return ("*****@" if at else "") + PASSWORD_AFTER_KEYWORD.sub(r"\1*****", rest)
+    masked_rest = PASSWORD_AFTER_KEYWORD.sub(r"\1*****", rest)
+    return f"*****@{masked_rest}" if at else masked_rest
 
 
 def mask_command(argv: Sequence[str], passwords: Iterable[str]) -> str:
     """Return a command line with asterisks for these `passwords`, and for anything that looks like one."""
     words = list(argv)
     for password in passwords:
-        words = [re.sub(rf"(?<![\w-]){re.escape(password)}(?![\w-])", "*****", word) for word in words]
+        as_whole_word = rf"(?<![\w-]){re.escape(password)}(?![\w-])"
+        words = [re.sub(as_whole_word, "*****", word) for word in words]
     for index, word in enumerate(words):
-        masked = PASSWORD_AFTER_KEYWORD.sub(r"\1*****", _PASSWORD_IN_WORD.sub(r"\1\2*****", word))
-        words[index] = "*****" if _PASSWORD_OPTION.search(" ".join(argv[:index][-2:])) else masked
+        two_words_before = " ".join(argv[max(0, index - 2) : index])  # two, for 'sshpass -p'
+        if _PASSWORD_OPTION.search(two_words_before):
+            words[index] = "*****"
+        else:
+            masked = _PASSWORD_IN_WORD.sub(r"\1\2*****", word)
+            words[index] = PASSWORD_AFTER_KEYWORD.sub(r"\1*****", masked)
     return shlex.join(words)
 
 

@@ -10,7 +10,7 @@ from binascii import crc_hqx
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from itertools import accumulate, pairwise
+from itertools import accumulate
 
 SLOT_COUNT = 16384
 _MAX_RANGES_SHOWN = 3  # the most ranges that a message lists in full
@@ -28,10 +28,12 @@ class Slots:
         """Return the set of all slots in `ranges` (inclusive, any order, overlaps allowed)."""
         merged: list[tuple[int, int]] = []
         for low, high in sorted(ranges):
-            if merged and low <= merged[-1][1] + 1:
-                merged[-1] = (merged[-1][0], max(high, merged[-1][1]))
-            else:
-                merged.append((low, high))
+            if merged:
+                last_low, last_high = merged[-1]
+                if low <= last_high + 1:  # they overlap or touch
+                    merged[-1] = (last_low, max(high, last_high))
+                    continue
+            merged.append((low, high))
         return cls(tuple(merged))
 
     @classmethod
@@ -47,7 +49,10 @@ class Slots:
         16383, or if a slot is listed twice.
         """
         ranges: list[tuple[int, int]] = []
-        for part in filter(None, (piece.strip() for piece in text.split(","))):
+        for piece in text.split(","):
+            part = piece.strip()
+            if not part:
+                continue
             match = _RANGE.fullmatch(part)
             if match is None:
                 raise ValueError(f"{part!r} is not a slot or a range of slots such as 0-5460")
@@ -70,8 +75,12 @@ class Slots:
         return bool(self.ranges)
 
     def __contains__(self, slot: int) -> bool:
-        index = bisect_right(self.ranges, (slot, SLOT_COUNT))
-        return index > 0 and slot <= self.ranges[index - 1][1]
+        # Only the last range that starts at or before the slot can contain it.
+        ranges_before = bisect_right(self.ranges, (slot, SLOT_COUNT))
+        if ranges_before == 0:
+            return False
+        _, high = self.ranges[ranges_before - 1]
+        return slot <= high
 
     def __iter__(self) -> Iterator[int]:
         for low, high in self.ranges:
@@ -85,19 +94,21 @@ class Slots:
         """The ranges for display. If there are many, only the first few are shown, with the slot count."""
         if len(self.ranges) <= _MAX_RANGES_SHOWN:
             return str(self)
-        return f"{Slots(self.ranges[: _MAX_RANGES_SHOWN - 1])},… ({len(self)} in {len(self.ranges)} ranges)"
+        first_few = Slots(self.ranges[: _MAX_RANGES_SHOWN - 1])
+        return f"{first_few},… ({len(self)} in {len(self.ranges)} ranges)"
 
     @property
     def phrase(self) -> str:
         """`summary` with its noun, for use in a sentence: "slot 5", "slots 0-4,7"."""
-        return f"slot{'' if len(self) == 1 else 's'} {self.summary}"
+        noun = "slot" if len(self) == 1 else "slots"
+        return f"{noun} {self.summary}"
 
     def __or__(self, other: Slots) -> Slots:
         return Slots.of((*self.ranges, *other.ranges))
 
     def __and__(self, other: Slots) -> Slots:
         shared: list[tuple[int, int]] = []
-        reached = -1
+        reached = -1  # the highest slot in the ranges so far
         for low, high in sorted((*self.ranges, *other.ranges)):
             if low <= reached:  # ranges within one set never overlap, so these slots are in both sets
                 shared.append((low, min(high, reached)))
@@ -109,18 +120,27 @@ class Slots:
 
     def complement(self) -> Slots:
         """Return every slot that is not in this set."""
-        edges = [-1, *(edge for pair in self.ranges for edge in pair), SLOT_COUNT]
-        gaps = ((after + 1, before - 1) for after, before in zip(edges[::2], edges[1::2], strict=True))
-        return Slots(tuple((low, high) for low, high in gaps if low <= high))
+        gaps = []
+        gap_start = 0
+        for low, high in self.ranges:
+            if gap_start < low:
+                gaps.append((gap_start, low - 1))
+            gap_start = high + 1
+        if gap_start < SLOT_COUNT:
+            gaps.append((gap_start, SLOT_COUNT - 1))
+        return Slots(tuple(gaps))
 
     def take(self, count: int) -> tuple[Slots, Slots]:
         """Return the lowest `count` slots of this set, and the rest."""
         count = max(0, count)
         for index, (low, high) in enumerate(self.ranges):
             if count <= high - low:  # the cut is in this range, or just before it
-                part = ((low, low + count - 1),) if count else ()
-                rest = ((low + count, high), *self.ranges[index + 1 :])
-                return Slots(self.ranges[:index] + part), Slots(rest)
+                cut = low + count  # the first slot of the rest
+                taken = self.ranges[:index]
+                if count:
+                    taken = (*taken, (low, cut - 1))
+                rest = ((cut, high), *self.ranges[index + 1 :])
+                return Slots(taken), Slots(rest)
             count -= high - low + 1
         return self, Slots()
 
@@ -145,9 +165,12 @@ def split_by_weight(slots: Slots, weights: Sequence[float]) -> list[Slots]:
     # Divide by the last running total, because since Python 3.12 sum() may round differently.
     cuts = [round(size * share / shares[-1]) for share in shares]
     parts: list[Slots] = []
-    for before, cut in pairwise((0, *cuts)):
-        part, slots = slots.take(cut - before)
+    rest = slots
+    previous_cut = 0
+    for cut in cuts:
+        part, rest = rest.take(cut - previous_cut)
         parts.append(part)
+        previous_cut = cut
     return parts
 
 
@@ -155,7 +178,8 @@ def allot_slots(wants: Mapping[str, Slots | float]) -> dict[str, Slots]:
     """Return the slots for each name: either its explicit slots, or a weighted share of the rest."""
     explicit = {name: want for name, want in wants.items() if isinstance(want, Slots)}
     weights = {name: want for name, want in wants.items() if not isinstance(want, Slots)}
-    shares = split_by_weight(union(explicit.values()).complement(), [*weights.values()])
+    free = union(explicit.values()).complement()
+    shares = split_by_weight(free, list(weights.values()))
     return explicit | dict(zip(weights, shares, strict=True))
 
 
@@ -173,8 +197,11 @@ def slots_of(keys: Sequence[bytes]) -> list[int]:
 def slot_of_bytes(data: bytes) -> int:
     """Return a key's slot. If there is text between the first { and the next }, only that text is hashed."""
     start = data.find(b"{")
-    if start >= 0 and (end := data.find(b"}", start + 1)) > start + 1:
-        data = data[start + 1 : end]
+    if start >= 0:
+        tag_start = start + 1
+        tag_end = data.find(b"}", tag_start)
+        if tag_end > tag_start:
+            data = data[tag_start:tag_end]
     return crc_hqx(data, 0) % SLOT_COUNT
 
 
@@ -183,6 +210,6 @@ def leading_slots(slots: Sequence[int], keys: Mapping[int, float], limit: float)
     total = 0.0
     for index, slot in enumerate(slots):
         total += keys.get(slot, 0)
-        if index and total > limit:
+        if index > 0 and total > limit:
             return slots[:index]
     return slots

@@ -12,17 +12,24 @@ _PLURALS = {"is": "are", "has": "have", "was": "were", "does": "do", "it": "they
 
 def count_of(number: int, singular: str, plural: str | None = None) -> str:
     """Return `number` with its noun: "1 node", "6 nodes"."""
-    return f"{number} {singular if number == 1 else plural or singular + 's'}"
+    if number == 1:
+        return f"{number} {singular}"
+    noun = plural or f"{singular}s"
+    return f"{number} {noun}"
 
 
 def duration(seconds: float) -> str:
     """Return `seconds` as text: "5 s", "0.25 s", never "5.00001 s"."""
-    return f"{round(seconds, 1 if seconds >= 1 else 2):g} s"
+    decimals = 1 if seconds >= 1 else 2
+    return f"{round(seconds, decimals):g} s"
 
 
 def milliseconds(seconds: float) -> str:
     """Return a short time as text: "0.3 ms", "1,200 ms"."""
-    return f"{max(0.1, 1000 * seconds):,.{1 if seconds < 0.00995 else 0}f} ms"
+    shown = max(0.1, 1000 * seconds)
+    if seconds < 0.00995:  # it rounds to less than 10.0 ms
+        return f"{shown:,.1f} ms"
+    return f"{shown:,.0f} ms"
 
 
 def megabytes(size: float) -> str:
@@ -38,7 +45,8 @@ def truncate_with_note(text: str, length: int) -> str:
 
 def quoted_key(key: bytes) -> str:
     """Return a key's name in quotes, cut short if it is long."""
-    return repr(truncate_with_note(key.decode(errors="surrogateescape"), 100))
+    name = key.decode(errors="surrogateescape")
+    return repr(truncate_with_note(name, length=100))
 
 
 def escape_ci_commands(json: str) -> str:
@@ -48,7 +56,13 @@ def escape_ci_commands(json: str) -> str:
 
 def join_words(words: Sequence[str]) -> str:
     """Return all `words` as "a, b and c". Use this for commands, which must name every node."""
-    return " and ".join(filter(None, (", ".join(words[:-1]), *words[-1:])))
+    if not words:
+        return ""
+    all_but_last = ", ".join(words[:-1])
+    last = words[-1]
+    if all_but_last and last:
+        return f"{all_but_last} and {last}"
+    return all_but_last or last
 
 
 def join_few(words: Sequence[str]) -> str:
@@ -62,7 +76,8 @@ def inflect(words: str, subjects: Sized) -> str:
     """Make `words` (singular verbs, "it" and "its") agree with `subjects`: "it has" or "they have"."""
     if len(subjects) == 1:
         return words
-    return " ".join(_PLURALS.get(word, word.removesuffix("s")) for word in words.split())
+    plurals = [_PLURALS.get(word, word.removesuffix("s")) for word in words.split()]
+    return " ".join(plurals)
 
 
 def with_verb(subjects: Sequence[str], verb: str) -> str:
@@ -77,4 +92,5 @@ def it_or_them(objects: Sized) -> str:
 
 def os_error_text(error: OSError | ValueError) -> str:
     """Return the operating system's error text for the end of a sentence, such as "permission denied"."""
-    return (getattr(error, "strerror", None) or str(error)).lower()
+    text = getattr(error, "strerror", None) or str(error)
+    return text.lower()

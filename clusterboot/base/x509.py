@@ -6,10 +6,14 @@ from collections.abc import Iterator
 from math import inf
 from typing import NamedTuple
 
-_VERSION_TAG, _EXTENSIONS_TAG, _IP_ADDRESS_TAG = 0xA0, 0xA3, 0x87
+_VERSION_TAG = 0xA0
+_EXTENSIONS_TAG = 0xA3
+_IP_ADDRESS_TAG = 0x87
 # Object identifiers in their DER form.
-_AUTHORITY_KEY, _EXTENDED_USAGE = bytes.fromhex("551d23"), bytes.fromhex("551d25")
-_ALTERNATIVE_NAMES, _CLIENT_AUTH = bytes.fromhex("551d11"), bytes.fromhex("2b06010505070302")
+_AUTHORITY_KEY = bytes.fromhex("551d23")
+_EXTENDED_USAGE = bytes.fromhex("551d25")
+_ALTERNATIVE_NAMES = bytes.fromhex("551d11")
+_CLIENT_AUTH = bytes.fromhex("2b06010505070302")
 
 
 class Certificate(NamedTuple):
@@ -29,18 +33,31 @@ def parse_certificate(der: bytes) -> Certificate:
     from ipaddress import ip_address
 
     [certificate] = _values(der)
-    body, *_ = _values(certificate)
-    _, _, (_, issuer), (_, validity), *fields = (item for item in _elements(body) if item[0] != _VERSION_TAG)
-    entries = _values(b"".join(_values(dict(fields).get(_EXTENSIONS_TAG, b""))))
-    extensions = {identifier: value for identifier, *_, value in map(_values, entries)}
+    body, *_signature = _values(certificate)
+    fields = [(tag, content) for tag, content in _elements(body) if tag != _VERSION_TAG]
+    _serial, _algorithm, issuer_field, validity_field, *later_fields = fields
+    _, issuer = issuer_field
+    _, validity = validity_field
+    content_by_tag = dict(later_fields)
+    extensions = _parse_extensions(content_by_tag.get(_EXTENSIONS_TAG, b""))
     # A script that is run once per host creates CAs with the same name, which only their keys tell apart.
     issuer += extensions.get(_AUTHORITY_KEY, b"")
     usages = _values(extensions.get(_EXTENDED_USAGE, b""))
     server_only = any(_CLIENT_AUTH not in _values(sequence) for sequence in usages)
-    names = _elements(b"".join(_values(extensions.get(_ALTERNATIVE_NAMES, b""))))
+    names = _elements(_unwrap(extensions.get(_ALTERNATIVE_NAMES, b"")))
     addresses = frozenset(str(ip_address(name)) for tag, name in names if tag == _IP_ADDRESS_TAG)
-    _, not_after = _values(validity)
-    return Certificate(issuer, server_only, _unix_time(not_after.decode()), addresses)
+    _not_before, not_after = _values(validity)
+    expires = _unix_time(not_after.decode())
+    return Certificate(issuer, server_only, expires, addresses)
+
+
+def _parse_extensions(der: bytes) -> dict[bytes, bytes]:
+    """Return the value of each extension by its object identifier."""
+    extensions = {}
+    for entry in _values(_unwrap(der)):
+        identifier, *_critical_flag, value = _values(entry)
+        extensions[identifier] = value
+    return extensions
 
 
 def _unix_time(text: str) -> int:
@@ -48,8 +65,17 @@ def _unix_time(text: str) -> int:
     from calendar import timegm
 
     if len(text) == len("YYMMDDhhmmssZ"):
-        text = ("20" if text < "50" else "19") + text
-    return timegm((int(text[:4]), *(int(text[start : start + 2]) for start in range(4, 14, 2))))
+        century = "20" if text < "50" else "19"
+        text = century + text
+    year = int(text[:4])
+    two_digit_starts = range(len("YYYY"), len("YYYYMMDDhhmmss"), 2)
+    month, day, hour, minute, second = [int(text[start : start + 2]) for start in two_digit_starts]
+    return timegm((year, month, day, hour, minute, second))
+
+
+def _unwrap(der: bytes) -> bytes:
+    """Return the content of a DER sequence, or nothing if `der` is empty."""
+    return b"".join(_values(der))
 
 
 def _values(der: bytes) -> list[bytes]:

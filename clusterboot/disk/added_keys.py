@@ -22,7 +22,8 @@ def record_added_keys(node_id: str, keys: Sequence[Mapping[str, object]]) -> str
     name = f"{node_id}.jsonl"
     if keys:
         with explain_os_errors():
-            append_jsonl(private_directory("added", create=True) / name, keys)
+            directory = private_directory("added", create=True)
+            append_jsonl(directory / name, keys)
     with suppress(OSError, Refused):
         path = private_directory("added", create=False) / name
         return str(path) if path.exists() else None

@@ -30,7 +30,8 @@ class KeptValues:
         """Return a warning about files from earlier runs, which may have crashed before reporting them."""
         with suppress(OSError, Refused):
             path = private_directory("kept", create=False)
-            if files := [*path.iterdir()]:
+            files = list(path.iterdir())
+            if files:
                 message = f"{path} has {count_of(len(files), 'file')} with values that earlier runs removed."
                 hint = "check whether your application needs any of these values, then delete the files"
                 return (warning("values-kept", message, hint=hint),)
@@ -43,7 +44,8 @@ class KeptValues:
         """
         with explain_os_errors():
             if self._path is None:
-                name = f"{time.strftime('%Y%m%dT%H%M%SZ', time.gmtime())}-{os.getpid()}.jsonl"
+                timestamp = time.strftime("%Y%m%dT%H%M%SZ", time.gmtime())
+                name = f"{timestamp}-{os.getpid()}.jsonl"
                 self._path = private_directory("kept", create=True) / name
             append_jsonl(self._path, [value])
         return str(self._path)
@@ -56,7 +58,8 @@ def append_jsonl(path: Path, values: Iterable[Mapping[str, object]]) -> None:
         end = os.fstat(descriptor).st_size
         lines = b"".join(json.dumps(value).encode() + b"\n" for value in values)
         try:
-            if stream.write(lines) < len(lines):
+            written = stream.write(lines)
+            if written < len(lines):
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             os.fsync(descriptor)
         except OSError:

@@ -56,8 +56,11 @@ class LogFile:
     def __call__(self, exchange: Exchange) -> None:
         """Log a command and its reply."""
         text = truncate_with_note(exchange.reply, MAX_REPLY_LENGTH)
-        reply = {"error" if exchange.failed else "reply": text}
-        self._write(node=exchange.node, command=exchange.command, **reply, seconds=round(exchange.seconds, 6))
+        seconds = round(exchange.seconds, 6)
+        if exchange.failed:
+            self._write(node=exchange.node, command=exchange.command, error=text, seconds=seconds)
+        else:
+            self._write(node=exchange.node, command=exchange.command, reply=text, seconds=seconds)
 
     def log_failure(self, problems: Iterable[Problem]) -> None:
         """Log why the run failed. Only codes are logged, because a message may contain a key name."""
@@ -74,7 +77,8 @@ class LogFile:
 
     def _write(self, **fields: object) -> None:
         time = datetime.now(UTC).isoformat(timespec="milliseconds")
-        line = escape_ci_commands(json.dumps({"time": time, "run": self._run_pid, **fields})).encode() + b"\n"
+        entry = json.dumps({"time": time, "run": self._run_pid, **fields})
+        line = escape_ci_commands(entry).encode() + b"\n"
         try:
             if self._file is None:
                 # A pipe without a reader must not block the run.
@@ -82,12 +86,14 @@ class LogFile:
                 self._file = os.open(self._path, flags, 0o600)
                 self._line_prefix = b"\n" if self._ends_mid_line() else b""
             data = self._line_prefix + line
-            written = data[: os.write(self._file, data)]
+            written_size = os.write(self._file, data)
+            written = data[:written_size]
             self._line_prefix = b"" if written.endswith(b"\n") else b"\n"
-            if len(written) < len(data):
+            if written_size < len(data):
                 raise OSError("not enough space for a whole line")
         except OSError as error:
-            self._error = self._error or error
+            if self._error is None:
+                self._error = error
 
     def _ends_mid_line(self) -> bool:
         """Return whether the file ends in the middle of a line, because an earlier run ran out of space."""
@@ -114,8 +120,10 @@ def write_bug_report(error: BaseException) -> str:
 def _traceback_lines(error: BaseException) -> Iterator[str]:
     """Yield the type and traceback of an error and its causes. Messages are omitted to protect passwords."""
     errors = [error]
-    for error in errors:
-        yield f"\n{type(error).__name__}\n"
-        yield from traceback.format_tb(error.__traceback__)
-        causes = (*getattr(error, "exceptions", ()), error.__cause__ or error.__context__)
+    for current in errors:  # the list grows as causes are found
+        yield f"\n{type(current).__name__}\n"
+        yield from traceback.format_tb(current.__traceback__)
+        group_members = getattr(current, "exceptions", ())
+        direct_cause = current.__cause__ or current.__context__
+        causes = [*group_members, direct_cause]
         errors += [cause for cause in causes if cause is not None and cause not in errors]

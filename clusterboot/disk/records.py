@@ -39,6 +39,8 @@ _KNOWN_ENTRIES = {"added", "borrowed", "defect.txt", "kept", "servers", "spawned
 _SCHEMA = 1
 MAX_BYTES = 16 << 20  # 2,000 nodes need about 1 MiB
 _RETRY_LOCK_SECONDS = 0.02
+# How much of the end of a record's key appears in its file name.
+_MAX_READABLE_LENGTH = 60
 _BORROWED = "borrowed"
 # Seconds to wait for the lock on a record in borrowed/, which an earlier clusterboot version may be writing.
 _LOCK_SECONDS = 2.0
@@ -49,7 +51,8 @@ def state_directory() -> Path:
     if chosen := os.environ.get("CLUSTERBOOT_STATE"):
         return Path(chosen).absolute()
     # The XDG specification says that a relative path is invalid and must be ignored.
-    if (xdg := os.environ.get("XDG_STATE_HOME", "")).startswith("/"):
+    xdg = os.environ.get("XDG_STATE_HOME", "")
+    if xdg.startswith("/"):
         return Path(xdg) / "clusterboot"
     try:
         return Path.home().absolute() / ".local" / "state" / "clusterboot"
@@ -91,7 +94,8 @@ def _check_root(root: Path) -> None:
     if info.st_mode & 0o077:
         # Other users have access. If the directory has only our files, the user probably created it for
         # clusterboot with 'mkdir', so make it private. Never do that to a home directory or /tmp.
-        if not {entry.name for entry in root.iterdir()} <= _KNOWN_ENTRIES:
+        names = {entry.name for entry in root.iterdir()}
+        if not names.issubset(_KNOWN_ENTRIES):
             raise _unsafe_error("other users can access it, and it contains unrelated files")
         root.chmod(0o700)
 
@@ -140,10 +144,11 @@ def make_servers_directory(key: str) -> Path:
 
 
 def _file_stem(key: str) -> str:
-    readable = re.sub(r"[^A-Za-z0-9._-]+", "-", key).strip(".-")[-60:]
+    safe_key = re.sub(r"[^A-Za-z0-9._-]+", "-", key).strip(".-")
+    readable = safe_key[-_MAX_READABLE_LENGTH:]
     # The digest distinguishes a/b from a-b, and A from a on case-insensitive file systems.
-    digest = hashlib.sha256(key.encode(errors="surrogateescape")).hexdigest()[:12]
-    return f"{readable}-{digest}"
+    digest = hashlib.sha256(key.encode(errors="surrogateescape")).hexdigest()
+    return f"{readable}-{digest[:12]}"
 
 
 class Record(NamedTuple):
@@ -189,11 +194,13 @@ def lock_record(key: str, kind: str = "spawned", *, wait: float) -> Iterator[Rec
     file = record_path(key, kind).with_suffix(".lock")
     with explain_os_errors():
         private_directory(kind, create=True)
-        while (lock := _try_lock(file)) is None:
+        lock = _try_lock(file)
+        while lock is None:
             if time.monotonic() >= end:
                 message = f"{key} is in use by another clusterboot process ({_lock_owner(file)})."
                 raise Refused.of("state-busy", message, hint="wait for that process to finish, then retry")
             time.sleep(_RETRY_LOCK_SECONDS)
+            lock = _try_lock(file)
     try:
         yield Record(key, kind)
     finally:
@@ -207,8 +214,9 @@ def lock_record(key: str, kind: str = "spawned", *, wait: float) -> Iterator[Rec
 def read(key: str, kind: str = "spawned") -> RecordData | None:
     """Return the record for `key`, or None if there is none. Takes no lock. For errors, see `lock_record`."""
     with explain_os_errors(), suppress(FileNotFoundError):
-        private_directory(kind, create=False)
-        return _read_file(record_path(key, kind))[1]
+        private_directory(kind, create=False)  # checks that it is safe to use
+        _, data = _read_file(record_path(key, kind))
+        return data
     return None
 
 
@@ -217,9 +225,11 @@ def read_all(kind: str = "spawned") -> tuple[dict[str, RecordData], tuple[Proble
     data_by_key: dict[str, RecordData] = {}
     problems: list[Problem] = []
     with explain_os_errors(), suppress(FileNotFoundError):
-        for file in sorted(private_directory(kind, create=False).glob("*.json")):
+        directory = private_directory(kind, create=False)
+        for file in sorted(directory.glob("*.json")):
             try:
-                data_by_key.update([_read_file(file)])
+                key, data = _read_file(file)
+                data_by_key[key] = data
             except FileNotFoundError:
                 continue  # removed after it was listed
             except Refused as error:
@@ -269,14 +279,15 @@ def _try_lock(file: Path) -> int | None:
         if os.path.samestat(file.lstat(), os.fstat(lock)):
             os.ftruncate(lock, 0)
             os.pwrite(lock, str(os.getpid()).encode(), 0)
-            cleanup.pop_all()
+            cleanup.pop_all()  # keep the file open
             return lock
     return None
 
 
 def _lock_owner(file: Path) -> str:
     with suppress(OSError):
-        return file.read_text(errors="replace")[:20] or "unknown"
+        process_id = file.read_text(errors="replace")[:20]  # cut, in case the file holds something else
+        return process_id or "unknown"
     return "unknown"
 
 
@@ -284,7 +295,8 @@ def lowered_settings(topology: Topology) -> dict[str, Mapping[str, str]]:
     """Return the settings in borrowed/ by node name. Empty if the state directory is unusable."""
     lowered: dict[str, Mapping[str, str]] = {}
     with suppress(ClusterbootError):
-        for record in read_all(_BORROWED)[0].values():
+        records, _invalid = read_all(_BORROWED)
+        for record in records.values():
             for address, settings in record.items():
                 if isinstance(settings, dict):
                     lowered[address] = {name: str(value) for name, value in settings.items()}
@@ -297,11 +309,14 @@ def forget_lowered_settings(topology: Topology, names: Iterable[str]) -> None:
     addresses = {node.address for node in topology.all_nodes if node.name in reverted}
     # Ignore errors such as a read-only disk. The next run finds that the settings are already reverted.
     with suppress(ClusterbootError):
-        for key, record in read_all(_BORROWED)[0].items():
-            if not addresses.isdisjoint(record):
-                with lock_record(key, _BORROWED, wait=_LOCK_SECONDS) as file:
-                    record = read(key, _BORROWED) or {}
-                    if others := {node: values for node, values in record.items() if node not in addresses}:
-                        file.write(others)
-                    else:
-                        file.delete()
+        records, _invalid = read_all(_BORROWED)
+        for key, record in records.items():
+            if addresses.isdisjoint(record):
+                continue
+            with lock_record(key, _BORROWED, wait=_LOCK_SECONDS) as locked:
+                current = read(key, _BORROWED) or {}  # it may have changed before the lock was taken
+                others = {address: values for address, values in current.items() if address not in addresses}
+                if others:
+                    locked.write(others)
+                else:
+                    locked.delete()

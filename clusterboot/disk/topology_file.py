@@ -27,9 +27,11 @@ _MAX_PASSWORD_BYTES = 64 * 1024
 T = TypeVar("T")
 _NOT_FOUND = (errno.ENOENT, errno.ENOTDIR)
 _REASON_BY_ERRNO = {
-    **dict.fromkeys(_NOT_FOUND, "there is no such file"),
+    errno.ENOENT: "there is no such file",
+    errno.ENOTDIR: "there is no such file",
     errno.EISDIR: "it is a directory",
-    **dict.fromkeys((errno.EACCES, errno.EPERM), "you do not have permission to read it"),
+    errno.EACCES: "you do not have permission to read it",
+    errno.EPERM: "you do not have permission to read it",
     errno.ELOOP: "its symbolic links form a loop",
     errno.ENAMETOOLONG: "its name is too long",
 }
@@ -43,14 +45,18 @@ def read(path: str | os.PathLike[str], seconds: float | None = None) -> Topology
     from clusterboot.topology.loader import load
 
     file = display_name(path)
-    read = _read_stdin if os.fspath(path) == STDIN else partial(_read_file, file)
-    return load(_read_in_time(seconds, f"the topology file {file}", read), file)
+    read_bytes = _read_stdin if os.fspath(path) == STDIN else partial(_read_file, file)
+    data = _read_in_time(seconds, f"the topology file {file}", read_bytes)
+    return load(data, file)
 
 
 def refuse_existing(path: str | os.PathLike[str]) -> None:
     """Raise UsageError if anything exists at `path`."""
     if os.path.lexists(path):
-        hint = "use another file, or add --force to replace it" if os.path.isfile(path) else "pass a filename"  # noqa: PTH113
+        if os.path.isfile(path):  # noqa: PTH113
+            hint = "use another file, or add --force to replace it"
+        else:
+            hint = "pass a filename"
         raise UsageError.of("file-exists", f"{os.fspath(path)} already exists.", hint=hint)
 
 
@@ -62,22 +68,28 @@ def write(path: str | os.PathLike[str], text: str, *, replace: bool) -> None:
     file = os.fspath(path)
     if replace and os.path.exists(file) and not os.path.isfile(file):  # noqa: PTH110, PTH113
         refuse_existing(file)
-    target = os.path.realpath(file) if replace else file
-    new = f"{target}.{os.getpid()}.new" if replace else target
+    if replace:
+        target = os.path.realpath(file)
+        new = f"{target}.{os.getpid()}.new"
+    else:
+        target = file
+        new = file  # mode "x" refuses an existing file, and the renaming below changes nothing
     try:
         with open(new, "x", encoding="utf-8") as stream, ExitStack() as cleanup:  # noqa: PTH123
             cleanup.callback(os.unlink, new)
             stream.write(text)
             stream.flush()
             with suppress(FileNotFoundError):
-                os.chmod(new, stat.S_IMODE(os.stat(target).st_mode))  # noqa: PTH101, PTH116
+                permissions = stat.S_IMODE(os.stat(target).st_mode)  # noqa: PTH116
+                os.chmod(new, permissions)  # noqa: PTH101
             os.replace(new, target)  # noqa: PTH105
-            cleanup.pop_all()
+            cleanup.pop_all()  # keep the file
     except FileExistsError:
         refuse_existing(file)
         raise
     except (OSError, ValueError) as error:
-        message, hint = f"cannot write {file}: {os_error_text(error)}.", "choose a file in another directory"
+        message = f"cannot write {file}: {os_error_text(error)}."
+        hint = "choose a file in another directory"
         raise UsageError.of("file-unwritable", message, hint=hint) from None
 
 
@@ -114,7 +126,9 @@ def _read_file(file: str) -> bytes:
                 raise _read_error(file, reason)
             return stream.read(MAX_BYTES)
     except OSError as error:
-        reason = _REASON_BY_ERRNO.get(error.errno or 0) or str(error.strerror)
+        reason = str(error.strerror)
+        if error.errno in _REASON_BY_ERRNO:
+            reason = _REASON_BY_ERRNO[error.errno]
         hint = _not_found_hint(file) if error.errno in _NOT_FOUND else None
         if error.errno == errno.EISDIR:
             # Never point to a file inside it: in a backup, that file describes the cluster that was saved.
@@ -151,15 +165,20 @@ def read_passwords(
     auths = {node.name: node.auth or Auth() for node in topology.all_nodes}
     credentials: dict[Auth, Credential] = {}
     problems: list[Problem] = []
-    for auth in dict.fromkeys(auths.values()):
+    distinct_auths = dict.fromkeys(auths.values())  # unlike a set, this keeps the order
+    for auth in distinct_auths:
         try:
-            credentials[auth] = (auth.username, _resolve_password(auth, typed, time_left))
+            password = _resolve_password(auth, typed, time_left)
+            credentials[auth] = (auth.username, password)
         except UsageError as error:
             problems += error.problems
     if problems:
-        raise UsageError(*dict.fromkeys(problems))
+        distinct_problems = dict.fromkeys(problems)
+        raise UsageError(*distinct_problems)
     tls = topology.tls or Tls()
-    for path in filter(None, (tls.ca, tls.cert, tls.key)):
+    for path in (tls.ca, tls.cert, tls.key):
+        if path is None:
+            continue
         # Read these files here first, with a timeout. `wire.tls` reads them in the event loop, which would
         # block if the file system hangs.
         _read_in_time(time_left(), f"the file {path}", partial(_try_read, path))
