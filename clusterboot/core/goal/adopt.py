@@ -49,15 +49,18 @@ def adopt_cluster(
     target = situation.target
     if topology.slots != "none":
         target = target._replace(warnings=_warnings(situation))
-    return Adoption(target, problems, situation.stages, unconfirmed)
+    return Adoption(target, refusals=problems, stages=situation.stages, unconfirmed=unconfirmed)
 
 
 def _warnings(situation: Situation) -> tuple[Problem, ...]:
     """Return the warnings, advising --rebalance where it would separate replicas from their primaries."""
-    topology, formats, before = situation.topology, situation.formats, situation.final.placement.primary_of
-    curable = {}
+    topology = situation.topology
+    formats = situation.formats
+    before = situation.final.placement.primary_of
+    with_better_hint = {}
     for domain, problem in shared_domain_warnings(topology.without_leaving, before, formats).items():
-        after = final_target(topology, situation.current, formats, rebalance=True).placement.primary_of
-        if hint := rebalance_hint(domain, topology, before, after):
-            curable[problem] = problem.with_hint(hint)
-    return tuple(curable.get(problem, problem) for problem in difference_warnings(situation))
+        rebalanced = final_target(topology, situation.current, formats, rebalance=True)
+        hint = rebalance_hint(domain, topology, before, after=rebalanced.placement.primary_of)
+        if hint:
+            with_better_hint[problem] = problem.with_hint(hint)
+    return tuple(with_better_hint.get(problem, problem) for problem in difference_warnings(situation))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
-from itertools import pairwise
 from pathlib import Path
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint, is_ip_address
@@ -39,8 +38,10 @@ def describe_cluster(answers: Answers) -> Topology:
     by_address = sorted(nodes, key=lambda id_: (nodes[id_].host, nodes[id_].port))
     primary_of = {id_: peer.primary_id for id_, peer in members.items() if peer.primary_id in members}
     roots = {id_: root_primary(id_, primary_of) for id_ in by_address}
-    by_slots = sorted(by_address, key=lambda id_: members[id_].slots.ranges or ((SLOT_COUNT, SLOT_COUNT),))
+    # Members without slots come last.
+    by_slots = sorted(by_address, key=lambda id_: (not members[id_].slots, members[id_].slots.ranges))
     rank = {id_: index for index, id_ in enumerate(by_slots)}
+    # Order by shard, and within a shard put the primary first.
     order = sorted(by_address, key=lambda id_: (rank[roots[id_]], roots[id_] != id_))
     slots = {id_: members[id_].slots for id_ in order if not members[id_].is_replica}
     shares = _slots_to_declare(slots)
@@ -55,7 +56,7 @@ def describe_cluster(answers: Answers) -> Topology:
         nodes=tuple(nodes[id_] for id_ in order),
         replicas=_replicas_per_primary(nodes.values()),
         slots="auto" if any(slots.values()) else "none",
-        retire=tuple(RetireEntry(id_, id_) for id_ in gone),
+        retire=tuple(RetireEntry(name=id_, id=id_) for id_ in gone),
         warnings=tuple(_warnings(silent, gone)),
     )
 
@@ -67,24 +68,41 @@ def describe_with_access(topology: Topology, views: Views, directory: Path) -> T
     """
     # `describe_cluster` names a node that does not answer by its address.
     listed = {key: node for node in topology.all_nodes for key in (node.address, node.name)}
-    known = (view for view in views.values() if view.name in listed)
-    answers = {view.id: (Endpoint(listed[view.name].host, listed[view.name].port), view) for view in known}
+    answers = {}
+    for view in views.values():
+        if view.name in listed:
+            node = listed[view.name]
+            answers[view.id] = (Endpoint(node.host, node.port), view)
     variables: dict[Secret, str] = {}
 
     def absolute(path: Path | None) -> Path | None:
-        return path and directory / path
+        return None if path is None else directory / path
+
+    def variable_for(password: Secret) -> str:
+        if not variables:
+            variables[password] = "REDIS_PASSWORD"
+        elif password not in variables:
+            variables[password] = f"REDIS_PASSWORD_{len(variables) + 1}"
+        return variables[password]
 
     def with_access(node: Node) -> Node:
-        own = listed.get(node.name, topology.nodes[0]._replace(zone=None))
-        auth = own.auth and own.auth._replace(password_file=absolute(own.auth.password_file))
+        if node.name in listed:
+            zone = listed[node.name].zone
+            auth = listed[node.name].auth
+        else:
+            zone = None
+            auth = topology.nodes[0].auth
         if auth and auth.password:
-            unused = f"REDIS_PASSWORD_{len(variables) + 1}" if variables else "REDIS_PASSWORD"
-            auth = Auth(auth.username, password_env=variables.setdefault(auth.password, unused))
-        return node._replace(zone=own.zone, auth=auth)
+            auth = Auth(auth.username, password_env=variable_for(auth.password))
+        elif auth:
+            auth = auth._replace(password_file=absolute(auth.password_file))
+        return node._replace(zone=zone, auth=auth)
 
-    running, tls = describe_cluster(answers), topology.tls
-    tls = tls and tls._replace(ca=absolute(tls.ca), cert=absolute(tls.cert), key=absolute(tls.key))
-    return running._replace(nodes=tuple(map(with_access, running.nodes)), tls=tls)
+    running = describe_cluster(answers)
+    tls = topology.tls
+    if tls:
+        tls = tls._replace(ca=absolute(tls.ca), cert=absolute(tls.cert), key=absolute(tls.key))
+    return running._replace(nodes=tuple(with_access(node) for node in running.nodes), tls=tls)
 
 
 def _member_lines(answers: Answers) -> tuple[dict[str, Peer], list[str]]:
@@ -96,35 +114,51 @@ def _member_lines(answers: Answers) -> tuple[dict[str, Peer], list[str]]:
     members = {}
     primaries = {view.me.primary_id for _, view in answers.values()}
     for id_, reports in group_pairs((peer.id, peer) for peer in lines).items():
-        best = max(reports, key=lambda peer: (bool(peer.ip), peer.healthy, not peer.myself, peer.epoch))
+        best = max(reports, key=_reliability)
         if id_ in answers:
-            me = answers[id_][1].me
-            members[id_] = me._replace(ip=best.ip, port=best.port, bus_port=best.bus_port)
-        else:
+            _, view = answers[id_]
+            members[id_] = view.me._replace(ip=best.ip, port=best.port, bus_port=best.bus_port)
+        elif "fail" in best.flags and not best.slots and id_ not in primaries:
             # A replica has taken over from this failed primary, which will come back as a replica.
-            replaced = "fail" in best.flags and not best.slots and id_ not in primaries
-            members[id_] = best._replace(flags=best.flags | {"slave"}) if replaced else best
+            members[id_] = best._replace(flags=best.flags | {"slave"})
+        else:
+            members[id_] = best
     per_address = Counter(peer.address for peer in members.values())
     silent = {id_: peer for id_, peer in members.items() if id_ not in answers}
     gone = [id_ for id_, peer in silent.items() if not peer.ip or per_address[peer.address] > 1]
-    return {id_: peer for id_, peer in members.items() if id_ not in gone}, gone
+    for id_ in gone:
+        del members[id_]
+    return members, gone
+
+
+def _reliability(line: Peer) -> tuple[bool, bool, bool, int]:
+    """Rank the lines about one member: prefer an address, then a healthy link, then another node's report."""
+    return bool(line.ip), line.healthy, not line.myself, line.epoch
 
 
 def _member_as_node(peer: Peer, answer: tuple[Endpoint, View] | None) -> Node:
     """Return a member as a node, with its address and any non-default values."""
-    (host, port), view = answer or (Endpoint(peer.ip, peer.port), None)
-    bus_port = None if peer.bus_port in (0, port + BUS_OFFSET) else peer.bus_port
-    if view is None:
-        return Node(peer.address, host, port, bus_port)
-    node = Node(view.name, host, port)
+    if answer is None:
+        return Node(
+            name=peer.address, host=peer.ip, port=peer.port, bus_port=_custom_bus_port(peer, peer.port)
+        )
+    dialed, view = answer
+    port = dialed.port
+    bus_port = _custom_bus_port(peer, port)
+    node = Node(name=view.name, host=dialed.host, port=port)
     # An announced hostname matters only to other nodes, and they get it from the node itself.
     if not is_ip_address(peer.ip) or (peer.ip, peer.port) == (view.ip, port):
         return node._replace(bus_port=bus_port)
-    announce = Announce(peer.ip, None if peer.port == port else peer.port, bus_port)
-    announced = node._replace(announce=announce)
+    announced_port = None if peer.port == port else peer.port
+    announced = node._replace(announce=Announce(host=peer.ip, port=announced_port, bus_port=bus_port))
     # Without cluster-announce-ip, the node announces nothing: others use the source address of its packets.
-    contradictions = address_contradictions(Topology((announced,)), Views({view.name: view}))
+    contradictions = address_contradictions(Topology(nodes=(announced,)), Views({view.name: view}))
     return node if any(contradictions) else announced
+
+
+def _custom_bus_port(peer: Peer, port: int) -> int | None:
+    """Return a member's bus port, or None if it is unknown or the default for `port`."""
+    return None if peer.bus_port in (0, port + BUS_OFFSET) else peer.bus_port
 
 
 def _replicas_per_primary(nodes: Collection[Node]) -> int:
@@ -134,26 +168,36 @@ def _replicas_per_primary(nodes: Collection[Node]) -> int:
     """
     replicas = Counter(node.replica_of for node in nodes)
     counts = [replicas[node.name] for node in nodes if node.role != "replica"]
-    average = len(nodes) // len(counts) - 1 if counts else 0
+    if not counts:
+        return 0
+    shard_size = len(nodes) // len(counts)
+    average = shard_size - 1
     return average if all(count <= average for count in counts) else 0
 
 
 def _slots_to_declare(owned: Mapping[str, Slots]) -> Mapping[str, Slots | None]:
     """Return the slots to write for each primary, or None if an even distribution gives the same result."""
     if not any(owned.values()):  # a cluster without slots, for which the topology says `slots: none` once
-        return dict.fromkeys(owned)
-    even = {id_: None if slots else NO_SLOTS for id_, slots in owned.items()}
-    wanted = {id_: 1.0 if slots else NO_SLOTS for id_, slots in owned.items()}
-    owned = _without_gaps(owned)  # a topology must also give unassigned slots to some node
-    return owned if plan_moves(owned, wanted) else even
+        return dict.fromkeys(owned, None)
+    equal_weights = {id_: 1.0 if slots else NO_SLOTS for id_, slots in owned.items()}
+    complete = _without_gaps(owned)  # a topology must also give unassigned slots to some node
+    if plan_moves(complete, equal_weights):
+        return complete
+    return {id_: None if slots else NO_SLOTS for id_, slots in owned.items()}
 
 
 def _without_gaps(owned: Mapping[str, Slots]) -> Mapping[str, Slots]:
     """Give each unassigned range to the owner of the slot before it, or after it if it starts at slot 0."""
     starts = sorted((first, id_) for id_, slots in owned.items() for first, _ in slots.ranges)
-    bounds = pairwise((0, *(first for first, _ in starts[1:]), SLOT_COUNT))
-    ranges = group_pairs((id_, (low, high - 1)) for (low, high), (_, id_) in zip(bounds, starts, strict=True))
-    return {id_: Slots.of(ranges.get(id_, ())) for id_ in owned}
+    ranges: dict[str, list[tuple[int, int]]] = {id_: [] for id_ in owned}
+    for index, (first, id_) in enumerate(starts):
+        low = 0 if index == 0 else first
+        if index + 1 < len(starts):
+            next_start, _ = starts[index + 1]
+        else:
+            next_start = SLOT_COUNT
+        ranges[id_].append((low, next_start - 1))
+    return {id_: Slots.of(ranges[id_]) for id_ in owned}
 
 
 def _warnings(silent: Sequence[str], gone: Sequence[str]) -> Iterator[Problem]:
@@ -162,9 +206,9 @@ def _warnings(silent: Sequence[str], gone: Sequence[str]) -> Iterator[Problem]:
         hint = f"run '{STATUS}' with this file to see why"
         yield warning("members-silent", message, silent[0], hint=hint)
     if gone:
-        ids = join_few([id_[:8] for id_ in gone])
+        short_ids = join_few([id_[:8] for id_ in gone])
         message = (
-            f"{ids} {inflect('has', gone)} no address of {inflect('its', gone)} own, so the file lists "
+            f"{short_ids} {inflect('has', gone)} no address of {inflect('its', gone)} own, so the file lists "
             f"{it_or_them(gone)} in a comment."
         )
         forget = f"'{REBALANCE}' then makes the cluster forget it"

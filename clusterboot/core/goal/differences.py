@@ -45,11 +45,12 @@ def _weak_placement(situation: Situation) -> Iterator[Problem]:
     """Yield the placement's warnings, except "no slots" for primaries that are about to receive slots."""
     receivers = {step.peer for stage in situation.stages for step in stage if isinstance(step, MoveSlots)}
     if situation.rebalance and not situation.measured:
-        receivers = {*situation.target.places}  # the best guess until the slots are measured
+        receivers = set(situation.target.places)  # the best guess until the slots are measured
     for problem in situation.target.warnings:
         if problem.kind is Kind.FEW_PRIMARIES:
             # Without --rebalance, retiring primaries keep their slots, and so their votes.
-            places, leaving = situation.after_run.places, situation.topology.leaving
+            places = situation.after_run.places
+            leaving = situation.topology.leaving
             roles = [place.role for name, place in places.items() if place.slots or name not in leaving]
             yield from few_primaries_warnings(roles.count("primary"))
         elif problem.kind is not Kind.NO_SLOTS or problem.node not in receivers:
@@ -57,34 +58,47 @@ def _weak_placement(situation: Situation) -> Iterator[Problem]:
 
 
 def _roles_differ(situation: Situation) -> Iterator[Problem]:
-    topology, formats = situation.topology.without_leaving, situation.formats
-    # With mixed versions, also try the layout that ignores versions: the cluster may predate the mix.
-    layouts = (situation.fresh, place_nodes(topology)) if formats else (situation.fresh,)
-    options = ([*role_warnings(topology, layout, situation.staying, formats)] for layout in layouts)
-    yield from min(options, key=len)
+    topology = situation.topology.without_leaving
+    formats = situation.formats
+    layouts = [situation.fresh]
+    if formats:
+        # With mixed versions, also try the layout that ignores versions: the cluster may predate the mix.
+        layouts.append(place_nodes(topology))
+    warnings_by_layout = [
+        list(role_warnings(topology, fresh, situation.staying, formats)) for fresh in layouts
+    ]
+    yield from min(warnings_by_layout, key=len)
 
 
 def _primary_count_differs(situation: Situation) -> Iterator[Problem]:
-    topology, current, fresh = situation.topology.without_leaving, situation.staying, situation.fresh
-    serving = sum(place.role == "primary" for place in current.values())
+    topology = situation.topology.without_leaving
+    current = situation.staying
+    fresh = situation.fresh
     wanted = sum(place.role == "primary" for place in fresh.places.values())
-    free = len(fresh.places) - len(current)
     if topology.primaries:
         serving = sum(situation.after_run.places[node.name].role == "primary" for node in topology.nodes)
-    # Nodes that have no place yet can still become the missing primaries.
-    elif serving < wanted and free:
-        return
+    else:
+        serving = sum(place.role == "primary" for place in current.values())
+        unplaced = len(fresh.places) - len(current)
+        if serving < wanted and unplaced:
+            return  # nodes that have no place yet can still become the missing primaries
     if situation.mid_failover or not current or serving == wanted:
         return
-    old, new = primaries_value(topology, serving), primaries_value(topology, wanted)
-    hint = f"set 'primaries: {new}' in the topology and run '{REBALANCE}'"
+    old = primaries_value(topology, serving)
+    new = primaries_value(topology, wanted)
     if topology.primaries:
         hint = f"run '{REBALANCE}' to change the number of primaries"
-        serving, wanted = serving - (wanted - topology.primaries), topology.primaries
-    elif old - new == serving - wanted:  # otherwise the topology's roles rule out the current number
+        # Count as the key does, without the primaries that have `slots: none`.
+        uncounted = wanted - topology.primaries
+        serving -= uncounted
+        wanted -= uncounted
+    elif old - new == serving - wanted:
         hint = f"to stay at {old}, set 'primaries: {old}' in the topology. To change to {new}, set "
         hint += f"'primaries: {new}' and run '{REBALANCE}'"
-    verb, primaries = "is" if serving == 1 else "are", count_of(serving, "primary", "primaries")
+    else:  # the topology's roles rule out the current number
+        hint = f"set 'primaries: {new}' in the topology and run '{REBALANCE}'"
+    verb = "is" if serving == 1 else "are"
+    primaries = count_of(serving, "primary", "primaries")
     message = f"there {verb} {primaries}, but the topology calls for {wanted}. The current number is kept."
     yield warning("primaries-differ", message, hint=hint)
 
@@ -96,7 +110,8 @@ def _fewer_replicas(situation: Situation) -> Iterator[Problem]:
 
 
 def _shares_differ(situation: Situation) -> Iterator[Problem]:
-    topology, final = situation.topology, situation.final
+    topology = situation.topology
+    final = situation.final
     if topology.primaries and any(_primary_count_differs(situation)):
         return  # the shares depend on the number of primaries, which has its own warning
     # A new node that has no slots yet already has its own warning.
@@ -130,31 +145,39 @@ def role_warnings(
     others = (node for node in topology.nodes if node.name not in demoted)
     problems = [problem for node in others for problem in _node_role_warnings(topology, node, current)]
     yield from problems
-    at_risk = [*_majority_at_risk(topology, current, formats)]
+    at_risk = list(_majority_at_risk(topology, current, formats))
     named = {problem.node for problem in problems}
     for name, place in current.items():
+        primary = place.primary
         # A retiring primary has no place in the fresh layout.
-        planned = fresh.places.get(place.primary or "")
+        if name in named or primary is None or primary not in fresh.places:
+            continue
+        swapped = fresh.places[primary].primary == name
         # An upgrade promotes the newer node, and the older one should not take over again.
-        upgraded = not rdb_readable(formats.get(place.primary or ""), formats.get(name))
-        if planned is not None and planned.primary == name and name not in named and not upgraded:
-            fact = f"{name} is a replica of {place.primary}, but would be its primary in a new cluster"
+        upgraded = not rdb_readable(formats.get(primary), formats.get(name))
+        if swapped and not upgraded:
+            fact = f"{name} is a replica of {primary}, but would be its primary in a new cluster"
             hint = f"run CLUSTER FAILOVER on {name} to swap the roles back"
-            hint += "" if at_risk else " (optional)"
-            yield _failover_warning(fact, name, place.primary, hint)
+            if not at_risk:
+                hint += " (optional)"
+            yield _failover_warning(fact, name, primary, hint)
     yield from at_risk
 
 
 def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iterator[Problem]:
-    name, wanted, role = node.name, node.replica_of, declared_role(node)
+    name = node.name
+    wanted = node.replica_of
+    role = declared_role(node)
     place = current.get(name)
     if place is None:
         return
     if place.role == "replica" and role == "primary":
         hint = f"'{REBALANCE}' swaps the roles back; or swap them in the topology"
-        if {other for other in current if current[other].role == "primary"} <= declared_primaries(topology):
-            edit = "" if topology.primaries else f"{more_primaries_hint(topology, current)}, then "
-            hint = f"{edit}run '{REBALANCE}' to make it a primary; or change its role in the topology"
+        primaries = {other for other in current if current[other].role == "primary"}
+        if primaries <= declared_primaries(topology):  # there is no primary to swap with
+            hint = f"run '{REBALANCE}' to make it a primary; or change its role in the topology"
+            if not topology.primaries:
+                hint = f"{more_primaries_hint(topology, current)}, then {hint}"
         fact = f"{name} is a replica of {place.primary}, but the topology lists it as a primary"
         yield _failover_warning(fact, name, place.primary, hint)
     elif place.primary and wanted and place.primary not in (wanted, current.get(wanted, FRESH).primary):
@@ -178,8 +201,12 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
 
     def domains(name: str) -> set[str]:
         node = nodes[name]
-        zone = {f"in zone {node.zone}"} if zoned and node.zone is not None else set()
-        return zone if is_loopback(node.host) else {*zone, f"on host {node.host}"}
+        phrases = set()
+        if zoned and node.zone is not None:
+            phrases.add(f"in zone {node.zone}")
+        if not is_loopback(node.host):
+            phrases.add(f"on host {node.host}")
+        return phrases
 
     primaries = {name for name, place in current.items() if place.role == "primary" and place.slots}
     limit = (len(primaries) - 1) // 2
@@ -187,13 +214,17 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
     crowded = max(counts, key=lambda domain: (counts[domain], domain), default="")
     if not crowded or counts[crowded] <= limit:
         return
-    declared, total, crowd_size = declared_primaries(topology), len(primaries), counts[crowded]
+    declared = declared_primaries(topology)
+    # Note these for the message, because the loop changes `primaries` and `counts`.
+    total = len(primaries)
+    crowd_size = counts[crowded]
     to_promote: list[str] = []
     for replica, place in current.items():
         primary = place.primary or ""
         if primary not in primaries - declared or declared_role(nodes[replica]) == "replica":
             continue  # the topology specifies these roles
-        source, target = domains(primary) - domains(replica), domains(replica) - domains(primary)
+        source = domains(primary) - domains(replica)
+        target = domains(replica) - domains(primary)
         relieves = any(counts[domain] > limit for domain in source)
         has_room = all(counts[domain] < limit for domain in target)
         if relieves and has_room and rdb_readable(formats.get(replica), formats.get(primary)):
@@ -207,7 +238,8 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
             "primaries have no majority, so no replica can take over."
         )
         hint = f"run CLUSTER FAILOVER on {join_words(to_promote)} to spread the primaries out again"
-        yield warning("majority-at-risk", message, to_promote[0], current[to_promote[0]].primary, hint)
+        first = to_promote[0]
+        yield warning("majority-at-risk", message, first, current[first].primary, hint)
 
 
 def replica_count_warnings(
@@ -219,15 +251,17 @@ def replica_count_warnings(
     may still be Ready, but if a primary without replicas fails, its slots are lost. `fresh` is the topology's
     layout, and `target` includes the replicas that have yet to join.
     """
-    actual, wanted = Counter(target.primary_of.values()), _wanted_replicas(topology, fresh)
+    actual = Counter(target.primary_of.values())
+    wanted = _wanted_replicas(topology, fresh)
     owners = (name for name, place in target.places.items() if place.role == "primary" and place.slots)
     lacking = [name for name in owners if name in current and actual[name] < wanted[name]]
     if not lacking:
         return
     primary_of = {name: place.primary for name, place in current.items() if place.primary}
     spares = (name for name, primary in primary_of.items() if actual[primary] > wanted.get(primary, 0))
+    spare = next(spares, None)
     hint = f"add a node to the topology and run '{UP}', which adds it as a replica"
-    if spare := next(spares, None):
+    if spare:
         hint = f"'{REBALANCE}' reassigns {spare}, a spare replica of {primary_of[spare]}; or {hint}"
     elif topology.primaries and len(target.primary_of) < len(fresh.primary_of):
         hint = f"run '{REBALANCE}' to turn the extra primaries into replicas"
@@ -246,11 +280,15 @@ def _wanted_replicas(topology: Topology, fresh: Placement) -> dict[str, int]:
     # If the topology has too few nodes for its `replicas`, no replica counts as missing.
     primaries = [name for name, place in fresh.places.items() if place.role == "primary"]
     minimum = min((counts[name] for name in primaries), default=0)
-    if not any(map(declared_role, topology.nodes)):
+    if not any(declared_role(node) for node in topology.nodes):
         minimum = min(minimum, topology.replicas)
     # It is arbitrary which primaries get an extra replica, unless the topology names them.
     declared = Counter(node.replica_of for node in topology.nodes)
-    return {name: max(minimum, declared[place.primary or name]) for name, place in fresh.places.items()}
+    wanted = {}
+    for name, place in fresh.places.items():
+        primary = place.primary or name
+        wanted[name] = max(minimum, declared[primary])
+    return wanted
 
 
 def share_warnings(owned: Mapping[str, Slots], wanted: SlotsOrWeights) -> Iterator[Problem]:
@@ -258,7 +296,8 @@ def share_warnings(owned: Mapping[str, Slots], wanted: SlotsOrWeights) -> Iterat
 
     The arguments are those of `plan_moves`. Retiring members have their own warning, so they are not named.
     """
-    steps, goal = plan_moves(owned, wanted), slot_shares(wanted)
+    steps = plan_moves(owned, wanted)
+    goal = slot_shares(wanted)
     concerned = {name for step in steps for name in (step.node, step.peer)}
     differing = [name for name in wanted if name in concerned]
     if not differing:

@@ -27,6 +27,7 @@ from clusterboot.errors import Exit, Problem, Remedy, Urgency, node_problem
 from clusterboot.topology import Topology
 
 _NO_LEAVERS = Leaving()
+_NO_STEPS = Plan(steps=(), groups=1)
 
 
 class Goal(NamedTuple):
@@ -43,7 +44,7 @@ class Goal(NamedTuple):
     views: Views
     target: Placement
     judge: Judge
-    plan: Plan = Plan((), 1)
+    plan: Plan = _NO_STEPS
     stages: tuple[tuple[Step, ...], ...] = ()
     refusals: tuple[Problem, ...] = ()
     unconfirmed: frozenset[Problem] = frozenset()
@@ -75,7 +76,9 @@ def examine(
     the previous look. `contents` describes what all slots contain, if known.
     """
     mesh_only = mesh_only or topology.slots == "none"
-    views, drops = plan_slot_drops(views) if rebalance else (views, ())
+    drops: tuple[Step, ...] = ()
+    if rebalance:
+        views, drops = plan_slot_drops(views)
     if away:
         adopted = Adoption(place_nodes(topology))
     elif topology.retire or not views.fresh:
@@ -84,8 +87,11 @@ def examine(
         adopted = _adopt_fresh_nodes(topology, views)
     target = adopted.target
     pairs = primary_by_replica(views) if away else target.primary_of
-    refusals = preflight.node_refusals(topology, views, (*away.values(), *topology.gone))
-    refusals += (*leaving.refusals, *(leaving.removal_refusals if rebalance else ()))
+
+    refusals = preflight.node_refusals(topology, views, away=(*away.values(), *topology.gone))
+    refusals += tuple(leaving.refusals)
+    if rebalance:
+        refusals += tuple(leaving.removal_refusals)
     # A node that is listed twice also looks like two clusters, so report only the cause.
     if not any(problem.urgency is Urgency.CLONE for problem in refusals):
         to_confirm = adopted.unconfirmed.difference(seen_before)
@@ -97,15 +103,28 @@ def examine(
         urgent = (problem for problem in rescue.urgent_problems(views, {}) if not problem.transient)
         refusals = prioritize((*urgent, *refusals))
     refusals = tuple(with_merge_caution(problem, views) for problem in refusals)
-    ids = {**views.id_by_name, **away}
-    steps = Plan((), 1)
+
+    plan = _NO_STEPS
     if not (refusals or away):
-        steps = plan_steps(topology, target, views)
-        steps = steps._replace(steps=steps.meets if mesh_only else (*drops, *steps.steps))
-        refusals = preflight.loopback_refusals(topology, steps.meets, views)
+        plan = plan_steps(topology, target, views)
+        if mesh_only:
+            plan = plan._replace(steps=plan.meets)
+        else:
+            plan = plan._replace(steps=drops + plan.steps)
+        refusals = preflight.loopback_refusals(topology, plan.meets, views)
+    ids = {**views.id_by_name, **away}
     judge = Judge(target, ids, mesh_only=mesh_only or bool(away), gone=topology.gone)
     warnings = (*topology.warnings, *preflight.node_warnings(views, pairs, topology.nodes), *target.warnings)
-    return Goal(views, target, judge, steps, adopted.stages, refusals, adopted.unconfirmed, warnings)
+    return Goal(
+        views=views,
+        target=target,
+        judge=judge,
+        plan=plan,
+        stages=adopted.stages,
+        refusals=refusals,
+        unconfirmed=adopted.unconfirmed,
+        warnings=warnings,
+    )
 
 
 def _adopt_fresh_nodes(topology: Topology, views: Views) -> Adoption:
@@ -126,13 +145,20 @@ def mid_run_problems(
     `acted` means that the run has already changed something. All problems then count as node failures,
     because a refusal's exit status promises that nothing was changed.
     """
-    replaced = (view for name, view in views.items() if ids.get(name, view.id) != view.id)
-    problems = prioritize((*(_replaced_problem(view, ids[view.name], views) for view in replaced), *problems))
-    return tuple(problem._replace(exit=Exit.NODE) if acted else problem for problem in problems)
+    replaced = [view for name, view in views.items() if name in ids and ids[name] != view.id]
+    replaced_problems = [_replaced_problem(view, ids[view.name], views) for view in replaced]
+    ordered = prioritize((*replaced_problems, *problems))
+    if acted:
+        return tuple(problem._replace(exit=Exit.NODE) for problem in ordered)
+    return ordered
 
 
 def _replaced_problem(view: View, old_id: str, views: Views) -> Problem:
-    hint = "if it was meant to leave, remove it from 'nodes'; otherwise rerun the same command to add it"
+    if views.lines_about(old_id):
+        remedy = retire_remedy([old_id])
+    else:
+        hint = "if it was meant to leave, remove it from 'nodes'; otherwise rerun the same command to add it"
+        remedy = Remedy(hint=hint)
     return node_problem(
         "node-replaced",
         f"{view.name} was replaced during this run. {Endpoint(view.ip, view.me.port)} now answers with "
@@ -140,5 +166,5 @@ def _replaced_problem(view: View, old_id: str, views: Views) -> Problem:
         view.name,
         urgency=Urgency.CLONE,
         hides=frozenset({"ghost", "stranger"}),
-        **(retire_remedy([old_id]) if views.lines_about(old_id) else Remedy(hint=hint)),
+        **remedy,
     )

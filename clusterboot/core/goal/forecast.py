@@ -35,17 +35,21 @@ def forecast_run(
     """Return the members before and after a run whose first goal is `goal`."""
     views = goal.views
     names = {id_: name for name, id_ in goal.judge.ids.items()}
-    before, down = _members(views, names | {leaver.id: leaver.name for leaver in leavers})
-    formed = {**goal.target.places}
+    names |= {leaver.id: leaver.name for leaver in leavers}
+    before, down = _members(views, names)
+    formed = dict(goal.target.places)
     if not rebalance:
-        absent = {name: FRESH if name in down else before[name] for name in before if name not in formed}
-        return Forecast(before, formed | absent, down)
-    current = current_places(topology, views)[0]
-    after, steps = _play_stages(topology, current, views, contents or SlotUsage(topology.balance, {}))
-    listed = apply_steps(formed, chain(*goal.stages))
-    known = contents is not None or not balances_by_contents(topology, views)
-    more = not known or any(listed[name] != place for name, place in after.items())
-    return Forecast(before, after, down, steps, slots_known=known, more_steps=more)
+        for name, place in before.items():
+            if name not in formed:
+                formed[name] = FRESH if name in down else place
+        return Forecast(before, after=formed, down=down)
+    current, _orphans = current_places(topology, views)
+    usage = contents or SlotUsage(topology.balance, keys={})
+    after, steps = _play_stages(topology, current, views, usage)
+    after_first_plan = apply_steps(formed, chain.from_iterable(goal.stages))
+    slots_known = contents is not None or not balances_by_contents(topology, views)
+    more_steps = not slots_known or any(after_first_plan[name] != place for name, place in after.items())
+    return Forecast(before, after, down, steps, slots_known=slots_known, more_steps=more_steps)
 
 
 def forecast_takeover(
@@ -59,17 +63,22 @@ def forecast_takeover(
     before, down = _members(views, names)
     places = apply_steps(before, takeovers)
     places |= {name: FRESH for name in down if not places[name].slots}
-    gone = {*topology.gone, *map(names.get, topology.gone)}
+    gone = set(topology.gone)
+    gone |= {names[id_] for id_ in topology.gone if id_ in names}
     unlisted = tuple(name for name in before if name not in topology.names and name not in gone)
+    only_takeovers = Forecast(before, after=places, down=down, steps=tuple(takeovers), unlisted=unlisted)
     # The run continues only if the topology lists exactly the working members, and these own all the slots.
-    if unlisted or {*topology.names} - views.keys() or any(places[name].slots for name in down):
-        return Forecast(before, places, down, tuple(takeovers), unlisted=unlisted)
-    current = fixed_places(topology, {name: places[name] for name in topology.names if name in places})
+    silent = set(topology.names) - views.keys()
+    if unlisted or silent or any(places[name].slots for name in down):
+        return only_takeovers
+    listed = {name: places[name] for name in topology.names if name in places}
+    current = fixed_places(topology, listed)
     if current.keys() - views.keys():  # a replica still follows a lost node
-        return Forecast(before, places, down, tuple(takeovers))
-    after, steps = _play_stages(topology, current, views, SlotUsage(topology.balance, {}))
-    known = not balances_by_contents(topology, views)
-    return Forecast(before, after, down, (*takeovers, *steps), slots_known=known, more_steps=True)
+        return only_takeovers
+    after, later_steps = _play_stages(topology, current, views, SlotUsage(topology.balance, keys={}))
+    steps = (*takeovers, *later_steps)
+    slots_known = not balances_by_contents(topology, views)
+    return Forecast(before, after, down, steps, slots_known=slots_known, more_steps=True)
 
 
 def forecast_roll(planned: RollResult) -> Forecast:
@@ -77,7 +86,7 @@ def forecast_roll(planned: RollResult) -> Forecast:
     before = {row.name: Place(row.role or "primary", row.primary, row.slots) for row in planned.nodes}
     failovers = tuple(step for step in planned.steps if isinstance(step, Failover))
     emptied = any(isinstance(step, Restart) and step.emptied for step in planned.steps)
-    return Forecast(before, apply_steps(before, failovers), steps=failovers, slots_known=not emptied)
+    return Forecast(before, after=apply_steps(before, failovers), steps=failovers, slots_known=not emptied)
 
 
 def _members(views: Views, known_names: Mapping[str, str]) -> tuple[dict[str, Place], frozenset[str]]:
@@ -86,16 +95,19 @@ def _members(views: Views, known_names: Mapping[str, str]) -> tuple[dict[str, Pl
     names = {id_: peer.address if peer.ip else id_ for id_, peer in absent.items()}
     names |= known_names
     # A node that came back empty has the name of the member that it was.
-    names = {id_: id_ if name in views else name for id_, name in names.items()} | {**views.name_by_id}
+    names = {id_: id_ if name in views else name for id_, name in names.items()}
+    names |= views.name_by_id
     lines = [view.me for view in views.values() if len(view.peers) > 1 or view.me.slots]
     lines += [peer._replace(slots=peer.slots - views.served_slots) for peer in absent.values()]
-    places = {
-        names[line.id]: Place("replica", names.get(line.primary_id, line.primary_id))
-        if line.primary_id
-        else Place("primary", None, line.slots)
-        for line in lines
-    }
-    return places, frozenset(names[id_] for id_, peer in absent.items() if not peer.healthy)
+    places = {}
+    for line in lines:
+        name = names[line.id]
+        if line.primary_id:
+            places[name] = Place("replica", names.get(line.primary_id, line.primary_id))
+        else:
+            places[name] = Place("primary", slots=line.slots)
+    down = frozenset(names[id_] for id_, peer in absent.items() if not peer.healthy)
+    return places, down
 
 
 def _play_stages(
@@ -109,18 +121,21 @@ def _play_stages(
         final = final_target(topology, current, formats, rebalance=True)
         # As in a real run, new nodes join and the first stage follows without a new plan.
         places = next_target(topology, current, final).places
-        if not (stages := plan_stages(topology, current, final, (), views, contents)):
-            if not retiring:
-                break
-            stages, retiring = ((),), False  # removing members changes no place, but a new plan follows
-        # Each failover is a stage, but planning again after each would be slow for hundreds of shards.
-        # The first one does need a new plan, in which the nodes that have just joined may take over.
-        failovers = [step for step in chain(*stages) if isinstance(step, Failover)]
-        stage = failovers if failovers and done else stages[0]
-        places = apply_steps(places, stage)
+        stages = plan_stages(topology, current, final, leavers=(), views=views, contents=contents)
+        if stages:
+            # Each failover is a stage, but planning again after each would be slow for hundreds of shards.
+            # The first one does need a new plan, in which the nodes that have just joined may take over.
+            failovers = [step for stage in stages for step in stage if isinstance(step, Failover)]
+            steps = failovers if failovers and done else stages[0]
+            places = apply_steps(places, steps)
+            done += steps
+        elif retiring:
+            retiring = False  # removing members changes no place, but a new plan follows
+        else:
+            break
         current = fixed_places(topology, places)
-        done += stage
-    return {name: place for name, place in places.items() if name not in topology.leaving}, tuple(done)
+    staying = {name: place for name, place in places.items() if name not in topology.leaving}
+    return staying, tuple(done)
 
 
 def fixed_places(topology: Topology, places: Places) -> dict[str, Place]:
@@ -130,13 +145,17 @@ def fixed_places(topology: Topology, places: Places) -> dict[str, Place]:
     """
     fixed = {name: place for name, place in places.items() if place.slots}
     for name, place in places.items():
-        if primary := place.primary:
-            if name in topology.leaving and not (
-                fixed.get(primary, FRESH).slots or primary in topology.leaving
-            ):
-                continue
-            fixed[name] = place
-            fixed.setdefault(primary, FRESH)
+        primary = place.primary
+        if not primary:
+            continue
+        if (
+            name in topology.leaving
+            and not fixed.get(primary, FRESH).slots
+            and primary not in topology.leaving
+        ):
+            continue  # this replica is retiring, so its empty primary is free to take another place
+        fixed[name] = place
+        fixed.setdefault(primary, FRESH)
     return fixed
 
 
@@ -146,19 +165,29 @@ def apply_steps(before: Places, steps: Iterable[Step]) -> dict[str, Place]:
     for step in steps:
         match step:
             case Failover(node, peer):
-                shard = [name for name, place in places.items() if peer in (name, place.primary)]
-                places |= {**dict.fromkeys(shard, Place("replica", node)), node: places[peer]}
+                inherited = places[peer]
+                for name in _shard_of(peer, places):
+                    places[name] = Place("replica", node)
+                places[node] = inherited
             case TakeOver(node):
                 # The step's `peer` may by now be the name of an empty server at the lost primary's address.
                 lost = places[node].primary or node
-                shard = [name for name, place in places.items() if place.primary == lost]
-                places |= {**dict.fromkeys(shard, Place("replica", node)), lost: FRESH, node: places[lost]}
+                inherited = places[lost]
+                for name in _shard_of(lost, places):
+                    places[name] = Place("replica", node)
+                places[lost] = FRESH
+                places[node] = inherited
             case Replicate(node, primary):
-                shard = [name for name, place in places.items() if node in (name, place.primary)]
-                places |= dict.fromkeys(shard, Place("replica", primary))
+                for name in _shard_of(node, places):
+                    places[name] = Place("replica", primary)
             case Detach(node):
                 places[node] = FRESH
             case MoveSlots(node, peer, slots):
-                places[node] = Place("primary", None, places[node].slots - slots)
-                places[peer] = Place("primary", None, places[peer].slots | slots)
+                places[node] = Place("primary", slots=places[node].slots - slots)
+                places[peer] = Place("primary", slots=places[peer].slots | slots)
     return places
+
+
+def _shard_of(node: str, places: Places) -> list[str]:
+    """Return `node` and the nodes that replicate it."""
+    return [name for name, place in places.items() if name == node or place.primary == node]

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from clusterboot.base.slots import Slots
+from clusterboot.base.slots import NO_SLOTS
 from clusterboot.core.diagnosis.verdict import Verdict
 from clusterboot.core.nodes.memory import memory_and_limit
-from clusterboot.core.nodes.views import Views, group_pairs
+from clusterboot.core.nodes.views import Views
 from clusterboot.core.results import NodeRow
 from clusterboot.topology import Node, Topology
 
@@ -17,13 +17,25 @@ def node_rows(
 ) -> tuple[NodeRow, ...]:
     """Return a row for each node in the topology, based on what the nodes report about themselves."""
     names = {node_id: name for name, node_id in ids.items()}
-    unseen_by = group_pairs((peer, name) for name, health in verdict.nodes.items() for peer in health.unseen)
+    unseen_by: dict[str, list[str]] = {}
+    for name, health in verdict.nodes.items():
+        for peer in health.unseen:
+            unseen_by.setdefault(peer, []).append(name)
 
     def row(node: Node) -> NodeRow:
         view = views.get(node.name)
         if view is None:
-            return NodeRow(node.name, node.address, None, None, None, Slots(), state="away")
-        me, (used, limit) = view.me, memory_and_limit(view)
+            return NodeRow(
+                name=node.name,
+                address=node.address,
+                id=None,
+                role=None,
+                primary=None,
+                slots=NO_SLOTS,
+                state="away",
+            )
+        me = view.me
+        used, limit = memory_and_limit(view)
         return NodeRow(
             name=node.name,
             address=node.address,
@@ -41,4 +53,4 @@ def node_rows(
             maxmemory=limit,
         )
 
-    return tuple(map(row, topology.nodes))
+    return tuple(row(node) for node in topology.nodes)

@@ -24,13 +24,21 @@ def additional_primaries(topology: Topology, current: Places, shards: int) -> li
     `shards` is the current number of shards, which limits how many can be added. A replica is left out if the
     topology gives it most of its primary's slots, because it should take over by failover instead.
     """
-    declared = declared_primaries(topology) if topology.primaries else set()
-    room = primary_count(topology) - shards - len(declared - current.keys())
-    replicas = (node for node in topology.nodes if node.name in declared and node.name in current)
-    served = {node: current[primary].slots for node in replicas if (primary := current[node.name].primary)}
-    names = [
-        node.name for node, slots in served.items() if 2 * len(slots & (node.slots or NO_SLOTS)) <= len(slots)
-    ]
+    if not topology.primaries:
+        return []
+    declared = declared_primaries(topology)
+    joining = len(declared - current.keys())
+    room = primary_count(topology) - shards - joining
+    names = []
+    for node in topology.nodes:
+        if node.name not in declared or node.name not in current:
+            continue
+        primary = current[node.name].primary
+        if primary:
+            served = current[primary].slots
+            assigned_to_replica = served & (node.slots or NO_SLOTS)
+            if len(assigned_to_replica) <= len(served) / 2:
+                names.append(node.name)
     return names[: max(0, room)]
 
 
@@ -48,19 +56,23 @@ def surplus_primaries(
     undeclared = [name for name, successor in successors.items() if successor not in declared]
     # A primary without slots gives way to a new node that is listed as a primary, even without `primaries`.
     waiting = len(declared - current.keys())
-    to_demote = max(0, min(waiting, too_many + waiting), too_many if topology.primaries else 0)
+    too_many_once_joined = max(0, too_many + waiting)
+    to_demote = min(waiting, too_many_once_joined)
+    if topology.primaries:
+        to_demote = max(to_demote, too_many)
     empty = [name for name in undeclared if not current[name].slots][:to_demote]
     if not topology.primaries or too_many <= len(empty):
         return empty
     serving = [name for name in undeclared if name not in empty]
     # Primaries that have already given up most of their slots are the first to be demoted.
-    drained = {name for name in serving if len(current[name].slots) < SLOT_COUNT // len(successors) // 2}
+    shard_count = len(successors)
+    drained = {name for name in serving if len(current[name].slots) < SLOT_COUNT // shard_count // 2}
     nodes = {node.name: node for node in topology.nodes}
     serving.sort(key=lambda name: (name in drained, _rank(nodes[successors[name]], planned)))
     fixed = [node for node in topology.nodes if node.name in declared]
-    keep = pick_evenly([nodes[successors[name]] for name in serving], fixed, len(undeclared) - too_many)
-    kept = {node.name for node in keep}
-    return [*empty, *(name for name in serving if successors[name] not in kept)]
+    leaders = [nodes[successors[name]] for name in serving]
+    kept = {node.name for node in pick_evenly(leaders, taken=fixed, count=len(undeclared) - too_many)}
+    return empty + [name for name in serving if successors[name] not in kept]
 
 
 def spare_replicas(
@@ -76,15 +88,17 @@ def spare_replicas(
     primaries = {*successors.values(), *fixed}
     eligible = [node for node in topology.nodes if declared_role(node) != "replica"]
     taken = [node for node in eligible if node.name in primaries or node.name not in current]
-    spare = [node for node in eligible if node.name in current and current[node.name].primary]
-    spare = sorted((node for node in spare if node.name not in primaries), key=lambda n: _rank(n, planned))
     others = current.keys() - primaries
+    spare = [node for node in eligible if node.name in others and current[node.name].primary]
+    spare.sort(key=lambda node: _rank(node, planned))
     replicas = Counter(current[node.name].primary for node in topology.nodes if node.name in others)
     count = primary_count(topology) - len(taken)
     # Use only as many barred replicas as it takes.
-    unwanted = [node for node in spare if node.name in topology.barred][::-1][: max(0, len(spare) - count)]
-    spare = [node for node in spare if node not in unwanted]
-    return [*fixed, *_pick_spares(spare, taken, count, current, replicas)]
+    barred_worst_first = [node for node in reversed(spare) if node.name in topology.barred]
+    excess = max(0, len(spare) - count)
+    unwanted = barred_worst_first[:excess]
+    candidates = [node for node in spare if node not in unwanted]
+    return [*fixed, *_pick_spares(candidates, taken, count, current, replicas)]
 
 
 def primaries_key_text(topology: Topology, places: Places) -> str:
@@ -98,8 +112,10 @@ def primaries_key_text(topology: Topology, places: Places) -> str:
 
 def more_primaries_hint(topology: Topology, places: Places) -> str:
     """Return the topology edit that lets --rebalance promote the replicas that are listed as primaries."""
-    declared = dict.fromkeys(declared_primaries(topology), Place("primary"))
-    return f"set {primaries_key_text(topology, {**places, **declared})}"
+    after_promotion = dict(places)
+    for name in declared_primaries(topology):
+        after_promotion[name] = Place("primary")
+    return f"set {primaries_key_text(topology, after_promotion)}"
 
 
 def primaries_value(topology: Topology, primaries: int) -> int:
@@ -107,10 +123,12 @@ def primaries_value(topology: Topology, primaries: int) -> int:
     maximum = sum(declared_role(node) != "replica" for node in topology.nodes)
     declared = declared_primaries(topology)
     given = [node.slots for node in topology.nodes if node.slots is not None]
-    # Some primary has to take the slots that the topology does not assign.
-    minimum = len(declared) + (len(given) == len(declared) and union(given) != ALL_SLOTS)
+    minimum = len(declared)
+    if len(given) == len(declared) and union(given) != ALL_SLOTS:
+        minimum += 1  # some primary has to take the slots that the topology does not assign
     valid = min(max(primaries, minimum), maximum)
-    return max(1, valid - sum(node.slots == NO_SLOTS for node in topology.nodes))
+    slotless = sum(node.slots == NO_SLOTS for node in topology.nodes)  # the key does not count these
+    return max(1, valid - slotless)
 
 
 def _rank(node: Node, planned: Collection[str]) -> tuple[float, bool]:
@@ -120,7 +138,9 @@ def _rank(node: Node, planned: Collection[str]) -> tuple[float, bool]:
 
 def _replicas_to_promote(topology: Topology, current: Places, successors: Mapping[str, str]) -> list[str]:
     """Return the replicas that the topology lists as primaries and that do not take over a shard."""
-    names = declared_primaries(topology) - {*successors.values()} if topology.primaries else set()
+    if not topology.primaries:
+        return []
+    names = declared_primaries(topology) - set(successors.values())
     return [name for name, place in current.items() if place.primary and name in names]
 
 
@@ -133,15 +153,20 @@ def _pick_spares(
     """
     zones = Counter(node.zone for node in taken)
     hosts = Counter((node.zone, node.host) for node in taken)
+
+    def rank(node: Node) -> tuple[int, int, int]:
+        primary = current[node.name].primary
+        return zones[node.zone], hosts[node.zone, node.host], -replicas[primary]
+
     for _ in range(min(count, len(spare))):
-        ranks = [(zones[n.zone], hosts[n.zone, n.host], -replicas[current[n.name].primary]) for n in spare]
+        ranks = [rank(node) for node in spare]
         lowest = min(ranks)
-        best = [node for node, rank in zip(spare, ranks, strict=True) if rank == lowest]
+        best = [node for node, node_rank in zip(spare, ranks, strict=True) if node_rank == lowest]
         # Pick from the host with the fewest candidates first, because later picks may leave it with none.
         choices = Counter((node.zone, node.host) for node in best)
-        node = min(best, key=lambda node: choices[node.zone, node.host])
-        spare.remove(node)
-        zones[node.zone] += 1
-        hosts[node.zone, node.host] += 1
-        replicas[current[node.name].primary] -= 1
-        yield node.name
+        picked = min(best, key=lambda node: choices[node.zone, node.host])
+        spare.remove(picked)
+        zones[picked.zone] += 1
+        hosts[picked.zone, picked.host] += 1
+        replicas[current[picked.name].primary] -= 1
+        yield picked.name

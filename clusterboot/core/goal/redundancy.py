@@ -28,18 +28,23 @@ _Rule = Callable[[Topology, Places, Places], Problem | None]
 
 def redundancy_warnings(topology: Topology, forecast: Forecast) -> Iterator[Problem]:
     """Yield a warning for each kind of failure that the cluster survives now, but not after the run."""
-    listed = {*topology.names}
-    before = {
-        name: place for name, place in forecast.before.items() if {name, place.primary or name} <= listed
-    }
-    before = {name: place for name, place in before.items() if name not in forecast.down}
+    listed = set(topology.names)
+    before = {}
+    for name, place in forecast.before.items():
+        primary = place.primary or name
+        if name in listed and primary in listed and name not in forecast.down:
+            before[name] = place
     served = sum(len(place.slots) for place in before.values())
+    assigned = union(place.slots for place in forecast.before.values())
     # Unless each assigned slot has exactly one working owner, the cluster is failing over.
-    if not served or served != len(union(place.slots for place in forecast.before.values())):
+    if not served or served != len(assigned):
         return
     for rule, purpose in _RULES.items():
-        if problem := rule(topology, before, forecast.after):
-            edits = ", or ".join(_keeping_edits(rule, topology, before, forecast.after)) or "undo this change"
+        problem = rule(topology, before, forecast.after)
+        if problem:
+            edits = ", or ".join(_keeping_edits(rule, topology, before, forecast.after))
+            if not edits:
+                edits = "undo this change"
             yield problem.with_hint(f"{purpose}, {edits} in the topology. Then run '{REBALANCE}'")
 
 
@@ -50,8 +55,9 @@ def _replica_counts(places: Places) -> dict[str, int]:
 
 
 def _too_few_primaries(_: Topology, before: Places, after: Places) -> Problem | None:
-    old, new = len(_replica_counts(before)), len(_replica_counts(after))
-    if not new < _MIN_PRIMARIES <= old:
+    old = len(_replica_counts(before))
+    new = len(_replica_counts(after))
+    if new >= _MIN_PRIMARIES or old < _MIN_PRIMARIES:
         return None
     few = count_of(new, "primary", "primaries")
     message = f"this change gives up automatic failover: it leaves {few} with slots, and a failover needs 3."
@@ -59,15 +65,25 @@ def _too_few_primaries(_: Topology, before: Places, after: Places) -> Problem | 
 
 
 def _too_few_replicas(topology: Topology, before: Places, after: Places) -> Problem | None:
-    old, new, wanted = _replica_counts(before), _replica_counts(after), max(1, topology.replicas)
+    old = _replica_counts(before)
+    new = _replica_counts(after)
+    wanted = max(1, topology.replicas)
     # A new shard gets its keys from the existing ones, so it is compared with them.
     most = max(old.values())
-    had = {name: old.get(before.get(name, FRESH).primary or name, most) for name in new}
-    if not (lacking := [name for name, count in new.items() if count < min(wanted, had[name])]):
+    lacking = []
+    for name, count in new.items():
+        former_primary = before.get(name, FRESH).primary or name
+        former_count = old.get(former_primary, most)
+        if count < min(wanted, former_count):
+            lacking.append(name)
+    if not lacking:
         return None
     bare = [name for name in lacking if not new[name]]
     names = bare or lacking
-    who = f"all {len(new)} primaries" if len(names) == len(new) > 2 else join_few(names)
+    if len(names) == len(new) and len(new) > 2:
+        who = f"all {len(new)} primaries"
+    else:
+        who = join_few(names)
     how = f"with fewer replicas than 'replicas: {wanted}' calls for"
     if bare:
         how = f"without a replica, so {inflect('its', bare)} keys have no second copy"
@@ -82,8 +98,11 @@ def _single_point_of_failure(topology: Topology, before: Places, after: Places) 
     zones = {node.name: node.zone for node in topology.nodes if node.zone}
     hosts = {node.name: node.host for node in topology.nodes if not is_loopback(node.host)}
     for kind, domains in (("zone", zones), ("host", hosts)):
-        survived = domains.keys() >= before.keys() and not any(_fatal_domains(before, domains))
-        if survived and (fatal := next(_fatal_domains(after, domains), None)):
+        all_known = all(name in domains for name in before)
+        if not all_known or any(_fatal_domains(before, domains)):
+            continue
+        fatal = next(_fatal_domains(after, domains), None)
+        if fatal:
             message = f"after this change, the cluster no longer survives the loss of {kind} {fatal}."
             return warning("single-point-of-failure", message)
     return None
@@ -92,14 +111,16 @@ def _single_point_of_failure(topology: Topology, before: Places, after: Places) 
 def _fatal_domains(places: Places, domains: Mapping[str, str]) -> Iterator[str]:
     """Yield each zone or host whose loss would stop the cluster, with the reason."""
     owners = _replica_counts(places)
-    for domain, count in Counter(domains[name] for name in owners if name in domains).items():
+    owners_by_domain = Counter(domains[name] for name in owners if name in domains)
+    for domain, count in owners_by_domain.items():
         if 2 * count >= len(owners):
             yield f"{domain}, which has {count} of {len(owners)} primaries"
-    spread = {
-        p.primary for name, p in places.items() if p.primary and domains.get(name) != domains.get(p.primary)
-    }
+    with_replica_elsewhere = set()
+    for name, place in places.items():
+        if place.primary and domains.get(name) != domains.get(place.primary):
+            with_replica_elsewhere.add(place.primary)
     for name in owners:
-        if name in domains and name not in spread:
+        if name in domains and name not in with_replica_elsewhere:
             yield f"{domains[name]}, which has {name} and all its replicas"
 
 
@@ -113,53 +134,78 @@ _RULES: Mapping[_Rule, str] = {
 
 def _keeping_edits(rule: _Rule, topology: Topology, before: Places, after: Places) -> Iterator[str]:
     """Yield up to two topology edits that satisfy `rule`: one with the same nodes, and one with more."""
-    old, new = _replica_counts(before), len(_replica_counts(after))
-    enough = max(new, min(len(old), _MIN_PRIMARIES))
-    shard_size = 1 + max(topology.replicas, any(old.values()))
-    missing = range(enough * shard_size - len(after))
-    nodes = (*topology.nodes, *(Node(f"new node {number}", f"new host {number}", 1) for number in missing))
-
-    def works(edited: Topology) -> bool:
-        staying = edited.without_leaving
-        valid = not edited.primaries or primaries_value(staying, edited.primaries) == edited.primaries
-        if edited == topology or not valid:
-            return False
-        outcomes = (_outcome(edited, before), _outcome(staying, after))
-        # Retiring nodes is refused if it leaves too few replicas.
-        if not all(outcomes) or (
-            edited.leaving and min(_replica_counts(outcomes[0]).values()) < edited.replicas
-        ):
-            return False
-        wanted = edited._replace(replicas=topology.replicas)
-        return not any(
-            check(wanted, before, places) for places in outcomes for check in (rule, _too_few_primaries)
-        )
-
-    same = [topology._replace(primaries=count) for count in (enough, len(old))]
-    same.append(topology._replace(primaries=enough, replicas=max(0, len(after) // enough - 1)))
-    more = [
-        topology._replace(nodes=nodes, primaries=count) for count in (topology.primaries, enough) if missing
+    old_replicas = _replica_counts(before)
+    old_count = len(old_replicas)
+    new_count = len(_replica_counts(after))
+    enough = max(new_count, min(old_count, _MIN_PRIMARIES))
+    replicas_that_fit = max(0, len(after) // enough - 1)
+    with_same_nodes = [
+        topology._replace(primaries=enough),
+        topology._replace(primaries=old_count),
+        topology._replace(primaries=enough, replicas=replicas_that_fit),
     ]
-    working = filter(None, (next(filter(works, edits), None) for edits in (same, more)))
+
+    replicas = topology.replicas
+    if any(old_replicas.values()):
+        replicas = max(1, replicas)
+    missing = enough * (1 + replicas) - len(after)
+    with_more_nodes = []
+    if missing > 0:
+        added = [Node(f"new node {number}", host=f"new host {number}", port=1) for number in range(missing)]
+        bigger = topology._replace(nodes=(*topology.nodes, *added))
+        with_more_nodes = [bigger, bigger._replace(primaries=enough)]
+
+    working = []
+    for options in (with_same_nodes, with_more_nodes):
+        for edited in options:
+            if edited != topology and _satisfies(rule, edited, topology.replicas, before, after):
+                working.append(edited)
+                break
     # An edit that lowers `replicas` gives up something else, so it comes last.
     for edited in sorted(working, key=lambda edited: edited.replicas < topology.replicas):
         yield _describe_edit(topology, edited)
 
 
+def _satisfies(rule: _Rule, edited: Topology, wanted_replicas: int, before: Places, after: Places) -> bool:
+    """Whether the `edited` topology is valid, and satisfies `rule` both before the run and after it."""
+    staying = edited.without_leaving
+    if edited.primaries and primaries_value(staying, edited.primaries) != edited.primaries:
+        return False
+    if_edited_before = _outcome(edited, before)
+    if_edited_after = _outcome(staying, after)
+    if not if_edited_before or not if_edited_after:
+        return False
+    # Retiring nodes is refused if it leaves too few replicas.
+    if edited.leaving and min(_replica_counts(if_edited_before).values()) < edited.replicas:
+        return False
+    wanted = edited._replace(replicas=wanted_replicas)
+    for outcome in (if_edited_before, if_edited_after):
+        if rule(wanted, before, outcome) or _too_few_primaries(wanted, before, outcome):
+            return False
+    return True
+
+
 def _describe_edit(topology: Topology, edited: Topology) -> str:
-    keys = [key for key in ("primaries", "replicas") if getattr(edited, key) != getattr(topology, key)]
-    values = " and ".join(f"'{key}: {getattr(edited, key)}'" for key in keys)
+    values = []
+    if edited.primaries != topology.primaries:
+        values.append(f"'primaries: {edited.primaries}'")
+    if edited.replicas != topology.replicas:
+        values.append(f"'replicas: {edited.replicas}'")
+    actions = []
     added = len(edited.nodes) - len(topology.nodes)
-    listing = f"list {count_of(added, 'more node')} under 'nodes'" if added else ""
-    return " and ".join(filter(None, (listing, values and f"set {values}")))
+    if added:
+        actions.append(f"list {count_of(added, 'more node')} under 'nodes'")
+    if values:
+        actions.append(f"set {' and '.join(values)}")
+    return " and ".join(actions)
 
 
 def _outcome(topology: Topology, places: Places) -> Places:
     """Return the roles and shares that --rebalance aims for, or nothing if it cannot assign all slots."""
     current = fixed_places(topology, places)
-    final = final_target(topology, current, {}, rebalance=True)
+    final = final_target(topology, current, formats={}, rebalance=True)
     _, wanted = slots_owned_and_wanted(topology, current, final)
     if not wanted:
         return {}
-    shares = {name: Place("primary", None, slots) for name, slots in allot_slots(wanted).items()}
+    shares = {name: Place("primary", slots=slots) for name, slots in allot_slots(wanted).items()}
     return {**final.placement.places, **shares}

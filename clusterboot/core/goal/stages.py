@@ -64,41 +64,63 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
     topology.
     """
     staying = topology.without_leaving
-    replicas = {node.name for node in staying.nodes if declared_role(node) == "replica"}
-    ineligible = topology.leaving | replicas if rebalance else topology.leaving
-    outgoing = [name for name, place in current.items() if place.role == "primary" and name in ineligible]
+    ineligible = set(topology.leaving)
+    if rebalance:
+        ineligible |= {node.name for node in staying.nodes if declared_role(node) == "replica"}
+    primaries = [name for name, place in current.items() if place.role == "primary"]
+    outgoing = [name for name in primaries if name in ineligible]
     successors = _choose_successors(topology, current, formats, outgoing, rebalance=rebalance)
-    primaries = (name for name, place in current.items() if place.role == "primary")
-    shards = {old: successors.get(old, old) for old in primaries if old in successors or old not in outgoing}
-    planned = fresh_primaries(staying, formats) if rebalance and staying.primaries else set()
-    surplus = surplus_primaries(staying, current, shards, planned) if rebalance else []
-    spares = spare_replicas(staying, current, shards, planned) if rebalance else []
+
+    surplus: list[str] = []
+    spares: list[str] = []
+    if rebalance:
+        remaining = [name for name in primaries if name in successors or name not in outgoing]
+        leaders = {name: successors.get(name, name) for name in remaining}
+        planned = fresh_primaries(staying, formats) if staying.primaries else set()
+        surplus = surplus_primaries(staying, current, leaders, planned)
+        spares = spare_replicas(staying, current, leaders, planned)
     successors = {old: new for old, new in successors.items() if old not in surplus}
+
     demoted = {*outgoing, *surplus} - topology.leaving
-    replaces = {new: old for old, new in successors.items()}
     unplaced = topology.leaving | (demoted - successors.keys())
     drained = {name for name in unplaced if name not in successors and current.get(name, FRESH).slots}
-    places: dict[str, Place] = {}
-    for name, place in current.items():
-        old = place.primary or name
-        new = successors.get(old, old)
-        if name in unplaced:
-            continue
-        if name in replaces or name == new:
-            places[name] = Place("primary", None, current[replaces.get(name, name)].slots)
-        elif new not in unplaced:
-            places[name] = Place("replica", new)
+    places = _places_after_failovers(current, successors, unplaced)
     if rebalance:
-        places |= dict.fromkeys(spares, FRESH)
+        for name in spares:
+            places[name] = FRESH
         places |= _reassigned_replicas(staying, places)
     elsewhere = union(current[name].slots for name in drained)
-    placed = place_nodes(staying, places, formats, elsewhere)
+    placement = place_nodes(staying, places, formats, elsewhere)
     if rebalance:
-        placed = _spread_replicas(staying, placed, formats)
+        placement = _spread_replicas(staying, placement, formats)
+
     # The replicas of a dissolved shard had no fixed place, so some of them may have become primaries.
-    primaries = (name for name, place in placed.places.items() if place.role == "primary")
-    promoted = (name for name in primaries if current.get(name, FRESH).primary and name not in replaces)
-    return FinalTarget(placed, successors, frozenset(drained), tuple(dict.fromkeys((*spares, *promoted))))
+    promoted = list(spares)
+    already_chosen = {*spares, *successors.values()}
+    for name, place in placement.places.items():
+        was_replica = current.get(name, FRESH).primary
+        if was_replica and place.role == "primary" and name not in already_chosen:
+            promoted.append(name)
+    return FinalTarget(placement, successors, drained=frozenset(drained), promoted=tuple(promoted))
+
+
+def _places_after_failovers(
+    current: Places, successors: Mapping[str, str], unplaced: Collection[str]
+) -> dict[str, Place]:
+    """Return the places once `successors` have taken over, without `unplaced` nodes and their replicas."""
+    replaces = {new: old for old, new in successors.items()}
+    places: dict[str, Place] = {}
+    for name, place in current.items():
+        if name in unplaced:
+            continue
+        old_primary = place.primary or name
+        new_primary = successors.get(old_primary, old_primary)
+        if name in replaces or name == new_primary:
+            owner = replaces.get(name, name)
+            places[name] = Place("primary", slots=current[owner].slots)
+        elif new_primary not in unplaced:
+            places[name] = Place("replica", new_primary)
+    return places
 
 
 def _choose_successors(
@@ -114,60 +136,94 @@ def _choose_successors(
     Other replicas replace only primaries that are retiring or being demoted (`outgoing`), and only if there
     would otherwise be too few primaries.
     """
-    nodes = {node.name: node for node in topology.nodes}
-    staying, leaving = topology.without_leaving, topology.leaving
+    staying = topology.without_leaving
+    leaving = topology.leaving
     declared = declared_primaries(staying)
-    primaries = [name for name, place in current.items() if place.role == "primary"]
-    additional = additional_primaries(staying, current, len(primaries)) if rebalance else ()
-    allowed = (node.name for node in staying.nodes if declared_role(node) != "replica")
-    shard_of = {name: current.get(name, FRESH).primary for name in allowed if name not in additional}
-    candidates = {name: primary for name, primary in shard_of.items() if primary}
-    replicas = Counter(place.primary for place in current.values())
+    shard_count = sum(place.role == "primary" for place in current.values())
+    additional = additional_primaries(staying, current, shard_count) if rebalance else ()
+    candidates: dict[str, str] = {}  # the replicas that may take over, each with its current primary
+    for node in staying.nodes:
+        current_primary = current.get(node.name, FRESH).primary
+        if current_primary and declared_role(node) != "replica" and node.name not in additional:
+            candidates[node.name] = current_primary
     joining = sum(node.name not in current and declared_role(node) == "primary" for node in staying.nodes)
-    missing = primary_count(staying) - joining - len(additional) - (len(primaries) - len(outgoing))
+    remaining = shard_count - len(outgoing)
+    missing = primary_count(staying) - remaining - joining - len(additional)
+    # First come the primaries that stay in the cluster, and then those that have a candidate in their shard.
     by_need = sorted(outgoing, key=lambda primary: (primary in leaving, primary not in candidates.values()))
     # These primaries need no replacement, because their slots can go to the other primaries.
     spare = set(by_need[max(0, missing) :])
-    replaceable = [primary for primary in primaries if primary not in declared] if rebalance else outgoing
+    pairs = _ranked_successions(topology, current, formats, candidates, outgoing, spare, rebalance=rebalance)
+    successors: dict[str, str] = {}
+    for replica, primary in pairs:
+        if replica not in candidates or primary in successors:
+            continue
+        # With `primaries`, this shard may be surplus, in which case `missing` decides.
+        swapped = candidates[replica] == primary and primary not in leaving and not topology.primaries
+        if replica in declared or swapped or missing > 0:
+            successors[primary] = replica
+            del candidates[replica]
+            if primary in outgoing:
+                missing -= 1
+    return successors
+
+
+def _ranked_successions(
+    topology: Topology,
+    current: Places,
+    formats: RdbFormats,
+    candidates: Mapping[str, str],
+    outgoing: Sequence[str],
+    spare: Collection[str],
+    *,
+    rebalance: bool,
+) -> list[tuple[str, str]]:
+    """Return each pair of a candidate and a primary that it could replace, the best pair first."""
+    nodes = {node.name: node for node in topology.nodes}
+    leaving = topology.leaving
+    declared = declared_primaries(topology.without_leaving)
+    replica_counts = Counter(place.primary for place in current.values())
+    undeclared = [name for name, place in current.items() if place.role == "primary" and name not in declared]
     ranks: dict[tuple[str, str], tuple[int, ...]] = {}
-    for replica, its_primary in candidates.items():
-        for primary in replaceable if replica in declared else outgoing:
-            same_shard, slots = primary == its_primary, current[primary].slots
-            if not slots and not (same_shard and replica in declared and primary not in leaving):
+    for replica, current_primary in candidates.items():
+        is_declared = replica in declared
+        replaceable = undeclared if rebalance and is_declared else outgoing
+        for primary in replaceable:
+            same_shard = primary == current_primary
+            slots = current[primary].slots
+            swaps_roles = same_shard and is_declared and primary not in leaving
+            if not slots and not swaps_roles:
                 continue  # the replicas of a shard without slots are free to take any place
-            if not same_shard and not (
-                rebalance and rdb_readable(formats.get(primary), formats.get(replica))
-            ):
-                continue
-            if not same_shard and primary in leaving and replica not in declared:
-                continue  # a new node may take these slots
+            if not same_shard:
+                if not rebalance or not rdb_readable(formats.get(primary), formats.get(replica)):
+                    continue
+                if primary in leaving and not is_declared:
+                    continue  # a new node may take these slots
+            assigned_slots = (nodes[replica].slots or NO_SLOTS) & slots
+            other_replicas = replica_counts[primary]
+            if same_shard:
+                other_replicas -= 1
+            # The lowest rank is the best, and False is lower than True.
             ranks[replica, primary] = (
-                replica not in declared,
-                -len((nodes[replica].slots or NO_SLOTS) & slots),
+                not is_declared,
+                -len(assigned_slots),
                 nodes[primary].replica_of != replica,
                 primary in spare,
                 not same_shard,
                 replica in topology.barred,
-                replicas[primary] - same_shard,
+                other_replicas,
             )
-    successors: dict[str, str] = {}
-    for replica, primary in sorted(ranks, key=ranks.__getitem__):
-        # With `primaries`, this shard may be surplus, in which case `missing` decides.
-        swapped = candidates.get(replica) == primary and primary not in leaving and not topology.primaries
-        wanted = replica in declared or swapped or missing > 0
-        if wanted and replica in candidates and primary not in successors:
-            successors[primary] = replica
-            del candidates[replica]
-            missing -= primary in outgoing
-    return successors
+    return sorted(ranks, key=lambda pair: ranks[pair])
 
 
 def _reassigned_replicas(topology: Topology, current: Places) -> dict[str, Place]:
     """Return the replicas whose primary in the topology differs from their current one."""
     replicas: dict[str, Place] = {}
     for node in topology.nodes:
-        primary, wanted = current.get(node.name, FRESH).primary, node.replica_of
+        primary = current.get(node.name, FRESH).primary
+        wanted = node.replica_of
         if primary is not None and wanted is not None:
+            # If the wanted primary is now a replica itself, join its shard.
             new_primary = current.get(wanted, FRESH).primary or wanted
             if new_primary not in (primary, node.name):
                 replicas[node.name] = Place("replica", new_primary)
@@ -186,7 +242,9 @@ def _spread_replicas(topology: Topology, placed: Placement, formats: RdbFormats)
     pairs = [(nodes[name], nodes[primary]) for name, primary in free.items()]
     best = improved_pairs(pairs, primaries, fixed, formats)
     moved = {name: Place("replica", primary) for name, primary in best.items() if primary != free[name]}
-    return placement_of(topology, {**placed.places, **moved}, formats) if moved else placed
+    if not moved:
+        return placed
+    return placement_of(topology, {**placed.places, **moved}, formats)
 
 
 def next_target(topology: Topology, current: Places, final: FinalTarget) -> Placement:
@@ -203,13 +261,19 @@ def next_target(topology: Topology, current: Places, final: FinalTarget) -> Plac
     places: dict[str, Place] = {}
     for node in topology.nodes:
         name = node.name
-        place = current.get(name) or (FRESH if name in topology.leaving else at_end[name])
+        if name in current:
+            place = current[name]
+        elif name in topology.leaving:
+            place = FRESH
+        else:
+            place = at_end[name]
         if name not in current and place.primary is not None:
             # If a new replica's final primary has yet to take over, attach it to the shard's current primary.
             old = replaces.get(place.primary, place.primary)
             place = Place("replica", current.get(old, FRESH).primary or old)
         if place.role == "primary":
-            place = place._replace(slots=current.get(name, FRESH).slots | unserved.get(name, NO_SLOTS))
+            owned = current.get(name, FRESH).slots
+            place = place._replace(slots=owned | unserved.get(name, NO_SLOTS))
         places[name] = place
     return Placement(places, final.placement.warnings)
 
@@ -227,27 +291,40 @@ def plan_stages(
     If slots are balanced by their `contents` and those are not yet known, the plan ends before slots move.
     """
     ready = {old: new for old, new in final.successors.items() if current[new].primary == old}
-    failovers = tuple((Failover(new, old),) for old, new in ready.items() if current[old].slots)
-    syncs = tuple(Replicate(new, old) for old, new in final.successors.items() if old not in ready)
+    failovers = [Failover(new, old) for old, new in ready.items() if current[old].slots]
+    stages: list[Sequence[Step]] = [[failover] for failover in failovers]  # each is a stage of its own
+    syncs = [Replicate(new, old) for old, new in final.successors.items() if old not in ready]
     if syncs:
         # Nothing else can be planned until these replicas have synced from the primaries that they replace.
-        return (*failovers, syncs)
+        stages.append(syncs)
+        return _without_empty(stages)
     # Servers hold no election for a primary without slots, so its replica is detached instead. TAKEOVER is
     # not safe: by then the replica may follow another shard, and would take its slots without the keys.
-    promoted = (*(new for old, new in ready.items() if not current[old].slots), *final.promoted)
-    detaches = tuple(detach_step(name, current[name].primary or "", views) for name in promoted)
-    first, later = _replicate_steps(current, final)
+    promoted = [new for old, new in ready.items() if not current[old].slots]
+    promoted += final.promoted
+    stages.append([detach_step(name, current[name].primary or "", views) for name in promoted])
+    before_moves, after_moves = _replicate_steps(current, final)
+    stages.append(before_moves)
     owned, wanted = slots_owned_and_wanted(topology, current, final)
-    steps: tuple[tuple[Step, ...], ...] = (*failovers, detaches, tuple(first))
-    if contents is not None or not balances_by_contents(topology, views):
-        moving = _move_steps(owned, wanted, contents) if owned else ()
-        later += _demotions(current, final) if owned else ()
-        dead = [leaver for leaver in leavers if moving and _must_go_before_moves(leaver, views)]
-        others = [leaver for leaver in leavers if leaver not in dead]
-        steps += (tuple(_forget_steps(views.values(), dead)),)
-        steps += tuple(_move_stages(moving, owned, final.drained))
-        steps += (tuple(later), _retire_steps(topology, others, views))
-    return tuple(stage for stage in steps if stage)
+    if contents is None and balances_by_contents(topology, views):
+        return _without_empty(stages)
+    moves: tuple[MoveSlots, ...] = ()
+    if owned:
+        moves = _move_steps(owned, wanted, contents)
+        after_moves += _demotions(current, final)
+    dead: list[Leaver] = []
+    if moves:
+        dead = [leaver for leaver in leavers if _must_go_before_moves(leaver, views)]
+    other_leavers = [leaver for leaver in leavers if leaver not in dead]
+    stages.append(_forget_steps(views.values(), dead))
+    stages.extend(_move_stages(moves, owned, final.drained))
+    stages.append(after_moves)
+    stages.append(_retire_steps(topology, other_leavers, views))
+    return _without_empty(stages)
+
+
+def _without_empty(stages: Iterable[Sequence[Step]]) -> tuple[tuple[Step, ...], ...]:
+    return tuple(tuple(stage) for stage in stages if stage)
 
 
 def balances_by_contents(topology: Topology, views: Views) -> bool:
@@ -271,11 +348,12 @@ def _move_stages(
 
     Only primaries with slots vote, and the remaining ones must be able to keep the cluster up on their own.
     """
-    owners = sum(map(bool, owned.values()))
+    owners = sum(1 for slots in owned.values() if slots)
     waiting = [name for name in owned if name in drained]
     while steps:
         half = max(1, owners // 2)
-        waiting, owners = waiting[half:], owners - half
+        waiting = waiting[half:]
+        owners -= half
         yield tuple(step for step in steps if step.node not in waiting)
         steps = [step for step in steps if step.node in waiting]
 
@@ -283,7 +361,8 @@ def _move_stages(
 def _demotions(current: Places, final: FinalTarget) -> list[Replicate]:
     """Return the steps that turn drained primaries into replicas, without a failover."""
     primaries = {name for name, place in current.items() if place.role == "primary"}
-    drained = {name for name in primaries if not (name in final.successors and current[name].slots)}
+    failing_over = {name for name in final.successors if current[name].slots}
+    drained = primaries - failing_over
     replicas = final.placement.primary_of.items()
     return [Replicate(name, primary) for name, primary in replicas if name in drained]
 
@@ -300,9 +379,19 @@ def _replicate_steps(current: Places, final: FinalTarget) -> tuple[list[Replicat
     later: list[Replicate] = []
     for name, primary in final.placement.primary_of.items():
         before = current.get(name, FRESH).primary
-        if before is not None and primary != final.successors.get(before, before):
-            (later if before in final.drained else first).append(Replicate(name, primary))
-    return sorted(first, key=lambda step: (-counts[current[step.node].primary], counts[step.primary])), later
+        if before is None or primary == final.successors.get(before, before):
+            continue
+        if before in final.drained:
+            later.append(Replicate(name, primary))
+        else:
+            first.append(Replicate(name, primary))
+
+    def rank(step: Replicate) -> tuple[int, int]:
+        old_primary = current[step.node].primary
+        return -counts[old_primary], counts[step.primary]
+
+    first.sort(key=rank)
+    return first, later
 
 
 def slots_owned_and_wanted(
@@ -319,27 +408,35 @@ def slots_owned_and_wanted(
     owned |= {node.name: current[node.name].slots for node in topology.nodes if node.name in final.drained}
     wanted = slots_or_weights(primaries)
     for node in topology.without_leaving.nodes:
-        if node.slots is not None and (primary := places[node.name].primary) is not None:
+        primary = places[node.name].primary
+        if node.slots is not None and primary is not None:
             # A failover is kept, so the primary gets the slots that the topology assigns to its replica.
-            own = wanted[primary]
-            wanted[primary] = own | node.slots if isinstance(own, Slots) else node.slots
+            want = wanted[primary]
+            if isinstance(want, Slots):
+                wanted[primary] = want | node.slots
+            else:
+                wanted[primary] = node.slots
+    owned_count = sum(len(slots) for slots in owned.values())
+    if owned_count != SLOT_COUNT or union(owned.values()) != ALL_SLOTS:
+        return {}, {}
     claimed = union(want for want in wanted.values() if isinstance(want, Slots))
-    shared = any(not isinstance(want, Slots) for want in wanted.values())
-    complete = sum(map(len, owned.values())) == SLOT_COUNT == len(union(owned.values()))
-    return (owned, wanted) if complete and (shared or len(claimed) == SLOT_COUNT) else ({}, {})
+    has_weights = any(not isinstance(want, Slots) for want in wanted.values())
+    if claimed != ALL_SLOTS and not has_weights:
+        return {}, {}
+    return owned, wanted
 
 
 def _retire_steps(topology: Topology, leavers: Sequence[Leaver], views: Views) -> tuple[Step, ...]:
     """Return steps that FORGET retiring members everywhere, then immediately RESET them, replicas first."""
     staying = [views[node.name] for node in topology.without_leaving.nodes]
     replicas_first = sorted(leavers, key=lambda leaver: not leaver.replica)
-    resets = [Reset(leaver.name, leaver.id) for leaver in replicas_first if leaver.node is not None]
+    resets = [Reset(leaver.name, id=leaver.id) for leaver in replicas_first if leaver.node is not None]
     return (*_forget_steps(staying, leavers), *resets)
 
 
 def _forget_steps(members: Collection[View], leavers: Iterable[Leaver]) -> list[Forget]:
     return [
-        Forget(view.name, leaver.name, leaver.id)
+        Forget(node=view.name, peer=leaver.name, id=leaver.id)
         for leaver in leavers
         for view in members
         if view.line_for(leaver.id) is not None
@@ -355,6 +452,7 @@ def _must_go_before_moves(leaver: Leaver, views: Views) -> bool:
     """
     lines = views.lines_about(leaver.id).values()
     is_dead_primary = leaver.node is None and any(not line.is_replica for line in lines)
-    is_needed = any(line.slots for line in lines) or any(line.primary_id == leaver.id for line in views.lines)
+    has_slots = any(line.slots for line in lines)
+    has_replicas = any(line.primary_id == leaver.id for line in views.lines)
     has_valkey = any(view.kind == "valkey" for view in views.values())
-    return is_dead_primary and has_valkey and not is_needed
+    return is_dead_primary and has_valkey and not has_slots and not has_replicas

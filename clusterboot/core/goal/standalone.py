@@ -25,12 +25,15 @@ from clusterboot.errors import Exit, Problem, node_problem, warning
 from clusterboot.topology import Node, Topology
 
 _CALLS = re.compile(r"^cmdstat_([^:\n]+):calls=(\d+)", re.MULTILINE)
-# A cluster node rejects the first group of commands. The second covers only the node that runs them.
+# A cluster node rejects these commands.
 _DATABASE_COMMANDS = ("select", "swapdb", "move")
+# These cover only the node that runs them.
 _NODE_COMMANDS = ("keys", "scan", "dbsize", "randomkey", "flushall", "flushdb")
 # A server does not record who sent a command. But `restore` always sends DUMP along with its SCAN and SELECT,
 # and the hint for keys outside database 0 sends MOVE.
-_COPY_COMMANDS, _SENT_WHILE_COPYING = ("dump", "move"), ("scan", "select", "move")
+_COPY_COMMANDS = ("dump", "move")
+# If one of the commands above was sent, these may not come from the application.
+_SENT_WHILE_COPYING = ("scan", "select", "move")
 
 
 class Standalone(NamedTuple):
@@ -64,22 +67,36 @@ def conversion_report(
     name = node.name
     fields, databases = parse_info(server.info)
     info = {**parse_fields(server.info), **fields}
-    view = View(name, "", (), info, config=server.config, databases=databases)
+    view = View(name, ip="", peers=(), info=info, config=server.config, databases=databases)
     used_memory, maxmemory = memory_and_limit(view)
-    row = NodeRow(name, node.address, None, None, None, NO_SLOTS, f"{view.kind} {view.version}")
-    row = row._replace(keys=view.key_count, memory=used_memory, maxmemory=maxmemory)
+    row = NodeRow(
+        name=name,
+        address=node.address,
+        id=None,
+        role=None,
+        primary=None,
+        slots=NO_SLOTS,
+        version=f"{view.kind} {view.version}",
+        keys=view.key_count,
+        memory=used_memory,
+        maxmemory=maxmemory,
+    )
+    is_replica = info.get("role") == "slave"
     if is_fenced(view):
-        primary = view.sync_source if info.get("role") == "slave" else node.address
+        primary = view.sync_source if is_replica else node.address
         undo = f"clusterboot migrate {primary}{login} --undo"
-        return StandaloneResult(topology, (row,), (fenced_problem([name], undo)._replace(exit=Exit.NODE),))
+        fenced = fenced_problem([name], undo)._replace(exit=Exit.NODE)
+        return StandaloneResult(topology, nodes=(row,), reasons=(fenced,))
     needed = [f"'{setting}'" for setting in _needed_settings(view)]
     message = f"{name} is a standalone server, not a cluster node."
-    hint, *steps = _steps(node, view, needed, login, " --ask-pass" if ask_pass else "")
-    problem = node_problem("cluster-disabled", message, name, hint=hint, extra_lines=tuple(steps))
-    if info.get("role") == "slave":
-        return StandaloneResult(topology, (row,), (problem,))
+    prompt = " --ask-pass" if ask_pass else ""
+    hint, *later_steps = _steps(node, view, needed, login, prompt)
+    problem = node_problem("cluster-disabled", message, name, hint=hint, extra_lines=tuple(later_steps))
+    if is_replica:
+        return StandaloneResult(topology, nodes=(row,), reasons=(problem,))
     warnings = (*_setup_warnings(server, view, needed), *_command_warnings(view, server))
-    return StandaloneResult(topology, (row,), (problem, *_start_problems(node, view)), warnings)
+    reasons = (problem, *_start_problems(node, view))
+    return StandaloneResult(topology, nodes=(row,), reasons=reasons, warnings=warnings)
 
 
 def _needed_settings(view: View) -> Iterator[str]:
@@ -87,9 +104,13 @@ def _needed_settings(view: View) -> Iterator[str]:
     yield "cluster-enabled yes"
     if view.highest_database and _has_databases(view):
         # Clients may select any database that the server has, even one that is currently empty.
-        yield f"cluster-databases {max(to_int(view.config.get('databases', '')), view.highest_database + 1)}"
+        configured = to_int(view.config.get("databases", ""))
+        yield f"cluster-databases {max(configured, view.highest_database + 1)}"
     # Other versions refuse to start with an unknown setting. If CONFIG is refused, go by the version.
-    protected = view.config.get(BUS_PROTECTED_MODE) == "yes" if view.config else needs_unprotected_bus(view)
+    if view.config:
+        protected = view.config.get(BUS_PROTECTED_MODE) == "yes"
+    else:
+        protected = needs_unprotected_bus(view)
     if protected and view.config.get("tls-cluster") != "yes":
         yield f"{BUS_PROTECTED_MODE} no"
 
@@ -99,7 +120,9 @@ def _steps(node: Node, view: View, needed: Sequence[str], login: str, prompt: st
         status = f"clusterboot status {view.sync_source}{login}{prompt}"
         yield f"start with its primary: run '{status}' for the steps"
         return
-    settings, address, up = needed, node.address, "clusterboot up topology.yaml"
+    settings = list(needed)
+    address = node.address
+    up = "clusterboot up topology.yaml"
     if node.bus_port not in (None, node.port + BUS_OFFSET):
         if view.kind == "redis" and 0 < view.version.major < 7:
             yield (
@@ -107,7 +130,8 @@ def _steps(node: Node, view: View, needed: Sequence[str], login: str, prompt: st
                 "give it a port no higher than 55535 and omit the bus port"
             )
             return
-        settings, address = [*needed, f"'cluster-port {node.bus_port}'"], f"{address}@{node.bus_port}"
+        settings.append(f"'cluster-port {node.bus_port}'")
+        address += f"@{node.bus_port}"
     file = view.info.get("config_file") or "its config file"
     yield f"set {join_words(settings)} in {file}, and change nothing else"
     volatile = view.config.get("save") == "" and view.config.get("appendonly") == "no"
@@ -136,8 +160,9 @@ def _start_problems(node: Node, view: View) -> Iterator[Problem]:
             for number in databases
         )
         hint = "first delete them, or move them (MOVE replies 0 if the name is taken):"
-        keys = f"{others:,} {'key' if others == 1 else 'keys'} outside database 0"
-        keys += f" (in {join_words([f'db{number}' for number in databases])})"
+        noun = "key" if others == 1 else "keys"
+        database_names = join_words([f"db{number}" for number in databases])
+        keys = f"{others:,} {noun} outside database 0 (in {database_names})"
         message = f"{view.name} would not start as a cluster node, because it has {keys}."
         yield node_problem("other-databases", message, view.name, hint=hint, extra_lines=tuple(moves))
 
@@ -150,13 +175,14 @@ def _setup_warnings(server: Standalone, view: View, needed: Sequence[str]) -> It
         message = f"{watch} {name} and would promote a replica while {name} restarts."
         hint = "first run 'SENTINEL REMOVE' with the primary's name on each Sentinel; a cluster needs none"
         yield warning("sentinel-watches", message, name, hint=hint)
-    if replicas := to_int(view.info.get("connected_slaves", "")):
+    replicas = to_int(view.info.get("connected_slaves", ""))
+    if replicas:
         follow = count_of(replicas, "replica", "replicas")
         message = f"{follow} will keep replicating {name} from outside the cluster."
         start = f"restart each replica empty, with {join_words(needed)} but without 'replicaof'"
         yield warning("replicas-stay", message, name, hint=f"{start}, and add it to 'nodes'")
     if view.modules:
-        message = f"{name} has loaded modules: {join_few([*view.modules])}."
+        message = f"{name} has loaded modules: {join_few(list(view.modules))}."
         hint = "load the same modules on every node, and ask their vendors whether they work in a cluster"
         yield warning("modules-needed", message, name, hint=hint)
     if server.libraries:
@@ -169,14 +195,15 @@ def _setup_warnings(server: Standalone, view: View, needed: Sequence[str]) -> It
 def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
     """Yield warnings about commands that clients use and that a cluster supports only in part."""
     calls = command_calls(server.info)
-    copied = any(name in calls for name in _COPY_COMMANDS)
-    unclear = [name for name in _SENT_WHILE_COPYING if copied and name in calls]
+    unclear = []
+    if any(name in calls for name in _COPY_COMMANDS):
+        unclear = [name for name in _SENT_WHILE_COPYING if name in calls]
     calls = {name: count for name, count in calls.items() if name not in unclear}
     multi_key = {str(row[0]) for row in server.commands if isinstance(row, list) and _is_multi_key(row)}
     databases = "there is only database 0"
     if _has_databases(view):
         databases = "the number of databases is set by 'cluster-databases', and defaults to one"
-    for commands, limit, hint in (
+    limits = (
         (
             multi_key | {"multi"},
             "all keys in one command or transaction must be in the same hash slot",
@@ -184,10 +211,12 @@ def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
         ),
         (_DATABASE_COMMANDS, databases, "separate keys by name instead of by database"),
         (_NODE_COMMANDS, "each primary handles only its own keys", "send these commands to every primary"),
-    ):
-        if limited := sorted((name for name in calls if name in commands), key=lambda name: -calls[name]):
-            counts = {name: f"{calls[name]:,} call{'' if calls[name] == 1 else 's'}" for name in limited}
-            listed = join_few([f"{name.upper()} ({count})" for name, count in counts.items()])
+    )
+    for commands, limit, hint in limits:
+        limited = [name for name in calls if name in commands]
+        if limited:
+            limited.sort(key=lambda name: -calls[name])
+            listed = join_few([_with_call_count(name, calls[name]) for name in limited])
             message = f"clients use {listed}. In a cluster, {limit}."
             yield warning("commands-limited", message, view.name, hint=hint)
     if unclear:
@@ -198,6 +227,14 @@ def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
         yield warning("commands-limited", message, view.name, hint=hint)
 
 
+def _with_call_count(command: str, calls: int) -> str:
+    noun = "call" if calls == 1 else "calls"
+    return f"{command.upper()} ({calls:,} {noun})"
+
+
 def _is_multi_key(row: list[object]) -> bool:
     """Return whether a command can name several keys, according to its COMMAND INFO row."""
-    return len(row) >= 6 and isinstance(row[2], list) and ("movablekeys" in row[2] or row[3] != row[4])
+    match row:
+        case [_name, _arity, list(flags), first_key, last_key, _step, *_]:
+            return "movablekeys" in flags or first_key != last_key
+    return False
