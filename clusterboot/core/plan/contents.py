@@ -8,13 +8,13 @@ slot moves twice.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
 from clusterboot.base.slots import SLOT_COUNT, Slots
-from clusterboot.core.nodes.views import View, group_pairs
+from clusterboot.core.nodes.views import View
 from clusterboot.core.plan.shares import amounts_to_move, sort_pairs
 from clusterboot.core.plan.steps import Failover, MoveSlots, Step
 from clusterboot.errors import Problem, refusal
@@ -49,7 +49,11 @@ class SlotUsage(NamedTuple):
     @property
     def sizes(self) -> Mapping[int, int]:
         """The measure being balanced, by slot."""
-        return self.memory if self.by == "memory" else self.load if self.by == "load" else self.keys
+        if self.by == "memory":
+            return self.memory
+        if self.by == "load":
+            return self.load
+        return self.keys
 
     def total(self, slots: Iterable[int]) -> int:
         """Return the total of the balanced measure in `slots`."""
@@ -73,7 +77,8 @@ def balance_totals(owned: Mapping[str, Slots], steps: Iterable[Step], contents: 
             after[step.node] = after.pop(step.peer, 0)
         elif isinstance(step, MoveSlots):
             size = contents.total(step.slots)
-            after.update({step.peer: size, step.node: -size})
+            after[step.peer] += size
+            after[step.node] -= size
     return BalanceTotals(contents.by, before, after)
 
 
@@ -87,27 +92,39 @@ def moves_by_contents(
     """
     owner_of = {slot: name for name, slots in owned.items() for slot in slots}
     before = [owner_of.get(slot, "") for slot in range(SLOT_COUNT)]
-    owners, tolerance = before, _TRIGGER_PERCENT[contents.by] / 100
+    names = list(owned)
+    tolerance = _TRIGGER_PERCENT[contents.by] / 100
+    owners = before
     for _ in range(_MAX_ROUNDS):
-        best = _Round(owners, [*owned], weights, contents, big_first=False)
+        best = _Round(owners, names, weights, contents, big_first=False)
         if best.max_fill > 1 + tolerance:
-            big_first = _Round(owners, [*owned], weights, contents, big_first=True)
+            big_first = _Round(owners, names, weights, contents, big_first=True)
             # Placing big slots first moves more data, so it has to be clearly better.
             if big_first.max_fill + tolerance < best.max_fill:
                 best = big_first
         if best.owners == owners:
             break
         owners = best.owners
-    moved = (((before[slot], name), slot) for slot, name in enumerate(owners) if name != before[slot])
-    steps = group_pairs(moved)
-    return tuple(MoveSlots(*pair, Slots.from_numbers(steps[pair])) for pair in sort_pairs(steps, owned))
+    moved: defaultdict[tuple[str, str], list[int]] = defaultdict(list)
+    for slot, target in enumerate(owners):
+        source = before[slot]
+        if source != target:
+            moved[source, target].append(slot)
+    return tuple(
+        MoveSlots(source, target, Slots.from_numbers(moved[source, target]))
+        for source, target in sort_pairs(moved, owned)
+    )
 
 
 def stats_on_value(view: View) -> str:
     """Return the `cluster-slot-stats-enabled` value that makes a server track load, or "" if it cannot."""
     if view.kind == "valkey":
         return "yes" if view.version >= (8, 0) else ""
-    return "cpu" if view.version >= (8, 6) else "yes" if view.version >= (8, 2) else ""
+    if view.version >= (8, 6):
+        return "cpu"
+    if view.version >= (8, 2):
+        return "yes"
+    return ""
 
 
 def no_stats_refusal(view: View) -> Problem:
@@ -122,10 +139,13 @@ def no_stats_refusal(view: View) -> Problem:
 
 def oversized_slots(weights: Iterable[float], contents: SlotUsage) -> list[int]:
     """Return the slots that are too big for any primary's share, even with the tolerance. Biggest first."""
-    sizes, shares = contents.sizes, [*weights]
-    limit = (1 + _AIM_PERCENT / 100) * sum(sizes.values()) * max(shares) / sum(shares)
+    sizes = contents.sizes
+    shares = list(weights)
+    total_with_tolerance = (1 + _AIM_PERCENT / 100) * sum(sizes.values())
+    limit = total_with_tolerance * max(shares) / sum(shares)
     limit = max(limit, _MIN_OVERSIZED[contents.by])
-    return sorted((slot for slot, size in sizes.items() if size > limit), key=sizes.__getitem__, reverse=True)
+    oversized = [slot for slot, size in sizes.items() if size > limit]
+    return sorted(oversized, key=lambda slot: sizes[slot], reverse=True)
 
 
 class _Round:
@@ -138,24 +158,29 @@ class _Round:
         self, owners: list[str], names: list[str], weights: _Weights, contents: SlotUsage, *, big_first: bool
     ) -> None:
         self._weights = weights
-        sizes, total = contents.sizes, sum(contents.sizes.values())
+        sizes = contents.sizes
         # Empty slots are also distributed, because clients may fill them later.
-        self._sizes = [sizes.get(slot, 0) + total * _BASE_FRACTION / SLOT_COUNT for slot in range(SLOT_COUNT)]
+        base_size = sum(sizes.values()) * _BASE_FRACTION / SLOT_COUNT
+        self._sizes = [sizes.get(slot, 0) + base_size for slot in range(SLOT_COUNT)]
         self._unit_share = sum(self._sizes) / sum(weights.values())  # for a weight of 1
         self._data_sizes = contents.memory if contents.by == "load" else contents.sizes
         self._runs = _RUNS_PER_SOURCE if contents.by == "load" else 1
-        self.owners = [*owners]
+        self.owners = list(owners)
         if big_first:
             self._place_big_slots()
         self._totals = self._current_totals(names)
         self._goals = self._goal_totals()
         # Retiring primaries must end up with no slots, and every other primary with some.
-        forced = {*self.owners} != weights.keys()
+        forced = set(self.owners) != weights.keys()
         if forced or any(self._percent_off(name) > _TRIGGER_PERCENT[contents.by] for name in names):
-            unchanged, imbalance = [*self.owners], self._imbalance()
-            self._slack = min(self._goals[name] for name in weights) * _AIM_PERCENT / 400
+            unchanged = list(self.owners)
+            imbalance_before = self._imbalance()
+            smallest_goal = min(self._goals[name] for name in weights)
+            tolerance = smallest_goal * _AIM_PERCENT / 100
+            self._slack = tolerance / 4  # how far one run of slots may miss its size
             self._balance()
-            if not forced and imbalance - self._imbalance() < 4 * self._slack:
+            gain = imbalance_before - self._imbalance()
+            if not forced and gain < tolerance:
                 self.owners = unchanged  # the gain is within the measurement noise
         totals = self._current_totals(names)
         self.max_fill = max(totals[name] / weight for name, weight in weights.items()) / self._unit_share
@@ -173,10 +198,13 @@ class _Round:
         The other primaries share the rest.
         """
         self._dedicated: set[str] = set()
-        sharing, total = dict(self._weights), sum(self._sizes)
+        sharing = dict(self._weights)
+        total = sum(self._sizes)
         goals = dict.fromkeys(self._totals, 0.0)
-        for size, name in sorted(zip(self._sizes, self.owners, strict=True), reverse=True):
-            if len(sharing) == 1 or size <= total * max(sharing.values()) / sum(sharing.values()):
+        biggest_first = sorted(zip(self._sizes, self.owners, strict=True), reverse=True)
+        for size, name in biggest_first:
+            biggest_share = total * max(sharing.values()) / sum(sharing.values())
+            if len(sharing) == 1 or size <= biggest_share:
                 break
             if name in sharing:
                 goals[name] = size
@@ -184,22 +212,28 @@ class _Round:
                 total -= size
                 del sharing[name]
         weight_sum = sum(sharing.values())
-        return goals | {name: total * weight / weight_sum for name, weight in sharing.items()}
+        for name, weight in sharing.items():
+            goals[name] = total * weight / weight_sum
+        return goals
 
     def _percent_off(self, name: str) -> float:
         """Return how far a primary is from its share, in percent."""
         low, high = sorted((self._totals[name], self._goals[name]))
-        return 100 * (high / low - 1) if low else 100 * bool(high)
+        if not low:
+            return 100 if high else 0
+        return 100 * (high / low - 1)
 
     def _imbalance(self) -> float:
         return sum(abs(self._totals[name] - goal) for name, goal in self._goals.items())
 
     def _place_big_slots(self) -> None:
         """Assign the big slots, biggest first. A slot is big if it exceeds the smallest share's tolerance."""
-        weights, headroom = self._weights, 1 + _AIM_PERCENT / 100
+        weights = self._weights
+        headroom = 1 + _AIM_PERCENT / 100
         min_size = self._unit_share * min(weights.values()) * _AIM_PERCENT / 100
         placed = dict.fromkeys(weights, 0.0)
-        for size, slot in sorted(zip(self._sizes, range(SLOT_COUNT), strict=True), reverse=True):
+        biggest_first = sorted(zip(self._sizes, range(SLOT_COUNT), strict=True), reverse=True)
+        for size, slot in biggest_first:
             if size < min_size:
                 break
             name = self.owners[slot]
@@ -213,9 +247,10 @@ class _Round:
 
     def _balance(self) -> None:
         tolerance = {name: goal * _AIM_PERCENT / 100 for name, goal in self._goals.items()}
-        tolerance |= dict.fromkeys(self._dedicated, 0)
+        for name in self._dedicated:
+            tolerance[name] = 0
         to_send, to_receive = amounts_to_move(self._totals, self._goals, tolerance)
-        for name in sorted(to_send, key=to_send.__getitem__, reverse=True):
+        for name in sorted(to_send, key=lambda name: to_send[name], reverse=True):
             remaining = self._move_off(name, to_send[name], to_receive)
             if name not in self._weights:
                 self._drain(remaining)
@@ -229,7 +264,8 @@ class _Round:
     def _move_off(self, source: str, amount: float, to_receive: dict[str, float]) -> list[int]:
         """Move `amount` off a primary, as far as its slots fit elsewhere. Return the slots that it keeps."""
         remaining = [slot for slot, name in enumerate(self.owners) if name == source]
-        final_total, run_size = self._totals[source] - amount, amount / self._runs
+        final_total = self._totals[source] - amount
+        run_size = amount / self._runs
         negligible = 0 if source in self._dedicated else self._slack
         while to_receive:
             # Empty primaries come first, because the slots that fit anywhere may run out.
@@ -238,7 +274,9 @@ class _Round:
             if room <= negligible:
                 break
             tolerance = min(self._slack, room / 4)
-            run = self._best_run(remaining, min(run_size, room) - tolerance, room + tolerance, target)
+            least = min(run_size, room) - tolerance
+            most = room + tolerance
+            run = self._best_run(remaining, least, most, target)
             if not run:
                 break
             self._move(run, target)
@@ -252,23 +290,35 @@ class _Round:
         Prefer the run with the least data for its size, then the run that creates the fewest new ranges. If
         no run qualifies, return the biggest run below `most`.
         """
+        # Running totals: the size of remaining[start:stop] is sums[stop] - sums[start].
         sums = [0.0, *accumulate(self._sizes[slot] for slot in remaining)]
         data = [0, *accumulate(self._data_sizes.get(slot, 0) for slot in remaining)]
-        best: tuple[float, ...] | None = None
-        best_slots, end = slice(0), 0
+        best_cost: tuple[bool, float] | None = None
+        best_ranges = 0
+        best_slots = slice(0, 0)
+        end = 0
         for start in range(len(remaining)):
             while end < len(remaining) and sums[end] - sums[start] < least:
                 end += 1
-            last = end if sums[end] - sums[start] <= most else end - 1
-            if last <= start:
+            stop = end
+            if sums[end] - sums[start] > most:
+                stop -= 1
+            if stop <= start:
                 continue
-            size = sums[last] - sums[start]
-            cost = (0, (data[last] - data[start]) / size) if size >= least else (1, -size)
-            if best is not None and cost > best[:2]:
+            size = sums[stop] - sums[start]
+            is_too_small = size < least
+            if is_too_small:
+                penalty = -size
+            else:
+                penalty = (data[stop] - data[start]) / size
+            cost = (is_too_small, penalty)
+            if best_cost is not None and cost > best_cost:
                 continue
-            rank = (*cost, self._ranges_added(remaining[start], remaining[last - 1], target))
-            if best is None or rank < best:
-                best, best_slots = rank, slice(start, last)
+            ranges = self._ranges_added(remaining[start], remaining[stop - 1], target)
+            if best_cost is None or cost < best_cost or ranges < best_ranges:
+                best_cost = cost
+                best_ranges = ranges
+                best_slots = slice(start, stop)
         return remaining[best_slots]
 
     def _ranges_added(self, low: int, high: int, target: str) -> int:
@@ -278,7 +328,8 @@ class _Round:
     def _drain(self, remaining: Iterable[int]) -> None:
         """Move a retiring primary's last slots. Small slots go to the owner of the preceding slot."""
         for slot in remaining:
-            size, target = self._sizes[slot], self.owners[slot - 1]
+            size = self._sizes[slot]
+            target = self.owners[slot - 1]
             if target not in self._weights or size > self._slack:
                 target = self._emptiest(self._totals, size)
             self._move([slot], target)

@@ -35,7 +35,9 @@ def _nodes_with_same_keys(view: View, views: Views) -> set[str]:
     if primary.me.slots:
         return views.shard_of(primary)
     # A killed run may have moved its keys, and no node records where they went.
-    return serving_nodes(views) if _may_have_had_keys(primary) else set()
+    if _may_have_had_keys(primary):
+        return serving_nodes(views)
+    return set()
 
 
 def _may_have_had_keys(view: View) -> bool:

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
-from itertools import chain
 from typing import Any, NamedTuple
 
 from clusterboot.base.command_lines import STATUS
@@ -47,7 +46,7 @@ def _unowned_refusal(owner: str, others: Sequence[str], owner_id: str, slots: Sl
 
 def _unclear_keys_refusal(owner: str, others: Sequence[str], owner_id: str, slots: Slots) -> Problem:
     """Refuse slots in which `others` also have keys, when it is unclear whose keys are the valid ones."""
-    slot = slots.ranges[0][0]
+    slot = min(slots)
     return refusal(
         "open-slot-unclear",
         f"{_slots_are(slots)} open from an unfinished move off {owner}. It is unclear which keys are valid, "
@@ -143,24 +142,30 @@ def stale_open_slots(views: Views) -> dict[str, Slots]:
     when the move finished keeps them, as does a primary that comes back as a replica. No sync closes them.
     """
     primaries = {view.id: view for view in views.primaries}
-    return {
-        view.name: stale
-        for view in views.values()
-        if view.me.has_open_slots and view.in_sync and view.me.primary_id in primaries
-        if (stale := view.me.open_slots - primaries[view.me.primary_id].me.open_slots)
-    }
+    stale_by_replica = {}
+    for view in views.values():
+        if view.me.has_open_slots and view.in_sync and view.me.primary_id in primaries:
+            primary = primaries[view.me.primary_id]
+            stale = view.me.open_slots - primary.me.open_slots
+            if stale:
+                stale_by_replica[view.name] = stale
+    return stale_by_replica
 
 
 def confirmed_stale_slots(before: Views, after: Views) -> dict[str, Slots]:
     """Return the `stale_open_slots` of both looks. During a move, the open slots change between looks."""
     later = stale_open_slots(after)
-    earlier = stale_open_slots(before).items()
-    return {name: shared for name, slots in earlier if (shared := slots & later.get(name, NO_SLOTS))}
+    confirmed = {}
+    for name, earlier in stale_open_slots(before).items():
+        in_both = earlier & later.get(name, NO_SLOTS)
+        if in_both:
+            confirmed[name] = in_both
+    return confirmed
 
 
 def half_moved_slots(views: Views) -> Slots:
     """Return the open slots of primaries and replicas, which `plan_settlement` closes."""
-    return union((open_slots(views), *stale_open_slots(views).values()))
+    return open_slots(views) | union(stale_open_slots(views).values())
 
 
 def disputed_slots(views: Views) -> Slots:
@@ -168,10 +173,11 @@ def disputed_slots(views: Views) -> Slots:
     owned = _slots_by_owner(views)
     # Equal lines share one object, so N² lines take only about N comparisons.
     lines = {id(peer): peer for view in views.primaries for peer in view.peers if not peer.is_replica}
-    return union(
-        (peer.slots - owned.get(peer.id, NO_SLOTS)) | (owned.get(peer.id, NO_SLOTS) - peer.slots)
-        for peer in lines.values()
-    )
+    differences = []
+    for peer in lines.values():
+        served = owned.get(peer.id, NO_SLOTS)
+        differences += [peer.slots - served, served - peer.slots]
+    return union(differences)
 
 
 def slotless_nodes_with_keys(views: Views) -> tuple[str, ...]:
@@ -186,14 +192,19 @@ def lone_nodes_with_keys(views: Views) -> frozenset[str]:
 
 def needs_settling(views: Views) -> bool:
     """Return whether `plan_settlement` has anything to do."""
-    checks = slotless_nodes_with_keys, half_moved_slots, disputed_slots, find_disputes
-    return any(check(views) for check in checks)
+    return bool(
+        slotless_nodes_with_keys(views)
+        or half_moved_slots(views)
+        or disputed_slots(views)
+        or find_disputes(views)
+    )
 
 
 def move_state(views: Views) -> tuple[object, ...]:
     """Return all state that changes while slots move, for comparing two looks."""
-    opened = ((view.name, view.me.migrating, view.me.importing) for view in views.primaries)
-    return *opened, *sorted((owner, str(slots)) for owner, slots in _slots_by_owner(views).items())
+    opened = [(view.name, view.me.migrating, view.me.importing) for view in views.primaries]
+    owners = sorted((owner, str(slots)) for owner, slots in _slots_by_owner(views).items())
+    return (*opened, *owners)
 
 
 def was_slot_opened(before: Views, after: Views) -> bool:
@@ -206,10 +217,13 @@ def was_slot_opened(before: Views, after: Views) -> bool:
 
     def open_ends(views: Views) -> Iterator[tuple[str, int, str]]:
         for view in views.primaries:
-            yield from ((view.name, slot, "migrating") for slot, _ in view.me.migrating)
-            yield from ((view.name, slot, "importing") for slot, _ in view.me.importing)
+            for slot, _ in view.me.migrating:
+                yield view.name, slot, "migrating"
+            for slot, _ in view.me.importing:
+                yield view.name, slot, "importing"
 
-    return bool({*open_ends(after)} - {*open_ends(before)})
+    newly_opened = set(open_ends(after)) - set(open_ends(before))
+    return bool(newly_opened)
 
 
 def plan_settlement(views: Views, keys: KeyCounts, merged: Container[str] = ()) -> Settlement:
@@ -234,11 +248,14 @@ class _Planner:
     """Decides slot by slot, and collects the slots that belong to each step and problem."""
 
     def __init__(self, views: Views, keys: KeyCounts, merged: Container[str]) -> None:
-        self._views, self._keys, self._merged = views, keys, merged
+        self._views = views
+        self._keys = keys
+        self._merged = merged
         self._names = views.name_by_id
         owned = _slots_by_owner(views)
         self._owners = {slot: self._names[node_id] for node_id, slots in owned.items() for slot in slots}
         self._unlisted = [peer for peer in views.lines if peer.id not in self._names and peer.slots]
+        self._primaries = [view.name for view in views.primaries]
         # Both map a node and a slot to the ID of the node at the other end of the move.
         self._migrating = {view.name: dict(view.me.migrating) for view in views.primaries}
         self._importing = {view.name: dict(view.me.importing) for view in views.primaries}
@@ -248,32 +265,53 @@ class _Planner:
 
     def settlement(self) -> Settlement:
         """Decide on every slot that is open or disputed, or that has keys on a node other than its owner."""
-        views, opened = self._views, open_slots(self._views)
+        views = self._views
+        opened = open_slots(views)
         with_keys = ((name, slot) for name, counts in self._keys.items() for slot in counts)
         elsewhere = Slots.from_numbers(slot for name, slot in with_keys if self._owners.get(slot) != name)
         undecided = opened | disputed_slots(views) | elsewhere
         for name, stale in stale_open_slots(views).items():
-            if to_close := stale - undecided:
+            to_close = stale - undecided
+            if to_close:
                 # A primary accepts STABLE even if the slot is closed, and propagates it to its replicas.
-                self._decisions[SetStable, self._names[views[name].me.primary_id or ""]] += to_close
+                primary = views.primary_of(views[name])
+                self._decisions[SetStable, primary.name].extend(to_close)
         for slot in undecided:
             self._plan_slot(slot, is_open=slot in opened)
-        steps = [make(*names, Slots.from_numbers(slots)) for (make, *names), slots in self._decisions.items()]
+        return self._collect_decisions()
+
+    def _collect_decisions(self) -> Settlement:
+        """Turn each decision and its slots into one step or problem."""
+        outcomes = []
+        for decision, slots in self._decisions.items():
+            make, *arguments = decision
+            outcomes.append(make(*arguments, Slots.from_numbers(slots)))
 
         def only(kind: type[Item]) -> tuple[Item, ...]:
-            return tuple(step for step in steps if isinstance(step, kind))
+            return tuple(outcome for outcome in outcomes if isinstance(outcome, kind))
 
         moves = only(MoveSlots)
-        refused = (move_version_refusal(views[move.node], views[move.peer], "copy") for move in moves)
-        problems = (*filter(None, refused), *only(Problem))
-        return Settlement(only(AddSlots), only(SetOwner), only(Leftover), only(SetStable), moves, problems)
+        version_refusals = []
+        for move in moves:
+            problem = move_version_refusal(self._views[move.node], self._views[move.peer], "copy")
+            if problem:
+                version_refusals.append(problem)
+        return Settlement(
+            add_slots=only(AddSlots),
+            set_owners=only(SetOwner),
+            leftovers=only(Leftover),
+            set_stable=only(SetStable),
+            moves=moves,
+            problems=(*version_refusals, *only(Problem)),
+        )
 
     def _plan_slot(self, slot: int, *, is_open: bool) -> None:
         owner = self._owners.get(slot)
         if owner is None:
             # The owner lost the slot through DELSLOTS, or through a SETSLOT NODE that the target never got.
             owner = self._new_owner(slot)
-            if away := self._absent_ids(slot):
+            away = self._absent_ids(slot)
+            if away:
                 if is_open:
                     self._refuse(_unowned_refusal, slot, owner, away)
                 return
@@ -284,13 +322,13 @@ class _Planner:
             return
         # Skip any node that still claims the slot, because it deletes its keys when it learns of the owner.
         others = self._others_with_keys(slot, owner)
-        with_keys = [name for name in others if not self._lists_owner(name, slot, name)]
+        with_keys = [name for name in others if not self._lists_owner(name, slot, owner=name)]
         promoted = [name for name in with_keys if was_promoted(self._views[name])]
         if promoted and was_promoted(self._views[owner]):
             # The source and target of a move may both have failed over and lost its state, so finish it.
             self._decisions[MoveSlots, owner, promoted[0]].append(slot)
             with_keys.remove(promoted[0])
-        self._add_leftovers(slot, (owner,), with_keys)
+        self._add_leftovers(slot, valid_on=(owner,), with_keys=with_keys)
 
     def _plan_open_slot(self, slot: int, owner: str) -> None:
         """Decide on an open slot. Its keys go to the one other primary that already has some of them."""
@@ -302,16 +340,21 @@ class _Planner:
         lost_id = None if named_target else target_id
         # Ignore an IMPORTING state that does not name the owner. It remains from an interrupted deletion of
         # leftovers (`moves.half_moved_slots`), not from a move.
-        receivers = [name for name in importers if target_id or self._source_of(name, slot) in (None, owner)]
-        receivers = [name for name in receivers if name not in self._merged]
-        targets = [name for name in with_keys if lost_id or name == named_target or name in receivers]
+        receivers = [name for name in importers if name not in self._merged]
+        if not target_id:
+            receivers = [name for name in receivers if self._source_of(name, slot) in (None, owner)]
+        if lost_id:
+            targets = with_keys
+        else:
+            targets = [name for name in with_keys if name == named_target or name in receivers]
         if named_target in targets:
             targets = [named_target]  # clients are redirected there for keys that the owner does not have
-        claiming = [name for name in with_keys if self._lists_owner(name, slot, name)]
+        claiming = [name for name in with_keys if self._lists_owner(name, slot, owner=name)]
         if claiming or len(targets) > 1:
             self._refuse(_unclear_keys_refusal, slot, owner, claiming or targets)
             return
-        self._add_leftovers(slot, (owner, *targets), [name for name in with_keys if name not in targets])
+        with_leftovers = [name for name in with_keys if name not in targets]
+        self._add_leftovers(slot, valid_on=(owner, *targets), with_keys=with_leftovers)
         target = targets[0] if targets else None
         if lost_id and target is None:
             self._refuse(_lost_target_refusal, slot, owner, [lost_id])
@@ -319,7 +362,8 @@ class _Planner:
         if target is None and named_target in importers:
             # No key has moved yet, but both ends are open, so a move was intended. Finish it if possible.
             possible = not move_version_refusal(self._views[owner], self._views[named_target], "copy")
-            target = named_target if possible else None
+            if possible:
+                target = named_target
         for name in importers:
             if name != target:
                 self._decisions[SetStable, name].append(slot)
@@ -331,16 +375,20 @@ class _Planner:
     def _source_of(self, importer: str, slot: int) -> str | None:
         """Return the source that a node imports a slot from, or None if it is not currently a primary."""
         name = self._names.get(self._importing[importer][slot])
-        return None if name is None or self._views[name].me.is_replica else name
+        if name is None or self._views[name].me.is_replica:
+            return None
+        return name
 
     def _absent_ids(self, slot: int) -> tuple[str, ...]:
         """Return the IDs of nodes without a view that may have keys in a slot that no other node serves.
 
         Such a node is either listed as the slot's owner or named as the source or target of its move.
         """
-        owners = [peer.id for peer in self._unlisted if slot in peer.slots]
-        ends = (slots.get(slot) for slots in chain(self._migrating.values(), self._importing.values()))
-        return tuple(dict.fromkeys(end for end in (*owners, *ends) if end and end not in self._names))
+        ids = [peer.id for peer in self._unlisted if slot in peer.slots]
+        ids += [targets[slot] for targets in self._migrating.values() if slot in targets]
+        ids += [sources[slot] for sources in self._importing.values() if slot in sources]
+        absent = [id_ for id_ in ids if id_ and id_ not in self._names]
+        return tuple(dict.fromkeys(absent))  # without duplicates, in order
 
     def _new_owner(self, slot: int) -> str:
         """Return the node that should get an unowned slot.
@@ -350,23 +398,29 @@ class _Planner:
         """
         sources = {name for name, slots in self._migrating.items() if slot in slots}
         importers = [name for name, slots in self._importing.items() if slot in slots]
-        sources |= {self._source_of(name, slot) or "" for name in importers}
+        for importer in importers:
+            source = self._source_of(importer, slot)
+            if source is not None:
+                sources.add(source)
 
         def rank(name: str) -> tuple[bool, int, bool]:
             keys = self._keys.get(name, {}).get(slot, 0)
-            return keys > 0 and name in sources, keys, slot in self._importing[name]
+            is_source_with_keys = keys > 0 and name in sources
+            is_importing = slot in self._importing[name]
+            return is_source_with_keys, keys, is_importing
 
-        return max(self._importing, key=rank)
+        return max(self._primaries, key=rank)
 
     def _others_with_keys(self, slot: int, owner: str) -> list[str]:
-        return [name for name in self._importing if name != owner and self._keys.get(name, {}).get(slot)]
+        return [name for name in self._primaries if name != owner and self._keys.get(name, {}).get(slot)]
 
     def _add_leftovers(self, slot: int, valid_on: tuple[str, ...], with_keys: Iterable[str]) -> None:
         for name in with_keys:
             self._decisions[Leftover, name, valid_on].append(slot)
 
     def _refuse(self, problem: Callable[..., Problem], slot: int, owner: str, others: Iterable[str]) -> None:
-        self._decisions[problem, owner, tuple(others), self._views[owner].id].append(slot)
+        owner_id = self._views[owner].id
+        self._decisions[problem, owner, tuple(others), owner_id].append(slot)
 
     def _announce_owner(self, slot: int, owner: str) -> None:
         """Announce a slot's owner to nodes that list a different owner or have a stale MIGRATING state.
@@ -374,7 +428,7 @@ class _Planner:
         A node that has not met the owner yet would reject the command. It learns the owner when they meet.
         """
         node_id = self._views[owner].id
-        for name in self._importing:
+        for name in self._primaries:
             stale = slot in self._migrating[name] or not self._lists_owner(name, slot, owner)
             if name != owner and stale and self._views[name].line_for(node_id):
                 self._decisions[SetOwner, name, node_id].append(slot)
@@ -385,7 +439,9 @@ class _Planner:
         if name is None:
             return None
         me = self._views[name].me
-        return self._names.get(me.primary_id or "") if me.is_replica else name
+        if me.is_replica:
+            return self._names.get(me.primary_id or "")
+        return name
 
     def _lists_owner(self, name: str, slot: int, owner: str) -> bool:
         """Return whether node `name` lists `owner` as the slot's owner."""

@@ -67,28 +67,32 @@ def place_nodes(
     `formats` determines which node can replicate which (`versions.mixed_formats`). Without it, any node can.
     The slots in `elsewhere` are served by other nodes, and are not assigned.
     """
-    current, formats = current or {}, formats or {}
+    current = current or {}
+    formats = formats or {}
     if topology.slots == "none":
         # A mesh only: no slots, no replicas and no warnings.
         return Placement({node.name: current.get(node.name, Place("primary")) for node in topology.nodes})
     fresh = fresh_primaries(topology, formats)
     primaries = _live_primaries(topology, current, fresh, formats) if current else fresh
     slots = _assign_slots(topology, primaries, current, fresh, elsewhere)
-    preferred = _assign_replicas(topology, fresh, {}, {}, formats)
-    primary_of = _assign_replicas(topology, primaries, current, preferred, formats) if current else preferred
-    places = {
-        node.name: Place("primary", None, slots.get(node.name, NO_SLOTS))
-        if node.name in primaries
-        else Place("replica", primary_of[node.name])
-        for node in topology.nodes
-    }
+    primary_of = _assign_replicas(topology, primaries=fresh, current={}, fresh={}, formats=formats)
+    if current:
+        primary_of = _assign_replicas(topology, primaries, current, fresh=primary_of, formats=formats)
+    places = {}
+    for node in topology.nodes:
+        if node.name in primaries:
+            places[node.name] = Place("primary", slots=slots.get(node.name, NO_SLOTS))
+        else:
+            places[node.name] = Place("replica", primary_of[node.name])
     return placement_of(topology, places, formats)
 
 
 def placement_of(topology: Topology, places: Places, formats: RdbFormats) -> Placement:
     """Return `places` together with the warnings about them."""
     slots = {name: place.slots for name, place in places.items()}
-    return Placement(places, tuple(_warnings(topology, slots, Placement(places).primary_of, formats)))
+    primary_of = Placement(places).primary_of
+    warnings = tuple(_warnings(topology, slots, primary_of, formats))
+    return Placement(places, warnings)
 
 
 def primary_count(topology: Topology) -> int:
@@ -100,15 +104,20 @@ def primary_count(topology: Topology) -> int:
     nodes = topology.nodes
     limit = sum(declared_role(node) != "replica" for node in nodes)
     if topology.primaries is not None:
-        return min(topology.primaries + sum(node.slots == NO_SLOTS for node in nodes), limit)
-    return limit if all(map(declared_role, nodes)) else min(len(nodes) // (1 + topology.replicas), limit)
+        slotless = sum(node.slots == NO_SLOTS for node in nodes)
+        return min(topology.primaries + slotless, limit)
+    if all(declared_role(node) for node in nodes):
+        return limit
+    return min(len(nodes) // (1 + topology.replicas), limit)
 
 
 def declared_role(node: Node) -> Role | None:
     """Return the role that the topology gives a node, either explicitly or via `replica_of` or `slots`."""
     if node.replica_of is not None:
         return "replica"
-    return "primary" if node.role is None and node.slots is not None else node.role
+    if node.role is None and node.slots is not None:
+        return "primary"
+    return node.role
 
 
 def declared_primaries(topology: Topology) -> set[str]:
@@ -124,16 +133,18 @@ def fresh_primaries(topology: Topology, formats: RdbFormats) -> set[str]:
     taken = [node for node in topology.nodes if node.name in declared]
     missing = max(0, primary_count(topology) - len(declared))
     options = [declared | set(option) for option in _primary_choices(undeclared, taken, missing, formats)]
-    fitting = [option for option in options if _can_replicate(topology, option, {}, formats)][:_MAX_CHOICES]
-    if len(fitting) < 2:
-        return (fitting or options)[0]
+    fitting = [option for option in options if _can_replicate(topology, option, current={}, formats=formats)]
+    if not fitting:
+        return options[0]
+    if len(fitting) == 1:
+        return fitting[0]
     nodes = {node.name: node for node in topology.nodes}
 
     def total_closeness(option: set[str]) -> int:
-        primary_of = _assign_replicas(topology, option, {}, {}, formats)
+        primary_of = _assign_replicas(topology, primaries=option, current={}, fresh={}, formats=formats)
         return sum(spread.closeness(nodes[primary], nodes[name]) for name, primary in primary_of.items())
 
-    return min(fitting, key=total_closeness)
+    return min(fitting[:_MAX_CHOICES], key=total_closeness)
 
 
 def _live_primaries(topology: Topology, current: Places, fresh: set[str], formats: RdbFormats) -> set[str]:
@@ -143,7 +154,7 @@ def _live_primaries(topology: Topology, current: Places, fresh: set[str], format
     """
     chosen = {name for name, place in current.items() if place.role == "primary"}
     replicated = {node.replica_of for node in topology.nodes if node.replica_of}
-    declared = {n.name for n in topology.nodes if n.name in replicated or declared_role(n) is not None}
+    declared = {node.name for node in topology.nodes if node.name in replicated or declared_role(node)}
     replaced = {node.replica_of for node in topology.nodes if node.name in chosen}
     # The primaries chosen for fresh nodes come first, so that an interrupted run continues as planned. A node
     # whose replica has taken over comes last, so that the failover is not undone if the node returns empty.
@@ -152,7 +163,8 @@ def _live_primaries(topology: Topology, current: Places, fresh: set[str], format
         key=lambda node: (node.name in replaced, node.name not in declared, node.name not in fresh),
     )
     free = [node for node in candidates if node.name not in current]
-    first = free[: max(0, primary_count(topology) - len(chosen))]
+    vacancies = max(0, primary_count(topology) - len(chosen))
+    first = free[:vacancies]
     options = [chosen | {node.name for node in first}]
     if formats:
         fixed = chosen | {node.name for node in first if node.name in declared}
@@ -160,8 +172,10 @@ def _live_primaries(topology: Topology, current: Places, fresh: set[str], format
         undeclared = [node for node in free if node.name not in declared]
         missing = len(chosen) + len(first) - len(fixed)
         options += [fixed | set(option) for option in _primary_choices(undeclared, taken, missing, formats)]
-    fitting = (option for option in options if _can_replicate(topology, option, current, formats))
-    return next(fitting, options[0])
+    for option in options:
+        if _can_replicate(topology, option, current, formats):
+            return option
+    return options[0]
 
 
 def _primary_choices(
@@ -169,10 +183,12 @@ def _primary_choices(
 ) -> Iterator[list[str]]:
     """Yield choices of `count` primaries: first by zone and host alone, then preferring older versions."""
     yield [node.name for node in spread.pick_evenly(candidates, taken, count)]
-    names = [node.name for node in candidates]
-    for share in spread.quotas_by_format(map(formats.get, names), count) if formats else ():
+    if not formats:
+        return
+    candidate_formats = [formats.get(node.name) for node in candidates]
+    for quotas in spread.quotas_by_format(candidate_formats, count):
         picked: list[Node] = []
-        for version, quota in share.items():
+        for version, quota in quotas.items():
             same_format = [node for node in candidates if formats.get(node.name) == version]
             picked += spread.pick_evenly(same_format, [*taken, *picked], quota)
         yield [node.name for node in picked]
@@ -186,9 +202,8 @@ def _can_replicate(topology: Topology, primaries: set[str], current: Places, for
     free = [node.name for node in topology.nodes if node.name not in primaries and node.name not in given]
     counts = Counter(given.values())
     existing = {name: counts[name] for name in primaries}
-    return spread.VersionFit(
-        formats, existing, free, spread.fill_level(existing.values(), len(free))[0]
-    ).possible
+    height, _extra = spread.fill_level(existing.values(), len(free))
+    return spread.VersionFit(formats, counts=existing, replicas=free, height=height).possible
 
 
 def _current_primary_of(topology: Topology, primaries: set[str], current: Places) -> dict[str, str]:
@@ -213,10 +228,12 @@ def _assign_slots(
     served = {name: place.slots for name, place in current.items() if place.slots}
     unserved = union((*served.values(), elsewhere)).complement()
     nodes = [node for node in topology.nodes if node.name in planned]
-    fresh = allot_slots({node.name: node.weight if node.slots is None else node.slots for node in nodes})
+    slots_or_weights = {node.name: node.weight if node.slots is None else node.slots for node in nodes}
+    fresh = allot_slots(slots_or_weights)
     unassigned = NO_SLOTS
     for name, whole in fresh.items():
-        primary, share = replicates.get(name, name), whole & unserved
+        primary = replicates.get(name, name)
+        share = whole & unserved
         # A node that took over inherits the share, unless it has a share of its own.
         if primary in primaries and (primary == name or primary not in fresh):
             served[primary] = served.get(primary, NO_SLOTS) | share
@@ -225,8 +242,10 @@ def _assign_slots(
     if unassigned:
         # Other nodes became primaries in place of the planned ones, and get their shares.
         names = [node.name for node in topology.nodes if node.name in primaries]
-        substitutes = [name for name in names if not served.get(name)] or names
-        for name, share in zip(substitutes, split_by_weight(unassigned, [1] * len(substitutes)), strict=True):
+        slotless = [name for name in names if not served.get(name)]
+        substitutes = slotless or names
+        equal_shares = split_by_weight(unassigned, [1] * len(substitutes))
+        for name, share in zip(substitutes, equal_shares, strict=True):
             served[name] = served.get(name, NO_SLOTS) | share
     return served
 
@@ -237,8 +256,10 @@ def _fixed_primary_of(topology: Topology, primaries: set[str], current: Places) 
     replicas = [node for node in topology.nodes if node.name not in primaries]
     primary_of = {node.name: replicates[node.name] for node in replicas if node.name in replicates}
     for node in replicas:
-        primary = replicates.get(node.replica_of or "", node.replica_of)
-        if node.name not in primary_of and primary in primaries:
+        if node.name in primary_of or node.replica_of is None:
+            continue
+        primary = replicates.get(node.replica_of, node.replica_of)
+        if primary in primaries:
             primary_of[node.name] = primary
     return primary_of
 
@@ -261,7 +282,8 @@ def _assign_replicas(
         if spread.closeness(nodes[primary], nodes[name]) <= spread.closeness(nodes[planned], nodes[name]):
             preferred[name] = primary
     chosen = [node for node in topology.nodes if node.name in primaries]
-    return primary_of | spread.assign_replicas(free, chosen, Counter(primary_of.values()), preferred, formats)
+    existing = Counter(primary_of.values())
+    return primary_of | spread.assign_replicas(free, chosen, existing, preferred, formats)
 
 
 def few_primaries_warnings(count: int) -> Iterator[Problem]:
@@ -280,18 +302,20 @@ def _warnings(
     nodes = {node.name: node for node in topology.nodes}
     primaries = [name for name in nodes if name not in primary_of]
     yield from few_primaries_warnings(len(primaries))
-    if slotless := [name for name in primaries if not slots.get(name) and nodes[name].slots is None]:
-        senders = {formats.get(name) for name in primaries if slots.get(name)}
-        old = [
-            name for name in slotless if not all(rdb_readable(sent, formats.get(name)) for sent in senders)
-        ]
-        upgrade = f"upgrade {join_words(old)}, which cannot read the other nodes' data; then " if old else ""
-        yield warning(
-            "primary-without-slots",
-            f"{join_few(slotless)} {'is a primary' if len(slotless) == 1 else 'are primaries'} "
-            "without slots. Plain 'up' never moves slots, and a very small weight rounds down to none.",
-            slotless[0],
-            hint=f"{upgrade}run '{REBALANCE}' to move slots there",
-            kind=Kind.NO_SLOTS,
+    slotless = [name for name in primaries if not slots.get(name) and nodes[name].slots is None]
+    if slotless:
+        sent_formats = {formats.get(name) for name in primaries if slots.get(name)}
+        too_old = []
+        for name in slotless:
+            if not all(rdb_readable(sent, formats.get(name)) for sent in sent_formats):
+                too_old.append(name)
+        hint = f"run '{REBALANCE}' to move slots there"
+        if too_old:
+            hint = f"upgrade {join_words(too_old)}, which cannot read the other nodes' data; then {hint}"
+        are_primaries = "is a primary" if len(slotless) == 1 else "are primaries"
+        message = (
+            f"{join_few(slotless)} {are_primaries} without slots. Plain 'up' never moves slots, and a very "
+            "small weight rounds down to none."
         )
+        yield warning("primary-without-slots", message, slotless[0], hint=hint, kind=Kind.NO_SLOTS)
     yield from shared_domain_warnings(topology, primary_of, formats).values()

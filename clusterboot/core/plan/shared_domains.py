@@ -20,7 +20,8 @@ def shared_domain_warnings(
     """Return the warnings by domain, "zone" or "host". The hints apply to both fresh and live nodes."""
     warnings = {}
     for domain, code in (("zone", "replica-same-zone"), ("host", "replica-same-host")):
-        if replicas := _replicas_sharing(domain, topology, primary_of):
+        replicas = _replicas_sharing(domain, topology, primary_of)
+        if replicas:
             pairs = [f"{name} with {primary_of[name]}" for name in replicas]
             share = count_of(len(pairs), "replica shares", "replicas share")
             message = f"{share} a {domain} with {inflect('its', pairs)} primary: {join_few(pairs)}."
@@ -36,13 +37,16 @@ def rebalance_hint(
     left = _replicas_sharing(domain, topology, after)
     if len(left) >= len(_replicas_sharing(domain, topology, before)):
         return ""
-    return f"run '{REBALANCE}' to separate {'some of them' if left else 'them'}"
+    which = "some of them" if left else "them"
+    return f"run '{REBALANCE}' to separate {which}"
 
 
 def _shared_domain(replica: Node, primary: Node) -> str | None:
     if replica.zone is not None and replica.zone == primary.zone:
         return "zone"
-    return "host" if replica.host == primary.host and not is_loopback(replica.host) else None
+    if replica.host == primary.host and not is_loopback(replica.host):
+        return "host"
+    return None
 
 
 def _replicas_sharing(domain: str, topology: Topology, primary_of: Mapping[str, str]) -> list[str]:
@@ -59,8 +63,10 @@ def _unpin_hint(domain: str, topology: Topology, primary_of: Mapping[str, str], 
     """Return the edit that frees the replicas if only `replica_of` keeps them in place, otherwise ""."""
     pairs = _pairs(topology, primary_of)
     pinned = [replica.name for replica, _ in pairs if replica.replica_of]
+    if not pinned:
+        return ""
     primaries = [node for node in topology.nodes if node.name not in primary_of]
-    best = improved_pairs(pairs, primaries, Counter(), formats) if pinned else primary_of
+    best = improved_pairs(pairs, primaries, fixed=Counter(), formats=formats)
     moved = [name for name in pinned if best[name] != primary_of[name]]
     if not moved or _replicas_sharing(domain, topology, best):
         return ""
@@ -70,7 +76,8 @@ def _unpin_hint(domain: str, topology: Topology, primary_of: Mapping[str, str], 
 def _replace_hint(domain: str, replicas: list[str]) -> str:
     new = "this replica with a node" if len(replicas) == 1 else "these replicas with nodes"
     old = "the old node" if len(replicas) == 1 else "the old nodes"
+    preposition = "in" if domain == "zone" else "on"
     return (
-        f"replace {new} {'in' if domain == 'zone' else 'on'} another {domain}. If the cluster is already "
+        f"replace {new} {preposition} another {domain}. If the cluster is already "
         f"formed, list {old} under 'retire' and run '{REBALANCE}'"
     )

@@ -13,13 +13,12 @@ therefore moves only the rest, although it may choose other slots or targets.
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Mapping
 from itertools import groupby
 from typing import NamedTuple, TypeVar
 
 from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, SLOT_COUNT, Slots, allot_slots, union
-from clusterboot.core.nodes.views import group_pairs
 from clusterboot.core.plan.steps import MoveSlots
 from clusterboot.topology import Node
 
@@ -45,7 +44,8 @@ def slot_shares(wanted: SlotsOrWeights) -> dict[str, int]:
     ValueError if there are such slots and no primary has a weight.
     """
     slots = allot_slots(wanted)
-    if unassigned := union(slots.values()).complement():
+    unassigned = union(slots.values()).complement()
+    if unassigned:
         raise ValueError(f"no primary can be given {len(unassigned)} of the slots")
     return {name: len(slots[name]) for name in wanted}
 
@@ -62,9 +62,11 @@ def plan_moves(
     Raises ValueError if a slot does not have exactly one owner, if a primary in `wanted` is missing from
     `owned`, or if `slot_shares` raises it.
     """
-    if union(owned.values()) != ALL_SLOTS or sum(map(len, owned.values())) != SLOT_COUNT:
+    owned_count = sum(len(slots) for slots in owned.values())
+    if union(owned.values()) != ALL_SLOTS or owned_count != SLOT_COUNT:
         raise ValueError("every slot must have one owner")
-    if unknown := wanted.keys() - owned.keys():
+    unknown = wanted.keys() - owned.keys()
+    if unknown:
         raise ValueError(f"the slots of {sorted(unknown)} are unknown")
     # Explicitly assigned slots go to their primary. All other slots are pooled and distributed by weight.
     fixed = {name: want for name, want in wanted.items() if isinstance(want, Slots)}
@@ -73,27 +75,55 @@ def plan_moves(
     pool: dict[str, Slots] = {}
     for name, slots in owned.items():
         pool[name] = slots - explicit
-        if misplaced := (slots & explicit) - fixed.get(name, NO_SLOTS):
-            steps |= {(name, owner): part for owner, want in fixed.items() if (part := misplaced & want)}
-    goal = dict.fromkeys(owned, 0) | slot_shares(wanted) | dict.fromkeys(fixed, 0)
-    slack = {name: max(1, share * tolerance // 100) if tolerance else 0 for name, share in goal.items()}
-    to_send, to_receive = amounts_to_move({name: len(slots) for name, slots in pool.items()}, goal, slack)
-    offered = {source: _slots_to_give(pool[source], count) for source, count in to_send.items()}
-    for pair, slots in _match(pool, offered, to_receive, goal, slack).items() if offered else ():
+        misplaced = (slots & explicit) - fixed.get(name, NO_SLOTS)
+        if not misplaced:
+            continue
+        for owner, want in fixed.items():
+            part = misplaced & want
+            if part:
+                steps[name, owner] = part
+    for pair, slots in _share_pool(pool, wanted, tolerance).items():
         steps[pair] = steps.get(pair, NO_SLOTS) | slots
-    return tuple(MoveSlots(*pair, steps[pair]) for pair in sort_pairs(steps, owned))
+    pairs = sort_pairs(steps, owned)
+    return tuple(MoveSlots(source, target, steps[source, target]) for source, target in pairs)
+
+
+def _share_pool(
+    pool: Mapping[str, Slots], wanted: SlotsOrWeights, tolerance: int
+) -> dict[tuple[str, str], Slots]:
+    """Return the slots of `pool` that have to move to match the weights, by source and target."""
+    shares = slot_shares(wanted)
+    goal = {}
+    slack = {}
+    for name in pool:
+        has_weight = name in wanted and not isinstance(wanted[name], Slots)
+        goal[name] = shares[name] if has_weight else 0
+        slack[name] = max(1, goal[name] * tolerance // 100) if tolerance else 0
+    counts = {name: len(slots) for name, slots in pool.items()}
+    to_send, to_receive = amounts_to_move(counts, goal, slack)
+    if not to_send:
+        return {}
+    offered = {source: _slots_to_give(pool[source], count) for source, count in to_send.items()}
+    return _match(pool, offered, to_receive, goal, slack)
 
 
 def _slots_to_give(slots: Slots, count: int) -> Slots:
     """Return `count` of a source's slots: its shortest ranges, and then the upper end of the next one."""
+
+    def shortest_then_highest(ends: tuple[int, int]) -> tuple[int, int]:
+        low, high = ends
+        return high - low, -low
+
     given: list[tuple[int, int]] = []
-    ranges = sorted(slots.ranges, key=lambda ends: (ends[1] - ends[0], -ends[0]))
+    ranges = sorted(slots.ranges, key=shortest_then_highest)
     for low, high in ranges:
         size = high - low + 1
         leaves_remainder = 0 < size - count <= _MAX_REMAINDER
-        if count and (not leaves_remainder or (low, high) == ranges[-1]):
-            given.append((max(low, high - count + 1), high))
-            count -= min(count, size)
+        is_last = (low, high) == ranges[-1]
+        if count and (is_last or not leaves_remainder):
+            taken = min(count, size)
+            given.append((high - taken + 1, high))
+            count -= taken
     return Slots.of(given)
 
 
@@ -105,13 +135,16 @@ def _match(
     slack: Mapping[str, int],
 ) -> dict[tuple[str, str], Slots]:
     """Return the `offered` slots by source and target, from the tidier of two drafts."""
-    in_order, by_neighbors = drafts = [_Draft(owned, to_receive) for _ in range(2)]
+    in_order = _Draft(owned, to_receive)
     in_order.give_in_order(offered.values())
+    by_neighbors = _Draft(owned, to_receive)
     given = by_neighbors.give_to_neighbors(union(offered.values()))
     by_neighbors.give_in_order(slots - given for slots in offered.values())
+    drafts = (in_order, by_neighbors)
     for draft in drafts:
         draft.absorb_remainders(goal, slack)
-    return min(drafts, key=lambda draft: draft.range_count() + len(draft.moves())).moves()
+    tidiest = min(drafts, key=lambda draft: draft.range_count() + len(draft.moves()))
+    return tidiest.moves()
 
 
 class _Piece(NamedTuple):
@@ -143,7 +176,9 @@ class _Draft:
         """Extend the targets' ranges into the `offered` slots next to them, and return the slots given."""
         rest = []
         for low, high in offered.ranges:
-            below, above = self._before[low - 1], self._before[high + 1]
+            below = self._before[low - 1]
+            above = self._before[high + 1]
+            # Each neighbor takes as many slots as it has room for. Those from `first` to `last` are left.
             first = min(low + self._room[below], high + 1)
             self._give(low, first - 1, below)
             last = max(high - self._room[above], first - 1)
@@ -158,10 +193,11 @@ class _Draft:
         for slots in offered:
             rest = slots
             while rest:
-                rest, given = rest.take(len(rest) - self._room[targets[-1]])
+                target = targets[-1]
+                rest, given = rest.take(len(rest) - self._room[target])
                 for low, high in given.ranges:
-                    self._give(low, high, targets[-1])
-                if not self._room[targets[-1]]:
+                    self._give(low, high, target)
+                if not self._room[target]:
                     targets.pop()
 
     def absorb_remainders(self, goal: Mapping[str, int], slack: Mapping[str, int]) -> None:
@@ -181,26 +217,32 @@ class _Draft:
             if takers and target not in neighbors and allows(target, -size):
                 taker = min(takers, key=lambda name: counts[name] - goal[name])
                 self._give(low, high, taker)
-                counts.update({taker: size, target: -size})
+                counts[taker] += size
+                counts[target] -= size
 
     def _pieces(self) -> list[_Piece]:
-        pieces, low = [], 0
+        pieces = []
+        low = 0
         for source, owned in groupby(self._before):
-            for target, slots in groupby(self._after[low : low + len([*owned])]):
-                size = len([*slots])
+            end = low + len(list(owned))
+            for target, slots in groupby(self._after[low:end]):
+                size = len(list(slots))
                 if source != target:
-                    pieces.append(_Piece(low, low + size - 1, source, target))
+                    high = low + size - 1
+                    pieces.append(_Piece(low, high, source, target))
                 low += size
         return pieces
 
     def moves(self) -> dict[tuple[str, str], Slots]:
         """Return the slots that move, by source and target."""
-        ranges = group_pairs(((source, target), (low, high)) for low, high, source, target in self._pieces())
+        ranges: defaultdict[tuple[str, str], list[tuple[int, int]]] = defaultdict(list)
+        for low, high, source, target in self._pieces():
+            ranges[source, target].append((low, high))
         return {pair: Slots.of(ends) for pair, ends in ranges.items()}
 
     def range_count(self) -> int:
         """Return how many ranges the primaries have after the moves."""
-        return sum(bool(name) for name, _ in groupby(self._after))
+        return sum(1 for name, _ in groupby(self._after) if name)
 
 
 def sort_pairs(pairs: Iterable[tuple[str, str]], owned: Iterable[str]) -> list[tuple[str, str]]:
@@ -223,11 +265,16 @@ def amounts_to_move(
     """
     deficit = {name: goal[name] - amount for name, amount in owned.items()}
     flexible = [name for name in owned if owned[name] and goal[name] and abs(deficit[name]) <= slack[name]]
-    changes = {**deficit, **dict.fromkeys(flexible, 0)}
+    changes = dict(deficit)
+    for name in flexible:
+        changes[name] = 0
     missing = sum(changes.values())  # positive: more sources are needed; negative: more targets
     for name in sorted(flexible, key=lambda name: -abs(deficit[name])):  # stable
-        if deficit[name] * missing < 0:
-            changes[name] = max(deficit[name], -missing) if missing > 0 else min(deficit[name], -missing)
-            missing += changes[name]
+        if missing > 0 and deficit[name] < 0:
+            changes[name] = max(deficit[name], -missing)
+        elif missing < 0 and deficit[name] > 0:
+            changes[name] = min(deficit[name], -missing)
+        missing += changes[name]
     to_send = {name: -amount for name, amount in changes.items() if amount < 0}
-    return to_send, {name: amount for name, amount in changes.items() if amount > 0}
+    to_receive = {name: amount for name, amount in changes.items() if amount > 0}
+    return to_send, to_receive

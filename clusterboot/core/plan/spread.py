@@ -13,7 +13,6 @@ from heapq import heapify, heappop, heappush
 from itertools import combinations
 
 from clusterboot.core.nodes.versions import RdbFormat, RdbFormats, rdb_readable
-from clusterboot.core.nodes.views import group_pairs
 from clusterboot.topology import Node
 
 # A replica and its primary. None in place of the replica is a vacancy: the primary has room for one more.
@@ -43,7 +42,10 @@ def closeness(primary: Node, replica: Node | None) -> int:
     if replica is None:
         return 0
     same_zone = primary.zone is not None and primary.zone == replica.zone
-    return 2 * same_zone + (primary.host == replica.host)
+    points = 2 if same_zone else 0
+    if primary.host == replica.host:
+        points += 1
+    return points
 
 
 def fill_level(counts: Iterable[int], more: int) -> tuple[int, int]:
@@ -79,18 +81,24 @@ def assign_replicas(
         return {}
     count = Counter({node.name: existing.get(node.name, 0) for node in primaries})
     height, extra = fill_level(count.values(), len(replicas))
-    fit = VersionFit(formats or {}, count, [node.name for node in replicas], height)
+    names = [node.name for node in replicas]
+    fit = VersionFit(formats or {}, counts=count, replicas=names, height=height)
     if not fit.possible:
-        fit = VersionFit({}, count, [], height)
+        fit = VersionFit(formats={}, counts=count, replicas=[], height=height)
     kept: dict[str, str] = {}
     for node in replicas:
         primary = preferred.get(node.name, "")
-        has_room = primary in count and count[primary] < height + bool(extra)
-        if has_room and fit.try_assign(primary, node.name, count[primary]):
-            extra -= count[primary] == height
+        limit = height + 1 if extra else height
+        if primary not in count or count[primary] >= limit:
+            continue
+        assigned = fit.try_assign(primary, node.name, count[primary])
+        if assigned:
+            if count[primary] == height:
+                extra -= 1
             count[primary] += 1
             kept[node.name] = primary
-    pairs = _assign_round_robin([node for node in replicas if node.name not in kept], primaries, count, fit)
+    unassigned = [node for node in replicas if node.name not in kept]
+    pairs = _assign_round_robin(unassigned, primaries, count, fit)
     return kept | _swap_for_distance(pairs, primaries, count, fit)
 
 
@@ -103,12 +111,17 @@ def improved_pairs(
     """
     count = Counter({node.name: fixed.get(node.name, 0) for node in primaries})
     count.update(primary.name for _, primary in pairs)
-    fit = VersionFit(formats, count, [], 0)
+    fit = VersionFit(formats, counts=count, replicas=[], height=0)
     improved = _even_out(pairs, primaries, count, fit)
     # Try swaps first among the replicas that must move anyway. Otherwise, if a run is interrupted, the next
     # plan could undo its changes.
     before = {replica.name: primary.name for replica, primary in pairs}
-    improved.sort(key=lambda pair: pair[0] is not None and before[pair[0].name] == pair[1].name)
+
+    def is_unchanged(pair: _Pair) -> bool:
+        replica, primary = pair
+        return replica is not None and before[replica.name] == primary.name
+
+    improved.sort(key=is_unchanged)
     return _swap_for_distance(improved, primaries, count, fit)
 
 
@@ -116,23 +129,27 @@ def _even_out(
     pairs: Iterable[_Pair], primaries: Sequence[Node], count: Counter[str], fit: VersionFit
 ) -> list[_Pair]:
     """Move replicas from the fullest primaries to those with at least two replicas fewer. Updates `count`."""
-    improved = [*pairs]
+    improved = list(pairs)
     while improved:
         fullest = max(count[primary.name] for _, primary in improved)
-        options = [
-            (count[node.name], closeness(node, replica), index, node)
-            for index, (replica, primary) in enumerate(improved)
-            if count[primary.name] == fullest
-            for node in primaries
-            if count[node.name] + 2 <= fullest and _fits(fit, node, replica)
-        ]
-        if not options:
+        best_rank: tuple[int, int] | None = None
+        best_move: tuple[int, Node] | None = None
+        for index, (replica, primary) in enumerate(improved):
+            if count[primary.name] != fullest:
+                continue
+            for node in primaries:
+                if count[node.name] + 2 <= fullest and _fits(fit, node, replica):
+                    rank = (count[node.name], closeness(node, replica))
+                    if best_rank is None or rank < best_rank:
+                        best_rank = rank
+                        best_move = (index, node)
+        if best_move is None:
             break
-        *_, index, primary = min(options, key=lambda option: option[:3])
-        replica, former = improved[index]
-        count[former.name] -= 1
-        count[primary.name] += 1
-        improved[index] = replica, primary
+        index, new_primary = best_move
+        replica, old_primary = improved[index]
+        count[old_primary.name] -= 1
+        count[new_primary.name] += 1
+        improved[index] = (replica, new_primary)
     return improved
 
 
@@ -140,8 +157,12 @@ def _assign_round_robin(
     replicas: Sequence[Node], primaries: Sequence[Node], count: Counter[str], fit: VersionFit
 ) -> list[_Pair]:
     """Deal out `replicas`. In each turn, the primary with the fewest gets the replica furthest from it."""
-    keyed = (((node.zone, node.host, fit.formats.get(node.name)), node) for node in replicas[::-1])
-    domains = list(group_pairs(keyed).values())
+    # A domain is a zone, host and format. Each has a stack of replicas, with the next one at the end.
+    stacks: dict[tuple[str | None, str, RdbFormat], list[Node]] = {}
+    for node in reversed(replicas):
+        domain = (node.zone, node.host, fit.formats.get(node.name))
+        stacks.setdefault(domain, []).append(node)
+    domains = list(stacks.values())
     order = {node.name: index for index, node in enumerate(replicas)}
     queue = [(count[node.name], index) for index, node in enumerate(primaries)]
     heapify(queue)
@@ -149,11 +170,12 @@ def _assign_round_robin(
     while domains:
         existing, index = heappop(queue)
         primary = primaries[index]
-        # A domain is a zone, host and format. Among equally distant domains, take from the one with the most
-        # replicas left, so that the last primaries still have a choice.
+        # Among equally distant domains, take from the one with the most replicas left, so that the last
+        # primaries still have a choice.
         domains.sort(key=lambda nodes: (closeness(primary, nodes[-1]), -len(nodes), order[nodes[-1].name]))
         for nodes in domains:
-            if fit.try_assign(primary.name, nodes[-1].name, existing):
+            assigned = fit.try_assign(primary.name, nodes[-1].name, existing)
+            if assigned:
                 heappush(queue, (existing + 1, index))
                 count[primary.name] += 1
                 pairs.append((nodes.pop(), primary))
@@ -174,26 +196,29 @@ def _swap_for_distance(
     height = min(count.values(), default=0)
     # A primary without an extra replica has a vacancy to swap with.
     pairs += [(None, node) for node in primaries if count[node.name] == height]
-    better = len({(node.zone, node.host) for pair in pairs for node in pair if node is not None}) > 1
-    while better:
-        better = False
+    locations = {(node.zone, node.host) for pair in pairs for node in pair if node is not None}
+    may_improve = len(locations) > 1
+    while may_improve:
+        may_improve = False
         for left, (replica, primary) in enumerate(pairs):
             current = closeness(primary, replica)
             if not current:
                 continue
-            for right, (other, its_primary) in enumerate(pairs):
-                swapped = closeness(primary, other) + closeness(its_primary, replica)
-                if current + closeness(its_primary, other) <= swapped:
+            for right, (other_replica, other_primary) in enumerate(pairs):
+                unswapped = current + closeness(other_primary, other_replica)
+                swapped = closeness(primary, other_replica) + closeness(other_primary, replica)
+                if unswapped <= swapped:
                     continue
-                if not (_fits(fit, primary, other) and _fits(fit, its_primary, replica)):
+                if not (_fits(fit, primary, other_replica) and _fits(fit, other_primary, replica)):
                     continue
-                if other is None:
-                    if count[primary.name] != height + 1 or count[its_primary.name] != height:
+                if other_replica is None:
+                    if count[primary.name] != height + 1 or count[other_primary.name] != height:
                         continue
                     count[primary.name] -= 1
-                    count[its_primary.name] += 1
-                pairs[left], pairs[right] = (other, primary), (replica, its_primary)
-                better = True
+                    count[other_primary.name] += 1
+                pairs[left] = (other_replica, primary)
+                pairs[right] = (replica, other_primary)
+                may_improve = True
                 break
     return {replica.name: primary.name for replica, primary in pairs if replica is not None}
 
@@ -223,10 +248,15 @@ class VersionFit:
     @property
     def possible(self) -> bool:
         """Whether an assignment exists (Hall's marriage theorem, checked for replicas and for primaries)."""
-        return not self.formats or (
-            _has_enough_matches(self._unassigned, self._room, lambda reader, sent: rdb_readable(sent, reader))
-            and _has_enough_matches(self._need, self._unassigned, rdb_readable)
-        )
+        if not self.formats:
+            return True
+
+        def reads(reader: RdbFormat, sent: RdbFormat) -> bool:
+            return rdb_readable(sent, reader)
+
+        if not _has_enough_matches(wanted=self._unassigned, offered=self._room, fits=reads):
+            return False
+        return _has_enough_matches(wanted=self._need, offered=self._unassigned, fits=rdb_readable)
 
     def can_replicate(self, primary: str, replica: str) -> bool:
         """Return whether `replica` can replicate `primary`."""
@@ -238,10 +268,10 @@ class VersionFit:
             return True
         if existing > self._height or not self.can_replicate(primary, replica):
             return False
-        self._adjust(primary, replica, existing, -1)
+        self._adjust(primary, replica, existing, delta=-1)
         if self.possible:
             return True
-        self._adjust(primary, replica, existing, 1)
+        self._adjust(primary, replica, existing, delta=1)
         return False
 
     def _adjust(self, primary: str, replica: str, existing: int, delta: int) -> None:
@@ -260,12 +290,16 @@ def _has_enough_matches(
     Checking every subset is cheap, because a cluster has only a few formats.
     """
     used = [version for version, count in wanted.items() if count]
-    return all(
-        sum(wanted[version] for version in subset)
-        <= sum(count for other, count in offered.items() if any(fits(version, other) for version in subset))
-        for size in range(1, len(used) + 1)
-        for subset in combinations(used, size)
-    )
+    for size in range(1, len(used) + 1):
+        for subset in combinations(used, size):
+            needed = sum(wanted[version] for version in subset)
+            matches = 0
+            for other, count in offered.items():
+                if any(fits(version, other) for version in subset):
+                    matches += count
+            if matches < needed:
+                return False
+    return True
 
 
 def quotas_by_format(candidates: Iterable[RdbFormat], count: int) -> Iterator[dict[RdbFormat, int]]:
@@ -277,15 +311,20 @@ def quotas_by_format(candidates: Iterable[RdbFormat], count: int) -> Iterator[di
     """
     available = Counter(candidates)
     known = sorted(version for version in available if version is not None)
-    ranked = [version for version in known if all(rdb_readable(*sorted((version, other))) for other in known)]
+    # A format has a rank if it reads all older formats, and all newer formats read it.
+    ranked = []
+    for version in known:
+        if all(rdb_readable(sent=min(version, other), reader=max(version, other)) for other in known):
+            ranked.append(version)
     unranked = [version for version in known if version not in ranked]
+    limits = [available[version] for version in unranked]
     for unknown in range(min(available[None], count) + 1):
         left = count - unknown
         base: dict[RdbFormat, int] = {None: unknown}
         for version in ranked:
             base[version] = min(available[version], left)
             left -= base[version]
-        for split in _splits(left, [available[version] for version in unranked]):
+        for split in _splits(left, limits):
             yield base | dict(zip(unranked, split, strict=True))
 
 
@@ -295,6 +334,9 @@ def _splits(count: int, limits: Sequence[int]) -> Iterator[tuple[int, ...]]:
         if not count:
             yield ()
         return
-    for first in range(max(0, count - sum(limits[1:])), min(count, limits[0]) + 1):
-        for rest in _splits(count - first, limits[1:]):
+    first_limit, *other_limits = limits
+    least = max(0, count - sum(other_limits))
+    most = min(count, first_limit)
+    for first in range(least, most + 1):
+        for rest in _splits(count - first, other_limits):
             yield (first, *rest)

@@ -14,10 +14,10 @@ from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from typing import Literal, NamedTuple
 
-from clusterboot.base.slots import NO_SLOTS, Slots
+from clusterboot.base.slots import Slots
 from clusterboot.core.nodes.addressing import meet_address
 from clusterboot.core.nodes.ports import dials_old_address
-from clusterboot.core.nodes.views import Views
+from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.plan.placement import Placement
 from clusterboot.topology import Topology
 
@@ -104,9 +104,11 @@ def detach_step(replica: str, primary: str, views: Views) -> Detach:
     need RESET HARD.
     """
     if views[replica].kind == "valkey" and views[replica].version >= (9, 1):
-        return Detach(replica, primary, "REPLICATE NO ONE")
-    without_shard_ids = all((1,) < view.version < (7, 2) for view in views.values())
-    return Detach(replica, primary, "RESET SOFT" if without_shard_ids else "RESET HARD")
+        return Detach(replica, primary, by="REPLICATE NO ONE")
+    # An unknown version is 0.0.0, and may have shard IDs.
+    if all(view.version.major > 0 and view.version < (7, 2) for view in views.values()):
+        return Detach(replica, primary, by="RESET SOFT")
+    return Detach(replica, primary, by="RESET HARD")
 
 
 class BumpEpoch(NamedTuple):
@@ -159,6 +161,17 @@ class Reset(NamedTuple):
     kind: str = "reset"
 
 
+class Restart(NamedTuple):
+    """Restart `node`, a replica or a primary without slots. Only `roll` does this, so it is not a `Step`.
+
+    If `emptied` is set, the node is a primary whose slots must first be moved away.
+    """
+
+    node: str
+    emptied: bool = False
+    kind: str = "restart"
+
+
 _SlotStep = SetEpoch | BumpEpoch | AddSlots | DropSlots
 CommandStep = _SlotStep | Meet | Replicate | Failover | Detach | TakeOver | Forget | Reset
 """A step that consists of a single command."""
@@ -175,9 +188,11 @@ def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]
     addresses need a MEET.
     """
     bit = {view.id: 1 << index for index, view in enumerate(views.values())}
-    listed, linked = [], []
+    listed = []
+    linked = []
     for view in views.values():
-        mask = broken = 0
+        mask = 0
+        broken = 0
         for peer in view.peers:
             mask |= bit.get(peer.id, 0)
             if not peer.connected:
@@ -185,7 +200,8 @@ def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]
         listed.append(mask)
         linked.append(mask & ~broken)
     names = list(views)
-    return [list(names_in(mask, names)) for mask in mutual_groups(listed, linked if connected else listed)]
+    groups = mutual_groups(listed, linked if connected else listed)
+    return [list(names_in(group, names)) for group in groups]
 
 
 def mutual_groups(listed: Sequence[int], linked: Sequence[int]) -> list[int]:
@@ -197,14 +213,16 @@ def mutual_groups(listed: Sequence[int], linked: Sequence[int]) -> list[int]:
     unseen = (1 << len(listed)) - 1
     groups: list[int] = []
     while unseen:
-        members, frontier = 0, unseen & -unseen
+        members = 0
+        frontier = unseen & -unseen  # the lowest set bit
         while frontier:
             bit = frontier & -frontier
             index = bit.bit_length() - 1
             members |= bit
             unseen &= ~bit
             frontier &= ~bit
-            for peer in _bit_indexes(listed[index] & unseen & ~frontier):
+            candidates = listed[index] & unseen & ~frontier
+            for peer in _bit_indexes(candidates):
                 peer_bit = 1 << peer
                 if listed[peer] & bit and (linked[index] & peer_bit or linked[peer] & bit):
                     frontier |= peer_bit
@@ -219,8 +237,9 @@ def names_in(mask: int, names: Sequence[str]) -> Iterator[str]:
 
 def _bit_indexes(mask: int) -> Iterator[int]:
     while mask:
-        yield (mask & -mask).bit_length() - 1
-        mask &= mask - 1  # clear the lowest set bit
+        lowest_bit = mask & -mask
+        yield lowest_bit.bit_length() - 1
+        mask ^= lowest_bit
 
 
 class Plan(NamedTuple):
@@ -241,27 +260,48 @@ def plan_steps(topology: Topology, target: Placement, views: Views | None = None
     `views` must include every node in the topology. The order is epochs, slots, MEET, REPLICATE. A REPLICATE
     is planned whether or not its node knows the primary yet.
     """
-    groups = [[node.name] for node in topology.nodes] if views is None else connected_groups(views)
+    if views is None:
+        groups = [[node.name] for node in topology.nodes]
+    else:
+        groups = connected_groups(views)
     meets = _meet_steps(topology, groups, views)
     if topology.slots == "none":
-        return Plan(meets, len(groups))
-    slots = [
-        AddSlots(name, missing)
-        for name, place in target.places.items()
-        # A replica that should become a primary gets its slots through a failover.
-        if not (views and views[name].me.is_replica)
-        and (missing := place.slots - (views[name].me.slots if views else NO_SLOTS))
-    ]
-    replicates = [
-        Replicate(name, primary)
-        for name, primary in target.primary_of.items()
-        if views is None
-        # Skip a replica that has the same primary as its planned primary. That shared primary is lost, and
-        # its replicas switch on their own once the planned primary takes over.
-        or (views[name].me.primary_id or name) not in (views[primary].id, views[primary].me.primary_id)
-        or dials_old_address(views[name], views[primary])
-    ]
-    return Plan((*_epoch_steps(target, views), *slots, *meets, *replicates), len(groups))
+        return Plan(steps=meets, groups=len(groups))
+    steps: tuple[Step, ...] = (
+        *_epoch_steps(target, views),
+        *_slot_steps(target, views),
+        *meets,
+        *_replicate_steps(target, views),
+    )
+    return Plan(steps, groups=len(groups))
+
+
+def _slot_steps(target: Placement, views: Views | None) -> Iterator[AddSlots]:
+    for name, place in target.places.items():
+        missing = place.slots
+        if views:
+            if views[name].me.is_replica:
+                continue  # a replica that should become a primary gets its slots through a failover
+            missing -= views[name].me.slots
+        if missing:
+            yield AddSlots(name, missing)
+
+
+def _replicate_steps(target: Placement, views: Views | None) -> Iterator[Replicate]:
+    for name, primary in target.primary_of.items():
+        if views is None or _needs_replicate(views[name], views[primary]):
+            yield Replicate(name, primary)
+
+
+def _needs_replicate(replica: View, planned_primary: View) -> bool:
+    current_id = replica.me.primary_id
+    if not current_id:
+        return True
+    # Skip a replica that has the same primary as its planned primary. That shared primary is lost, and
+    # its replicas switch on their own once the planned primary takes over.
+    if current_id not in (planned_primary.id, planned_primary.me.primary_id):
+        return True
+    return dials_old_address(replica, planned_primary)
 
 
 def _meet_steps(topology: Topology, groups: Sequence[Sequence[str]], views: Views | None) -> tuple[Meet, ...]:
@@ -270,7 +310,9 @@ def _meet_steps(topology: Topology, groups: Sequence[Sequence[str]], views: View
     nodes = {node.name: node for node in topology.nodes}
 
     def meet(name: str, peer: str) -> Meet:
-        return Meet(name, peer, *meet_address(nodes[peer], views[peer] if views else None))
+        view = views[peer] if views else None
+        host, port, bus_port = meet_address(nodes[peer], view)
+        return Meet(name, peer, host, port, bus_port)
 
     if topology.strategy == "chain":
         # Each group's last node meets the next group's first node, in topology order.
@@ -297,7 +339,9 @@ def _epoch_steps(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
     used = {view.me.epoch for view in views.values()}
     chosen = _outranking_epochs(views)
     epoch = 0
-    for name, place in sorted(target.places.items(), key=lambda item: item[1].role == "primary"):
+    replicas_first = sorted(target.places, key=lambda name: target.places[name].role == "primary")
+    for name in replicas_first:
+        place = target.places[name]
         if not place.slots and (place.role == "primary" or serving):
             continue
         epoch += 1
@@ -317,19 +361,10 @@ def _outranking_epochs(views: Views) -> dict[str, int]:
     owner had the higher epoch, the node would lose its slots and keys when it joined.
     """
     owners = [name for name, view in views.items() if view.me.slots]
-    alone = [
-        name for name in owners if len(owners) > 1 and views[name].key_count and len(views[name].peers) == 1
-    ]
-    highest = max(peer.epoch for peer in views.lines) if alone else 0
-    return {name: highest + offset for offset, name in enumerate(alone, 1) if not views[name].me.epoch}
-
-
-class Restart(NamedTuple):
-    """Restart `node`, a replica or a primary without slots.
-
-    If `emptied` is set, the node is a primary whose slots must first be moved away.
-    """
-
-    node: str
-    emptied: bool = False
-    kind: str = "restart"
+    if len(owners) < 2:
+        return {}
+    alone = [name for name in owners if views[name].key_count and len(views[name].peers) == 1]
+    if not alone:
+        return {}
+    highest = max(peer.epoch for peer in views.lines)
+    return {name: epoch for epoch, name in enumerate(alone, start=highest + 1) if not views[name].me.epoch}
