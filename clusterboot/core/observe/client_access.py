@@ -6,7 +6,6 @@ import asyncio
 import time
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from itertools import compress, starmap
 
 from clusterboot.base.addresses import Endpoint
 from clusterboot.base.x509 import Certificate
@@ -16,6 +15,7 @@ from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.core.observe.look import look_at
 from clusterboot.errors import Problem, warning
 from clusterboot.topology import Topology
+from clusterboot.topology.address import MAX_PORT
 from clusterboot.wire.ask import CLUSTER_INFO, Asker, as_text, ask_all
 from clusterboot.wire.resolve import probe_port
 from clusterboot.wire.tls import certificates_in_file, read_certificate, unverified_context
@@ -32,7 +32,10 @@ async def access_warnings(fleet: Asker, topology: Topology, views: Views, until:
     tls = topology.tls
     try:
         async with asyncio.timeout_at(until):
-            chains = await (_session_chains(fleet, views) if tls else _tls_port_chains(views))
+            if tls:
+                chains = await _session_chains(fleet, views)
+            else:
+                chains = await _tls_port_chains(views)
             warnings = await _address_warnings(fleet, topology, views, chains)
     except TimeoutError:
         return [warning("not-compared", "could not check addresses and certificates within the timeout.")]
@@ -45,16 +48,20 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
     redirects = addresses.find_redirects(topology, views)
     if any(redirect.is_suspect for redirect in redirects):
         # The views may be from a moment when new nodes did not know their own address yet.
-        redirects = addresses.find_redirects(topology, (await look_at(fleet, views)).views)
+        again = await look_at(fleet, views)
+        redirects = addresses.find_redirects(topology, again.views)
     warnings: list[Problem] = []
-    if tls := topology.tls:
-        checks_names = tls.verify and not tls.server_name
-        verified = {name: chain[0] for name, chain in chains.items() if chain and checks_names}
+    tls = topology.tls
+    if tls:
+        verified = {}
+        if tls.verify and not tls.server_name:  # only then are the names in a certificate checked
+            verified = {name: chain[0] for name, chain in chains.items() if chain}
         warnings += addresses.tls_address_warnings(redirects, verified)
         redirects = [redirect for redirect in redirects if not redirect.is_plaintext]
-    reachable = await _reachable([*addresses.addresses_to_probe(redirects)])
+    reachable = await _reachable(list(addresses.addresses_to_probe(redirects)))
     reached = {redirect.node.name: redirect.reached for redirect in redirects if redirect.is_suspect}
-    replies, _ = await ask_all(reached, lambda name: fleet.ask(name, ("CLIENT", "INFO")))
+    replies, _away = await ask_all(reached, lambda name: fleet.ask(name, ("CLIENT", "INFO")))
+    # A node is reached directly if its end of the connection (laddr) has the address that was dialed.
     direct = {name for name, [client] in replies.items() if f" laddr={reached[name]} " in as_text(client)}
     return [*addresses.address_warnings(redirects, reachable, direct), *warnings]
 
@@ -63,11 +70,15 @@ async def _reachable(endpoints: Sequence[Endpoint]) -> set[Endpoint]:
     """Return the endpoints that accept a connection. They come from nodes, so nothing is sent to them."""
     gate = asyncio.Semaphore(_MAX_PROBES)
 
-    async def is_open(host: str, port: int) -> bool:
+    async def is_open(endpoint: Endpoint) -> bool:
         async with gate:
-            return port < 2**16 and await probe_port(host, port, _PROBE_SECONDS) == "open"
+            if endpoint.port > MAX_PORT:
+                return False
+            state = await probe_port(endpoint.host, endpoint.port, _PROBE_SECONDS)
+            return state == "open"
 
-    return {*compress(endpoints, await asyncio.gather(*starmap(is_open, endpoints)))}
+    results = await asyncio.gather(*(is_open(endpoint) for endpoint in endpoints))
+    return {endpoint for endpoint, accepts in zip(endpoints, results, strict=True) if accepts}
 
 
 async def _session_chains(fleet: Asker, views: Views) -> Chains:
@@ -77,24 +88,28 @@ async def _session_chains(fleet: Asker, views: Views) -> Chains:
         return chains
     # A connection keeps its certificate when the node loads a new one, and --watch keeps its connections.
     with fleet.separate_connections() as fresh:
-        answered, _ = await ask_all(views, lambda name: fresh.ask(name, CLUSTER_INFO))
+        # Any command opens the connection. A node that does not answer keeps its earlier certificates.
+        answered, _away = await ask_all(views, lambda name: fresh.ask(name, CLUSTER_INFO))
         return chains | {name: fresh.certificates(name) for name in answered}
 
 
 async def _tls_port_chains(views: Views) -> Chains:
     """Return the certificates of nodes that use TLS with other clients or each other, but not with us."""
     ports = {name: to_int(view.config.get("tls-port", "")) for name, view in views.items()}
-    names = [name for name, port in ports.items() if 0 < port < 2**16]
+    names = [name for name, port in ports.items() if 0 < port <= MAX_PORT]
     if not names:
         return {}
-    chains, context, gate = {}, unverified_context(), asyncio.Semaphore(_MAX_PROBES)
+    chains = {}
+    context = unverified_context()
+    gate = asyncio.Semaphore(_MAX_PROBES)
 
     async def read(name: str) -> None:
         async with gate:
-            if certificate := await read_certificate(context, views[name].ip, ports[name]):
+            certificate = await read_certificate(context, views[name].ip, ports[name])
+            if certificate:
                 chains[name] = [certificate]
 
     with suppress(TimeoutError):
         async with asyncio.timeout(_PROBE_SECONDS):
-            await asyncio.gather(*map(read, names))
+            await asyncio.gather(*(read(name) for name in names))
     return {name: chains[name] for name in names if name in chains}

@@ -29,12 +29,16 @@ from clusterboot.topology import Node, Topology
 from clusterboot.wire.ask import CLUSTER_LINKS, CLUSTER_NODES, Asker, as_text, now, poll_while
 from clusterboot.wire.replies import Command, as_list
 
-# How many observers to query, and how many if a node has an unexpected address or keeps reconnecting.
-# Two are not enough: if both have clones, each observer may stay connected to just one of the two servers
-# that have the other's ID. Only a third observer then reveals the clones.
-_OBSERVERS, _MORE_OBSERVERS = 3, 8
+# How many observers to query. Two are not enough: if both have clones, each observer may stay connected to
+# just one of the two servers that have the other's ID. Only a third observer then reveals the clones.
+_OBSERVERS = 3
+# How many to query if a node has an unexpected address or keeps reconnecting.
+_MORE_OBSERVERS = 8
 _LINK_QUERIES: tuple[Command, ...] = (CLUSTER_LINKS, ("INFO", "server"))
-_SEARCH_SECONDS, _LONG_SEARCH_SECONDS = 1.0, 10.0
+# Max seconds to poll while there is any doubt.
+_SEARCH_SECONDS = 1.0
+# Max further seconds while a node keeps reconnecting.
+_LONG_SEARCH_SECONDS = 10.0
 # A node that restarts connects once. One that has a clone connects ten times a second.
 _MAX_CONNECTIONS = 3
 # Seconds between looks. A node and its clone each connect to their peers every 100 ms. If one always connects
@@ -77,7 +81,7 @@ class _Search:
         nodes = {node.name: node for node in topology.nodes}
         self._tls = topology.tls
         self._logins = {name: node.auth for name, node in nodes.items()}
-        self._addresses = {view.id: {*listed_addresses(nodes[name], view)} for name, view in views.items()}
+        self._addresses = {view.id: set(listed_addresses(nodes[name], view)) for name, view in views.items()}
         # The cluster node at each queried address, or None if there is none.
         self._view_at: dict[Endpoint, View | None] = {
             Endpoint(view.ip, nodes[name].port): view for name, view in views.items()
@@ -87,12 +91,25 @@ class _Search:
         self._history: defaultdict[tuple[str, str], list[Endpoint]] = defaultdict(list)
         # When each observer has accepted connections from each ID.
         self._connections: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
-        unexpected = {id(peer) for peer in views.lines if self._has_other_address(peer)}
-        witnesses = [name for name in views if unexpected and unexpected & {*map(id, views[name].peers)}]
-        observers = [*dict.fromkeys((*witnesses, *views))]
-        self._observers = observers[: _MORE_OBSERVERS if unexpected else _OBSERVERS]
+        self._observers = self._first_observers()
         # These are recent enough for the first look.
         self._first_lines = {name: views[name].peers for name in self._observers}
+
+    def _first_observers(self) -> list[str]:
+        """Return the nodes to query, starting with those that list a node at an unexpected address."""
+        views = self._views
+        # Equal lines share one object, so they can be compared by identity.
+        unexpected = {id(peer) for peer in views.lines if self._has_other_address(peer)}
+        if not unexpected:
+            return list(views)[:_OBSERVERS]
+        witnesses = [name for name, view in views.items() if unexpected.intersection(map(id, view.peers))]
+        return self._filled_up(witnesses)
+
+    def _filled_up(self, observers: list[str]) -> list[str]:
+        """Return `observers` followed by other nodes, up to the higher number of observers."""
+        chosen = set(observers)
+        others = [name for name in self._views if name not in chosen]
+        return (observers + others)[:_MORE_OBSERVERS]
 
     def _has_other_address(self, line: Peer) -> bool:
         """Whether a CLUSTER NODES line lists a node at an address that is not known to be the node's own."""
@@ -101,12 +118,15 @@ class _Search:
     def _record_addresses(self, observer: str, lines: Iterable[Peer]) -> None:
         for line in lines:
             listed = self._history[observer, line.id]
-            if line.id in self._addresses and line.ip and not line.myself and listed[-1:] != [_address(line)]:
-                listed.append(_address(line))
+            if line.id in self._addresses and line.ip and not line.myself:
+                address = _address(line)
+                if not listed or listed[-1] != address:
+                    listed.append(address)
 
     async def suspects_clones(self) -> bool:
         """Look once more; return whether any node may still have a clone."""
-        return any(await asyncio.gather(*map(self._poll_observer, self._observers)))
+        suspicions = await asyncio.gather(*(self._poll_observer(name) for name in self._observers))
+        return any(suspicions)
 
     async def suspects_hidden_clones(self) -> bool:
         """Return whether a node keeps reconnecting for no known reason; if so, ask more observers.
@@ -117,19 +137,21 @@ class _Search:
         explained = {id_ for id_, addresses in self._silent_clones().items() if addresses}
         explained |= self._answering_clones().keys()
         explained |= {id_ for id_, view in self._by_id.items() if has_overflowed_links(view)}
+        reconnecting = [pair for pair, times in self._connections.items() if len(times) > _MAX_CONNECTIONS]
         # The reason may be at either end of the link.
-        pairs = (pair for pair, times in self._connections.items() if len(times) > _MAX_CONNECTIONS)
-        if all(explained & {self._views[observer].id, id_} for observer, id_ in pairs):
+        if all(id_ in explained or self._views[observer].id in explained for observer, id_ in reconnecting):
             return False
-        self._observers = [*dict.fromkeys((*self._observers, *self._views))][:_MORE_OBSERVERS]
+        self._observers = self._filled_up(self._observers)
         return await self.suspects_clones()
 
     async def _poll_observer(self, observer: str) -> bool:
         lines = self._first_lines.pop(observer, ())
-        listing = () if lines else (CLUSTER_NODES,)
         try:
-            links, info, *nodes = await self._fleet.ask(observer, *_LINK_QUERIES, *listing)
-            lines = lines or parse_nodes(as_text(*nodes))
+            if lines:
+                links, info = await self._fleet.ask(observer, *_LINK_QUERIES)
+            else:
+                links, info, nodes = await self._fleet.ask(observer, *_LINK_QUERIES, CLUSTER_NODES)
+                lines = parse_nodes(as_text(nodes))
         except (NodeFailed, ValueError):
             return False
         self._record_addresses(observer, lines)
@@ -151,7 +173,8 @@ class _Search:
         listed = self._history.get((observer, line.id))
         if not listed:
             return False
-        unexpected = any(not self._is_ruled_out(at, line.id) for at in {*listed} - self._addresses[line.id])
+        other_addresses = set(listed) - self._addresses[line.id]
+        unexpected = any(not self._is_ruled_out(at, line.id) for at in other_addresses)
         if linked is None:
             return unexpected
         if line.id not in linked:
@@ -171,22 +194,25 @@ class _Search:
             self._queries[at] = asyncio.ensure_future(self._query(at))
 
     async def _query(self, at: Endpoint) -> None:
-        node = Node(str(at), *at)
+        node = Node(name=str(at), host=at.host, port=at.port)
         with suppress(NodeFailed):  # too few open files
             self._fleet.add(node)
             look = await look_at(self._fleet, [node.name])
             view = look.views.get(node.name)
             if view is not None or look.away[node.name].cause in _NO_NODE_CAUSES:
                 self._view_at[at] = view
-            if view and view.run_id and view.run_id in {member.run_id for member in self._views.values()}:
+            member_run_ids = {member.run_id for member in self._views.values()}
+            if view and view.run_id and view.run_id in member_run_ids:  # a member at a second address
                 self._addresses.setdefault(view.id, set()).add(at)
 
     def _answering_clones(self) -> defaultdict[str, dict[Endpoint, View]]:
         """Return the other servers that answer with a node's ID, by that ID and their address."""
         clones: defaultdict[str, dict[Endpoint, View]] = defaultdict(dict)
-        run_ids = {view.run_id for view in self._views.values()} | {""}
+        run_ids = {view.run_id for view in self._views.values()}
         for at, view in self._view_at.items():
-            if view is not None and view.id in self._by_id and view.run_id not in run_ids:
+            if view is None or not view.run_id:
+                continue
+            if view.id in self._by_id and view.run_id not in run_ids:
                 run_ids.add(view.run_id)
                 clones[view.id][at] = view
         return clones
@@ -197,17 +223,19 @@ class _Search:
         for (_, id_), listed in self._history.items():
             # A node that has merely moved is never listed at its former address again.
             if len(listed) > 2:
-                silent[id_] |= {at for at in {*listed} - self._addresses[id_] if not self._view_at.get(at)}
+                other_addresses = set(listed) - self._addresses[id_]
+                silent[id_] |= {at for at in other_addresses if not self._view_at.get(at)}
         return silent
 
     async def problems(self) -> tuple[Problem, ...]:
         """Return a problem for each node with a clone."""
-        clones, silent = self._answering_clones(), self._silent_clones()
+        clones = self._answering_clones()
+        silent = self._silent_clones()
         names = [self._by_id[id_].name for id_ in self._by_id if clones[id_] or silent[id_]]
         # A node may have restarted in the meantime, and answer at both addresses.
-        current = (await look_at(self._fleet, names, until=now() + _SEARCH_SECONDS)).views
+        look = await look_at(self._fleet, names, until=now() + _SEARCH_SECONDS)
         problems = []
-        for view in current.values():
+        for view in look.views.values():
             confirmed = {at: clone for at, clone in clones[view.id].items() if clone.run_id != view.run_id}
             if confirmed or silent[view.id]:
                 auth = self._logins[view.name]

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Container, Mapping
 
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.keys.key_copies import home_shards, nodes_losing_keys
@@ -15,7 +15,7 @@ from clusterboot.core.observe.survey import SMALL_CLUSTER
 from clusterboot.core.safety import rescue
 from clusterboot.core.safety.held_syncs import unheld_nodes
 from clusterboot.errors import NodeFailed, Problem
-from clusterboot.topology import Node, Topology
+from clusterboot.topology import Auth, Node, Topology
 from clusterboot.wire.ask import Asker
 
 # Seconds before rechecking something that may look like a problem only for a moment.
@@ -54,13 +54,15 @@ async def examine_closely(
     original settings of the nodes that an earlier version of clusterboot left lowered.
     """
     goal = find_goal(views)
-    if clones := await find_clones(fleet, topology, views):
+    clones = await find_clones(fleet, topology, views)
+    if clones:
         return goal._replace(clones=clones)
     if goal.unconfirmed:
         await asyncio.sleep(RECHECK_SECONDS)
         again = await look_at(fleet, views, until=until)
         # A refusal stands unless the second look disproves it.
-        views = views if again.away else with_marks(again.views, recorded)
+        if not again.away:
+            views = with_marks(again.views, recorded)
         return find_goal(views, seen_before=goal.unconfirmed)
     return goal
 
@@ -69,8 +71,36 @@ async def _check_cluster_merge(
     fleet: Asker, topology: Topology, views: Views, away: Mapping[str, str], *, until: float
 ) -> tuple[Problem, ...]:
     """Return a problem if members that are not in the topology belong, or may belong, to another cluster."""
-    auth, unlisted, silent, asked = topology.nodes[0].auth, Views(), dict[str, Problem](), set[str]()
+    auth = topology.nodes[0].auth
     sync_sources = {view.me.primary_id for view in views.values() if view.key_count and not view.in_sync}
+    unlisted, silent = await _look_at_unlisted(fleet, views, sync_sources, auth, until)
+    try:
+        at_risk = await nodes_losing_keys(fleet, views, unlisted)
+        if at_risk and not unheld_nodes(unlisted.values()):
+            old_primaries = await home_shards(fleet, unlisted)
+        else:
+            old_primaries = {}
+        merged = rescue.merged_cluster_problems(
+            views, unlisted, at_risk, away=away, auth=auth, tls=topology.tls, old_primaries=old_primaries
+        )
+        problems = tuple(merged)
+        if problems:
+            return problems
+        unchecked = [problem for id_, problem in silent.items() if id_ in sync_sources]
+    except NodeFailed as error:
+        unchecked = list(error.problems)
+    if not unchecked:
+        return ()
+    return (rescue.merge_unchecked_problem(unchecked[0]),)
+
+
+async def _look_at_unlisted(
+    fleet: Asker, views: Views, sync_sources: Container[str | None], auth: Auth | None, until: float
+) -> tuple[Views, dict[str, Problem]]:
+    """Return the views of the members that are not in the topology and, by ID, why some do not answer."""
+    unlisted = Views()
+    silent: dict[str, Problem] = {}
+    asked: set[str] = set()
 
     def is_unrelated(line: Peer) -> bool:
         """Whether an unlisted node neither replicates one of our nodes nor is about to sync to one."""
@@ -79,28 +109,16 @@ async def _check_cluster_merge(
     while len(asked) < SMALL_CLUSTER:  # unlisted nodes may know more unlisted nodes
         outside = views.with_views(unlisted).outside_lines
         lines = [line for about in outside.values() for line in about.values()]
-        others = {line.address: line for line in lines if line.healthy and line.address not in asked}
-        if not others:
+        unasked = {line.address: line for line in lines if line.healthy and line.address not in asked}
+        if not unasked:
             break
-        ranked = sorted(others.values(), key=is_unrelated)
-        others = {line.address: line for line in ranked[: SMALL_CLUSTER - len(asked)]}
-        asked |= others.keys()
-        for name, peer in others.items():
-            fleet.add(Node(name, peer.ip, peer.port, auth=auth))
-        look = await look_at(fleet, others, until=until)
+        related_first = sorted(unasked.values(), key=is_unrelated)
+        room = SMALL_CLUSTER - len(asked)
+        batch = {line.address: line for line in related_first[:room]}
+        asked |= batch.keys()
+        for name, peer in batch.items():
+            fleet.add(Node(name, host=peer.ip, port=peer.port, auth=auth))
+        look = await look_at(fleet, batch, until=until)
         unlisted = unlisted.with_views(look.views)
-        silent |= {others[name].id: problem for name, problem in look.away.items()}
-    try:
-        at_risk = await nodes_losing_keys(fleet, views, unlisted)
-        old_primaries = (
-            await home_shards(fleet, unlisted) if at_risk and not unheld_nodes(unlisted.values()) else {}
-        )
-        merged = rescue.merged_cluster_problems(
-            views, unlisted, at_risk, away=away, auth=auth, tls=topology.tls, old_primaries=old_primaries
-        )
-        if problems := tuple(merged):
-            return problems
-        unchecked = [problem for id_, problem in silent.items() if id_ in sync_sources]
-    except NodeFailed as error:
-        unchecked = [*error.problems]
-    return tuple(map(rescue.merge_unchecked_problem, unchecked[:1]))
+        silent |= {batch[name].id: problem for name, problem in look.away.items()}
+    return unlisted, silent

@@ -21,12 +21,13 @@ async def discover(seed: Node, fleet: Asker, seconds: float, *, wait: float = 0.
     already contain `seed`.
     """
     until = now() + seconds
-    first = (await look_at(fleet, [seed.name], until=until, wait=wait)).all_views[seed.name]
+    look = await look_at(fleet, [seed.name], until=until, wait=wait)
+    first = look.all_views[seed.name]
     if len(first.peers) == 1 and not first.me.slots:
         message = f"{seed.name} is not part of a cluster: it knows no other nodes and has no slots."
         hint = f"to form one, write a topology file with 'clusterboot init {seed.address}', then run '{UP}'"
         raise NodeFailed.of("no-cluster", message, node=seed.name, hint=hint)
-    answers, _ = await reach_members(fleet, seed.host, [first], until=until)
+    answers, _silent = await reach_members(fleet, seed.host, [first], until=until)
     # The seed may be reachable only at the address that was given.
     return {first.id: (Endpoint(seed.host, seed.port), first), **answers}
 
@@ -48,33 +49,44 @@ async def reach_members(
     answers: dict[str, tuple[Endpoint, View]] = {}
     problems: dict[str, Problem] = {}
     asked: set[Endpoint] = set()
-    behind_nat = first.me.ip not in ("", first.ip)
     while True:
-        members = _known_members([*views, *(view for _, view in answers.values())])
+        reached = [view for _, view in answers.values()]
+        members = _known_members([*views, *reached])
         addresses: dict[str, Endpoint] = {}
         for id_, peer in members.items():
-            shared_host = host if behind_nat or peer.ip == first.ip else ""
-            on_first_host = is_loopback_address(peer.ip) and not is_loopback_address(first.ip)
-            hosts = (host if on_first_host else "", peer.ip, peer.hostname, shared_host)
-            candidates = (Endpoint(name, peer.port) for name in hosts if name)
-            untried = [address for address in candidates if address not in asked]
-            if peer.port and untried and id_ not in answers and id_ not in skipped:
+            if id_ in answers or id_ in skipped or not peer.port:
+                continue
+            untried = [address for address in _addresses_to_try(peer, first, host) if address not in asked]
+            if untried:
                 addresses[id_] = untried[0]
         if not addresses:
             return answers, {id_: problem for id_, problem in problems.items() if id_ not in answers}
         asked.update(addresses.values())
         named = {str(address): address for address in addresses.values()}
         for name, address in named.items():
-            fleet.add(Node(name, *address))
+            fleet.add(Node(name, host=address.host, port=address.port))
         look = await look_at(fleet, named, until=until)
         for name, view in look.views.items():
             if view.id in members and view.id not in skipped:
                 answers.setdefault(view.id, (named[name], view))
         away = {id_: look.away[str(at)] for id_, at in addresses.items() if str(at) in look.away}
-        problems = away | problems
+        problems = away | problems  # keep the problem of a member's first address
+
+
+def _addresses_to_try(member: Peer, first: View, host: str) -> list[Endpoint]:
+    """Return the addresses at which a member may answer, in order. `first` was reached at `host`."""
+    hosts = []
+    if is_loopback_address(member.ip) and not is_loopback_address(first.ip):
+        hosts.append(host)
+    hosts += [member.ip, member.hostname]
+    behind_nat = first.me.ip not in ("", first.ip)
+    if behind_nat or member.ip == first.ip:
+        hosts.append(host)
+    return [Endpoint(name, member.port) for name in hosts if name]
 
 
 def _known_members(views: Iterable[View]) -> dict[str, Peer]:
     """Return a CLUSTER NODES line for each member, by ID, preferring lines that have an address."""
     lines = [peer for view in views for peer in view.peers if not peer.handshake]
-    return {peer.id: peer for peer in sorted(lines, key=lambda peer: bool(peer.ip))}
+    lines.sort(key=lambda peer: bool(peer.ip))  # the last line about an ID wins
+    return {peer.id: peer for peer in lines}

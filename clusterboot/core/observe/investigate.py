@@ -6,7 +6,7 @@
   replicas are waiting for.
 - A primary's stats and client-output-buffer-limit show whether syncs keep restarting, and whether that limit
   is the cause.
-- The nodes' certificates show whether other nodes can accept them (`tls_evidence`).
+- The nodes' certificates and TLS settings show whether other nodes can accept them.
 - commandstats shows whether a node has run CLUSTER FORGET or CLUSTER MEET.
 """
 
@@ -15,6 +15,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from ssl import SSLContext
 from types import MappingProxyType
 from typing import TypeVar
 
@@ -29,15 +30,23 @@ from clusterboot.core.diagnosis.reasons import Findings
 from clusterboot.core.diagnosis.replica_buffer import LIMIT_SETTING, BufferStats, has_overflowed
 from clusterboot.core.diagnosis.replicas import sync_state, with_sync_crash_advice
 from clusterboot.core.diagnosis.wrong_address import real_bus_addresses
-from clusterboot.core.nodes.parsing import link_states, parse_fields, parse_nodes, with_silent, with_unlinked
+from clusterboot.core.nodes.parsing import (
+    has_succeeded,
+    link_states,
+    parse_fields,
+    parse_nodes,
+    with_silent,
+    with_unlinked,
+)
 from clusterboot.core.nodes.views import Views, handshake_addresses, to_int
-from clusterboot.core.observe.tls_evidence import add_certificates
-from clusterboot.errors import NodeFailed, Problem
-from clusterboot.topology import Topology
+from clusterboot.errors import NodeFailed, Problem, UsageError
+from clusterboot.topology import Tls, Topology
+from clusterboot.topology.address import MAX_PORT
 from clusterboot.wire import ask, replies
 from clusterboot.wire.ask import Asker, as_text, now, poll_while
-from clusterboot.wire.replies import Rejected, explain_reply, parse_config
+from clusterboot.wire.replies import Command, Rejected, explain_reply, parse_config
 from clusterboot.wire.resolve import probe_port
+from clusterboot.wire.tls import read_certificate, tls_context
 
 T = TypeVar("T")
 
@@ -58,9 +67,14 @@ _RETRY_SECONDS = 1.3
 _REPLICA_SECONDS = 0.5
 # A replica that leaves a query unanswered for this long counts as frozen.
 _FROZEN_SECONDS = 0.3
-# To catch a peer being dropped, read each node's peer list _PEER_LIST_READS times. Between reads, wait
-# _PAUSE_FRACTION of the time limit. A forgotten node appears and disappears about once a second.
-_PEER_LIST_READS, _PAUSE_FRACTION = 4, 0.29
+# How often to read each node's peer list, to catch a peer being dropped. A forgotten node appears and
+# disappears about once a second.
+_PEER_LIST_READS = 4
+# The pause between those reads, as a fraction of the time limit.
+_PAUSE_FRACTION = 0.29
+# Extra seconds allowed for reading certificates.
+_CERTIFICATE_SECONDS = 0.5
+_TLS_QUERIES = (("CONFIG", "GET", "tls-*cert-file"), ("CONFIG", "GET", "tls-auth-clients"))
 
 
 async def find_reasons(
@@ -82,34 +96,51 @@ async def find_reasons(
     its first look. Changes nothing and never raises.
     """
     end = now() + seconds
-    # `status` advises running `up` next, because nodes that have lost each other need a MEET to reconnect.
-    evidence = Evidence(first_syncs={**first_syncs}) if in_run else Evidence(rerun=f"then run '{UP}'")
     if in_run:
-        views = findings.views
-        silent = await find_away(fleet, findings.usable_views, seconds / 2)
-        causes = (*(with_sync_crash_advice(problem, views) for problem in silent), *findings.causes)
-        checks = (_explain_silence(fleet, problem, views, evidence, seconds / 4) for problem in causes)
-        findings = findings._replace(causes=tuple(await asyncio.gather(*checks)))
+        evidence = Evidence(first_syncs=dict(first_syncs))
+        findings = await _with_current_causes(fleet, findings, evidence, seconds)
+    else:
+        # `status` advises running `up` next, because nodes that lost each other need a MEET to reconnect.
+        evidence = Evidence(rerun=f"then run '{UP}'")
     answering = findings.usable_views
     bus = BusView(topology, answering, met)
     unsynced = [name for name, _ in findings.unsynced_replicas()]
     nodes = findings.verdict.nodes.items()
     lacking = {name for name, health in nodes if health.unseen or health.stale or health.handshakes}
-    # Check the healthy nodes too, but last, because servers tell each other which nodes were forgotten.
-    suspects = sorted(answering, key=lambda name: name not in lacking) if lacking & answering.keys() else []
-    investigation = _Investigation(fleet, bus, evidence, max(0.1, end - now()))
+    suspects = []
+    if lacking & answering.keys():
+        # Check the healthy nodes too, but last, because servers tell each other which nodes were forgotten.
+        suspects = sorted(answering, key=lambda name: name not in lacking)
+    investigation = _Investigation(fleet, bus, evidence, seconds=max(0.1, end - now()))
     for name, view in answering.items():
         evidence.handshakes[name] = {*handshakes.get(name, ()), *handshake_addresses(view.peers)}
-    limit = investigation.seconds + (_REPLICA_SECONDS if unsynced else 0.0)
-    failing = [name for pair in (*bus.gaps, *findings.unsynced_replicas()) for name in pair if name]
-    # The other nodes probably have the same kind of certificate, and the hint should cover them too.
-    sample = _sample(name for name in (*failing, *bus.names) if name in answering and name in bus.nodes)
-    # This comes first, because a node may count these connections as rejected, like those of a replica.
-    await add_certificates(fleet, bus, sample if failing else (), topology.tls, evidence)
+    limit = investigation.seconds
+    if unsynced:
+        limit += _REPLICA_SECONDS
+    failing_pairs = (*bus.gaps, *findings.unsynced_replicas())
+    failing = [name for pair in failing_pairs for name in pair if name]
+    if failing:
+        # The other nodes probably have the same kind of certificate, and the hint should cover them too.
+        sample = _sample(name for name in (*failing, *bus.names) if name in answering and name in bus.nodes)
+        # This comes first, because a node may count these connections as rejected, like those of a replica.
+        await _add_certificates(fleet, bus, sample, topology.tls, evidence)
     with suppress(TimeoutError):
         async with asyncio.timeout(limit):
             await asyncio.gather(*investigation.queries(unsynced, suspects))
     return diagnose(bus, findings, evidence)
+
+
+async def _with_current_causes(
+    fleet: Asker, findings: Findings, evidence: Evidence, seconds: float
+) -> Findings:
+    """Return the findings with the nodes that have stopped answering since the look added to their causes."""
+    views = findings.views
+    silent = await find_away(fleet, findings.usable_views, seconds / 2)
+    causes = [with_sync_crash_advice(problem, views) for problem in silent]
+    causes += findings.causes
+    checks = (_explain_silence(fleet, problem, views, evidence, seconds / 4) for problem in causes)
+    explained = await asyncio.gather(*checks)
+    return findings._replace(causes=tuple(explained))
 
 
 async def _explain_silence(
@@ -117,14 +148,51 @@ async def _explain_silence(
 ) -> Problem:
     """Return `problem`, unless it is about a replica that is silent because its syncs keep failing."""
     view = views.get(problem.node or "")
-    primary = views.name_by_id.get(view.me.primary_id or "") if view else None
-    if problem.cause is Cause.SILENT and view and primary and not view.in_sync:
+    if problem.cause is not Cause.SILENT or view is None or view.in_sync:
+        return problem
+    primary = views.name_by_id.get(view.me.primary_id or "")
+    if primary:
         with suppress(NodeFailed, TimeoutError):
             stats = await asyncio.wait_for(replica_buffer(fleet, primary), seconds)
             extra = extra_syncs(stats, views, evidence.first_syncs.get(primary))
             if extra > 0 and not stats.may_overflow:
                 return failed_syncs_problem(view.name, primary, evidence.rerun, lasts=extra > 1)
     return problem
+
+
+async def _add_certificates(
+    fleet: Asker, bus: BusView, names: Sequence[str], tls: Tls | None, evidence: Evidence
+) -> None:
+    """Add the certificates and TLS settings of `names` to `evidence`, if nodes use TLS with each other.
+
+    `tls` is from the topology. Never raises.
+    """
+
+    def uses_tls_with_peers(name: str) -> bool:
+        config = bus.views[name].config
+        return config.get("tls-cluster") == "yes" or config.get("tls-replication") == "yes"
+
+    async def read(name: str, context: SSLContext) -> None:
+        view = bus.views[name]
+        port = bus.nodes[name].port if tls else to_int(view.config.get("tls-port", ""))
+        certificate = None
+        if 0 < port <= MAX_PORT:
+            certificate = await read_certificate(context, view.ip, port)
+        with suppress(NodeFailed):
+            config_replies = await fleet.ask(name, *_TLS_QUERIES)
+            settings = parse_config(*config_replies)
+            evidence.tls_settings[name] = settings
+            if settings and certificate is not None:
+                evidence.certificates[name] = certificate
+
+    if not any(uses_tls_with_peers(name) for name in names):
+        return
+    # The topology may have no CA, and these connections carry neither passwords nor commands.
+    unverified = tls._replace(verify=False) if tls else Tls(verify=False)
+    with suppress(TimeoutError, UsageError):  # the user may be replacing the TLS files right now
+        context = tls_context(unverified)
+        async with asyncio.timeout(_CERTIFICATE_SECONDS):
+            await asyncio.gather(*(read(name, context) for name in names))
 
 
 async def find_away(fleet: Asker, names: Iterable[str], seconds: float = AWAY_CHECK_SECONDS) -> list[Problem]:
@@ -142,7 +210,8 @@ async def find_away(fleet: Asker, names: Iterable[str], seconds: float = AWAY_CH
             return replies.loading_problem(name)
         return explain_reply(state, name) if isinstance(state, Rejected) else None
 
-    answers = await asyncio.gather(*map(check, [*names][:_MAX_AWAY_CHECKS]))
+    checked = list(names)[:_MAX_AWAY_CHECKS]
+    answers = await asyncio.gather(*(check(name) for name in checked))
     return [problem for problem in answers if problem is not None]
 
 
@@ -171,16 +240,23 @@ class _Investigation:
         endpoints = [gap.address for gap in gaps]
         endpoints += [self._bus.bus_endpoint(peer) for _, peer in self._bus.one_sided_pairs()]
         endpoints += [*real_bus_addresses(self._bus), *possible_bus_addresses(self._bus)]
-        yield from map(self._probe, _sample(end for end in endpoints if is_ip_address(end.host)))
-        yield from map(self._wait_for_links, _sample(name for gap in gaps for name in (gap.node, gap.peer)))
-        replicas = _sample(name for name in unsynced if name in self._views)
-        primaries = [self._names.get(self._views[name].me.primary_id or "") for name in replicas]
-        yield from map(self._watch_replica, replicas, primaries)
-        yield from map(self._watch_primary, filter(None, _sample(primaries)))
+        for endpoint in _sample(endpoint for endpoint in endpoints if is_ip_address(endpoint.host)):
+            yield self._probe(endpoint)
+        unlinked = [name for gap in gaps for name in (gap.node, gap.peer)]
+        for name in _sample(unlinked):
+            yield self._wait_for_links(name)
+        primaries = []
+        for replica in _sample(name for name in unsynced if name in self._views):
+            primary = self._names.get(self._views[replica].me.primary_id or "")
+            if primary:
+                primaries.append(primary)
+            yield self._watch_replica(replica, primary)
+        for primary in _sample(primaries):
+            yield self._watch_primary(primary)
         yield self._find_forgotten(suspects[:MAX_SAMPLE])
 
     async def _probe(self, endpoint: Endpoint) -> None:
-        self.evidence.ports[endpoint] = await probe_port(*endpoint, self.seconds * 0.8)
+        self.evidence.ports[endpoint] = await probe_port(endpoint.host, endpoint.port, self.seconds * 0.8)
 
     async def _wait_for_links(self, name: str) -> None:
         """Poll a node until its missing links are up or clearly stay down; they may still be connecting."""
@@ -214,7 +290,9 @@ class _Investigation:
             others = [line for line in lines if not line.myself]
             endpoints = {line.id: self._bus.dialed_address(name, line) for line in others}
             established = dict.fromkeys(endpoints.values(), False)
-            established |= {endpoints[id_]: is_up for id_, is_up in link_states(links) if id_ in endpoints}
+            for id_, is_up in link_states(links):
+                if id_ in endpoints:
+                    established[endpoints[id_]] = is_up
             self.evidence.links[name] = established
 
     async def _watch_replica(self, name: str, primary: str | None) -> None:
@@ -234,10 +312,11 @@ class _Investigation:
             if isinstance(user, list) and len(user) == 2:
                 self.evidence.masteruser[name] = str(user[1])
             if primary is not None:
-                replication[primary] = parse_fields(*await self._fleet.ask(primary, ask.INFO_REPLICATION))
+                replication[primary] = await self._read_fields(primary, ask.INFO_REPLICATION)
             syncing = replication[name].get("master_sync_in_progress") == "1"
             queued = sync_state(self._views[name], replication.get(primary or "", {}), self._views)
-            return not (syncing or queued or replication[name].get("master_link_status") == "up")
+            is_linked = replication[name].get("master_link_status") == "up"
+            return not (syncing or queued or is_linked)
 
         with suppress(NodeFailed):
             await poll_while(is_idle, _RETRY_SECONDS, _LINK_SECONDS)
@@ -255,40 +334,42 @@ class _Investigation:
                 self.evidence.sync_delay[name] = to_int(str(delay[1]))
             before = parse_fields(*counters)
             await self._watch_syncs(name, until)
-            later = parse_fields(*await self._fleet.ask(name, *_COUNTER_QUERIES))
+            later = await self._read_fields(name, *_COUNTER_QUERIES)
             # The cause of earlier rejections may have been fixed, so wait for a new one.
-            counts = _rejected_commands, _rejected_connections
-            while now() < until and any(0 != count(before) == count(later) for count in counts):
+            while now() < until and _has_only_old_rejections(before, later):
                 await asyncio.sleep(0.1)
-                later = parse_fields(*await self._fleet.ask(name, *_COUNTER_QUERIES))
+                later = await self._read_fields(name, *_COUNTER_QUERIES)
             if _rejected_connections(later) > _rejected_connections(before):
                 self.evidence.rejecting.add(name)
             if _rejected_commands(later) > _rejected_commands(before):
-                # If clusterboot may not run CONFIG, ignore NOPERM, because our own attempts raise that count.
-                kinds = ("WRONGPASS", *(["NOPERM"] if isinstance(delay, list) else []), "NOAUTH")
-                errors = {kind: f"errorstat_{kind}" for kind in kinds}
-                grown = (kind for kind, error in errors.items() if before.get(error) != later.get(error))
-                self.evidence.denied[name] = next(grown, "")
+                may_run_config = isinstance(delay, list)
+                self.evidence.denied[name] = _new_login_error(before, later, may_run_config=may_run_config)
+
+    async def _read_fields(self, name: str, *queries: Command) -> dict[str, str]:
+        sections = await self._fleet.ask(name, *queries)
+        return parse_fields(*sections)
 
     async def _watch_syncs(self, name: str, end: float) -> None:
         """Count the syncs that start on a primary.
 
         If a replica's output buffer has ever overflowed, keep watching until `end` for another overflow.
         """
-        first, pause = await replica_buffer(self._fleet, name), self.seconds * 0.7
+        first = await replica_buffer(self._fleet, name)
+        await asyncio.sleep(self.seconds * 0.7)
         while True:
-            await asyncio.sleep(pause)
-            last, pause = await replica_buffer(self._fleet, name), 0.1
-            self.evidence.buffers[name] = first, last
+            last = await replica_buffer(self._fleet, name)
+            self.evidence.buffers[name] = (first, last)
             self.evidence.syncs[name] = last.syncs - first.syncs
             # A replica's next attempt shows whether it gets as far as asking for a sync.
-            suspect = last.disconnections or last.attempts == first.attempts > 1
+            awaits_attempt = first.attempts > 1 and last.attempts == first.attempts
+            suspect = last.disconnections or awaits_attempt
             if not suspect or has_overflowed(first, last) or now() >= end:
                 return
+            await asyncio.sleep(0.1)
 
     async def _find_forgotten(self, names: Sequence[str]) -> None:
         """Find the nodes that have run CLUSTER FORGET and, if there are any, the peers being dropped."""
-        await asyncio.gather(*map(self._read_command_stats, names))
+        await asyncio.gather(*(self._read_command_stats(name) for name in names))
         if not self.evidence.ran_forget:
             return
         listed = {name: {peer.id for peer in self._views[name].peers} for name in names}
@@ -303,12 +384,11 @@ class _Investigation:
         if view.version.major == 6 and "cluster_stats_messages_meet_sent" in view.cluster:
             self.evidence.ran_meet.add(name)
         with suppress(NodeFailed):
-            (stats,) = await self._fleet.ask(name, ask.COMMAND_STATS)
-            for command, nodes in (("forget", self.evidence.ran_forget), ("meet", self.evidence.ran_meet)):
-                fields = parse_fields(stats).get(f"cmdstat_cluster|{command}", "")
-                counts = dict(field.split("=", 1) for field in fields.split(",") if "=" in field)
-                if to_int(counts.get("calls", "")) > to_int(counts.get("failed_calls", "")):
-                    nodes.add(name)
+            stats = await self._read_fields(name, ask.COMMAND_STATS)
+            if has_succeeded(stats, "cluster|forget"):
+                self.evidence.ran_forget.add(name)
+            if has_succeeded(stats, "cluster|meet"):
+                self.evidence.ran_meet.add(name)
 
     async def _record_dropped(self, name: str, listed: set[str]) -> None:
         """Record the peers that a node has dropped since the last look, and update `listed`."""
@@ -322,7 +402,29 @@ class _Investigation:
 
 
 def _sample(values: Iterable[T]) -> list[T]:
-    return list(dict.fromkeys(values))[:MAX_SAMPLE]
+    """Return the first few distinct values, in order."""
+    distinct = list(dict.fromkeys(values))
+    return distinct[:MAX_SAMPLE]
+
+
+def _has_only_old_rejections(before: Mapping[str, str], later: Mapping[str, str]) -> bool:
+    """Whether a primary had rejected commands, or connections, but has rejected no more of them since."""
+    for count in (_rejected_commands, _rejected_connections):
+        if count(before) > 0 and count(later) == count(before):
+            return True
+    return False
+
+
+def _new_login_error(before: Mapping[str, str], later: Mapping[str, str], *, may_run_config: bool) -> str:
+    """Return the login or permission error whose count has changed, or an empty string."""
+    errors = ["WRONGPASS", "NOPERM", "NOAUTH"]
+    if not may_run_config:
+        errors.remove("NOPERM")  # clusterboot's own attempts raise that count
+    for error in errors:
+        counter = f"errorstat_{error}"
+        if before.get(counter) != later.get(counter):
+            return error
+    return ""
 
 
 def _rejected_connections(counters: Mapping[str, str]) -> int:
@@ -335,5 +437,10 @@ def _rejected_commands(counters: Mapping[str, str]) -> int:
 
     Error counts alone are misleading: every replica sends PING before it logs in, which counts as NOAUTH.
     """
-    calls = (counters.get(f"cmdstat_{command}", "") for command in ("replconf", "psync"))
-    return sum(to_int(line.partition("rejected_calls=")[2].partition(",")[0]) for line in calls)
+    total = 0
+    for command in ("replconf", "psync"):
+        line = counters.get(f"cmdstat_{command}", "")
+        _, _, rest = line.partition("rejected_calls=")
+        rejected, _, _ = rest.partition(",")
+        total += to_int(rejected)
+    return total

@@ -41,12 +41,16 @@ _WAIT_REASONS = {
     Cause.BUSY: "running a script",
     Cause.LOADING: "loading data",
 }
-# Min seconds before a node is retried, and max retries per second across all nodes.
-_MIN_RETRY_SECONDS, _MAX_ASKS_PER_SECOND = 0.25, 100
+# Min seconds before a node is retried.
+_MIN_RETRY_SECONDS = 0.25
+# Max retries per second across all nodes.
+_MAX_ASKS_PER_SECOND = 100
 # Min seconds between progress updates.
 _PROGRESS_SECONDS = 1.0
-# The fraction of the time limit that is reserved for the last look, and its maximum in seconds.
-_LAST_LOOK_FRACTION, _MAX_LOOK_SECONDS = 0.2, 5.0
+# The fraction of the time limit that is reserved for the last look.
+_LAST_LOOK_FRACTION = 0.2
+# Max seconds that are reserved for the last look.
+_MAX_LOOK_SECONDS = 5.0
 
 
 class Look(NamedTuple):
@@ -70,7 +74,8 @@ class Look(NamedTuple):
 def end_of_waiting(wait: float, until: float) -> float:
     """Return when to stop waiting: after `wait` seconds, or sooner to fit in a look before `until`."""
     start = now()
-    return min(start + wait, until - min(_LAST_LOOK_FRACTION * (until - start), _MAX_LOOK_SECONDS))
+    reserved = min(_LAST_LOOK_FRACTION * (until - start), _MAX_LOOK_SECONDS)
+    return min(start + wait, until - reserved)
 
 
 async def look_at(
@@ -93,23 +98,28 @@ async def look_at(
     `while_waiting` is a callback for work to do during the wait. It receives the views of the nodes that
     answer, and is called again whenever more nodes answer.
     """
-    names, start = tuple(names), now()
+    names = tuple(names)
+    start = now()
     end = end_of_waiting(wait, inf if until is None else until)
     away: dict[str, Problem] = {}
     while True:
         # Poll the nodes that answered earlier as well, because the wait may have lasted minutes.
-        look = await _look_once(fleet, [name for name in names if name not in away], until)
+        usable = [name for name in names if name not in away]
+        look = await _look_once(fleet, usable, until)
         away |= look.away
         if while_waiting and away and _all_temporary(away):
             await while_waiting(look.views)
         if not away or not _all_temporary(away) or now() >= end:
             break
-        if any(problem.lasting is Lasting.RISKS_KEYS for problem in rescue.urgent_problems(look.views, {})):
+        urgent = rescue.urgent_problems(look.views, {})
+        if any(problem.lasting is Lasting.RISKS_KEYS for problem in urgent):
             break
         away = await _wait_for_any(fleet, away, report, end)
     if wait and now() >= end:
         waited = f"clusterboot waited {duration(now() - start)} for it"
-        away |= {name: why.with_remarks(waited) for name, why in away.items() if why.cause in Cause.MAY_CLEAR}
+        for name, problem in away.items():
+            if problem.cause in Cause.MAY_CLEAR:
+                away[name] = problem.with_remarks(waited)
     order = [name for name in names if name in away]
     if wait:
         order.sort(key=lambda name: away[name].cause in Cause.MAY_CLEAR)  # persistent problems come first
@@ -129,12 +139,13 @@ async def _wait_for_any(
     async def retry_node(name: str) -> None:
         while name in missing:
             await asyncio.sleep(pause)
-            problems = (await look_at(fleet, [name])).away
-            if not problems:
+            look = await look_at(fleet, [name])
+            if not look.away:
                 del missing[name]
-            missing.update(problems)
-            if not _all_temporary(problems):
-                raise NodeFailed(*problems.values())
+                return
+            missing.update(look.away)
+            if not _all_temporary(look.away):
+                raise NodeFailed(*look.away.values())
 
     try:
         async with asyncio.timeout_at(end), asyncio.TaskGroup() as group:
@@ -163,7 +174,8 @@ def waiting_note(away: Mapping[str, Problem]) -> Note:
 async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) -> Look:
     first_gate = asyncio.Semaphore(_MAX_FIRST_REPLIES)
     full_gate = asyncio.Semaphore(MAX_FULL_REPLIES)
-    start, seconds = now(), {}
+    start = now()
+    seconds: dict[str, float] = {}
 
     async def view(name: str) -> View:
         try:
@@ -179,7 +191,8 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
             # Report every permission that a look needs, not just the first missing one.
             replies = await fleet.ask(name, *FIRST_QUERIES, CLUSTER_NODES)
             denied = [reply for reply in replies if isinstance(reply, Rejected) and reply.denied]
-            raise NodeFailed(permission_problem(name, denied) if denied else error.problems[0]) from error
+            problem = permission_problem(name, denied) if denied else error.problems[0]
+            raise NodeFailed(problem) from error
 
     look = await look_with(names, view)
     views = await _with_default_users(fleet, look.views, until)
@@ -187,7 +200,8 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
     if silent and len(views) <= SMALL_CLUSTER:
         views = await disconnect_silent_peers(fleet, views, silent, inf if until is None else until)
     if any(view.key_count for view in views.values()):
-        views = await with_copy_of(fleet, await with_shard_keys(fleet, views))
+        views = await with_shard_keys(fleet, views)
+        views = await with_copy_of(fleet, views)
     return look._replace(views=views, seconds=seconds)
 
 
@@ -197,18 +211,21 @@ async def _with_default_users(fleet: Asker, views: Views, until: float | None) -
     ACL SETUSER may have changed the default user, and `requirepass` does not reflect that. The ACLs are read
     only if some node seems to require a password while some node has no masterauth.
     """
-    settings = [(view.config.get("masterauth"), view.config.get("requirepass")) for view in views.values()]
-    if not (any(auth == "" for auth, _ in settings) and any("set" in passwords for passwords in settings)):
+    masterauth = {view.config.get("masterauth") for view in views.values()}
+    requirepass = {view.config.get("requirepass") for view in views.values()}
+    uses_passwords = "set" in masterauth or "set" in requirepass
+    lacks_masterauth = "" in masterauth
+    if not (uses_passwords and lacks_masterauth):
         return views
     corrected = dict(views)
 
     async def ask(name: str, view: View) -> None:
         with suppress(NodeFailed):
             (user,) = await fleet.ask(name, ("ACL", "GETUSER", "default"))
-            flags = user[1] if isinstance(user, list) and user[:1] == ["flags"] else None
-            if isinstance(flags, list):
-                password = "" if "on" in flags and "nopass" in flags else "set"
-                corrected[name] = replace(view, config={**view.config, "requirepass": password})
+            match user:
+                case ["flags", list(flags), *_]:
+                    password = "" if "on" in flags and "nopass" in flags else "set"
+                    corrected[name] = replace(view, config={**view.config, "requirepass": password})
 
     with suppress(TimeoutError):
         async with asyncio.timeout_at(until):

@@ -40,9 +40,10 @@ async def find_members(
     are skipped. `gone` has the IDs of nodes that the user declared permanently lost. Changes nothing and
     never raises.
     """
-    topology = topology._replace(barred=frozenset(name for name, view in views.items() if is_barred(view)))
+    barred = frozenset(name for name, view in views.items() if is_barred(view))
+    topology = topology._replace(barred=barred)
     if not topology.retire:
-        return Members(topology, topology), views
+        return Members(listed=topology, topology=topology), views
     nodes = [node for node in retiring_nodes(topology, views) if node.name not in away]
     for node in nodes:
         fleet.add(node)
@@ -50,5 +51,8 @@ async def find_members(
     addresses = {node.name: fleet.ip(node.name) for node in nodes if node.name in look.away}
     leaving = find_leaving(topology, views, look.views, addresses, look.away, gone)
     extended = leaving.extend(topology)
-    members = Members(topology, extended, leaving, frozenset((*away, *look.away)))
-    return members, views.with_views(look.views.only(extended.leaving))
+    members = Members(
+        listed=topology, topology=extended, leaving=leaving, away=frozenset([*away, *look.away])
+    )
+    retiring_views = look.views.only(extended.leaving)
+    return members, views.with_views(retiring_views)

@@ -19,9 +19,10 @@ _SLOW_LOG: Command = ("SLOWLOG", "GET", "5")
 # Max seconds to wait for one node's first sample before starting on the next node. If all nodes were sampled
 # together, each measurement would include the time that clusterboot spends on the other replies.
 _STAGGER_SECONDS = 0.001
-# A node that seems slow is sampled every _POLL_SECONDS. It is no longer a suspect after _SUSPECT_SECONDS
-# without a late reply.
-_POLL_SECONDS, _SUSPECT_SECONDS = 0.02, 1.5
+# Seconds between the samples of a node that seems slow.
+_POLL_SECONDS = 0.02
+# Such a node is no longer a suspect after this many seconds without a late reply.
+_SUSPECT_SECONDS = 1.5
 # While waiting for a reply, clusterboot checks at this interval (seconds) that it has not stalled itself.
 _TICK_SECONDS = 0.002
 # Min seconds for measuring, even if a silent node has used up the time limit.
@@ -41,25 +42,30 @@ async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float)
         with suppress(NodeFailed):
             # This also reconnects if necessary, so that the sample does not include the time to connect.
             log, waited = await _time_command(fleet, name, _SLOW_LOG)
-            _, seconds = await _time_command(fleet, name, _SAMPLE_COMMAND)
+            _reply, seconds = await _time_command(fleet, name, _SAMPLE_COMMAND)
             slow_command = _has_slow_command(log, look.views[name])
             waited += look_seconds.get(name, 0.0)
-            timings[name] = Timing((seconds,), waited, slow_command, zones[name])
+            timings[name] = Timing(
+                replies=(seconds,), look=waited, slow_command=slow_command, zone=zones[name]
+            )
 
     async def more_samples(name: str, limit: float) -> None:
         last_late = now()
         with suppress(NodeFailed):
             while now() - last_late < _SUSPECT_SECONDS and not timings[name].is_often_late(limit):
                 await asyncio.sleep(_POLL_SECONDS)
-                _, seconds = await _time_command(fleet, name, _SAMPLE_COMMAND)
-                timings[name] = timings[name]._replace(replies=(*timings[name].replies, seconds))
-                last_late = now() if seconds >= limit else last_late
+                _reply, seconds = await _time_command(fleet, name, _SAMPLE_COMMAND)
+                timing = timings[name]
+                timings[name] = timing._replace(replies=(*timing.replies, seconds))
+                if seconds >= limit:
+                    last_late = now()
 
     with suppress(TimeoutError):
         async with asyncio.timeout_at(max(until, now() + _MIN_SECONDS)):
             async with asyncio.TaskGroup() as group:
                 for name in zones:
-                    await asyncio.wait([group.create_task(first_sample(name))], timeout=_STAGGER_SECONDS)
+                    sampling = group.create_task(first_sample(name))
+                    await asyncio.wait([sampling], timeout=_STAGGER_SECONDS)
             limits = nodes_to_resample(timings)
             await asyncio.gather(*(more_samples(name, limit) for name, limit in limits.items()))
     return {name: timings[name] for name in zones if name in timings}
@@ -78,19 +84,24 @@ async def _time_command(fleet: Asker, name: str, command: Command) -> tuple[Repl
         stalled += max(0.0, now() - timer.when() - _TICK_SECONDS)
         timer = loop.call_later(_TICK_SECONDS, tick)
 
-    loop, start = asyncio.get_running_loop(), now()
+    loop = asyncio.get_running_loop()
+    start = now()
     timer = loop.call_later(_TICK_SECONDS, tick)
     try:
         [reply] = await fleet.ask(name, command)
     finally:
         timer.cancel()
-    return reply, min(now(), timer.when() + _TICK_SECONDS) - start - stalled
+    # If the last tick is overdue, clusterboot has been stalled since then.
+    end = min(now(), timer.when() + _TICK_SECONDS)
+    return reply, end - start - stalled
 
 
 def _has_slow_command(log: Reply, view: View) -> bool:
     """Return whether a command has just blocked a node; False if the user may not read its slow log."""
     clock = to_int(view.info.get("server_time_usec", "")) // 10**6
-    for entry in as_list(log) if clock else ():
+    if not clock:
+        return False
+    for entry in as_list(log):
         match entry:
             case [_, int(logged), int(microseconds), *_]:
                 if logged >= clock - _RECENT_SECONDS and microseconds >= MIN_LATE_SECONDS * 10**6:

@@ -24,7 +24,8 @@ _SUBJECTS = {
     "ACL LIST": "users",
     "CONFIG GET": "settings",
     "CLIENT LIST": "the users in use",
-    **dict.fromkeys(("FT._LIST", "SCAN"), "search indexes"),
+    "FT._LIST": "search indexes",
+    "SCAN": "search indexes",
 }
 
 
@@ -43,39 +44,61 @@ async def setup_warnings(
             raise NodeFailed(slow_reply_problem(name)) from timed_out
 
     replies, away = await ask_all(views, read)
-    users = users_by_node({name: answers[0] for name, answers in replies.items()})
-    configs = {name: {**views[name].config, **parse_config(*replies[name][1:])} for name in replies}
-    views = views.with_views({name: replace(views[name], config=config) for name, config in configs.items()})
-    warnings = [*shared_file_warnings(views), *user_warnings(topology, views, users)]
-    warnings += (*setting_warnings(views, layout), *rejection_notes(replies))
+    acl_replies = {}
+    with_settings = {}
+    for name, [acl_reply, *config_replies] in replies.items():
+        acl_replies[name] = acl_reply
+        config = {**views[name].config, **parse_config(*config_replies)}
+        with_settings[name] = replace(views[name], config=config)
+    users = users_by_node(acl_replies)
+    views = views.with_views(with_settings)
+    warnings = [
+        *shared_file_warnings(views),
+        *user_warnings(topology, views, users),
+        *setting_warnings(views, layout),
+        *rejection_notes(replies),
+    ]
     if away:
-        message = f"could not compare users and settings, because {join_few([*away])} stopped answering."
-        warnings.append(warning("not-compared", message, next(iter(away))))
+        silent = list(away)
+        message = f"could not compare users and settings, because {join_few(silent)} stopped answering."
+        warnings.append(warning("not-compared", message, silent[0]))
     return warnings
 
 
 def config_queries(view: View) -> list[Command]:
     """Return the commands that read the settings which are compared between nodes."""
     # Only Redis 7.0 and later accept several names in one command.
-    groups = [_SETTINGS] if view.version.major >= 7 else [(setting,) for setting in _SETTINGS]
-    return [("CONFIG", "GET", *names) for names in groups]
+    if view.version.major >= 7:
+        return [("CONFIG", "GET", *_SETTINGS)]
+    return [("CONFIG", "GET", setting) for setting in _SETTINGS]
 
 
 def users_by_node(replies: Mapping[str, Reply]) -> dict[str, Users]:
     """Return the users in each node's reply to ACL LIST, leaving out the nodes that rejected it."""
     lines = {name: tuple(as_strings(reply)) for name, reply in replies.items()}
-    parsed = {text: parse_users(text) for text in {*lines.values()}}  # most nodes give the same reply
+    parsed = {text: parse_users(text) for text in set(lines.values())}  # most nodes give the same reply
     return {name: parsed[text] for name, text in lines.items() if text}
 
 
 def rejection_notes(replies: Mapping[str, Iterable[Reply]]) -> Iterator[Problem]:
     """Yield one note on all that could not be compared, if `replies` include errors."""
-    errors = [(name, reply) for name in replies for reply in replies[name] if isinstance(reply, Rejected)]
-    if commands := [command for command in _SUBJECTS if any(error.command == command for _, error in errors)]:
-        names = [*dict.fromkeys(name for name, _ in errors)]
-        rejects = with_verb(names, "rejects") if len(names) <= 2 else f"{len(names)} nodes reject"
-        subjects = join_words([_SUBJECTS[command] for command in commands])
-        message = f"could not compare {subjects}, because {rejects} {join_words(commands)}."
-        rules = sorted({rule for _, error in errors if error.denied for rule in acl_rules_for(error.command)})
-        hint = f"optionally, give clusterboot's user {join_words(rules)}" if rules else None
-        yield warning("not-compared", message, names[0], hint=hint, kind=Kind.NOT_PERMITTED)
+    names = []
+    errors: list[Rejected] = []
+    for name, node_replies in replies.items():
+        rejected = [reply for reply in node_replies if isinstance(reply, Rejected)]
+        if rejected:
+            names.append(name)
+            errors += rejected
+    rejected_commands = {error.command for error in errors}
+    commands = [command for command in _SUBJECTS if command in rejected_commands]
+    if not commands:
+        return
+    rejects = with_verb(names, "rejects") if len(names) <= 2 else f"{len(names)} nodes reject"
+    subjects = join_words([_SUBJECTS[command] for command in commands])
+    message = f"could not compare {subjects}, because {rejects} {join_words(commands)}."
+    rules: set[str] = set()
+    for error in errors:
+        if error.denied:
+            rules.update(acl_rules_for(error.command))
+    hint = f"optionally, give clusterboot's user {join_words(sorted(rules))}" if rules else None
+    yield warning("not-compared", message, names[0], hint=hint, kind=Kind.NOT_PERMITTED)

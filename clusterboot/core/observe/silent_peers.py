@@ -34,13 +34,19 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
     async def ask(name: str) -> None:
         with suppress(NodeFailed, TimeoutError):
             async with asyncio.timeout(_POLL_SECONDS):
-                replies[name] = as_text((await fleet.ask(name, CLUSTER_NODES))[0])
+                [reply] = await fleet.ask(name, CLUSTER_NODES)
+                replies[name] = as_text(reply)
 
     async def is_undecided() -> bool:
         nonlocal lost, undecided
-        await asyncio.gather(*map(ask, views))
-        lost = set().union(*map(parsing.silent_ids, replies.values())) - views.name_by_id.keys()
-        undecided -= lost.union(*map(parsing.recently_heard_ids, replies.values()))
+        await asyncio.gather(*(ask(name) for name in views))
+        overdue: set[str] = set()
+        heard: set[str] = set()
+        for reply in replies.values():
+            overdue |= parsing.silent_ids(reply)
+            heard |= parsing.recently_heard_ids(reply)
+        lost = overdue - views.name_by_id.keys()
+        undecided -= lost | heard
         return bool(undecided) and len(lost & linked) < silent
 
     def updated(view: View) -> View:

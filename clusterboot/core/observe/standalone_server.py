@@ -22,15 +22,25 @@ async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pa
     """
     name = topology.nodes[0].name
     [info] = await ask_or_raise(fleet, name, ("INFO", "everything"))
-    used_commands = command_calls(as_text(info))
+    # Leave out subcommands, which INFO lists as "config|get".
+    used_commands = [command for command in command_calls(as_text(info)) if "|" not in command]
     commands, functions, subscribers, *config = await fleet.ask(
         name,
-        ("COMMAND", "INFO", *(command for command in used_commands if "|" not in command)),
+        ("COMMAND", "INFO", *used_commands),
         ("FUNCTION", "LIST"),
         ("PUBSUB", "NUMSUB", _SENTINEL_CHANNEL),
         *(("CONFIG", "GET", setting) for setting in _SETTINGS),
     )
-    libraries = len(as_list(functions))
-    sentinels = sum(count for count in as_list(subscribers)[1:] if isinstance(count, int))
-    server = Standalone(as_text(info), as_list(commands), parse_config(*config), libraries, sentinels)
+    match subscribers:
+        case [_channel, int(count)]:
+            sentinels = count
+        case _:
+            sentinels = 0
+    server = Standalone(
+        info=as_text(info),
+        commands=as_list(commands),
+        config=parse_config(*config),
+        libraries=len(as_list(functions)),
+        sentinels=sentinels,
+    )
     return conversion_report(topology, server, login=login, ask_pass=ask_pass)

@@ -31,13 +31,26 @@ _CONFIG_PATTERNS = ("cluster-*", "repl*-d[ia][st]*", "master*", "requirepass", "
 # The settings to keep from the replies: those that rules read, and those that a run changes temporarily.
 _KEPT_SETTINGS = {
     *SETTINGS,
-    *(f"cluster-announce-{what}" for what in ("ip", "port", "bus-port", "tls-port")),
-    *("cluster-announce-client-ipv4", "cluster-announce-client-ipv6", "cluster-manual-failover-timeout"),
-    *("cluster-announce-client-port", "cluster-announce-client-tls-port"),
-    *("tls-port", "tls-cluster", "tls-replication"),
-    *("cluster-port", "cluster-preferred-endpoint-type", "cluster-databases"),
-    *("masteruser", "cluster-replica-validity-factor", "min-replicas-to-write"),
-    *("repl-diskless-sync", "repl-diskless-sync-max-replicas"),
+    "cluster-announce-ip",
+    "cluster-announce-port",
+    "cluster-announce-bus-port",
+    "cluster-announce-tls-port",
+    "cluster-announce-client-ipv4",
+    "cluster-announce-client-ipv6",
+    "cluster-announce-client-port",
+    "cluster-announce-client-tls-port",
+    "cluster-databases",
+    "cluster-manual-failover-timeout",
+    "cluster-port",
+    "cluster-preferred-endpoint-type",
+    "cluster-replica-validity-factor",
+    "masteruser",
+    "min-replicas-to-write",
+    "repl-diskless-sync",
+    "repl-diskless-sync-max-replicas",
+    "tls-cluster",
+    "tls-port",
+    "tls-replication",
 }
 # For these settings, a view keeps only whether they are set, never the value.
 _SECRETS = ("masterauth", "requirepass")
@@ -61,21 +74,29 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     info_reply, cluster = await fleet.ask(name, *ask.FIRST_QUERIES)
     if isinstance(cluster, Rejected):
         raise_problems([sentinel_problem(name, info_reply)])
-        raise NodeFailed(await _cluster_info_problem(fleet, name, info_reply, cluster))
+        problem = await _cluster_info_problem(fleet, name, info_reply, cluster)
+        raise NodeFailed(problem)
     if isinstance(info_reply, Rejected):
-        info, keys = _info_from_role(name, info_reply, *await fleet.ask(name, ask.ROLE, ask.DBSIZE))
+        role, dbsize = await fleet.ask(name, ask.ROLE, ask.DBSIZE)
+        info, keys = _info_from_role(name, info_reply, role, dbsize)
     else:
         info, keys = parsing.parse_info(info_reply)
     if info.get("loading") == "1":
         raise NodeFailed(replies.loading_problem(name))
-    view = View(name, fleet.ip(name), (), info, databases=keys)
+    view = View(name, ip=fleet.ip(name), peers=(), info=info, databases=keys)
+    queries: list[Command] = list(_SURVEY)
     # Check whether the node rejects writes, but only if INFO leaves that in doubt.
-    min_replicas = [_MIN_REPLICAS] if "min_slaves_good_slaves" in info else []
-    ping = [ask.PING] if view.cannot_save else []
+    if "min_slaves_good_slaves" in info:
+        queries.append(_MIN_REPLICAS)
+    sends_ping = view.cannot_save
+    if sends_ping:
+        queries.append(ask.PING)
     async with gate:
-        nodes, *more = await fleet.ask(name, *_SURVEY, *min_replicas, *ping)
-    view = replace(view, config=_kept_config(more), misconf=misconf_reply(more[-1]) if ping else "")
-    view = await with_verified_links(fleet, with_peers(fleet, view, cluster, nodes), nodes)
+        nodes, *other_replies = await fleet.ask(name, *queries)
+    misconf = misconf_reply(other_replies[-1]) if sends_ping else ""
+    view = replace(view, config=_kept_config(other_replies), misconf=misconf)
+    view = with_peers(fleet, view, cluster, nodes)
+    view = await with_verified_links(fleet, view, nodes)
     misses_primary = view.me.slots and any(peer.flags >= {"master", "fail"} for peer in view.peers)
     if started_without_aof(view) or was_promoted(view) or misses_primary:
         view = await _with_history(fleet, view)
@@ -85,26 +106,31 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
 
 async def _with_history(fleet: Asker, view: View) -> View:
     """Return the view with the facts that `started_without_aof`, `was_promoted` and `took_over` need."""
-    reads = [("CONFIG", "GET", setting) for setting in (AOF_PREAMBLE, "save") if started_without_aof(view)]
+    reads: list[Command] = []
+    if started_without_aof(view):
+        reads = [("CONFIG", "GET", AOF_PREAMBLE), ("CONFIG", "GET", "save")]
     stats, *config = await fleet.ask(view.name, ask.COMMAND_STATS, *reads)
     facts = {fact: "1" for fact, command in _HISTORY_COMMANDS.items() if command in as_text(stats)}
-    if any(parsing.has_succeeded(parsing.parse_fields(stats), command) for command in _PROMOTING_COMMANDS):
+    counters = parsing.parse_fields(stats)
+    if any(parsing.has_succeeded(counters, command) for command in _PROMOTING_COMMANDS):
         facts["promoted_by_command"] = "1"
     return replace(view, info={**view.info, **facts}, config={**view.config, **parse_config(*config)})
 
 
 def sentinel_problem(name: str, info: Reply) -> Problem | None:
     """Return a problem if `info`, a reply to INFO, comes from a Sentinel."""
-    if "sentinel" not in map(parsing.parse_fields(info).get, ("redis_mode", "server_mode")):
+    fields = parsing.parse_fields(info)
+    if "sentinel" not in (fields.get("redis_mode"), fields.get("server_mode")):
         return None
     monitored = re.findall(
         r"(?m)^master\d+:name=(\S+),status=\w+,address=([^,\s]+):(\d{1,5}),", as_text(info)
     )
     primaries = [f"{Endpoint(host, int(port))} ({service})" for service, host, port in monitored]
-    hint = (
-        f"use {'one of its primaries' if primaries[1:] else 'its primary'} instead: {join_words(primaries)}"
-    )
-    hint = hint if primaries else "use the address of a server with the keys; this Sentinel monitors none"
+    if primaries:
+        which = "its primary" if len(primaries) == 1 else "one of its primaries"
+        hint = f"use {which} instead: {join_words(primaries)}"
+    else:
+        hint = "use the address of a server with the keys; this Sentinel monitors none"
     return node_problem("is-sentinel", f"{name} is a Sentinel, which has no keys.", name, hint=hint)
 
 
@@ -114,29 +140,34 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
     fields, databases = parsing.parse_info(info)
     if problem.cause is not Cause.CLUSTER_DISABLED:
         return problem
-    view, message = View(name, "", (), fields), problem.message
+    view = View(name, ip="", peers=(), info=fields)
     if view.hides_info:
         return problem.as_server_step()
     if "min_slaves_good_slaves" in fields:  # the restart that the usual hint advises would lift a fence
-        view = replace(view, config=parse_config(*await fleet.ask(name, _MIN_REPLICAS)))
+        [reply] = await fleet.ask(name, _MIN_REPLICAS)
+        view = replace(view, config=parse_config(reply))
         if is_fenced(view):
             return fenced_problem([name])._replace(exit=problem.exit)
-    settings, first = ["'cluster-enabled yes'"], ""
+    settings = ["'cluster-enabled yes'"]
     if needs_unprotected_bus(view):
         settings.append(f"'{BUS_PROTECTED_MODE} no'")
     others = {number: keys for number, keys in sorted(databases.items()) if number}
+    message = problem.message
     if databases:
         outside = f", {sum(others.values())} of them outside database 0" if others else ""
         message += f" It has {count_of(sum(databases.values()), 'key')}{outside}."
+    first_step = ""
     # A node with such keys starts only if it supports several databases, which Valkey 9 introduced.
     if others and view.kind == "valkey" and view.version.major >= 9:
         # Clients may select any of the server's current databases, even one that is empty right now.
-        config = parse_config(*await fleet.ask(name, ("CONFIG", "GET", "databases")))
-        settings.append(f"'cluster-databases {max(to_int(config.get('databases', '')), max(others) + 1)}'")
+        [reply] = await fleet.ask(name, ("CONFIG", "GET", "databases"))
+        configured = to_int(parse_config(reply).get("databases", ""))
+        in_use = max(others) + 1
+        settings.append(f"'cluster-databases {max(configured, in_use)}'")
     elif others:
-        first = f"move the keys in {describe_databases([*others])} to database 0 "
-        first += f"('SELECT {min(others)}', 'MOVE key 0'), or delete them. Then "
-    step = first + ENABLE_CLUSTER.format(join_words(settings))
+        first_step = f"move the keys in {describe_databases(list(others))} to database 0 "
+        first_step += f"('SELECT {min(others)}', 'MOVE key 0'), or delete them. Then "
+    step = first_step + ENABLE_CLUSTER.format(join_words(settings))
     return problem._replace(message=message).with_hint(server_steps=step)
 
 
@@ -148,18 +179,20 @@ def _info_from_role(
         raise NodeFailed(explain_reply(keys, name))
     if isinstance(role, Rejected) or isinstance(keys, Rejected):
         raise NodeFailed(explain_reply(refused, name))
-    return role_fields(role), {0: keys} if isinstance(keys, int) else {}
+    databases = {0: keys} if isinstance(keys, int) else {}
+    return role_fields(role), databases
 
 
 def role_fields(reply: Reply) -> dict[str, str]:
     """Convert a ROLE reply to the equivalent INFO replication fields."""
     fields = replies.as_strings(reply)
-    if fields[:1] != ["slave"] or len(fields) < 4:
-        return {"role": "".join(fields[:1])}
-    state = fields[3]
+    role = fields[0] if fields else ""
+    if role != "slave" or len(fields) < 4:
+        return {"role": role}
+    _role, host, _port, state, *_ = fields
     return {
         "role": "slave",
-        "master_host": fields[1],
+        "master_host": host,
         "master_link_status": "up" if state == "connected" else "down",
         "master_sync_in_progress": "1" if state == "sync" else "0",
     }
@@ -176,7 +209,10 @@ def _kept_config(answers: list[Reply]) -> dict[str, str]:
     """Return the settings that a view keeps; empty if CONFIG is renamed or forbidden."""
     values = parse_config(*answers)
     config = {setting: value for setting, value in values.items() if setting in _KEPT_SETTINGS}
-    return config | {setting: "set" if values[setting] else "" for setting in _SECRETS if setting in values}
+    for setting in _SECRETS:
+        if setting in values:
+            config[setting] = "set" if values[setting] else ""
+    return config
 
 
 def with_peers(fleet: Asker, view: View, cluster: Reply, nodes: Reply) -> View:
@@ -199,7 +235,8 @@ async def with_verified_links(fleet: Asker, view: View, nodes: Reply) -> View:
     if not view.just_restarted:
         return view
     # Skip CLUSTER LINKS in a large cluster, where its replies would cost more than all the others together.
-    links = (await fleet.ask(view.name, ask.CLUSTER_LINKS))[0] if len(view.peers) <= SMALL_CLUSTER else None
-    if isinstance(links, list):
-        return replace(view, peers=parsing.with_unlinked(view.peers, links))
+    if len(view.peers) <= SMALL_CLUSTER:
+        [links] = await fleet.ask(view.name, ask.CLUSTER_LINKS)
+        if isinstance(links, list):
+            return replace(view, peers=parsing.with_unlinked(view.peers, links))
     return replace(view, peers=parsing.with_silent(view.peers, as_text(nodes), view.cluster))

@@ -24,9 +24,10 @@ from clusterboot.wire import ask
 from clusterboot.wire.ask import Asker, now
 from clusterboot.wire.replies import Command, Reply, raise_errors
 
-# In a large cluster, each round reads about _LINES_PER_ROUND lines of CLUSTER NODES in total, but always at
-# least _MIN_SAMPLE nodes.
-_LINES_PER_ROUND, _MIN_SAMPLE = 2_500, 4
+# In a large cluster, each round reads about this many lines of CLUSTER NODES in total.
+_LINES_PER_ROUND = 2_500
+# Min nodes that a round reads in full, however many lines they have.
+_MIN_SAMPLE = 4
 # A longer gap (in seconds) between two looks means that a node has just come back or this machine was paused.
 LONG_PAUSE_SECONDS = 5.0
 
@@ -56,7 +57,9 @@ class Watch:
         self._complete: set[str] = set()
         self._rounds = 0
         self._last_read_round = dict.fromkeys(views, 0)
-        self._sample_size = self._min_size = max(_MIN_SAMPLE, _LINES_PER_ROUND // max(1, len(views)))
+        lines_per_node = max(1, len(views))
+        self._min_size = max(_MIN_SAMPLE, _LINES_PER_ROUND // lines_per_node)
+        self._sample_size = self._min_size
 
     @property
     def known_total(self) -> int:
@@ -65,7 +68,8 @@ class Watch:
 
     def sample_at_least(self, count: int) -> None:
         """In a large cluster, read at least `count` nodes in full in every round."""
-        self._sample_size = self._min_size = max(count, self._min_size)
+        self._min_size = max(count, self._min_size)
+        self._sample_size = self._min_size
 
     async def look(self, *, may_be_ready: bool) -> None:
         """Poll all nodes once, in no more detail than necessary.
@@ -75,26 +79,35 @@ class Watch:
         """
         self.started_at = now()
         self._answered_at.clear()
-        look = await (self._read_in_full(self.views) if self.is_small else self._read_sample())
+        if self.is_small:
+            look = await self._read_in_full(self.views)
+        else:
+            look = await self._read_sample()
         answered_at = median(self._answered_at.get(name, now()) for name in self.views)
         self.answer_seconds = answered_at - self.started_at
         reads_all = may_be_ready and not self.is_small and self._all_may_be_complete
         if reads_all:
             look = await self._read_in_full(self.views)
         verdict = self._judge.verdict(self.views, look.away)
-        # A sampled look mixes views from different moments, so it cannot prove that the cluster is Ready.
-        self.verdict = verdict if self.is_small or reads_all else verdict._replace(ready=False)
+        if not (self.is_small or reads_all):
+            # A sampled look mixes views from different moments, so it cannot prove that the cluster is Ready.
+            verdict = verdict._replace(ready=False)
+        self.verdict = verdict
         self.away = look.away
 
     async def _read_sample(self) -> Look:
         look = await look_with(self.views, self._read_summary)
         self.views = self.views.with_views(look.views)
-        if sample := self._next_sample(look.views):
-            read = await self._read_in_full(sample)
+        sample = self._next_sample(look.views)
+        if not sample:
+            return look
+        full = await self._read_in_full(sample)
+        if self._complete.issuperset(sample):
+            self._sample_size *= 4
+        else:
             # While any node in the sample is incomplete, there is no need to read more.
-            self._sample_size = self._sample_size * 4 if self._complete.issuperset(sample) else self._min_size
-            look = Look(look.views.with_views(read.views), {**look.away, **read.away})
-        return look
+            self._sample_size = self._min_size
+        return Look(views=look.views.with_views(full.views), away={**look.away, **full.away})
 
     def _next_sample(self, views: Mapping[str, View]) -> list[str]:
         """Return the incomplete nodes to read next.
@@ -103,11 +116,13 @@ class Watch:
         that may be complete by now.
         """
         incomplete = (name for name in views if name not in self._complete)
-        names = sorted(incomplete, key=self._last_read_round.__getitem__)
+        names = sorted(incomplete, key=lambda name: self._last_read_round[name])
         if len(names) <= self._sample_size:
             return names
         half = self._sample_size // 2
-        return names[:half] + [name for name in names[half:] if self._may_be_complete(views[name])][-half:]
+        longest_unread = names[:half]
+        promising = [name for name in names[half:] if self._may_be_complete(views[name])]
+        return longest_unread + promising[-half:]
 
     def _may_be_complete(self, view: View) -> bool:
         return view.known_nodes >= len(self._judge.ids) and (view.state_ok or self._judge.mesh_only)
@@ -125,18 +140,23 @@ class Watch:
         sample was complete and the next one covers all remaining nodes, all of which may be complete.
         """
         others = self.views.keys() - self._complete
-        if self._min_size < self._sample_size >= len(others):
+        last_sample_was_complete = self._sample_size > self._min_size
+        if last_sample_was_complete and self._sample_size >= len(others):
             return all(self._may_be_complete(self.views[name]) for name in others)
         return not others
 
     async def _read_summary(self, name: str) -> View:
         view = self.views[name]
-        more = () if view.in_sync and not view.me.is_replica else (_replication_query(view),)
-        cluster, *repl_info = await self._fleet.ask(name, ask.CLUSTER_INFO, *more, timeout=self.timeout)
+        queries = [ask.CLUSTER_INFO]
+        if view.me.is_replica or not view.in_sync:
+            queries.append(_replication_query(view))
+        cluster, *replication = await self._fleet.ask(name, *queries, timeout=self.timeout)
         self._answered_at[name] = now()
         raise_errors(name, cluster)
         view = replace(view, cluster=parse_fields(cluster))
-        return _with_replication(view, *repl_info) if repl_info else view
+        if replication:
+            view = _with_replication(view, replication[0])
+        return view
 
     async def _read_in_full(self, names: Iterable[str]) -> Look:
         gate = asyncio.Semaphore(MAX_FULL_REPLIES)
@@ -144,12 +164,15 @@ class Watch:
         async def read(name: str) -> View:
             view = self.views[name]
             async with gate:
-                pings = (ask.PING,) if view.misconf else ()
-                queries = ask.CLUSTER_INFO, ask.CLUSTER_NODES, _replication_query(view), *pings
+                queries = [ask.CLUSTER_INFO, ask.CLUSTER_NODES, _replication_query(view)]
+                if view.misconf:
+                    queries.append(ask.PING)
                 cluster, nodes, link, *ping = await self._fleet.ask(name, *queries, timeout=self.timeout)
                 self._answered_at.setdefault(name, now())
-                view = _with_replication(survey.with_peers(self._fleet, view, cluster, nodes), link)
-                view = replace(view, misconf=survey.misconf_reply(ping[0])) if ping else view
+                view = survey.with_peers(self._fleet, view, cluster, nodes)
+                view = _with_replication(view, link)
+                if ping:
+                    view = replace(view, misconf=survey.misconf_reply(ping[0]))
                 if name in self._restarted:
                     view = await survey.with_verified_links(self._fleet, view, nodes)
                 return view
@@ -157,9 +180,12 @@ class Watch:
         self._rounds += 1
         look = await look_with(names, read)
         self.views = self.views.with_views(look.views)
-        self._last_read_round |= dict.fromkeys(look.views, self._rounds)
-        self._complete -= look.views.keys()
-        self._complete |= {name for name, view in look.views.items() if self._judge.health(view).ready}
+        for name, view in look.views.items():
+            self._last_read_round[name] = self._rounds
+            if self._judge.health(view).ready:
+                self._complete.add(name)
+            else:
+                self._complete.discard(name)
         return look
 
 
@@ -169,5 +195,8 @@ def _replication_query(view: View) -> Command:
 
 def _with_replication(view: View, reply: Reply) -> View:
     """Return the view updated from a reply to INFO replication or ROLE. An error reply changes nothing."""
-    fields = survey.role_fields(reply) if isinstance(reply, list) else parse_info(reply)[0]
+    if isinstance(reply, list):
+        fields = survey.role_fields(reply)
+    else:
+        fields, _databases = parse_info(reply)
     return replace(view, info={**view.info, **fields})
