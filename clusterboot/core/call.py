@@ -15,28 +15,50 @@ from clusterboot.wire.replies import PROCESS_HINT, Command, Rejected, Reply, as_
 
 # These commands get either no reply or more than one.
 UNSUPPORTED_COMMANDS = (
-    *("MONITOR", "SUBSCRIBE", "PSUBSCRIBE", "SSUBSCRIBE", "SYNC", "PSYNC", "HELLO", "CLUSTER SYNCSLOTS"),
-    *("CLIENT REPLY OFF", "CLIENT REPLY SKIP", "REPLCONF ACK", "REPLCONF GETACK"),
+    "MONITOR",
+    "SUBSCRIBE",
+    "PSUBSCRIBE",
+    "SSUBSCRIBE",
+    "SYNC",
+    "PSYNC",
+    "HELLO",
+    "CLUSTER SYNCSLOTS",
+    "CLIENT REPLY OFF",
+    "CLIENT REPLY SKIP",
+    "REPLCONF ACK",
+    "REPLCONF GETACK",
 )
 # When a server carries out these commands, it closes the connection instead of replying.
 SHUTDOWN_COMMANDS = (
     "SHUTDOWN",
-    *(f"DEBUG {crash}" for crash in ("SEGFAULT", "PANIC", "ASSERT", "OOM", "RESTART", "CRASH-AND-RECOVER")),
+    "DEBUG SEGFAULT",
+    "DEBUG PANIC",
+    "DEBUG ASSERT",
+    "DEBUG OOM",
+    "DEBUG RESTART",
+    "DEBUG CRASH-AND-RECOVER",
 )
 
 
 def match_command(command: Sequence[str], names: Iterable[str]) -> str | None:
     """Return the entry in `names` that the command starts with, or None."""
-    words = f"{' '.join(command)} ".upper()
-    return next((name for name in names if words.startswith(f"{name} ")), None)
+    line = " ".join(command).upper()
+    for name in names:
+        if line == name or line.startswith(f"{name} "):
+            return name
+    return None
 
 
 async def nodes_with_role(fleet: Asker, names: Sequence[str], role: str) -> tuple[list[str], list[Problem]]:
     """Return the nodes that report this role, and the problems of those that do not answer."""
     word = {"primary": "master", "replica": "slave"}[role]
     by_node, problems = await ask_all(names, lambda name: ask_or_raise(fleet, name, ROLE))
-    nodes = [name for name, [reply] in by_node.items() if as_list(reply)[:1] == [word]]
-    return nodes, [*problems.values()]
+    nodes = []
+    for name, [reply] in by_node.items():
+        fields = as_list(reply)
+        if fields and fields[0] == word:
+            nodes.append(name)
+    return nodes, list(problems.values())
 
 
 def _rejection_problems(nodes: Sequence[str], command: Command, reply: Rejected) -> Iterable[Problem]:
@@ -45,7 +67,8 @@ def _rejection_problems(nodes: Sequence[str], command: Command, reply: Rejected)
         return explained
     reason = replies.sanitize_error(reply)
     message = f"{join_few(nodes)} {inflect('rejects', nodes)} {command_name(command)}: {reason}"
-    remedy = explained[0].remedy if explained[0].cause in Cause.BUSY | Cause.LOADING else {}
+    first = explained[0]
+    remedy = first.remedy if first.cause in (Cause.BUSY | Cause.LOADING) else {}
     return [node_problem("call-refused", message, nodes[0], **remedy)]
 
 
@@ -70,16 +93,18 @@ async def _ask(fleet: Asker, name: str, command: Command, seconds: float) -> Rep
 async def call(fleet: Asker, names: Sequence[str], command: Command, seconds: float) -> CallResult:
     """Send a command to nodes and return their replies, grouping nodes with the same reply or error."""
     by_node, silent = await ask_all(names, lambda name: _ask(fleet, name, command, seconds))
-    problems = [*silent.values()]
+    problems = list(silent.values())
     answers: list[Answer] = []
     while by_node:
         first = next(iter(by_node.values()))
+        # Compare the types too, because an error (`Rejected`) equals a string with the same text.
         nodes = [name for name, reply in by_node.items() if reply == first and type(reply) is type(first)]
         if isinstance(first, Rejected):
             problems += _rejection_problems(nodes, command, first)
         else:
-            answers.append(Answer(tuple(nodes), first))
+            answers.append(Answer(nodes=tuple(nodes), reply=first))
         by_node = {name: reply for name, reply in by_node.items() if name not in nodes}
     # A node that did not answer may still have run the command.
-    ran = bool(answers) or any(problem.cause in Cause.SILENT | Cause.HUNG_UP for problem in silent.values())
-    return CallResult(tuple(answers), tuple(problems), changed=ran and not is_read_only(command))
+    may_have_run = any(problem.cause in (Cause.SILENT | Cause.HUNG_UP) for problem in silent.values())
+    changed = (bool(answers) or may_have_run) and not is_read_only(command)
+    return CallResult(answers=tuple(answers), errors=tuple(problems), changed=changed)

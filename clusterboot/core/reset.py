@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import chain
 
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.deadline import Deadline
@@ -58,14 +57,16 @@ async def reset(
     """
     names = topology.names
     boost = Boost(fleet, names, helper)
-    deadline, warnings = Deadline(timeout), Warnings(report)
+    deadline = Deadline(timeout)
+    warnings = Warnings(report)
 
     async def explain_error(error: BaseException) -> BaseException:
         if not isinstance(error, TimeoutError):
             return error
         message = f"not all nodes were reset (no peers, no slots) within {duration(timeout)}."
         timed_out = not_ready("out-of-time", message, hint="rerun the same command")
-        return OutOfTime(timed_out, *await find_away(fleet, names))
+        away = await find_away(fleet, names)
+        return OutOfTime(timed_out, *away)
 
     try:
         async with revert_on_failure(boost, explain_error), deadline.enforced():
@@ -80,10 +81,13 @@ async def reset(
             if not confirmed:
                 return _count_keys(views)
             report(Phase("down", count_of(len(names), "node")))
-            disks = await asyncio.gather(*(read_persistence(fleet, view) for view in views.values() if flush))
+            disks: list[Persistence] = []
+            if flush:
+                disks = await asyncio.gather(*(read_persistence(fleet, view) for view in views.values()))
             flushes = {disk.view.name: _flush_commands(disk) for disk in disks}
             await _reset_until_fresh(fleet, views, boost, flushes)
-            warnings.add(chain(*await asyncio.gather(*(_ensure_flushed(fleet, disk) for disk in disks))))
+            warnings_by_node = await asyncio.gather(*(_ensure_flushed(fleet, disk) for disk in disks))
+            warnings.add(problem for problems in warnings_by_node for problem in problems)
             if boost.must_revert:
                 await boost.revert()
     finally:
@@ -94,7 +98,7 @@ async def reset(
 def _count_keys(views: Views) -> int:
     """Count each shard's keys once, on its fullest node, because a primary may have restarted empty."""
     shards = group_pairs((view.me.primary_id or view.id, view.key_count) for view in views.values())
-    return sum(map(max, shards.values()))
+    return sum(max(key_counts) for key_counts in shards.values())
 
 
 async def _check_reset(
@@ -105,24 +109,31 @@ async def _check_reset(
     problems = [
         problem.with_hint(_RETIRE_HINT) for problem in refusals if problem.kind is Kind.UNLISTED_MEMBER
     ]
-    problems += [other_run] if other_run else []
+    if other_run:
+        problems.append(other_run)
     # A clone would keep the data that clients wrote to it, and keep looking for its former peers.
     problems += await find_clones(fleet, topology, views)
     if not flush:
         # Suggest resetting the empty nodes only if there is no other problem. For example, nodes with peers
         # outside the topology may be part of a live cluster.
-        groups = [] if problems else connected_groups(views, connected=False)
-        empty = [
-            name for names in groups if not any(views[node].key_count for node in names) for name in names
-        ]
-        problems += [
-            _has_keys_refusal(name, view.key_count, empty) for name, view in views.items() if view.key_count
-        ]
+        empty = [] if problems else _nodes_of_empty_groups(views)
+        for name, view in views.items():
+            if view.key_count:
+                problems.append(_has_keys_refusal(name, view.key_count, empty))
     if not problems:
         commands = [(name, command) for name, view in views.items() for command in _reset_commands(view)]
         commands += [(name, ("FLUSHALL",)) for name, view in views.items() if view.key_count]
         problems = await missing_permissions(fleet, commands)
     raise_problems(problems)
+
+
+def _nodes_of_empty_groups(views: Views) -> list[str]:
+    """Return the members of each group of nodes that know each other and have no keys at all."""
+    nodes = []
+    for group in connected_groups(views, connected=False):
+        if not any(views[name].key_count for name in group):
+            nodes += group
+    return nodes
 
 
 def _has_keys_refusal(node: str, keys: int, empty: Sequence[str]) -> Problem:
@@ -139,7 +150,8 @@ async def _reset_until_fresh(
     """Keep resetting nodes until none has peers or slots. The caller sets the time limit."""
     await _send_resets(fleet, views.values(), flushes)
     # The nodes no longer own slots, so short timers are safe. Handshakes then expire in one second.
-    wait = handshake_seconds(await boost.lower(views, linking=False))
+    node_timeout = await boost.lower(views, linking=False)
+    wait = handshake_seconds(node_timeout)
     while True:
         await asyncio.sleep(wait)
         look = await look_at(fleet, views)
@@ -156,7 +168,8 @@ async def _send_resets(fleet: Asker, views: Iterable[View], flushes: Mapping[str
     """
 
     async def reset_node(view: View) -> list[Problem]:
-        commands, flush = _reset_commands(view), flushes.get(view.name, ())
+        commands = _reset_commands(view)
+        flush = flushes.get(view.name, ())
         try:
             replies = await fleet.ask(view.name, *commands, *flush, timeout=_RESET_SECONDS)
         except NodeFailed as error:
@@ -164,7 +177,9 @@ async def _send_resets(fleet: Asker, views: Iterable[View], flushes: Mapping[str
         refused = [reply for reply in replies[: len(commands)] if isinstance(reply, Rejected)]
         return [explain_reply(reply, view.name) for reply in refused]
 
-    if problems := [*chain(*await asyncio.gather(*map(reset_node, views)))]:
+    problems_by_node = await asyncio.gather(*(reset_node(view) for view in views))
+    problems = [problem for node_problems in problems_by_node for problem in node_problems]
+    if problems:
         raise NodeFailed(*problems)
 
 
@@ -172,7 +187,8 @@ def _flush_commands(disk: Persistence) -> list[Command]:
     """Return the commands that delete a node's functions and empty its files, which a reset does not."""
     if disk.view.key_count:
         return [FLUSH_FUNCTIONS, ("FLUSHALL",), (SAVE,)]
-    return [FLUSH_FUNCTIONS, *((command,) for command in disk.commands_after_reset)]
+    after_reset = [(command,) for command in disk.commands_after_reset]
+    return [FLUSH_FUNCTIONS, *after_reset]
 
 
 async def _ensure_flushed(fleet: Asker, disk: Persistence) -> Iterable[Problem]:
@@ -182,9 +198,12 @@ async def _ensure_flushed(fleet: Asker, disk: Persistence) -> Iterable[Problem]:
         return [outdated_disk_warning(disk, reason, fleet.tls)]
     # With save points, FLUSHALL saves.
     saved = disk.has_aof or (disk.view.key_count and disk.config.get("save"))
-    return await persist(fleet, disk, () if saved else disk.commands_after_reset)
+    commands = () if saved else disk.commands_after_reset
+    return await persist(fleet, disk, commands)
 
 
 def _reset_commands(view: View) -> list[Command]:
     reset: Command = ("CLUSTER", "RESET", "HARD")
-    return [("FLUSHALL",), reset] if view.key_count and not view.me.is_replica else [reset]
+    if view.key_count and not view.me.is_replica:
+        return [("FLUSHALL",), reset]  # a primary with keys rejects the reset
+    return [reset]

@@ -113,10 +113,9 @@ class Forecast(NamedTuple):
     @property
     def changes_roles(self) -> bool:
         """Whether any node joins, leaves, or gets another role or primary."""
-        before, after = self.before, self.after
-        return before.keys() != after.keys() or any(
-            before[name].primary != after[name].primary for name in after
-        )
+        if self.before.keys() != self.after.keys():
+            return True
+        return any(self.before[name].primary != place.primary for name, place in self.after.items())
 
 
 class StopReport(NamedTuple):
@@ -167,9 +166,12 @@ class UpResult(NamedTuple):
     @property
     def changed(self) -> bool:
         """Whether anything was changed, or in a dry run would be."""
-        done = self.steps or self.started or self.moved.slots or self.retired or self.repaired
-        done = done or self.stops.stopped
-        return self.had_work if self.dry_run else bool(done or (self.boost and self.boost.used))
+        if self.dry_run:
+            return self.had_work
+        changed_cluster = self.steps or self.moved.slots or self.retired or self.repaired
+        changed_servers = self.started or self.stops.stopped
+        boosted = self.boost is not None and self.boost.used
+        return bool(changed_cluster or changed_servers or boosted)
 
     @property
     def had_work(self) -> bool:

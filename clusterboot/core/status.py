@@ -82,18 +82,23 @@ async def status(
         result, views = await _result_of_look(topology, fleet, until, look, recorded or {})
         verdict = result.verdict
         deadline.note_progress(verdict.links, verdict.ready_count)
-        if (give_up_after := seconds_to_confirm_any(verdict.reasons)) == math.inf:
+        give_up_after = seconds_to_confirm_any(verdict.reasons)
+        if give_up_after == math.inf:
             deadline.note_progress()
         unusable = (reason for reason in verdict.reasons if reason.exit is Exit.NODE)
         permanent = any(reason.cause not in Cause.MAY_CLEAR for reason in unusable)
-        permanent |= deadline.idle_seconds >= give_up_after
-        if verdict.ready or permanent or now() + _POLL_SECONDS >= end:
-            if for_clients:
-                result = await _with_application_warnings(result, fleet, views, until)
-            result = await _with_other_run(result, fleet, views, until)
-            return await _with_activity(result, fleet, look._replace(views=views), until) if timed else result
-        report(Note(f"waiting: {verdict.reasons[0].message.removesuffix('.')}"))
+        stalled = deadline.idle_seconds >= give_up_after
+        if verdict.ready or permanent or stalled or now() + _POLL_SECONDS >= end:
+            break
+        reason_text = verdict.reasons[0].message.removesuffix(".")
+        report(Note(f"waiting: {reason_text}"))
         await asyncio.sleep(_POLL_SECONDS)
+    if for_clients:
+        result = await _with_application_warnings(result, fleet, views, until)
+    result = await _with_other_run(result, fleet, views, until)
+    if timed:
+        result = await _with_activity(result, fleet, look._replace(views=views), until)
+    return result
 
 
 async def _result_of_look(
@@ -102,7 +107,8 @@ async def _result_of_look(
     """Return the result of a look after all follow-up queries, and the views of all members."""
     members, views = await find_members(fleet, topology, look.views, until=until)
     away_ids = away_node_ids(topology, look.views, look.away, fleet.ip)
-    topology, views = members.topology, with_marks(views, recorded)
+    topology = members.topology  # from here on, with the retiring members
+    views = with_marks(views, recorded)
     unresponsive = {away_ids[name]: problem.cause in UNRESPONSIVE for name, problem in look.away.items()}
     views = await with_replica_diffs(fleet, views, until)
     urgent = await find_urgent_problems(fleet, topology, views, away_ids, look.away, until=until)
@@ -111,34 +117,37 @@ async def _result_of_look(
         judge = Judge(place_nodes(topology), views.id_by_name | away_ids, mesh_only=True, gone=topology.gone)
         verdict = judge.verdict(views)
         verdict = verdict._replace(mesh=False, served=served_slots(views, verdict.nodes, unresponsive))
-        problems = (*urgent, *look.away.values(), *topology.warnings)
+        problems = [*urgent, *look.away.values(), *topology.warnings]
         return _result(topology, Findings(verdict, judge, views), problems), views
     find_goal = partial(examine, topology, leaving=members.leaving, away=away_ids)
     goal = await examine_closely(fleet, topology, views, find_goal, recorded, until=until)
-    views, judge = goal.views, goal.judge
+    views = goal.views
+    judge = goal.judge
     away = with_start_advice(look.away, judge.ids, views, has_retire=bool(topology.retire))
     verdict = judge.verdict(views, away)
     if not (verdict.ready or goal.clones):
         verdict = verdict._replace(served=served_slots(views, verdict.nodes, unresponsive))
-    findings = Findings(verdict, judge, views, (*goal.clones, *away.values()))
-    problems = (
-        *urgent,
-        *(() if look.away or urgent or verdict.ready else blocking_hold_problems(views)),
-        *await _stranded_key_refusals(fleet, goal),
-        *_soften_attach_refusals(goal.refusals, views),
-        *(await find_reasons(fleet, topology, findings) if goal.clones or not verdict.ready else ()),
-        *memory_problems(judge, views),
-        *(_lost_slot_problems(views) if away_ids else ()),
-        *goal.warnings,
-        *await _open_slot_warnings(fleet, views, until),
-        *members.leaving.pending_warnings(),
-        *members.leaving.warnings,
-        *uneven_memory_warnings(topology, views),
-        *await _running_move_warnings(fleet, views),
-        *await _unserved_key_warnings(fleet, views),
-        *borrowed_setting_warnings(views),
-        *unmarked_setting_warnings(views),
-    )
+    findings = Findings(verdict, judge, views, causes=(*goal.clones, *away.values()))
+
+    problems = list(urgent)
+    if not (look.away or urgent or verdict.ready):
+        problems += blocking_hold_problems(views)
+    problems += await _stranded_key_refusals(fleet, goal)
+    problems += _soften_attach_refusals(goal.refusals, views)
+    if goal.clones or not verdict.ready:
+        problems += await find_reasons(fleet, topology, findings)
+    problems += memory_problems(judge, views)
+    if away_ids:
+        problems += _lost_slot_problems(views)
+    problems += goal.warnings
+    problems += await _open_slot_warnings(fleet, views, until)
+    problems += members.leaving.pending_warnings()
+    problems += members.leaving.warnings
+    problems += uneven_memory_warnings(topology, views)
+    problems += await _running_move_warnings(fleet, views)
+    problems += await _unserved_key_warnings(fleet, views)
+    problems += borrowed_setting_warnings(views)
+    problems += unmarked_setting_warnings(views)
     return _result(topology, findings, problems), views
 
 
@@ -156,12 +165,13 @@ async def _with_application_warnings(
     result: StatusResult, fleet: Asker, views: Views, until: float
 ) -> StatusResult:
     """Return the result with the warnings about users, settings, data files, addresses and certificates."""
-    topology, reasons = result.topology, result.verdict.reasons
+    topology = result.topology
+    reasons = result.verdict.reasons
     # The nodes that are left would make a misleading majority, and the outage comes first anyway.
     if any(reason.exit is Exit.NODE or reason.urgency < Urgency.REFUSAL for reason in reasons):
         return result
     owners = {view.name for view in views.primaries if view.me.slots}
-    layout = Layout(owners, primary_by_replica(views), topology.leaving)
+    layout = Layout(owners, primary_of=primary_by_replica(views), leaving=topology.leaving)
     warnings = await access_warnings(fleet, topology, views, until)
     warnings += await setup_warnings(fleet, topology, views, layout, until)
     return result._replace(warnings=(*result.warnings, *warnings))
@@ -179,16 +189,21 @@ async def _with_activity(result: StatusResult, fleet: Asker, look: Look, until: 
     """Return the result with each node's load and response time, and a warning about slow nodes."""
     # Advice that saves keys must not wait for measurements.
     urgent = any(reason.urgency is Urgency.KEYS_IN_DANGER for reason in result.verdict.reasons)
-    timings = {} if urgent else await time_nodes(fleet, result.topology, look, until)
+    timings = {}
+    if not urgent:
+        timings = await time_nodes(fleet, result.topology, look, until)
 
     def with_timing(row: NodeRow) -> NodeRow:
-        view, timing = look.views.get(row.name), timings.get(row.name)
+        view = look.views.get(row.name)
         ops = view.info.get("instantaneous_ops_per_sec") if view else None
-        response = timing.response if timing else None
-        return row._replace(ops_per_second=to_int(ops) if ops else None, response_seconds=response)
+        ops_per_second = to_int(ops) if ops else None
+        timing = timings.get(row.name)
+        response_seconds = timing.response if timing else None
+        return row._replace(ops_per_second=ops_per_second, response_seconds=response_seconds)
 
     warnings = (*result.warnings, *slow_node_warnings(timings))
-    return result._replace(nodes=tuple(map(with_timing, result.nodes)), warnings=warnings)
+    nodes = tuple(with_timing(row) for row in result.nodes)
+    return result._replace(nodes=nodes, warnings=warnings)
 
 
 def _soften_attach_refusals(refusals: Iterable[Problem], views: Views) -> Iterator[Problem]:
@@ -199,7 +214,8 @@ def _soften_attach_refusals(refusals: Iterable[Problem], views: Views) -> Iterat
     `investigate.find_reasons` has found a more specific reason.
     """
     for refusal in refusals:
-        replica, primary = views.get(refusal.node or ""), views.get(refusal.peer or "")
+        replica = views.get(refusal.node or "")
+        primary = views.get(refusal.peer or "")
         if refusal.kind is Kind.CANNOT_SYNC and replica and primary and replica.me.primary_id == primary.id:
             if replica.in_sync:
                 yield refusal._replace(exit=Exit.DONE)
@@ -219,7 +235,8 @@ async def _stranded_key_refusals(fleet: Asker, goal: Goal) -> Iterable[Problem]:
 
 
 def _lost_slot_problems(views: Views) -> Iterator[Problem]:
-    if slots := failed_slots(views):
+    slots = failed_slots(views)
+    if slots:
         effect = "clients get errors until the nodes above are back or replaced"
         yield missing_slots_problem(slots, effect)._replace(urgency=Urgency.CAUSE)
 
@@ -240,7 +257,8 @@ async def _running_move_warnings(fleet: Asker, views: Views) -> Iterable[Problem
     from clusterboot.core.observe.running_jobs import running_job_warnings, running_jobs
 
     try:
-        return running_job_warnings(await running_jobs(fleet, views), views)
+        jobs = await running_jobs(fleet, views)
+        return running_job_warnings(jobs, views)
     except ClusterbootError as error:
         return (problem._replace(exit=Exit.DONE) for problem in error.problems)
 
