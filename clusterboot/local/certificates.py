@@ -54,13 +54,19 @@ class Certificates(NamedTuple):
     @classmethod
     def inside(cls, directory: Path) -> Certificates:
         """Return the usual file names in a directory."""
-        return cls(directory / "ca.pem", directory / "cert.pem", directory / "key.pem")
+        return cls(ca=directory / "ca.pem", cert=directory / "cert.pem", key=directory / "key.pem")
 
     @property
     def settings(self) -> tuple[Setting, ...]:
         """The settings with which a server uses them for clients, replication and the cluster bus."""
-        files = zip(("tls-ca-cert-file", "tls-cert-file", "tls-key-file"), map(quote_path, self), strict=True)
-        return *files, ("tls-cluster", "yes"), ("tls-replication", "yes"), ("tls-auth-clients", "optional")
+        return (
+            ("tls-ca-cert-file", quote_path(self.ca)),
+            ("tls-cert-file", quote_path(self.cert)),
+            ("tls-key-file", quote_path(self.key)),
+            ("tls-cluster", "yes"),
+            ("tls-replication", "yes"),
+            ("tls-auth-clients", "optional"),
+        )
 
 
 def create_certificates(files: Certificates, hosts: Collection[str], work: Path) -> None:
@@ -72,8 +78,7 @@ def create_certificates(files: Certificates, hosts: Collection[str], work: Path)
     if openssl is None:
         message = "the openssl program, which makes the certificates, is not on PATH."
         raise UsageError.of("certificates-failed", message, hint="install the openssl package")
-    names = dict.fromkeys((*_LOOPBACK_NAMES, *hosts))
-    alternatives = ", ".join(f"{'IP' if is_ip_address(name) else 'DNS'}:{name}" for name in names)
+    alternatives = _alternative_names(hosts)
     commands = (
         f"req -config config {_NEW_KEY} -keyout ca.key -subj /CN=clusterboot-ca -out ca.pem -x509 -sha256 "
         f"-days {_DAYS} -extensions authority",
@@ -81,24 +86,41 @@ def create_certificates(files: Certificates, hosts: Collection[str], work: Path)
         f"x509 -req -in request.pem -CA ca.pem -CAkey ca.key -set_serial 0x01{os.urandom(12).hex()} -sha256 "
         f"-days {_DAYS} -extfile config -extensions node -out cert.pem",
     )
-    work /= "openssl"
+    scratch = work / "openssl"
     try:
-        work.mkdir(exist_ok=True)
-        (work / "config").write_text(_OPENSSL_CONFIG.format(alternatives))
+        scratch.mkdir(exist_ok=True)
+        (scratch / "config").write_text(_OPENSSL_CONFIG.format(alternatives))
         for command in commands:
             argv = [openssl, *command.split()]
             subprocess.run(
-                argv, cwd=work, input=b"", capture_output=True, timeout=_OPENSSL_SECONDS, check=True
+                argv, cwd=scratch, input=b"", capture_output=True, timeout=_OPENSSL_SECONDS, check=True
             )
-        _copy_files(Certificates.inside(work), files)
+        _copy_files(Certificates.inside(scratch), files)
     except (OSError, subprocess.SubprocessError) as error:
-        output = (getattr(error, "stderr", None) or b"").decode(errors="replace").strip().rpartition("\n")[2]
-        reason = os_error_text(error) if isinstance(error, OSError) else f"openssl failed ({output})"
+        reason = _failure_reason(error)
         hint = "check that the directory is writable and its disk has space, and that 'openssl version' works"
         message = f"cannot make the certificates in {files.ca.parent}: {reason}."
         raise UsageError.of("certificates-failed", message, hint=hint) from None
     finally:
-        shutil.rmtree(work, ignore_errors=True)
+        shutil.rmtree(scratch, ignore_errors=True)
+
+
+def _alternative_names(hosts: Collection[str]) -> str:
+    """Return the subjectAltName for loopback and `hosts`: "DNS:localhost, IP:127.0.0.1"."""
+    entries = []
+    for name in dict.fromkeys((*_LOOPBACK_NAMES, *hosts)):  # without duplicates, in order
+        kind = "IP" if is_ip_address(name) else "DNS"
+        entries.append(f"{kind}:{name}")
+    return ", ".join(entries)
+
+
+def _failure_reason(error: OSError | subprocess.SubprocessError) -> str:
+    if isinstance(error, OSError):
+        return os_error_text(error)
+    stderr = getattr(error, "stderr", None) or b""
+    output = stderr.decode(errors="replace").strip()
+    last_line = output.split("\n")[-1]
+    return f"openssl failed ({last_line})"
 
 
 def _copy_files(sources: Certificates, targets: Certificates) -> None:
@@ -107,7 +129,8 @@ def _copy_files(sources: Certificates, targets: Certificates) -> None:
         for source, target in zip(sources, targets, strict=True):
             target.parent.mkdir(parents=True, exist_ok=True)
             mode = 0o600 if target == targets.key else 0o644
-            with os.fdopen(os.open(target, os.O_WRONLY | os.O_CREAT | os.O_APPEND, mode), "wb") as file:
+            descriptor = os.open(target, os.O_WRONLY | os.O_CREAT | os.O_APPEND, mode)
+            with os.fdopen(descriptor, "wb") as file:
                 file.write(source.read_bytes())
     except BaseException:
         for target in targets:
@@ -124,8 +147,9 @@ def spawned_files(tls: Tls, directory: Path) -> Certificates:
     """
     if tls.ca is None:
         return Certificates.inside(directory)
-    cert, key = (tls.ca.with_name(f"{tls.ca.stem}-server{end}") for end in (".pem", "-key.pem"))
-    return Certificates(tls.ca, tls.cert or cert, tls.key or key)
+    cert = tls.ca.with_name(f"{tls.ca.stem}-server.pem")
+    key = tls.ca.with_name(f"{tls.ca.stem}-server-key.pem")
+    return Certificates(ca=tls.ca, cert=tls.cert or cert, key=tls.key or key)
 
 
 def prepare_certificates(tls: Tls, hosts: Collection[str], directory: Path) -> tuple[Path, ...]:
@@ -133,16 +157,20 @@ def prepare_certificates(tls: Tls, hosts: Collection[str], directory: Path) -> t
 
     Creates the files if none of them exists, and returns the new files. Raises UsageError.
     """
-    files, hosts = spawned_files(tls, directory), [tls.server_name] if tls.server_name else hosts
-    if not any(map(os.path.lexists, files)):
-        create_certificates(files, hosts, directory)
-        return tuple(dict.fromkeys(files)) if tls.ca else ()
+    files = spawned_files(tls, directory)
+    names = [tls.server_name] if tls.server_name else hosts
+    if not any(os.path.lexists(path) for path in files):
+        create_certificates(files, names, directory)
+        if tls.ca is None:
+            return ()
+        return tuple(dict.fromkeys(files))  # without duplicates, because one file may hold several parts
     if tls.cert is None and not os.path.lexists(files.cert):
         message = f"the servers need a certificate from the CA in {files.ca}, but the topology has none."
         hint = "set tls.cert and tls.key; or name a tls.ca that does not exist yet, and --spawn creates it"
         raise UsageError.of("spawn-unsupported", message, hint=hint)
-    for host in hosts:
-        if reason := _handshake_error(files, host if tls.verify else None):
+    for host in names:
+        verified_host = host if tls.verify else None
+        if reason := _handshake_error(files, verified_host):
             message = f"{files.cert} cannot be the certificate of the server at {host}: {reason}."
             hint = "set tls-cert-file and tls-key-file in servers.config; or name three files under 'tls' "
             hint += "that do not exist yet, and --spawn creates them"
@@ -154,23 +182,30 @@ def _handshake_error(files: Certificates, host: str | None) -> str | None:
     """Return why two nodes with these files could not connect to each other at `host`, or None."""
     import ssl
 
-    if missing := [path for path in files if not os.path.isfile(path)]:  # noqa: PTH113 - pathlib may raise
-        return f"{missing[0]} does not exist"
-    client, server = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    client.check_hostname, server.verify_mode = host is not None, ssl.CERT_REQUIRED
-    up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
+    for path in files:
+        if not os.path.isfile(path):  # noqa: PTH113 - pathlib may raise
+            return f"{path} does not exist"
+    client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    client.check_hostname = host is not None
+    server.verify_mode = ssl.CERT_REQUIRED
+    to_server = ssl.MemoryBIO()
+    to_client = ssl.MemoryBIO()
     try:
         for context in (client, server):
             context.load_verify_locations(files.ca)
             context.load_cert_chain(files.cert, files.key, password="")  # never prompt for a passphrase
-        ends = client.wrap_bio(down, up, server_hostname=host), server.wrap_bio(up, down, server_side=True)
-        for end in ends * _HANDSHAKE_TURNS:
-            with suppress(ssl.SSLWantReadError):
-                end.do_handshake()
+        client_end = client.wrap_bio(incoming=to_client, outgoing=to_server, server_hostname=host)
+        server_end = server.wrap_bio(incoming=to_server, outgoing=to_client, server_side=True)
+        for _ in range(_HANDSHAKE_TURNS):
+            for end in (client_end, server_end):
+                with suppress(ssl.SSLWantReadError):
+                    end.do_handshake()
     except ssl.SSLCertVerificationError as error:
         return error.verify_message.rstrip(".")
     except ssl.SSLError as error:
-        return (error.reason or "a file is damaged or encrypted").lower().replace("_", " ")
+        reason = error.reason or "a file is damaged or encrypted"
+        return reason.lower().replace("_", " ")
     except OSError as error:
         return os_error_text(error)
     return None

@@ -21,7 +21,9 @@ import time
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 
-_PR_SET_PDEATHSIG, _PR_SET_CHILD_SUBREAPER = 1, 36
+# Options of prctl(2).
+_PR_SET_PDEATHSIG = 1
+_PR_SET_CHILD_SUBREAPER = 36
 DIRECTORY_PREFIX = "clusterboot-run-"
 _POLL_SECONDS = 0.02
 _REMOVE_ATTEMPTS = 50
@@ -36,7 +38,8 @@ def adopt_orphans() -> bool:
 
 def signal_on_parent_exit(parent: int, signum: int) -> None:
     """Arrange for this newly forked process to receive a signal when `parent` exits (Linux only)."""
-    if _prctl(_PR_SET_PDEATHSIG, signum) and os.getppid() != parent:
+    is_arranged = _prctl(_PR_SET_PDEATHSIG, signum)
+    if is_arranged and os.getppid() != parent:
         os._exit(128 + signum)  # The parent has already exited.
 
 
@@ -46,7 +49,8 @@ def _prctl(option: int, value: int) -> bool:
         if sys.platform == "linux":
             import ctypes
 
-            return bool(ctypes.CDLL(None).prctl(option, value, 0, 0, 0) == 0)
+            status: int = ctypes.CDLL(None).prctl(option, value, 0, 0, 0)
+            return status == 0
     return False
 
 
@@ -69,9 +73,11 @@ class ProcessTree:
         if self._is_subreaper:
             return below
         # Orphans are no longer descendants, so remember the processes that were seen earlier.
-        self._known = {pid for pid in self._known | below if try_on_process(os.kill, pid, 0)}
-        group_exists = self._group and try_on_process(os.killpg, self._group, 0)
-        return self._known | ({self._group} if group_exists else set())
+        self._known = {pid for pid in self._known | below if _process_exists(pid)}
+        running = set(self._known)
+        if self._group and _group_exists(self._group):
+            running.add(self._group)
+        return running
 
     def wait(self, deadline: float) -> bool:
         """Wait for all of them to exit, up to `deadline` on the monotonic clock. Return whether they did."""
@@ -104,6 +110,14 @@ class ProcessTree:
                     os.kill(pid, signum)
 
 
+def _process_exists(pid: int) -> bool:
+    return try_on_process(os.kill, pid, 0)  # signal 0 is never delivered
+
+
+def _group_exists(group: int) -> bool:
+    return try_on_process(os.killpg, group, 0)
+
+
 def descendants(pid: int, excluded: Collection[int] = ()) -> set[int]:
     """Return the PIDs of all descendants of `pid`, except those in `excluded` and their descendants."""
     children: dict[int, list[int]] = {}
@@ -111,7 +125,7 @@ def descendants(pid: int, excluded: Collection[int] = ()) -> set[int]:
         if child not in excluded:
             children.setdefault(parent, []).append(child)
     tree = [pid]
-    for member in tree:
+    for member in tree:  # the list grows, so the loop also visits the children that it adds
         tree += children.get(member, [])
     return set(tree[1:])
 
@@ -129,7 +143,8 @@ def _pids_with_parents() -> Iterator[tuple[int, int]]:
         if name.isdigit():
             with suppress(OSError), open(f"/proc/{name}/stat", "rb") as file:  # noqa: PTH123
                 # The command name is in parentheses and may contain any character.
-                proc_state, ppid, *_ = file.read().rpartition(b")")[2].split()
+                _, _, after_name = file.read().rpartition(b")")
+                proc_state, ppid, *_ = after_name.split()
                 if proc_state not in (b"Z", b"X"):
                     yield int(name), int(ppid)
 
@@ -203,8 +218,11 @@ def remove_directory(directory: str) -> None:
                     os.unlink(name, dir_fd=dir_fd)
                 for name in subdirectories:
                     # `subdirectories` includes symlinks to directories.
-                    link = stat.S_ISLNK(os.stat(name, dir_fd=dir_fd, follow_symlinks=False).st_mode)
-                    (os.unlink if link else os.rmdir)(name, dir_fd=dir_fd)
+                    mode = os.stat(name, dir_fd=dir_fd, follow_symlinks=False).st_mode
+                    if stat.S_ISLNK(mode):
+                        os.unlink(name, dir_fd=dir_fd)
+                    else:
+                        os.rmdir(name, dir_fd=dir_fd)
             os.rmdir(directory)  # noqa: PTH106
         if not os.path.lexists(directory):
             return

@@ -97,13 +97,21 @@ def spawn(
         kept = recorded.data_kept or any(server.keeps_data for server in plan)
         try:
             certificates = _prepare_tls(topology, root)
-            check(empty, [server.name for server in empty if plan[server] == "empty"])
-            _start(plan, binary, deadline, record, new._replace(nodes=recorded.nodes, data_kept=kept))
+            restarted_empty = [server.name for server in empty if plan[server] == "empty"]
+            check(empty, restarted_empty)
+            cluster = new._replace(nodes=recorded.nodes, data_kept=kept)
+            _start(plan, binary, deadline, record, cluster)
         except BaseException:
             _undo_start(plan, record, recorded)
             raise
-    names, loaded = tuple(server.name for server in plan), recorded.data_kept and len(plan) == len(local)
-    return SpawnResult(names, binary.title, loaded, kept, warnings, certificates)
+    return SpawnResult(
+        names=tuple(server.name for server in plan),
+        server=binary.title,
+        keys_loaded=recorded.data_kept and len(plan) == len(local),
+        data_kept=kept,
+        warnings=warnings,
+        certificates=certificates,
+    )
 
 
 def _with_module_paths(topology: Topology, file: Path) -> Topology:
@@ -113,16 +121,30 @@ def _with_module_paths(topology: Topology, file: Path) -> Topology:
 
 def _prepare_tls(topology: Topology, root: Path) -> tuple[Path, ...]:
     """Check or create the servers' certificates, unless the user has set their own. Return the new files."""
-    if topology.tls is None or (topology.tls.ca and "tls-cert-file" in dict(topology.servers.config)):
+    if topology.tls is None:
         return ()
+    if topology.tls.ca and "tls-cert-file" in dict(topology.servers.config):
+        return ()
+    # Each host once, in order.
     hosts = dict.fromkeys(node.host for node in topology.nodes if is_loopback(node.host))
     return prepare_certificates(topology.tls, hosts, root)
 
 
 def _new_cluster(topology: Topology, file: Path) -> SpawnedCluster:
     """Return a cluster on this machine that has no servers yet."""
-    name, path = ("stdin", file) if str(file) == STDIN else (file.stem, file.resolve())
-    return SpawnedCluster(topology.name or name, path, spawned.machine_name(), process.boot_id(), ())
+    if str(file) == STDIN:
+        default_name = "stdin"
+        path = file
+    else:
+        default_name = file.stem
+        path = file.resolve()
+    return SpawnedCluster(
+        name=topology.name or default_name,
+        file=path,
+        machine=spawned.machine_name(),
+        boot=process.boot_id(),
+        nodes=(),
+    )
 
 
 def _cluster_in_use(key: str) -> SpawnedCluster | None:
@@ -150,7 +172,8 @@ def _checked_plan(servers: Sequence[Server], recorded: SpawnedCluster) -> dict[S
             hint += "which stops all servers in the cluster and deletes their keys"
             problems.append(shutdown.stuck_problem(node, hint))
     raise_problems(problems)
-    spawn_plan.check_aof_enabled(server for server in servers if plan[server] not in ("running", "saved"))
+    unsaved = [server for server in servers if plan[server] not in ("running", "saved")]
+    spawn_plan.check_aof_enabled(unsaved)
     return {server: mode for server, mode in plan.items() if mode != "running"}
 
 
@@ -159,21 +182,33 @@ def _start(
 ) -> None:
     """Start the servers in a plan, recording each server as part of `cluster` before it runs."""
     others = {node.endpoint: node for node in cluster.nodes}
-    former = [others.pop(server.endpoint, None) for server in plan]
+    former_processes = []
+    for server in plan:
+        former = others.pop(server.endpoint, None)
+        former_processes.append(former.process if former else None)
 
     def write_record(processes: Iterable[process.Process | None]) -> None:
         nodes = [
-            SpawnedNode(server.name, *server.endpoint, server.directory, child, binary.path, binary.title)
+            SpawnedNode(
+                name=server.name,
+                host=server.host,
+                port=server.port,
+                directory=server.directory,
+                process=child,
+                binary=binary.path,
+                version=binary.title,
+            )
             for server, child in zip(plan, processes, strict=True)
         ]
-        record.write(spawned.encode(cluster._replace(nodes=(*others.values(), *nodes))))
+        updated = cluster._replace(nodes=(*others.values(), *nodes))
+        record.write(spawned.encode(updated))
 
     for server, mode in plan.items():
         prepare_restart(server.directory)
         (server.directory / SAVED_OFFSET).unlink(missing_ok=True)
         spawn_plan.link_saved_keys(binary, server, killed=mode != "saved")
     # Keep the old PIDs on record until the new ones exist. They show which servers were killed, not saved.
-    write_record(node and node.process for node in former)
+    write_record(former_processes)
     start(binary, list(plan), timeout=deadline - time.monotonic(), record=write_record)
 
 
@@ -222,14 +257,16 @@ def stop(
             record.delete()
         else:
             _save(record, cluster, running, time.monotonic() + save_timeout)
+    stopped = tuple(node.name for node in running)
     exited = tuple(node.name for node in cluster.nodes if node not in running)
-    return tuple(node.name for node in running), exited
+    return stopped, exited
 
 
 def _terminate(running: Sequence[SpawnedNode]) -> None:
     names = {node.process: node.name for node in running if node.process is not None}
+    survivors = process.terminate(names)
     problems = []
-    for survivor in process.terminate(names):
+    for survivor in survivors:
         name = names[survivor]
         message = f"{name}: the server (process {survivor.pid}) did not stop."
         hint = f"kill it manually, then run '{DOWN}' again"
@@ -245,6 +282,7 @@ def _save(record: Record, cluster: SpawnedCluster, running: Sequence[SpawnedNode
         for group in groups:
             shutdown.save_and_stop(group, deadline)
     finally:
-        saved = list(filter(shutdown.exited_cleanly, running))
+        saved = [node for node in running if shutdown.exited_cleanly(node)]
+        # A node without a process is one whose keys were saved (see `spawn_plan.plan_starts`).
         nodes = tuple(node._replace(process=None) if node in saved else node for node in cluster.nodes)
         record.write(spawned.encode(cluster._replace(data_kept=True, nodes=nodes)))

@@ -39,8 +39,12 @@ from contextlib import suppress
 
 from clusterboot.local import cleanup
 
-CONFIG, LOG = "server.conf", "log"
-REQUESTS, STATE = "requests", "state"
+# Files in each server's directory.
+CONFIG = "server.conf"
+LOG = "log"
+STATE = "state"
+# A FIFO in the cluster's directory.
+REQUESTS = "requests"
 # Seconds between SIGTERM and SIGKILL for the user's command when clusterboot is gone.
 GRACE_SECONDS = 1.0
 # Seconds that the command's leftover processes, such as the end of a pipeline, get to exit on their own.
@@ -48,6 +52,7 @@ LINGER_SECONDS = 0.5
 # These signals are meant for clusterboot. The guardian exits when its socket closes.
 _IGNORED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGPIPE)
 _STANDARD_FDS = (0, 1, 2)
+_MAX_REQUEST_BYTES = 1 << 16
 
 
 def main(directory: str, server: str, control: int, inherited: Sequence[int]) -> None:
@@ -79,7 +84,7 @@ def main(directory: str, server: str, control: int, inherited: Sequence[int]) ->
     if status != 0:
         cleanup.ProcessTree(is_subreaper).terminate(GRACE_SECONDS)
         cleanup.remove_directory(directory)
-    os._exit(min(status, 1))
+    os._exit(0 if status == 0 else 1)
 
 
 def read_state(directory: str) -> tuple[str, int]:
@@ -100,13 +105,13 @@ class Guardian:
         self._binary = server
         self._control = control
         self._command_fds = command_fds
-        self._signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
+        self._signal_mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])  # only reads the current mask
         self._is_subreaper = cleanup.adopt_orphans()
         self._reader = SocketReader(control)
         self._input = io.BufferedReader(self._reader)
         self._server_pids: dict[int, int] = {}
         self._restarted: set[int] = set()
-        self._requests = -1
+        self._requests = -1  # the FIFO's descriptor; negative until `_open_directory` has run
         self._command_pid = 0
         self._leads_group = False
         self._tree: cleanup.ProcessTree | None = None
@@ -137,8 +142,7 @@ class Guardian:
 
     def _shut_down(self) -> None:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
-        if self._tree and (self._command_pid or not self._tree.wait(self._exited_at + LINGER_SECONDS)):
-            self._tree.terminate(GRACE_SECONDS)
+        self._stop_command()
         signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         for pid in self._server_pids.values():
             cleanup.try_on_process(os.killpg, pid, signal.SIGKILL)
@@ -146,23 +150,34 @@ class Guardian:
             os.waitpid(pid, 0)
         with suppress(ChildProcessError):
             # A server that is a script may have left processes behind.
-            while os.waitpid(-1, os.WNOHANG)[0]:
+            for _ in _reap_children():
                 pass
             cleanup.ProcessTree(self._is_subreaper).terminate(0.0)
         cleanup.remove_directory(self._directory)
 
+    def _stop_command(self) -> None:
+        """Stop the command and its descendants. If it has exited, they first get `LINGER_SECONDS`."""
+        if self._tree is None:
+            return
+        if not self._command_pid:
+            all_exited = self._tree.wait(self._exited_at + LINGER_SECONDS)
+            if all_exited:
+                return
+        self._tree.terminate(GRACE_SECONDS)
+
     def _reap(self, *_: object) -> None:
         with suppress(ChildProcessError):
-            while (reaped := os.waitpid(-1, os.WNOHANG)) != (0, 0):
-                pid, status = reaped
+            for pid, status in _reap_children():
                 code = os.waitstatus_to_exitcode(status)
                 if pid == self._command_pid:
-                    self._command_pid, self._exited_at = 0, time.monotonic()
+                    self._command_pid = 0
+                    self._exited_at = time.monotonic()
                     self._send(f"over {pid} {code}")
                 # Use a copy, because the handler for the next SIGCHLD can run in the middle of this one.
-                for port in [port for port, server in self._server_pids.copy().items() if server == pid]:
-                    del self._server_pids[port]
-                    self._report_server("ended", port, code)
+                for port, server_pid in self._server_pids.copy().items():
+                    if server_pid == pid:
+                        del self._server_pids[port]
+                        self._report_server("ended", port, code)
 
     def _read_messages(self) -> Iterator[tuple[str, int]]:
         # Reading fails if clusterboot was killed before it had read all of our lines.
@@ -177,7 +192,8 @@ class Guardian:
             os.write(self._control, f"{line}\n".encode())
 
     def _report_server(self, verb: str, port: int, number: int) -> None:
-        line, state = f"{verb} {port} {number}", f"{self._directory}/{port}/{STATE}"
+        line = f"{verb} {port} {number}"
+        state = f"{self._directory}/{port}/{STATE}"
         # A symlink holds the line because it needs no space on a full disk, and is never half written.
         with suppress(OSError):
             os.symlink(line, f"{state}.new")  # noqa: PTH211 (pathlib would double the startup time)
@@ -199,7 +215,9 @@ class Guardian:
     def _restart_servers(self) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD])
         with suppress(OSError):
-            for port in (int(word) for word in os.read(self._requests, 1 << 16).split() if word.isdigit()):
+            words = os.read(self._requests, _MAX_REQUEST_BYTES).split()
+            ports = (int(word) for word in words if word.isdigit())
+            for port in ports:
                 if port not in self._server_pids:
                     self._restarted.add(port)
                     self._start_server(port)
@@ -241,9 +259,11 @@ class Guardian:
             try:
                 os.setpgid(0, group)
                 cleanup.signal_on_parent_exit(parent, signal.SIGTERM)
-                for stream, fd in zip(self._command_fds, _STANDARD_FDS, strict=False):
+                streams = self._command_fds[: len(_STANDARD_FDS)]
+                inherited = self._command_fds[len(_STANDARD_FDS) :]
+                for stream, fd in zip(streams, _STANDARD_FDS, strict=False):
                     os.dup2(stream, fd)
-                for fd in self._command_fds[len(_STANDARD_FDS) :]:
+                for fd in inherited:
                     os.set_inheritable(fd, True)
                 _reset_signals(ignore, self._signal_mask)
                 os.execve(path, argv, env)  # noqa: S606 (no shell is wanted)
@@ -265,8 +285,12 @@ class Guardian:
             os.waitpid(pid, 0)
             self._send(f"failed {reason.decode()} 0")
             return
-        self._command_pid, self._leads_group = pid, group == 0
-        self._tree = cleanup.ProcessTree(self._is_subreaper, self._server_pids.values, 0 if group else pid)
+        self._command_pid = pid
+        self._leads_group = group == 0
+        own_group = pid if self._leads_group else 0
+        self._tree = cleanup.ProcessTree(
+            self._is_subreaper, excluded=self._server_pids.values, group=own_group
+        )
         self._send(f"began {pid} {group}")
         os.chdir("/")
 
@@ -295,12 +319,25 @@ class SocketReader(io.RawIOBase):
 
     def readinto(self, buffer: memoryview) -> int:  # type: ignore[override]
         """Wait for data, read it into `buffer`, and return the number of bytes (0 at the end of input)."""
-        while self._control not in (ready := dict(self._poller.poll())):
-            for descriptor in ready.keys() & self._handlers.keys():
-                self._handlers[descriptor]()
+        while True:
+            ready = {descriptor for descriptor, _ in self._poller.poll()}
+            if self._control in ready:
+                return os.readv(self._control, [buffer])
+            for descriptor in ready & self._handlers.keys():
+                handler = self._handlers[descriptor]
+                handler()
+            # Empty the pipe. Its signal numbers only serve to end the poll.
             with suppress(BlockingIOError):
                 os.read(self._wakeup_fd, 256)
-        return os.readv(self._control, [buffer])
+
+
+def _reap_children() -> Iterator[tuple[int, int]]:
+    """Yield the PID and wait status of each exited child. Raises ChildProcessError if no child is left."""
+    while True:
+        pid, status = os.waitpid(-1, os.WNOHANG)
+        if pid == 0:
+            return
+        yield pid, status
 
 
 def _reset_signals(ignore: Sequence[int], mask: Collection[int] = ()) -> None:

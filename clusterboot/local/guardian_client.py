@@ -29,7 +29,9 @@ from clusterboot.local import cleanup
 from clusterboot.local.guardian import read_state
 
 # The same exit statuses as env(1) and timeout(1). See "Exit Status" in the POSIX page for env.
-EXIT_FAILED, EXIT_NOT_EXECUTABLE, EXIT_NOT_FOUND = 125, 126, 127
+EXIT_FAILED = 125
+EXIT_NOT_EXECUTABLE = 126
+EXIT_NOT_FOUND = 127
 _TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT)
 _FORWARDED_SIGNALS = (*_TERMINAL_SIGNALS, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2)
 # How long to wait for the guardian to exit. This covers `guardian.GRACE_SECONDS` even on a busy machine.
@@ -108,8 +110,7 @@ class GuardianClient:
     def poll(self) -> None:
         """Handle the lines that the guardian has sent. Raises ClusterbootError if it was killed."""
         with suppress(BlockingIOError):
-            while self._receive(socket.MSG_DONTWAIT):
-                pass
+            self._receive_until_closed(socket.MSG_DONTWAIT)
             raise _guardian_killed_error()
 
     def _handle(self, verb: str, first: int, second: int) -> None:
@@ -131,7 +132,8 @@ class GuardianClient:
         """Have the guardian start a command in process group `group`, or in a new one if that is 0."""
         ignored = [int(number) for number in ignore]
         variables = {os.fsencode(name): os.fsencode(value) for name, value in env.items()}
-        data = marshal.dumps((group, ignored, os.fsencode(path), [*map(os.fsencode, argv)], variables))
+        arguments = [os.fsencode(argument) for argument in argv]
+        data = marshal.dumps((group, ignored, os.fsencode(path), arguments, variables))
         self._write(b"command %d\n%b" % (len(data), data))
 
     def close(self) -> None:
@@ -144,9 +146,9 @@ class GuardianClient:
         self._socket.settimeout(_CLOSE_SECONDS)
         try:
             # The guardian closes its end when it is done.
-            while self._receive():
-                pass
-            status = self._process.wait(max(0.0, deadline - time.monotonic()))
+            self._receive_until_closed()
+            seconds_left = max(0.0, deadline - time.monotonic())
+            status = self._process.wait(seconds_left)
         except (TimeoutError, subprocess.TimeoutExpired):
             message = f"the servers in {self.directory} did not stop within {_CLOSE_SECONDS:g} s."
             hint = f"kill them manually; process {self._process.pid} is waiting for them"
@@ -160,7 +162,8 @@ class GuardianClient:
 
     def _kill_and_clean_up(self) -> None:
         # `pids` lacks the servers that other processes have restarted.
-        for verb, pid in (read_state(str(path)) for path in self.directory.glob("*")):
+        for path in self.directory.glob("*"):
+            verb, pid = read_state(str(path))
             if verb == "started":
                 cleanup.try_on_process(os.killpg, pid, signal.SIGKILL)
         if self.command_pid and self.exit_status is None:
@@ -174,19 +177,22 @@ class GuardianClient:
         except OSError as error:
             raise _guardian_killed_error() from error
 
-    def _receive(self, flags: int = 0) -> bool:
-        """Handle the next lines, or return False if none are left. Raises TimeoutError or BlockingIOError."""
-        try:
-            data = self._socket.recv(65536, flags)
-        except (TimeoutError, BlockingIOError):
-            raise
-        except OSError:
-            return False
-        *lines, self._unread = (self._unread + data).split(b"\n")
-        for line in lines:
-            verb, *numbers = line.decode().split()
-            self._handle(verb, *map(int, numbers))
-        return bool(data)
+    def _receive_until_closed(self, flags: int = 0) -> None:
+        """Handle lines until the guardian closes its end. Raises TimeoutError or BlockingIOError."""
+        while True:
+            try:
+                data = self._socket.recv(65536, flags)
+            except (TimeoutError, BlockingIOError):
+                raise
+            except OSError:
+                return
+            if not data:
+                return
+            lines = (self._unread + data).split(b"\n")
+            self._unread = lines.pop()  # the start of a line that is not complete yet
+            for line in lines:
+                verb, first, second = line.decode().split()
+                self._handle(verb, int(first), int(second))
 
 
 def throwaway_directory(file: Path) -> Path | None:
@@ -214,7 +220,10 @@ def _guardian_killed_error() -> ClusterbootError:
 
 def find_command(name: str) -> str:
     """Return the path of a command. Raises NotStarted if it does not exist or cannot be executed."""
-    candidates = [name] if os.sep in name else [os.path.join(entry, name) for entry in os.get_exec_path()]  # noqa: PTH118
+    if os.sep in name:
+        candidates = [name]
+    else:
+        candidates = [os.path.join(entry, name) for entry in os.get_exec_path()]  # noqa: PTH118
     reason = ""
     for path in candidates:
         try:
@@ -226,7 +235,8 @@ def find_command(name: str) -> str:
             continue
         if not is_directory and os.access(path, os.X_OK):
             return path
-        reason = reason or ("it is a directory" if is_directory else "permission denied")
+        if not reason:
+            reason = "it is a directory" if is_directory else "permission denied"
     if name and reason:
         raise _not_executable_error(name, reason)
     hint = "check its name; the command after -- is run without a shell"
@@ -260,9 +270,10 @@ def execute(
     path = find_command(command[0])
     group = 0 if _foreground_group() is None else os.getpgrp()
     wakeup_fd, poller = cleanup.open_wakeup_pipe()
-    for name in _FORWARDED_SIGNALS:
-        if name not in ignore:
-            signal.signal(name, lambda *_: None)
+    for forwarded in _FORWARDED_SIGNALS:
+        if forwarded not in ignore:
+            # A signal reaches the wakeup pipe only if it has a handler.
+            signal.signal(forwarded, lambda *_: None)
     sys.stdout.flush()
     sys.stderr.flush()
     guardian.start_command(path, command, env, group=group, ignore=ignore)

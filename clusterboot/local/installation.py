@@ -12,12 +12,20 @@ from clusterboot.errors import Remedy
 
 def install_command(*packages: str, force: bool = False) -> str:
     """Return the command that installs `packages`. With `force`, it also reinstalls existing ones."""
-    command, option = [sys.executable, "-m", "pip", "install"], "--force-reinstall"
     if Path(sys.prefix, "pipx_metadata.json").exists():
-        command, option, packages = ["pipx", "inject"], "--force", (Path(sys.prefix).name, *packages)
+        command = ["pipx", "inject"]
+        if force:
+            command.append("--force")
+        command.append(Path(sys.prefix).name)
     elif find_spec("pip") is None:  # uv environments have no pip
-        command, option = ["uv", "pip", "install", "--python", sys.executable], "--reinstall"
-    return join((*command, *([option] if force else ()), *packages))
+        command = ["uv", "pip", "install", "--python", sys.executable]
+        if force:
+            command.append("--reinstall")
+    else:
+        command = [sys.executable, "-m", "pip", "install"]
+        if force:
+            command.append("--force-reinstall")
+    return join([*command, *packages])
 
 
 def reinstall_remedy() -> Remedy:
@@ -29,4 +37,5 @@ def reinstall_remedy() -> Remedy:
     except metadata.PackageNotFoundError:  # running from a source tree
         return {"hint": "install clusterboot as described in its README"}
     packages = (package for package in needed if ";" not in package)  # skip the dependencies of extras
-    return {"hint": "reinstall its dependencies:", "extra_lines": (install_command(*packages, force=True),)}
+    command = install_command(*packages, force=True)
+    return {"hint": "reinstall its dependencies:", "extra_lines": (command,)}

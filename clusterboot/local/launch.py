@@ -51,7 +51,7 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
     A negative `status` is the signal that killed it. The log is read from byte `offset`.
     """
     log = read_log(server, offset)
-    if (taken := _PORT_IN_USE.search(log)) is not None:
+    if taken := _PORT_IN_USE.search(log):
         return server.port_in_use_problem(int(taken[1]))
     if server.tls and _NO_TLS.search(log):
         message = "this server was built without TLS, like the one that clusterboot[embedded] installs."
@@ -63,8 +63,9 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
     output = f": {lines}" if lines else " with no output"
     hint = "fix servers.config (or 'run --set'), or choose another server"
     # On a full disk, servers log only "can't update cluster config file", or nothing at all.
-    if shutil.disk_usage(server.directory.parents[1]).free < _MIN_FREE_BYTES:
-        hint = f"free up space, because the disk that holds {server.directory.parents[1]} is full"
+    outer_directory = server.directory.parent.parent
+    if shutil.disk_usage(outer_directory).free < _MIN_FREE_BYTES:
+        hint = f"free up space, because the disk that holds {outer_directory} is full"
     return server.problem("server-died", f"the server exited immediately ({how}){output}.", hint=hint)
 
 
@@ -76,7 +77,9 @@ def with_unprotected_bus(server: Server, offset: int = 0) -> Server | None:
     is added only after a server has logged that it needs it.
     """
     own = {name.lower() for name, _ in server.settings}
-    if BUS_PROTECTED_MODE in own or f"{BUS_PROTECTED_MODE} is enabled but" not in read_log(server, offset):
+    if BUS_PROTECTED_MODE in own:
+        return None
+    if f"{BUS_PROTECTED_MODE} is enabled but" not in read_log(server, offset):
         return None
     return replace(server, settings=(*server.settings, (BUS_PROTECTED_MODE, "no")))
 
@@ -106,11 +109,22 @@ def last_lines(log: str) -> str:
 
     If the log has errors, only those are returned, because the other lines are progress or tuning advice.
     """
-    lines = [line.groups() for line in map(_LOG_LINE.fullmatch, log.splitlines()) if line and line[2]]
-    errors = [text for level, text in lines if level not in _LOW_LEVELS and not text.startswith(_NOISE)]
-    last = (errors or [text for _, text in lines])[-_MAX_LINES:]
-    text = " / ".join(truncate_with_note(line.rstrip(), _MAX_CHARACTERS) for line in last)
-    return "".join(letter if letter.isprintable() else "�" for letter in text).rstrip(".")
+    texts = []
+    errors = []
+    for line in log.splitlines():
+        match = _LOG_LINE.fullmatch(line)
+        if match is None:
+            continue
+        level, text = match.groups()
+        if not text:
+            continue
+        texts.append(text)
+        if level not in _LOW_LEVELS and not text.startswith(_NOISE):
+            errors.append(text)
+    relevant = errors or texts
+    joined = " / ".join(truncate_with_note(text.rstrip(), _MAX_CHARACTERS) for text in relevant[-_MAX_LINES:])
+    printable = "".join(letter if letter.isprintable() else "�" for letter in joined)
+    return printable.rstrip(".")
 
 
 # Receives the processes in the same order as their servers, with None for any that has already died.
@@ -154,12 +168,14 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
                     gate.write(b"\n")
 
     def check(server: Server) -> Server | Problem | None:
-        _, child, _, _, offset = started[server.endpoint]
-        if (status := child.poll()) is None:
+        launched = started[server.endpoint]
+        status = launched.child.poll()
+        if status is None:
             return None if is_answering(server) else server
-        if changed := with_unprotected_bus(server, offset):
+        if changed := with_unprotected_bus(server, launched.log_offset):
             launch([changed])
-        return changed or exited_problem(server, status, offset)
+            return changed
+        return exited_problem(server, status, launched.log_offset)
 
     try:
         launch(servers)
@@ -186,9 +202,10 @@ def _launch(binary: Binary, server: Server) -> _StartedServer:
     log = os.open(server.directory / LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     try:
         offset = os.fstat(log).st_size
+        port_option = "--tls-port" if server.tls else "--port"
         child = subprocess.Popen(
             # The port is also in the config file. Here it distinguishes the servers in the process list.
-            [*_GATED_EXEC, binary.path, CONFIG, "--tls-port" if server.tls else "--port", str(server.port)],
+            [*_GATED_EXEC, binary.path, CONFIG, port_option, str(server.port)],
             cwd=server.directory,
             # Keep the password out of the environment, because the server outlives the user's shell. The
             # server reads the password from its config file.
@@ -208,7 +225,8 @@ def _launch(binary: Binary, server: Server) -> _StartedServer:
         os.close(log)
     _children.append(child)
     assert child.stdin is not None, "it is a pipe"
-    return _StartedServer(server, child, child.stdin, process.identify(child.pid, server.directory), offset)
+    identity = process.identify(child.pid, server.directory)
+    return _StartedServer(server=server, child=child, gate=child.stdin, process=identity, log_offset=offset)
 
 
 def wait_for_servers(
@@ -220,9 +238,10 @@ def wait_for_servers(
     which `check` may have started in its place.
     """
     while True:
-        states = [*map(check, silent)]
-        if dead := [state for state in states if isinstance(state, Problem)]:
-            raise error_from(dict.fromkeys(dead))
+        states = [check(server) for server in silent]
+        dead = [state for state in states if isinstance(state, Problem)]
+        if dead:
+            raise error_from(dict.fromkeys(dead))  # without duplicates, in order
         silent = [state for state in states if isinstance(state, Server)]
         if not silent:
             return

@@ -41,7 +41,8 @@ State = Literal["running", "paused", "stopped"]
 
 _LOCK_FILE = "faults.lock"
 # Max seconds to wait for the guardian, or for `up --spawn` or `down` to release the record.
-_WAIT_SECONDS, _POLL_SECONDS = 5.0, 0.001
+_WAIT_SECONDS = 5.0
+_POLL_SECONDS = 0.001
 
 
 class Saved(NamedTuple):
@@ -55,8 +56,10 @@ class OwnServer(ABC):
     """A server that may be killed, paused and restarted, and the files that it restarts from."""
 
     def __init__(self, node: Node, directory: Path, password: str | None) -> None:
-        self.name, self.directory = node.name, directory
-        self._node, self._password = node, password
+        self.name = node.name
+        self.directory = directory
+        self._node = node
+        self._password = password
         self._log_offset = 0
 
     @abstractmethod
@@ -74,18 +77,29 @@ class OwnServer(ABC):
     @cached_property
     def server(self) -> Server:
         """The server, with the settings in its config file."""
-        node, settings = self._node, read_config(self.directory)
-        tls = ("tls-port", str(node.port)) in settings
+        node = self._node
+        settings = read_config(self.directory)
         return Server(
-            node.name, node.host, node.port, self.directory, node.bus_port, (*settings,), self._password, tls
+            name=node.name,
+            host=node.host,
+            port=node.port,
+            directory=self.directory,
+            bus_port=node.bus_port,
+            settings=tuple(settings),
+            password=self._password,
+            tls=("tls-port", str(node.port)) in settings,
         )
 
     @property
     def addresses(self) -> set[str]:
         """The addresses under which clients may know it."""
-        settings, port = dict(self.server.settings), self._node.port
-        announced = (settings.get(f"cluster-announce-{what}", "") for what in ("ip", "hostname"))
-        return {str(Endpoint(unquote(host), port)) for host in (self._node.host, *announced) if host}
+        settings = dict(self.server.settings)
+        hosts = (
+            self._node.host,
+            settings.get("cluster-announce-ip"),
+            settings.get("cluster-announce-hostname"),
+        )
+        return {str(Endpoint(unquote(host), self._node.port)) for host in hosts if host}
 
     @property
     def state(self) -> State:
@@ -97,14 +111,17 @@ class OwnServer(ABC):
 
     def signal(self, signum: int) -> None:
         """Send it a signal, unless it has exited."""
-        if (current := self.find_process()) and process.is_running(current):
+        current = self.find_process()
+        if current is not None and process.is_running(current):
             process.send_signal(current, signum)
 
     @property
     def cluster_config(self) -> str:
         """The nodes in its nodes.conf, which has the format of CLUSTER NODES. Empty if there is no file."""
         with suppress(OSError):
-            return (self.directory / "nodes.conf").read_text(errors="replace").partition("\nvars ")[0]
+            text = (self.directory / "nodes.conf").read_text(errors="replace")
+            nodes, _, _ = text.partition("\nvars ")
+            return nodes
         return ""
 
     @property
@@ -118,7 +135,8 @@ class OwnServer(ABC):
     @property
     def saved_offset(self) -> int | None:
         """The offset in `saved`."""
-        return saved.offset if (saved := self.saved) else None
+        saved = self.saved
+        return saved.offset if saved else None
 
     def note_saved(self, saved: Saved | None) -> None:
         """Record that its RDB file has all its keys, or with None, that it no longer does."""
@@ -151,7 +169,8 @@ class OwnServer(ABC):
 
     @property
     def _rdb_file(self) -> Path:
-        return self.directory / dict(self.server.settings).get("dbfilename", "dump.rdb").strip("\"'")
+        name = dict(self.server.settings).get("dbfilename", "dump.rdb")
+        return self.directory / name.strip("\"'")
 
     def check_ports(self) -> None:
         """Raise NodeFailed if another process has taken one of its ports since it stopped."""
@@ -171,7 +190,8 @@ class OwnServer(ABC):
 
     def is_starting(self) -> bool:
         """Return whether the server from `start` has yet to answer. Raises NodeFailed if it has exited."""
-        if (status := self._exit_status()) is not None:
+        status = self._exit_status()
+        if status is not None:
             problem = launch.exited_problem(self.server, status, self._log_offset)
             raise NodeFailed(problem.with_hint(f"fix that, then retry; its log is {self.directory / LOG}"))
         return self.state == "stopped" or not is_answering(self.server)
@@ -187,7 +207,10 @@ class _GuardedServer(OwnServer):
     def _launch(self) -> None:
         # The guardian ignores the request until it has noticed that the last process has exited.
         end = time.monotonic() + _WAIT_SECONDS
-        while guardian.read_state(str(self.directory))[0] == "started" and time.monotonic() < end:
+        while True:
+            verb, _ = guardian.read_state(str(self.directory))
+            if verb != "started" or time.monotonic() >= end:
+                break
             time.sleep(_POLL_SECONDS)
         with _open_requests(self.directory.parent) as requests:
             (self.directory / guardian.STATE).unlink(missing_ok=True)
@@ -206,7 +229,9 @@ class _SpawnedServer(OwnServer):
     ) -> None:
         self._recorded = next(other for other in cluster.nodes if other.endpoint == (node.host, node.port))
         super().__init__(node, self._recorded.directory, password)
-        self._key, self._data_kept, self._command = key, cluster.data_kept, command
+        self._key = key
+        self._data_kept = cluster.data_kept
+        self._command = command
         self._child: subprocess.Popen[bytes] | None = None
 
     def find_process(self) -> process.Process | None:
@@ -219,11 +244,15 @@ class _SpawnedServer(OwnServer):
     def _launch(self) -> None:
         binary = Binary(self._recorded.binary) if self._recorded.binary else find_server(self._command)
         with records.lock_record(self._key, wait=_WAIT_SECONDS) as record:
-            if (cluster := spawned.read_cluster(self._key)) is None:
+            cluster = spawned.read_cluster(self._key)
+            if cluster is None:
                 raise _foreign_error([self.name])
 
             def write_record(processes: Sequence[process.Process | None]) -> None:
-                new = self._recorded = self._recorded._replace(process=processes[0] or self._recorded.process)
+                [started] = processes
+                if started is not None:
+                    self._recorded = self._recorded._replace(process=started)
+                new = self._recorded
                 nodes = tuple(new if node.endpoint == new.endpoint else node for node in cluster.nodes)
                 record.write(spawned.encode(cluster._replace(nodes=nodes)))
 
@@ -237,32 +266,57 @@ def own_servers(
     file: Path, topology: Topology, credentials: Mapping[str, Credential]
 ) -> dict[str, OwnServer]:
     """Return the server of each node by name. Raises Refused unless clusterboot has started all of them."""
-    local = spawned.local_nodes(topology.nodes)
-    servers: list[OwnServer] = []
     if directory := throwaway_directory(file):
-        with _open_requests(directory):
-            listed = (node for node in local if (directory / str(node.port)).is_dir())
-            servers += (_GuardedServer(n, directory / str(n.port), credentials[n.name][1]) for n in listed)
-    elif cluster := spawned.read_cluster(key := spawned.cluster_key(file, topology.all_nodes)):
-        spawned.check_machine(key, cluster)
-        if all(node.process is None for node in cluster.nodes):
-            message = "the servers of this cluster were stopped with 'down --keep-data'."
-            raise Refused.of("fault-impossible", message, hint=f"run '{UP} --spawn'")
-        recorded = {node.endpoint for node in cluster.nodes if node.directory.is_dir()}
-        command = topology.servers.command
-        listed = (node for node in local if Endpoint(node.host, node.port) in recorded)
-        servers += (_SpawnedServer(n, credentials[n.name][1], key, cluster, command) for n in listed)
-    by_name = {server.name: server for server in servers}
-    if foreign := [name for name in topology.names if name not in by_name]:
+        servers = _guarded_servers(directory, topology, credentials)
+    else:
+        servers = _spawned_servers(file, topology, credentials)
+    foreign = [name for name in topology.names if name not in servers]
+    if foreign:
         raise _foreign_error(foreign)
-    return by_name
+    return servers
+
+
+def _guarded_servers(
+    directory: Path, topology: Topology, credentials: Mapping[str, Credential]
+) -> dict[str, OwnServer]:
+    servers: dict[str, OwnServer] = {}
+    with _open_requests(directory):  # only to check that the guardian is running
+        for node in spawned.local_nodes(topology.nodes):
+            server_directory = directory / str(node.port)
+            if server_directory.is_dir():
+                _, password = credentials[node.name]
+                servers[node.name] = _GuardedServer(node, server_directory, password)
+    return servers
+
+
+def _spawned_servers(
+    file: Path, topology: Topology, credentials: Mapping[str, Credential]
+) -> dict[str, OwnServer]:
+    key = spawned.cluster_key(file, topology.all_nodes)
+    cluster = spawned.read_cluster(key)
+    if cluster is None:
+        return {}
+    spawned.check_machine(key, cluster)
+    if all(node.process is None for node in cluster.nodes):
+        message = "the servers of this cluster were stopped with 'down --keep-data'."
+        raise Refused.of("fault-impossible", message, hint=f"run '{UP} --spawn'")
+    recorded = {node.endpoint for node in cluster.nodes if node.directory.is_dir()}
+    servers: dict[str, OwnServer] = {}
+    for node in spawned.local_nodes(topology.nodes):
+        if Endpoint(node.host, node.port) in recorded:
+            _, password = credentials[node.name]
+            servers[node.name] = _SpawnedServer(node, password, key, cluster, topology.servers.command)
+    return servers
 
 
 def needs_healing(file: Path, topology: Topology, credentials: Mapping[str, Credential]) -> bool:
     """Return whether a fault has stopped or paused a server, or any server of a throwaway cluster is down."""
     with suppress(ClusterbootError):
-        down = (s for s in own_servers(file, topology, credentials).values() if s.state != "running")
-        return any(server.saved_offset is not None or isinstance(server, _GuardedServer) for server in down)
+        for server in own_servers(file, topology, credentials).values():
+            if server.state == "running":
+                continue
+            if server.saved_offset is not None or isinstance(server, _GuardedServer):
+                return True
     return False
 
 

@@ -22,6 +22,10 @@ from clusterboot.errors import SIGNAL_EXITS
 _POLL_SECONDS = 0.01
 # Seconds between SIGTERM and SIGKILL.
 _GRACE_SECONDS = 3.0
+# Indexes into `_stat_fields`. These are fields 3, 20 and 22 of /proc/PID/stat, see proc(5).
+_STATE_INDEX = 0
+_THREADS_INDEX = 17
+_START_TIME_INDEX = 19
 
 
 class Process(NamedTuple):
@@ -44,8 +48,10 @@ def defer_signals() -> Iterator[None]:
         yield
         return
     caught: list[int] = []
-    signums = [status - 128 for status in SIGNAL_EXITS]
-    handlers = {signum: signal.signal(signum, lambda signum, _: caught.append(signum)) for signum in signums}
+    handlers = {}
+    for status in SIGNAL_EXITS:
+        signum = status - 128  # signal n gives the exit status 128 + n
+        handlers[signum] = signal.signal(signum, lambda received, _: caught.append(received))
     try:
         yield
     finally:
@@ -61,8 +67,10 @@ def identify(pid: int, directory: Path) -> Process | None:
 
     `directory` is the working directory that the process should have, which `is_running` checks later.
     """
-    started = _start_time_linux(pid) if sys.platform == "linux" else _start_time_ps(pid)
-    return None if started is None else Process(pid, started, boot_id(), directory)
+    start_time = _start_time_linux(pid) if sys.platform == "linux" else _start_time_ps(pid)
+    if start_time is None:
+        return None
+    return Process(pid=pid, start_time=start_time, boot_id=boot_id(), directory=directory)
 
 
 def is_running(process: Process) -> bool:
@@ -94,7 +102,7 @@ def is_paused(process: Process) -> bool:
     if sys.platform != "linux":
         return _command_output("ps", "-o", "state=", "-p", str(process.pid)).startswith("T")
     with contextlib.suppress(OSError):
-        return _stat_fields(process.pid)[0] == "T"
+        return _stat_fields(process.pid)[_STATE_INDEX] == "T"
     return False
 
 
@@ -110,14 +118,22 @@ def send_signal(process: Process, signum: int) -> None:
 def terminate(processes: Collection[Process]) -> list[Process]:
     """Stop the processes with SIGTERM, then SIGKILL, and return the survivors. Reused PIDs are skipped."""
     for signum in (signal.SIGTERM, signal.SIGKILL):
-        running = list(filter(is_running, processes))
+        running = [process for process in processes if is_running(process)]
         for process in running:
             send_signal(process, signum)
             send_signal(process, signal.SIGCONT)  # a paused process handles SIGTERM only after this
-        deadline = time.monotonic() + _GRACE_SECONDS
-        while (running := list(filter(_exists, running))) and time.monotonic() < deadline:
-            time.sleep(_POLL_SECONDS)
+        running = _wait_for_exit(running)
     return running
+
+
+def _wait_for_exit(running: list[Process]) -> list[Process]:
+    """Wait up to `_GRACE_SECONDS` for the processes to exit, and return those that have not."""
+    deadline = time.monotonic() + _GRACE_SECONDS
+    while True:
+        running = [process for process in running if _exists(process)]
+        if not running or time.monotonic() >= deadline:
+            return running
+        time.sleep(_POLL_SECONDS)
 
 
 @functools.cache
@@ -131,24 +147,31 @@ def boot_id() -> str:
 
 
 def _start_time_linux(pid: int) -> str | None:
-    """Return a process's start time in clock ticks since boot: field 22 of /proc/PID/stat, see proc(5)."""
+    """Return a process's start time in clock ticks since boot."""
     with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
         fields = _stat_fields(pid)
         # The state is that of the main thread. The ports stay open until the last thread has exited.
-        state, threads = fields[0], int(fields[17])
-        return None if state in ("Z", "X") and threads <= 1 else fields[19]
+        threads = int(fields[_THREADS_INDEX])
+        if fields[_STATE_INDEX] in ("Z", "X") and threads <= 1:
+            return None
+        return fields[_START_TIME_INDEX]
     return None
 
 
 def _stat_fields(pid: int) -> list[str]:
     # These follow the command, field 2, which is in parentheses and may contain any character.
-    return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
+    text = Path(f"/proc/{pid}/stat").read_text(errors="replace")
+    _, _, after_command = text.rpartition(")")
+    return after_command.split()
 
 
 def _start_time_ps(pid: int) -> str | None:
     """Return a process's start time as ps prints it, to the second."""
-    state, _, started = _command_output("ps", "-o", "state=,lstart=", "-p", str(pid)).partition(" ")
-    return None if not started or state.startswith("Z") else started.strip()
+    output = _command_output("ps", "-o", "state=,lstart=", "-p", str(pid))
+    state, _, started = output.partition(" ")
+    if not started or state.startswith("Z"):
+        return None
+    return started.strip()
 
 
 def _command_output(*command: str) -> str:

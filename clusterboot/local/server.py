@@ -55,7 +55,8 @@ class Server:
     @property
     def ports(self) -> tuple[int, int]:
         """The client port and the bus port."""
-        return self.port, self.bus_port or self.port + BUS_OFFSET
+        bus_port = self.bus_port or self.port + BUS_OFFSET
+        return self.port, bus_port
 
     @property
     def keeps_data(self) -> bool:
@@ -69,28 +70,35 @@ class Server:
     @property
     def secrets(self) -> tuple[str, ...]:
         """The parts of the config file that must never be shown: passwords, both plain and quoted."""
-        secrets = [self.password or "", _quote(self.password) if self.password else ""]
+        secrets = []
+        if self.password:
+            secrets += [self.password, _quote(self.password)]
         for setting in self.settings:
-            name, _, value = " ".join(setting).strip().partition(" ")  # --set allows a space in the name
+            line = " ".join(setting).strip()
+            name, _, value = line.partition(" ")  # --set allows a space in the name
             if may_be_secret(name):
                 secrets.append(value.strip())
             if name.lower() == "user":  # servers also repeat the one word that they reject
                 secrets += re.findall(r"(?<= )[^-+~&%( ]\S{3,}", value)
+        nonempty = [secret for secret in secrets if secret]
         # Longest first, because a shorter secret may be part of a longer one.
-        return tuple(sorted(filter(None, secrets), key=len, reverse=True))
+        return tuple(sorted(nonempty, key=len, reverse=True))
 
     @property
     def configuration(self) -> tuple[Setting, ...]:
         """The settings in its config file. By default it has no persistence and binds to its own address."""
-        lines = {"port": "0", "tls-port": str(self.port)} if self.tls else {"port": str(self.port)}
-        lines |= {"dir": ".", "pidfile": PIDFILE, "daemonize": "no"}
-        lines |= {"cluster-enabled": "yes", "cluster-config-file": "nodes.conf"}
-        if self.ports[1] != self.port + BUS_OFFSET:
-            lines["cluster-port"] = str(self.ports[1])
+        fixed = {"port": "0", "tls-port": str(self.port)} if self.tls else {"port": str(self.port)}
+        fixed |= {"dir": ".", "pidfile": PIDFILE, "daemonize": "no"}
+        fixed |= {"cluster-enabled": "yes", "cluster-config-file": "nodes.conf"}
+        _, bus_port = self.ports
+        if bus_port != self.port + BUS_OFFSET:
+            fixed["cluster-port"] = str(bus_port)
         if self.password:
-            lines |= dict.fromkeys(("requirepass", "masterauth"), _quote(self.password))
+            fixed["requirepass"] = _quote(self.password)
+            fixed["masterauth"] = _quote(self.password)
         defaults = {"bind": self.host, "save": "", "appendonly": "no"}
-        return merge_settings(merge_settings(defaults.items(), self.settings), lines.items())
+        chosen = merge_settings(defaults.items(), self.settings)
+        return merge_settings(chosen, fixed.items())
 
     def write_config(self) -> None:
         """Create its data directory and its config file."""
@@ -98,13 +106,17 @@ class Server:
         # Recreate the file, so that its mode is 0600 before the password is written to it.
         (self.directory / CONFIG).unlink(missing_ok=True)
         flags = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_NOFOLLOW
-        with os.fdopen(os.open(self.directory / CONFIG, flags, 0o600), "w") as file:
-            # Values are not quoted: save "60 1" is two arguments.
-            file.writelines(f"{name} {value or _quote('')}\n" for name, value in self.configuration)
+        descriptor = os.open(self.directory / CONFIG, flags, 0o600)
+        with os.fdopen(descriptor, "w") as file:
+            for name, value in self.configuration:
+                # Only an empty value is quoted: save "60 1" is two arguments.
+                arguments = value or '""'
+                file.write(f"{name} {arguments}\n")
 
     def port_in_use_problem(self, port: int) -> Problem:
         """Return the problem for a client port or bus port that it cannot bind."""
-        port_kind = "bus port" if port == self.ports[1] else "port"
+        _, bus_port = self.ports
+        port_kind = "bus port" if port == bus_port else "port"
         message = f"its {port_kind} {port} is in use on {self.host}."
         hint = "stop the process that is listening on it, or choose another port"
         if not is_listening(self.host, port):
@@ -117,13 +129,18 @@ class Server:
 
 def keeps_data(settings: Mapping[str, str]) -> bool:
     """Return whether a server with these settings writes its keys to disk on its own."""
-    return settings.get("appendonly") == "yes" or settings.get("save", "").strip("\"' ") != ""
+    save_points = settings.get("save", "").strip("\"' ")
+    return settings.get("appendonly") == "yes" or save_points != ""
 
 
 def read_config(directory: Path) -> list[Setting]:
     """Return the lines of the config file in a server's directory. Raises OSError."""
     lines = (directory / CONFIG).read_text(errors="surrogateescape").splitlines()
-    return [(name, value) for name, _, value in (line.partition(" ") for line in lines)]
+    settings = []
+    for line in lines:
+        name, _, value = line.partition(" ")
+        settings.append((name, value))
+    return settings
 
 
 def prepare_restart(directory: Path) -> None:
@@ -133,7 +150,9 @@ def prepare_restart(directory: Path) -> None:
     # A replica saves its primary's epoch, which Redis 6.2 loads as its own. CLUSTER FAILOVER TAKEOVER then
     # gets no new epoch, and the nodes never agree (clusterBumpConfigEpochWithoutConsensus).
     with suppress(OSError):
-        nodes, new = directory / "nodes.conf", directory / "nodes.new"
+        nodes = directory / "nodes.conf"
+        new = directory / "nodes.new"
+        # In a replica's own line, the epoch follows the flags, the primary's ID and two timestamps.
         text, count = re.subn(rb"( myself,slave\S* \w+ \d+ \d+) [1-9]\d*", rb"\1 0", nodes.read_bytes())
         if count:
             new.write_bytes(text)
@@ -142,13 +161,20 @@ def prepare_restart(directory: Path) -> None:
 
 def _quote(value: str) -> str:
     """Quote `value` as one argument, escaping everything except ASCII letters and digits as \\xHH."""
-    letters = (chr(b) if chr(b).isalnum() and b < 128 else f"\\x{b:02x}" for b in value.encode())
-    return f'"{"".join(letters)}"'
+    escaped = ""
+    for byte in value.encode():
+        letter = chr(byte)
+        if letter.isascii() and letter.isalnum():
+            escaped += letter
+        else:
+            escaped += f"\\x{byte:02x}"
+    return f'"{escaped}"'
 
 
 def directory_name(host: str, port: int) -> str:
     """Return the name of a server's data directory. The host is sanitized to prevent path traversal."""
-    return f"{re.sub('[^0-9A-Za-z.]', '_', host)}-{port}"
+    safe_host = re.sub("[^0-9A-Za-z.]", "_", host)
+    return f"{safe_host}-{port}"
 
 
 def check_supported(binary: Binary, servers: Sequence[Server]) -> None:
@@ -160,8 +186,10 @@ def check_supported(binary: Binary, servers: Sequence[Server]) -> None:
                 message = f"the setting {mask_password(name)!r} contains a line break or a control character."
                 hint = "fix servers.config (or 'run --set')"
                 problems.append(server.problem("setting-unusable", message, hint=hint, exit=Exit.USAGE))
-    for server in servers if binary.is_redis_before(7) else ():
-        if (bus_port := server.ports[1]) != server.port + BUS_OFFSET:
+    has_fixed_bus_port = binary.is_redis_before(7)
+    for server in servers:
+        _, bus_port = server.ports
+        if has_fixed_bus_port and bus_port != server.port + BUS_OFFSET:
             message = f"{binary.title} cannot use bus port {bus_port}. Before Redis 7.0, the bus port is "
             message += f"always the client port + {BUS_OFFSET}."
             usable = server.port + BUS_OFFSET <= _MAX_PORT
@@ -178,13 +206,16 @@ def check_ports(servers: Sequence[Server]) -> None:
     for server in servers:
         for port, port_kind in zip(server.ports, ("port", "bus port"), strict=True):
             own = f"the {port_kind} of {server.name}"
-            if (owner := owners.setdefault((server.host, port), own)) != own:
+            owner = owners.setdefault((server.host, port), own)
+            if owner != own:
                 message = f"its {port_kind} {port} is also {owner}."
                 hint = "give one of the nodes different ports"
-                problem = server.problem("port-twice", message, hint=hint, exit=Exit.USAGE)
-            elif (error := bind_error(server.host, port)) is None:
+                problems.append(server.problem("port-twice", message, hint=hint, exit=Exit.USAGE))
                 continue
-            elif error.errno == errno.EADDRINUSE:
+            error = bind_error(server.host, port)
+            if error is None:
+                continue
+            if error.errno == errno.EADDRINUSE:
                 problem = server.port_in_use_problem(port)
             else:
                 message = f"its {port_kind} {port} cannot be used on {server.host}: {os_error_text(error)}."
@@ -196,7 +227,8 @@ def check_ports(servers: Sequence[Server]) -> None:
 
 def bind_error(host: str, port: int) -> OSError | None:
     """Return the error that a server would get if it bound this port now, or None if it would succeed."""
-    with socket.socket(socket.AF_INET6 if ":" in host else socket.AF_INET) as probe:
+    family = socket.AF_INET6 if ":" in host else socket.AF_INET
+    with socket.socket(family) as probe:
         # Servers set this too, so that they can use a port that has connections in TIME-WAIT.
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
@@ -225,9 +257,12 @@ def is_answering(server: Server) -> bool:
     """Return whether this server answers, even with an error. Raises NodeFailed if another has its port."""
     reply = ""
     with suppress(OSError):
-        reply = read_reply(send(server.endpoint, server.directory, "INFO server", 1.0))
-    if not reply or reply.startswith("-") or is_info_from(server.directory, reply):
-        return bool(reply)
+        connection = send(server.endpoint, server.directory, "INFO server", 1.0)
+        reply = read_reply(connection)
+    if not reply:
+        return False
+    if reply.startswith("-") or is_info_from(server.directory, reply):
+        return True
     raise NodeFailed(server.port_in_use_problem(server.port))
 
 
@@ -257,14 +292,15 @@ def _with_tls(connection: socket.socket, config: Mapping[str, str]) -> socket.so
 
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     # The server is on loopback, and callers recognize it by its reply.
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     prefix = "tls-client" if "tls-client-cert-file" in config else "tls"
-    cert, key, passphrase = (
-        config.get(f"{prefix}-{end}") for end in ("cert-file", "key-file", "key-file-pass")
-    )
+    cert = config.get(f"{prefix}-cert-file")
+    key = config.get(f"{prefix}-key-file")
+    passphrase = config.get(f"{prefix}-key-file-pass", "")
     if cert and key:
         with suppress(OSError, ValueError):  # it is needed only with tls-auth-clients yes
-            context.load_cert_chain(unquote(cert), unquote(key), unquote(passphrase or ""))
+            context.load_cert_chain(unquote(cert), unquote(key), unquote(passphrase))
     return context.wrap_socket(connection)
 
 
@@ -276,7 +312,8 @@ def read_reply(connection: socket.socket) -> str:
             if line.startswith(b"-") and not line.startswith(b"-ERR AUTH"):
                 return line.decode(errors="replace").strip()
             if line.startswith(b"$"):
-                return replies.read(int(line[1:])).decode(errors="surrogateescape")
+                length = int(line.removeprefix(b"$"))
+                return replies.read(length).decode(errors="surrogateescape")
     return ""
 
 
@@ -287,9 +324,12 @@ def any_server_answers(host: str, port: int, *, tls: bool = False) -> bool:
     """
     with suppress(OSError), socket.create_connection((host, port), 1.0) as connection:
         connection.sendall(b"PING\r\n")
-        if connection.recv(1) in (b"+", b"-"):
+        reply_type = connection.recv(1)
+        if reply_type in (b"+", b"-"):
             return True
     if tls:
-        with suppress(OSError), _with_tls(socket.create_connection((host, port), 1.0), {}):
+        with suppress(OSError):
+            connection = socket.create_connection((host, port), 1.0)
+            _with_tls(connection, config={}).close()
             return True
     return False

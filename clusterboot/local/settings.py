@@ -21,7 +21,10 @@ def merge_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) ->
     for settings in (defaults, overrides):
         layer: dict[str, list[str]] = {}
         for name, value in settings:
-            layer[name] = [*layer.get(name, ()), value] if name in REPEATABLE_SETTINGS else [value]
+            if name in REPEATABLE_SETTINGS:
+                layer.setdefault(name, []).append(value)
+            else:
+                layer[name] = [value]
         values |= layer
     return tuple((name, value) for name, lines in values.items() for value in lines)
 
@@ -31,21 +34,35 @@ def with_module_paths(settings: Iterable[Setting], directories: Sequence[Path]) 
 
     A server would look for a relative path in its own directory, which is empty.
     """
+    resolved = []
+    for name, value in settings:
+        if name == "loadmodule":
+            resolved.append((name, _with_absolute_module(value, directories)))
+        else:
+            resolved.append((name, value))
+    return tuple(resolved)
 
-    def absolute(value: str) -> str:
-        module, space, arguments = value.partition(" ")
-        paths = (directory.absolute() / module for directory in directories if not Path(module).is_absolute())
-        path = next(filter(os.path.isfile, paths), None)
-        return value if path is None else f"{quote_path(path)}{space}{arguments}"
 
-    return tuple((name, absolute(value) if name == "loadmodule" else value) for name, value in settings)
+def _with_absolute_module(value: str, directories: Sequence[Path]) -> str:
+    module, space, arguments = value.partition(" ")
+    if Path(module).is_absolute():
+        return value
+    for directory in directories:
+        path = directory.absolute() / module
+        if os.path.isfile(path):  # noqa: PTH113 - pathlib may raise
+            return f"{quote_path(path)}{space}{arguments}"
+    return value
 
 
 def quote_path(path: Path) -> str:
     """Return a path as one argument in a config file."""
-    return '"' + str(path.absolute()).replace("\\", "\\\\").replace('"', '\\"') + '"'
+    escaped = str(path.absolute()).replace("\\", "\\\\").replace('"', '\\"')
+    return f'"{escaped}"'
 
 
 def unquote(value: str) -> str:
     """Return the argument in a setting's value; the reverse of `quote_path`."""
-    return re.sub(r"\\(.)", r"\1", value[1:-1]) if value.startswith('"') else value.strip("'")
+    if not value.startswith('"'):
+        return value.strip("'")
+    inside_quotes = value[1:-1]
+    return re.sub(r"\\(.)", r"\1", inside_quotes)

@@ -20,9 +20,8 @@ _POLL_SECONDS = 0.01
 def stuck_problem(node: SpawnedNode, hint: str) -> Problem:
     """Return the problem for a spawned server that is running but does not answer."""
     message = f"{node.name} does not answer, but its spawned server is running (process {node.pid})."
-    hint = (
-        f"a fault has paused it: run '{HEAL}', then rerun the same command" if node.stopped_by_fault else hint
-    )
+    if node.stopped_by_fault:
+        hint = f"a fault has paused it: run '{HEAL}', then rerun the same command"
     return node_problem("server-stuck", message, node.name, hint=hint)
 
 
@@ -44,7 +43,8 @@ def stop_order(
     for node in running:
         reply = ""
         with suppress(OSError):
-            reply = read_reply(send(node.endpoint, node.directory, "INFO", _INFO_SECONDS))
+            connection = send(node.endpoint, node.directory, "INFO", _INFO_SECONDS)
+            reply = read_reply(connection)
         info = set(reply.splitlines())
         if not reply.startswith("-") and not is_info_from(node.directory, reply):
             # Either nothing answered, or a different server is on its port.
@@ -60,13 +60,17 @@ def stop_order(
             problems.append(unsaved_problem(node.name, "it is busy with a script or a function", hint))
         elif reply.startswith("-"):
             hint = "restore the password that the server was started with, then rerun the same command"
-            problems.append(unsaved_problem(node.name, reply[1:], hint))
-        elif others_died and {"role:slave", "master_link_status:down"} <= info:
+            problems.append(unsaved_problem(node.name, reply.removeprefix("-"), hint))
+        elif others_died and "role:slave" in info and "master_link_status:down" in info:
             reason = "it replicates a server that has exited, and may have the only copy of them"
             hint = "wait up to 30 seconds for it to take over, then rerun the same command; if it does not "
             hint += f"take over, run '{STATUS}' for the next step"
-            problems.append(unsaved_problem(node.name, reason, hint)._replace(exit=Exit.REFUSED))
-        (replicas if "role:slave" in info else primaries).append(node)
+            problem = unsaved_problem(node.name, reason, hint)
+            problems.append(problem._replace(exit=Exit.REFUSED))
+        if "role:slave" in info:
+            replicas.append(node)
+        else:
+            primaries.append(node)
     raise_problems(problems)
     return replicas, primaries
 
@@ -87,7 +91,8 @@ def save_and_stop(nodes: Sequence[SpawnedNode], deadline: float) -> None:
             problems.append(stuck_problem(node, retry_hint))
     for node, connection in asked:
         connection.settimeout(_seconds_left(deadline))
-        error = read_reply(connection)[1:]
+        # SHUTDOWN replies only if it fails.
+        error = read_reply(connection).removeprefix("-")
         while not error and node.running and _seconds_left(deadline) > _POLL_SECONDS:
             time.sleep(_POLL_SECONDS)
         log = f"for details, see {node.log}"

@@ -84,7 +84,7 @@ def server_for(
     }
     settings = {name: value for name, value in defaults.items() if name in optional}
     if tls := topology.tls:
-        settings |= spawned_files(tls, root).settings
+        settings.update(spawned_files(tls, root).settings)
         if tls.ca is None:  # the client's certificate, if it has one, is from an unknown CA
             settings["tls-auth-clients"] = "no"
     overrides = {}
@@ -93,10 +93,20 @@ def server_for(
     if announce := node.announce:
         port_key = "tls-port" if tls else "port"
         announced = {"ip": announce.host, port_key: announce.port, "bus-port": announce.bus_port}
-        overrides |= {f"cluster-announce-{key}": str(value) for key, value in announced.items() if value}
-    lines = merge_settings(settings.items(), (*topology.servers.config, *overrides.items()))
-    data_dir = root / directory_name(node.host, node.port)
-    return Server(node.name, node.host, node.port, data_dir, node.bus_port, lines, password, tls is not None)
+        for key, value in announced.items():
+            if value:
+                overrides[f"cluster-announce-{key}"] = str(value)
+    chosen = (*topology.servers.config, *overrides.items())
+    return Server(
+        name=node.name,
+        host=node.host,
+        port=node.port,
+        directory=root / directory_name(node.host, node.port),
+        bus_port=node.bus_port,
+        settings=merge_settings(settings.items(), chosen),
+        password=password,
+        tls=tls is not None,
+    )
 
 
 def plan_starts(
@@ -130,19 +140,25 @@ def difference_warnings(
     `recorded` has the servers in the cluster's record, and `passwords` maps node names to passwords.
     """
     running = {server.endpoint: server for server in recorded if server.running}
-    path = command = topology.servers.command
-    with suppress(UsageError):  # there is no such file
-        path = command and locate(command)
+    command = topology.servers.command
+    path = command
+    if command:
+        with suppress(UsageError):  # there is no such file
+            path = locate(command)
     names_by_difference = defaultdict(list)
     for node in nodes:
-        if (server := running.get(Endpoint(node.host, node.port))) is None:
+        server = running.get(Endpoint(node.host, node.port))
+        if server is None:
             continue
         if path is not None and server.binary not in ("", path):
             names_by_difference[f"{server.binary}, but servers.command is now {command}"].append(node.name)
         with suppress(OSError):
             old = _unquoted(read_config(server.directory))
-            wanted = server_for(topology, node, server.directory.parent, passwords.get(node.name), dict(old))
-            if settings := sorted({name for name, _ in {*old} ^ {*_unquoted(wanted.configuration)}}):
+            root = server.directory.parent
+            wanted = server_for(topology, node, root, passwords.get(node.name), optional=dict(old))
+            differing_lines = set(old).symmetric_difference(_unquoted(wanted.configuration))
+            settings = sorted({name for name, _ in differing_lines})
+            if settings:
                 what = f"with settings that differ from the topology ({join_few(settings)})"
                 names_by_difference[what].append(node.name)
     hint = f"run '{DOWN} --keep-data', then '{UP} --spawn' to restart without losing keys"
@@ -176,8 +192,8 @@ def check_aof_enabled(servers: Iterable[Server]) -> None:
     problems = []
     for server in servers:
         with suppress(FileNotFoundError):
-            old = _read_settings(server.directory)
-            if old.get("appendonly") == "yes" != _wanted_settings(server)["appendonly"]:
+            had_aof = _read_settings(server.directory).get("appendonly") == "yes"
+            if had_aof and _wanted_settings(server)["appendonly"] != "yes":
                 reason = "it was killed, and they exist only in its append-only file"
                 problems.append(unsaved_problem(server.name, reason, hint))
     raise_problems(problems)
@@ -195,12 +211,16 @@ def link_saved_keys(binary: Binary, server: Server, *, killed: bool) -> None:
         old = _FILE_DEFAULTS | _read_settings(server.directory)
         new = _FILE_DEFAULTS | _wanted_settings(server)
         rdb = server.directory / old["dbfilename"]
-        aof, aof_dir = server.directory / new["appendfilename"], server.directory / new["appenddirname"]
+        aof = server.directory / new["appendfilename"]
+        aof_dir = server.directory / new["appenddirname"]
         aof_exists = aof.exists()
         if not binary.is_redis_before(7):
             aof_exists |= (aof_dir / f"{aof.name}.manifest").exists()
         loads_aof = new["appendonly"] == "yes"
-        if not rdb.exists() or (loads_aof and aof_exists and (killed or old["appendonly"] == "yes")):
+        if not rdb.exists():
+            return
+        aof_may_be_latest = killed or old["appendonly"] == "yes"
+        if loads_aof and aof_exists and aof_may_be_latest:
             return
         if not killed:
             shutil.rmtree(aof_dir, ignore_errors=True)

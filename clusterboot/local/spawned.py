@@ -51,7 +51,7 @@ class SpawnedNode(NamedTuple):
     @property
     def pid(self) -> int | None:
         """The recorded process ID."""
-        return self.process and self.process.pid
+        return self.process.pid if self.process else None
 
     @property
     def log(self) -> Path:
@@ -93,19 +93,24 @@ class SpawnedCluster(NamedTuple):
         """A shell pattern that matches its servers' logs, whose full paths are too long for one line."""
         if not self.nodes:
             return ""
-        directory, home = self.nodes[0].directory.parent, Path(os.path.expanduser("~"))  # noqa: PTH111 - never raises
-        root = shlex.quote(str(directory.parent))
+        directory = self.nodes[0].directory.parent
+        home = Path(os.path.expanduser("~"))  # noqa: PTH111 - never raises
         if directory.parent.is_relative_to(home):
-            root = f"~/{shlex.quote(str(directory.parent.relative_to(home)))}"
+            below_home = directory.parent.relative_to(home)
+            root = "~/" + shlex.quote(str(below_home))
+        else:
+            root = shlex.quote(str(directory.parent))
         # The digest at the end of the name is unique, so * can replace the rest, except for a leading dot.
-        dot, digest = "." if directory.name.startswith(".") else "", directory.name.rpartition("-")[2]
+        dot = "." if directory.name.startswith(".") else ""
+        _, _, digest = directory.name.rpartition("-")
         return f"{root}/{dot}*-{digest}/*/{LOG}"
 
 
 def spawned_clusters() -> tuple[tuple[SpawnedCluster, ...], tuple[Problem, ...]]:
     """Return all spawned clusters sorted by name, and a problem for each unreadable record."""
     clusters, problems = _read_clusters()
-    return tuple(sorted(clusters.values(), key=lambda cluster: (cluster.name, cluster.file))), problems
+    by_name = sorted(clusters.values(), key=lambda cluster: (cluster.name, cluster.file))
+    return tuple(by_name), problems
 
 
 def _read_clusters() -> tuple[dict[str, SpawnedCluster], tuple[Problem, ...]]:
@@ -134,16 +139,23 @@ def cluster_key(file: Path, nodes: Iterable[Node]) -> str:
     """
     nodes = tuple(nodes)
     path = STDIN if str(file) == STDIN else str(file.resolve())
-    with_addresses = " ".join((path, *sorted(node.address for node in nodes)))
+    addresses = sorted(node.address for node in nodes)
+    with_addresses = " ".join([path, *addresses])
     if path == STDIN:
         path = with_addresses
     at_path = read_cluster(path)
     if at_path is not None and _listed_servers(nodes, at_path):
         return path
-    for key, cluster in _read_clusters()[0].items():
-        if _listed_servers(nodes, cluster) if str(cluster.file) == path else _has_moved(cluster, nodes):
+    clusters, _ = _read_clusters()
+    for key, cluster in clusters.items():
+        if str(cluster.file) == path:
+            if _listed_servers(nodes, cluster):
+                return key
+        elif _has_moved(cluster, nodes):
             return key
-    return with_addresses if at_path is not None and at_path.in_use else path
+    if at_path is not None and at_path.in_use:
+        return with_addresses
+    return path
 
 
 def _listed_servers(nodes: Iterable[Node], cluster: SpawnedCluster) -> set[Endpoint]:
@@ -164,7 +176,7 @@ def _has_moved(cluster: SpawnedCluster, nodes: Iterable[Node]) -> bool:
 def record_key_by_name(name: str) -> str | None:
     """Return the key of the cluster with this name or file, or None. Raises UsageError if it is ambiguous."""
     path = Path(name).absolute()
-    clusters = _read_clusters()[0]
+    clusters, _ = _read_clusters()
     keys = [key for key, cluster in clusters.items() if cluster.name == name or cluster.file == path]
     if len(keys) > 1:
         files = ", ".join(str(clusters[key].file) for key in keys)
@@ -192,7 +204,8 @@ def read_cluster(key: str) -> SpawnedCluster | None:
 
 def remove_stale_clusters() -> None:
     """Remove the clusters that a reboot of this machine has stopped, unless their data is kept."""
-    for key, cluster in _read_clusters()[0].items():
+    clusters, _ = _read_clusters()
+    for key, cluster in clusters.items():
         if cluster.data_kept or cluster.machine != machine_name() or cluster.boot == process.boot_id():
             continue
         # Skip a locked or corrupt record. Any command that needs the record reports the problem.
@@ -214,13 +227,16 @@ def machine_name() -> str:
 
 def encode(cluster: SpawnedCluster) -> dict[str, Any]:
     """Return the record of a cluster, for `decode`."""
-    nodes = [
-        {field: getattr(node, field) for field in _NODE_FIELDS}
-        | {"pid": node.pid, "started": node.process and node.process.start_time}
-        for node in cluster.nodes
-    ]
+    nodes = [_encode_node(node) for node in cluster.nodes]
     fields = {field: str(getattr(cluster, field)) for field in _CLUSTER_FIELDS}
     return {**fields, "nodes": nodes, "kept": cluster.data_kept}
+
+
+def _encode_node(node: SpawnedNode) -> dict[str, Any]:
+    fields = {field: getattr(node, field) for field in _NODE_FIELDS}
+    fields["pid"] = node.pid
+    fields["started"] = node.process.start_time if node.process else None
+    return fields
 
 
 def decode(key: str, data: dict[str, Any]) -> SpawnedCluster:
@@ -231,25 +247,39 @@ def decode(key: str, data: dict[str, Any]) -> SpawnedCluster:
     root = records.servers_directory(key)
     try:
         name, file, machine, boot = (_typed_field(data, field, str) for field in _CLUSTER_FIELDS)
-        nodes = []
-        for node in _typed_field(data, "nodes", list):
-            fields = {field: _typed_field(node, field, kind) for field, kind in _NODE_FIELDS.items()}
-            directory = root / directory_name(fields["host"], fields["port"])
-            server = None
-            if node["pid"] is not None:
-                pid, start_time = _typed_field(node, "pid", int), _typed_field(node, "started", str)
-                server = process.Process(pid, start_time, boot, directory)
-            running = server and process.is_running(server)
-            if not running and (restarted := _from_pidfile(directory, node["pid"])):
-                # It may have been restarted with a different version.
-                fields |= {"binary": "", "version": ""} if server else {}
-                server = restarted
-            nodes.append(SpawnedNode(**fields, directory=directory, process=server))
+        nodes = tuple(_decode_node(node, root, boot) for node in _typed_field(data, "nodes", list))
     except (KeyError, TypeError) as error:
         reason = f"{error.args[0]!r} is missing or has an invalid value"
         raise records.corrupt_error(records.record_path(key), reason) from None
     # Records from earlier versions have no "kept" field.
-    return SpawnedCluster(name, Path(file), machine, boot, tuple(nodes), data.get("kept") is True)
+    data_kept = data.get("kept") is True
+    return SpawnedCluster(
+        name=name, file=Path(file), machine=machine, boot=boot, nodes=nodes, data_kept=data_kept
+    )
+
+
+def _decode_node(node: Any, root: Path, boot: str) -> SpawnedNode:
+    """Return the server that a record's entry describes. Raises KeyError or TypeError if it is corrupt."""
+    fields = {field: _typed_field(node, field, kind) for field, kind in _NODE_FIELDS.items()}
+    directory = root / directory_name(fields["host"], fields["port"])
+    recorded = None
+    if node["pid"] is not None:
+        recorded = process.Process(
+            pid=_typed_field(node, "pid", int),
+            start_time=_typed_field(node, "started", str),
+            boot_id=boot,
+            directory=directory,
+        )
+    server = SpawnedNode(**fields, directory=directory, process=recorded)
+    if server.running:
+        return server
+    restarted = _from_pidfile(directory, node["pid"])
+    if restarted is None:
+        return server
+    if recorded is None:
+        return server._replace(process=restarted)
+    # It may have been restarted with a different version.
+    return server._replace(process=restarted, binary="", version="")
 
 
 def _typed_field(data: Any, name: str, kind: type) -> Any:
@@ -270,5 +300,9 @@ def _from_pidfile(directory: Path, exited_pid: int | None) -> process.Process | 
         pid = int((directory / PIDFILE).read_text())
     except (OSError, ValueError):
         return None
-    server = process.identify(pid, directory) if pid != exited_pid else None
-    return server if server and process.is_running(server) else None
+    if pid == exited_pid:
+        return None
+    server = process.identify(pid, directory)
+    if server is not None and process.is_running(server):
+        return server
+    return None
