@@ -16,10 +16,11 @@ from clusterboot.events import Event, Looked, Reporter
 if TYPE_CHECKING:
     from clusterboot.render.reporter import Clock, RunReporter
 
-# The screen opens after at most `_MAX_DELAY_SECONDS`, when a user may start to wonder if the run is stuck.
-# Usually the first poll of the nodes finishes sooner. The screen then opens `_AFTER_LOOK_SECONDS` after that
-# poll, while the next steps are being sent.
-_MAX_DELAY_SECONDS, _AFTER_LOOK_SECONDS = 1.0, 0.01
+# The screen opens after at most this long, when a user may start to wonder if the run is stuck.
+_MAX_DELAY_SECONDS = 1.0
+# Usually the first poll of the nodes finishes sooner. The screen then opens this long after that poll, while
+# the next steps are being sent.
+_AFTER_LOOK_SECONDS = 0.01
 
 
 @contextmanager
@@ -29,13 +30,21 @@ def deferred_reporter(open_screen: Callable[[Clock], RunReporter]) -> Iterator[R
     screen: RunReporter | None = None
     loop = asyncio.get_running_loop()
 
+    def event_time() -> float:
+        """Return when the event that is being shown happened, or the current time if there is none."""
+        if not events:
+            return time.monotonic()
+        happened_at, _ = events[0]
+        return happened_at
+
     def show() -> None:
         nonlocal screen
         if screen is None:
-            screen = stack.enter_context(open_screen(lambda: events[0][0] if events else time.monotonic()))
+            screen = stack.enter_context(open_screen(event_time))
         while events:
-            screen(events[0][1])
-            events.popleft()
+            _, event = events[0]
+            screen(event)
+            events.popleft()  # only now, because `event_time` reads it
 
     def show_early() -> None:
         with suppress(ImportError):  # a broken installation; the final `show` raises it

@@ -19,8 +19,10 @@ _MARKDOWN_TO_TEXT = (
     (r"`(.*?)`", r"'\1'"),
     (r"\\\|", "|"),
 )
-# Matched against the plain text. Short entries are table rows (code, messages, text); others have a heading.
-_ENTRY = r"(?m)^\| '([a-z-]+…?)' \| (.+?) \| (.+) \|$|^### '([a-z-]+)'\n((?:>.*\n)*)((?:(?![#|]).*\n)*)"
+# Matched against the plain text. Short entries are table rows; others have a heading, and quoted messages.
+_ROW_ENTRY = r"^\| '(?P<row_code>[a-z-]+…?)' \| (?P<row_messages>.+?) \| (?P<row_text>.+) \|$"
+_HEADING_ENTRY = r"^### '(?P<code>[a-z-]+)'\n(?P<quote>(?:>.*\n)*)(?P<text>(?:(?![#|]).*\n)*)"
+_ENTRY = f"(?m){_ROW_ENTRY}|{_HEADING_ENTRY}"
 
 
 class Entry(NamedTuple):
@@ -34,7 +36,7 @@ class Entry(NamedTuple):
     @property
     def code_prefix(self) -> str:
         """The prefix of all codes that share this entry (`topology-…`), or empty for a single code."""
-        return self.code[:-1] if self.code.endswith("…") else ""
+        return self.code.removesuffix("…") if self.code.endswith("…") else ""
 
 
 def read_entries() -> list[Entry]:
@@ -42,15 +44,35 @@ def read_entries() -> list[Entry]:
     page = _PAGE.read_text(encoding="utf-8")
     for markdown, plain in _MARKDOWN_TO_TEXT:
         page = re.sub(markdown, plain, page)
+    # After the introduction, each chapter's title is followed by its content.
     _, *parts = re.split(r"(?m)^## (.*)$", page)
+    titles = parts[::2]
+    contents = parts[1::2]
     entries = []
-    for chapter, content in zip(parts[::2], parts[1::2], strict=True):
-        for row, cell, step, heading, quote, body in re.findall(_ENTRY, content):
-            text = step or body.strip()
-            for title in re.findall(r"\[below\]\(#(.*?)\)", text):
-                # The linked section belongs to this entry.
-                part = re.split(rf"(?i)\n### {title.replace('-', ' ')}\n", page)[1].partition("\n#")[0]
-                text = f"{text.replace(f'[below](#{title})', 'below')}\n\n{part.strip()}"
-            messages = cell.split("<br>") if row else re.findall(r"> (.*?)(?:<br>)?\n", quote)
-            entries.append(Entry(row or heading, chapter, tuple(messages), text))
+    for chapter, content in zip(titles, contents, strict=True):
+        entries += [_entry(match, chapter, page) for match in re.finditer(_ENTRY, content)]
     return entries
+
+
+def _entry(match: re.Match[str], chapter: str, page: str) -> Entry:
+    if match["row_code"]:
+        code = match["row_code"]
+        messages = match["row_messages"].split("<br>")
+        text = match["row_text"]
+    else:
+        code = match["code"]
+        messages = re.findall(r"> (.*?)(?:<br>)?\n", match["quote"])
+        text = match["text"].strip()
+    for anchor in re.findall(r"\[below\]\(#(.*?)\)", text):
+        # The linked section belongs to this entry.
+        text = text.replace(f"[below](#{anchor})", "below")
+        text += f"\n\n{_section(page, anchor)}"
+    return Entry(code=code, chapter=chapter, messages=tuple(messages), text=text)
+
+
+def _section(page: str, anchor: str) -> str:
+    """Return the text of the section that a link's anchor points to."""
+    heading = anchor.replace("-", " ")
+    after_heading = re.split(rf"(?i)\n### {heading}\n", page)[1]
+    section, _, _ = after_heading.partition("\n#")
+    return section.strip()

@@ -17,21 +17,26 @@ _NOUNS = (("node", "nodes"), ("primary", "primaries"), ("replica", "replicas"))
 
 def headline(result: UpResult) -> str:
     """Return the shape of the cluster or, for a dry run, how it would change."""
-    if result.forecast is None:
-        before = "" if result.joined in (None, len(result.topology.nodes)) else f"{result.joined} → "
-        return before + cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
-    return summary(result.forecast)
+    if result.forecast is not None:
+        return summary(result.forecast)
+    shape = cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
+    if result.joined is None or result.joined == len(result.topology.nodes):
+        return shape
+    return f"{result.joined} → {shape}"
 
 
 def summary(forecast: Forecast) -> str:
     """Return "6 nodes, 3 → 6 primaries, 3 → 0 replicas; 8,192 slots move"."""
-    before, after = _counts(forecast.before, forecast.down), _counts(forecast.after, forecast.down)
-    counts = [
-        ("" if old == new else f"{old} → ") + count_of(new, *noun)
-        for old, new, noun in zip(before, after, _NOUNS, strict=True)
-        if old or new
-    ]
-    return "; ".join(filter(None, (", ".join(counts), ", ".join(_other_changes(forecast)))))
+    before = _counts(forecast.before, forecast.down)
+    after = _counts(forecast.after, forecast.down)
+    counts = []
+    for old, new, (singular, plural) in zip(before, after, _NOUNS, strict=True):
+        if old != new:
+            counts.append(f"{old} → {count_of(new, singular, plural)}")
+        elif new:
+            counts.append(count_of(new, singular, plural))
+    changes = list(_other_changes(forecast))
+    return "; ".join(", ".join(clause) for clause in (counts, changes) if clause)
 
 
 def _counts(places: Places, down: frozenset[str]) -> tuple[int, int, int]:
@@ -42,47 +47,75 @@ def _counts(places: Places, down: frozenset[str]) -> tuple[int, int, int]:
 
 def _other_changes(forecast: Forecast) -> Iterator[str]:
     """Yield the changes that the numbers of nodes and roles do not show."""
-    before, after = forecast.before, forecast.after
-    if replaced := min(len(before.keys() - after.keys()), len(after.keys() - before.keys())):
+    before = forecast.before
+    after = forecast.after
+    removed = before.keys() - after.keys()
+    added = after.keys() - before.keys()
+    if replaced := min(len(removed), len(added)):
         yield f"{count_of(replaced, 'node is', 'nodes are')} replaced"
     successors = {step.peer: step.node for step in forecast.steps if isinstance(step, Failover | TakeOver)}
     if successors:
         yield f"{count_of(len(successors), 'replica takes', 'replicas take')} over"
-    pairs = ((before[name].primary, after[name].primary) for name in before if name in after)
-    if moved := sum(successors.get(old, old) != new for old, new in pairs if old and new):
+    moved = 0
+    for name in before.keys() & after.keys():
+        old = before[name].primary
+        new = after[name].primary
+        # A replica that follows its primary's successor stays in its shard.
+        if old and new and successors.get(old, old) != new:
+            moved += 1
+    if moved:
         yield count_of(moved, "replica moves", "replicas move")
     if not forecast.slots_known:
         yield "slots may move"
-    elif slots := sum(len(step.slots) for step in forecast.steps if isinstance(step, MoveSlots)):
-        yield f"{large_count(slots, 'slot')} {'moves' if slots == 1 else 'move'}"
+        return
+    slots = sum(len(step.slots) for step in forecast.steps if isinstance(step, MoveSlots))
+    if slots:
+        verb = "moves" if slots == 1 else "move"
+        yield f"{large_count(slots, 'slot')} {verb}"
 
 
 def now_and_after(forecast: Forecast, name: str, balanced: BalanceTotals | None = None) -> tuple[str, str]:
     """Describe a node before and after the run. A replica's current primary is named only if it changes."""
-    old, new = forecast.before.get(name), forecast.after.get(name)
+    return _describe_now(forecast, name, balanced), _describe_after(forecast, name, balanced)
+
+
+def _describe_now(forecast: Forecast, name: str, balanced: BalanceTotals | None) -> str:
+    old = forecast.before.get(name)
     if old is None:
-        now = "new"
-    elif name in forecast.down:
-        now = f"down, {large_count(len(old.slots), 'slot')}" if old.slots else "down"
-    elif old.primary:
+        return "new"
+    if name in forecast.down:
+        return f"down, {large_count(len(old.slots), 'slot')}" if old.slots else "down"
+    if old.primary:
+        new = forecast.after.get(name)
         moves = new is not None and new.primary not in (None, old.primary)
-        now = f"replica of {sanitize(node_label(old.primary))}" if moves else "replica"
-    else:
-        share = balanced and share_of(balanced.by, balanced.before, name)
-        now = f"primary, {share or large_count(len(old.slots), 'slot')}"
-    if new is None or name in forecast.down:
-        return now, "down" if new else "removed"
+        return f"replica of {sanitize(node_label(old.primary))}" if moves else "replica"
+    if balanced and name in balanced.before:
+        return f"primary, {share_of(balanced.by, balanced.before, name)}"
+    return f"primary, {large_count(len(old.slots), 'slot')}"
+
+
+def _describe_after(forecast: Forecast, name: str, balanced: BalanceTotals | None) -> str:
+    new = forecast.after.get(name)
+    if new is None:
+        return "removed"
+    if name in forecast.down:
+        return "down"
     if new.primary or not forecast.slots_known:
-        return now, new.role
-    share = balanced and share_of(balanced.by, balanced.after, name)
-    return now, f"primary, {share or large_count(len(new.slots), 'slot')}"
+        return new.role
+    if balanced and name in balanced.after:
+        return f"primary, {share_of(balanced.by, balanced.after, name)}"
+    return f"primary, {large_count(len(new.slots), 'slot')}"
 
 
 def share_of(by: Balance, amounts: Mapping[str, int], name: str) -> str:
     """Return a primary's amount and its share of the total: "1.2 GB (33%)". Load shows only the share."""
     if name not in amounts:
         return ""
-    share = f"{100 * amounts[name] / max(1, sum(amounts.values())):.0f}%"
+    amount = amounts[name]
+    total = max(1, sum(amounts.values()))
+    share = f"{100 * amount / total:.0f}%"
     if by == "load":
         return share
-    return f"{format_size(amounts[name]) if by == 'memory' else format(amounts[name], ',')} ({share})"
+    if by == "memory":
+        return f"{format_size(amount)} ({share})"
+    return f"{amount:,} ({share})"

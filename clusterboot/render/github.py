@@ -18,7 +18,8 @@ from clusterboot.render.words import MAX_MESSAGE, MAX_NAME, format_seconds, sani
 
 # Mermaid's default limits. A diagram cannot raise them; only the page that embeds it can (see `secure` in
 # Mermaid's config schema).
-_MAX_ARROWS, _MAX_TEXT = 500, 50_000
+_MAX_ARROWS = 500
+_MAX_TEXT = 50_000
 MAX_ROWS = 200
 _MAX_DIAGRAM_NODES = 60  # a diagram of hundreds of nodes is unreadable
 # In bytes. GitHub rejects a step's entire summary if it exceeds 1 MiB (AttachmentSizeLimit in
@@ -38,9 +39,15 @@ def error_lines(problems: Iterable[Problem]) -> Iterator[str]:
 
 def workflow_command(name: str, message: str = "", **properties: object) -> str:
     """Return a workflow command, escaped in the same way as in GitHub's Actions toolkit (command.ts)."""
-    given = ((key, _escape_command(str(value))) for key, value in properties.items() if value is not None)
-    shown = ",".join(f"{key}={value.replace(':', '%3A').replace(',', '%2C')}" for key, value in given)
-    return f"::{name}{' ' if shown else ''}{shown}::{_escape_command(message)}"
+    assignments = []
+    for key, value in properties.items():
+        if value is not None:
+            escaped = _escape_command(str(value)).replace(":", "%3A").replace(",", "%2C")
+            assignments.append(f"{key}={escaped}")
+    command = name
+    if assignments:
+        command += " " + ",".join(assignments)
+    return f"::{command}::{_escape_command(message)}"
 
 
 def _escape_command(text: str) -> str:
@@ -50,9 +57,10 @@ def _escape_command(text: str) -> str:
 def _workspace_path(file: str) -> str:
     """Return a file's path relative to the repository root, as GitHub expects it."""
     root = os.environ.get("GITHUB_WORKSPACE")
-    if root and (path := Path(file).absolute()).is_relative_to(root):
-        return str(path.relative_to(root))
-    return file
+    if not root:
+        return file
+    path = Path(file).absolute()
+    return str(path.relative_to(root)) if path.is_relative_to(root) else file
 
 
 def required_limits(diagram: str) -> str | None:
@@ -60,7 +68,9 @@ def required_limits(diagram: str) -> str | None:
     arrows = diagram.count("->")  # labels cannot match, because > is escaped in them
     if arrows <= _MAX_ARROWS and len(diagram) <= _MAX_TEXT:
         return None
-    return f'{{"maxEdges": {max(arrows, _MAX_ARROWS)}, "maxTextSize": {max(len(diagram), _MAX_TEXT)}}}'
+    max_edges = max(arrows, _MAX_ARROWS)
+    max_text = max(len(diagram), _MAX_TEXT)
+    return f'{{"maxEdges": {max_edges}, "maxTextSize": {max_text}}}'
 
 
 def plan_diagram(result: ValidateResult) -> str:
@@ -80,15 +90,22 @@ def _flowchart(
 ) -> str:
     """Return a diagram of nodes and their slots, with one box per zone."""
     ids = {name: f"n{number}" for number, name in enumerate(slots)}
-    labels = {name: _escape_label(name) + (ranges and f"<br/>{ranges}") for name, ranges in slots.items()}
+    labels = {}
+    for name, ranges in slots.items():
+        labels[name] = _escape_label(name)
+        if ranges:
+            labels[name] += f"<br/>{ranges}"
+    if not zones:
+        zones = {None: list(slots)}
     lines = ["flowchart LR"]
-    for index, (zone, inside) in enumerate((zones or {None: list(slots)}).items()):
+    for index, (zone, inside) in enumerate(zones.items()):
         boxes = [f'  {ids[name]}["{labels[name]}"]' for name in inside]
         if zone is None:
             lines += boxes
         else:
             lines.append(f'  subgraph z{index}["{_escape_label(zone)}"]')
-            lines += [*(f"  {box}" for box in boxes), "  end"]
+            lines += [f"  {box}" for box in boxes]
+            lines.append("  end")
     lines += [f"  {ids[start]} {arrow} {ids[end]}" for start, arrow, end in arrows]
     return "\n".join(lines) + "\n"
 
@@ -101,8 +118,13 @@ def _escape_label(text: str) -> str:
 
 def job_summary(result: UpResult, errors: Sequence[Problem] = (), max_bytes: int = MAX_SUMMARY_BYTES) -> str:
     """Return the Markdown job summary. To fit into `max_bytes`, it drops the diagrams first, then rows."""
-    shorter = [(max_rows, _NO_DIAGRAMS) for max_rows in (MAX_ROWS, 20, 0)]
-    for max_rows, diagrams in [(MAX_ROWS, _diagrams(result)), *shorter]:
+    attempts = [
+        (MAX_ROWS, _diagrams(result)),
+        (MAX_ROWS, _NO_DIAGRAMS),
+        (20, _NO_DIAGRAMS),
+        (0, _NO_DIAGRAMS),
+    ]
+    for max_rows, diagrams in attempts:
         markdown = _markdown(result, errors, max_rows, diagrams)
         if len(markdown.encode()) <= max_bytes:
             return markdown
@@ -113,15 +135,19 @@ def _markdown(result: UpResult, errors: Sequence[Problem], max_rows: int, diagra
     name = f" {_escape_cell(result.topology.name)}" if result.topology.name else ""
     shape = forecast.headline(result)
     how = "nothing was changed" if result.dry_run else f"after {format_seconds(result.seconds)}"
-    state = "Ready" if result.ready else "a full mesh" if result.verdict.ready else "not Ready"
-    icon = "✅" if result.verdict.ready else "❌"
-    lines = [f"### {icon} Cluster{name}: {state}", "", f"{shape}; {how}.", ""]
+    state = _cluster_state(result)
+    has_missing_steps = result.dry_run and bool(result.plan.steps)
+    if has_missing_steps:
+        heading = f"### Cluster{name}: dry run (now {state})"
+    else:
+        icon = "✅" if result.verdict.ready else "❌"
+        heading = f"### {icon} Cluster{name}: {state}"
+    lines = [heading, "", f"{shape}; {how}.", ""]
     lines += [
         f"- ⚠️ {_escape_cell(loss.message)} → {_escape_cell(words.format_advice(loss))}"
         for loss in result.given_up
     ]
-    if result.dry_run and result.plan.steps:
-        lines[0] = f"### Cluster{name}: dry run (now {state})"
+    if has_missing_steps:
         lines.append(f"- missing: {words.count_steps(result.plan.steps)}")
     lines += [f"- {_escape_cell(line)}" for line in words.rebalance_lines(result)]
     if advice := words.stop_advice(result):
@@ -130,31 +156,53 @@ def _markdown(result: UpResult, errors: Sequence[Problem], max_rows: int, diagra
     lines += [f"- {_escape_cell(group.text, MAX_MESSAGE)}" for group in groups[:max_rows]]
     lines += _omitted_note(groups, max_rows, "error")
     lines += _moves_table(result.planned_moves, max_rows)
-    planned = result.forecast if result.had_work else None
-    lines += _forecast_table(planned, max_rows) if planned else _node_table(result, max_rows)
-    return "\n".join((*lines, *diagrams)) + "\n"
+    if result.had_work and result.forecast:
+        lines += _forecast_table(result.forecast, max_rows)
+    else:
+        lines += _node_table(result, max_rows)
+    lines += diagrams
+    return "\n".join(lines) + "\n"
+
+
+def _cluster_state(result: UpResult) -> str:
+    if result.ready:
+        return "Ready"
+    return "a full mesh" if result.verdict.ready else "not Ready"
+
+
+def _table_row(cells: Iterable[str]) -> str:
+    return f"| {' | '.join(cells)} |"
 
 
 def _forecast_table(planned: Forecast, max_rows: int) -> list[str]:
-    names = list({**planned.after, **planned.before})
+    removed = [name for name in planned.before if name not in planned.after]
+    names = [*planned.after, *removed]
     lines = ["", "| node | now | after |", "|---|---|---|"]
     for name in names[:max_rows]:
         now, after = forecast.now_and_after(planned, name)
-        if name in planned.after and (primary := planned.after[name].primary):
-            after += f" of {primary}"
-        lines.append(f"| {' | '.join(map(_escape_cell, (words.node_label(name), now, after)))} |")
+        place = planned.after.get(name)
+        if place is not None and place.primary:
+            after += f" of {place.primary}"
+        cells = (words.node_label(name), now, after)
+        lines.append(_table_row(_escape_cell(cell) for cell in cells))
     return lines + _omitted_note(names, max_rows, "node")
 
 
 def _node_table(result: UpResult, max_rows: int) -> list[str]:
     named = any(row.name != row.address for row in result.nodes)
-    header = ["node", *(["address"] if named else []), "role", "slots", "state", "version"]
-    lines = ["", f"| {' | '.join(header)} |", "|---" * len(header) + "|"]
+    header = ["node", "address"] if named else ["node"]
+    header += ["role", "slots", "state", "version"]
+    lines = ["", _table_row(header), "|---" * len(header) + "|"]
     for row in result.nodes[:max_rows]:
-        role = f"replica of {_escape_cell(words.node_label(row.primary))}" if row.primary else row.role or ""
-        address = [_escape_cell(row.address) if row.address != row.name else ""] if named else []
-        cells = (_escape_cell(row.name), *address, role, row.slots.summary, _STATE_LABELS[row.state])
-        lines.append(f"| {' | '.join((*cells, _escape_cell(row.version or '')))} |")
+        cells = [_escape_cell(row.name)]
+        if named:
+            cells.append(_escape_cell(row.address) if row.address != row.name else "")
+        if row.primary:
+            cells.append(f"replica of {_escape_cell(words.node_label(row.primary))}")
+        else:
+            cells.append(row.role or "")
+        cells += [row.slots.summary, _STATE_LABELS[row.state], _escape_cell(row.version or "")]
+        lines.append(_table_row(cells))
     return lines + _omitted_note(result.nodes, max_rows, "node")
 
 
@@ -166,21 +214,28 @@ def _diagrams(result: UpResult) -> Sequence[str]:
     slots = {name: place.slots.summary if known else "" for name, place in places.items()}
     arrows = [(place.primary, "-->", name) for name, place in places.items() if place.primary in slots]
     shards = _flowchart(slots, arrows)
-    sent = [done.step for done in result.steps if isinstance(done.step, Meet)]
-    steps = result.plan.meets if result.dry_run else tuple(dict.fromkeys(sent))
-    met = {end: "" for step in steps for end in (step.node, step.peer)}
+    if result.dry_run:
+        steps = result.plan.meets
+    else:
+        sent = [done.step for done in result.steps if isinstance(done.step, Meet)]
+        steps = tuple(dict.fromkeys(sent))  # one arrow for a MEET that was sent again
+    met = {end: "" for step in steps for end in (step.node, step.peer)}  # this diagram shows no slots
     meets = _flowchart(met, [(step.node, "-->|MEET|", step.peer) for step in steps])
     if len(result.nodes) > _MAX_DIAGRAM_NODES or required_limits(shards) or required_limits(meets):
         return _NO_DIAGRAMS
     lines = ["", f"```mermaid\n{shards}```"]
     if steps:
-        lines += ["", f"How the nodes {'would meet' if result.dry_run else 'met'}:", ""]
+        verb = "would meet" if result.dry_run else "met"
+        lines += ["", f"How the nodes {verb}:", ""]
         lines += [f"```mermaid\n{meets}```"]
     return lines
 
 
 def _omitted_note(rows: Sequence[object], shown: int, noun: str) -> list[str]:
-    return [f"\n… and {count_of(len(rows) - shown, f'more {noun}')}."] if len(rows) > shown else []
+    if len(rows) <= shown:
+        return []
+    omitted = count_of(len(rows) - shown, f"more {noun}")
+    return [f"\n… and {omitted}."]
 
 
 def _moves_table(moves: Sequence[PlannedMove], max_rows: int) -> list[str]:

@@ -44,19 +44,27 @@ def group_problems(problems: Iterable[Problem]) -> list[Group]:
 
     Problems with different advice stay separate, because each node may need its own command.
     """
-    groups: dict[object, dict[str, Problem]] = {}
+    problems_by_key: dict[object, dict[str, Problem]] = {}
     for problem in problems:
         before, node, after = _split_at_node(problem)
         key = (problem.code, problem.location, before, bool(node), after, format_advice(problem))
-        groups.setdefault(key, {}).setdefault(node, problem)
-    return [Group(next(iter(by_node.values())), tuple(by_node)[1:]) for by_node in groups.values()]
+        by_node = problems_by_key.setdefault(key, {})
+        by_node.setdefault(node, problem)
+    groups = []
+    for by_node in problems_by_key.values():
+        first_node, *other_nodes = by_node
+        groups.append(Group(problem=by_node[first_node], other_nodes=tuple(other_nodes)))
+    return groups
 
 
 def _split_at_node(problem: Problem) -> tuple[str, str, str]:
     """Return the text before the node's first mention, that mention, and the text after it."""
-    message, node = problem.message, problem.node or ""
-    mention = re.search(rf"(?<!\S){re.escape(node)}{_ADDRESS}(?=[.,:;]?(?!\S))", message) if node else None
+    message = problem.message
+    node = problem.node
+    if not node:
+        return message, "", ""
+    mention = re.search(rf"(?<!\S){re.escape(node)}{_ADDRESS}(?=[.,:;]?(?!\S))", message)
     # In a sentence about two nodes, readers take the other nodes as replacements for its subject.
-    if mention is None or (problem.peer and mention.start()):
+    if mention is None or (problem.peer and mention.start() > 0):
         return message, node, ""
     return message[: mention.start()], mention[0], message[mention.end() :]

@@ -16,7 +16,7 @@ from clusterboot.base.wording import escape_ci_commands
 from clusterboot.core import results
 from clusterboot.core.plan.steps import Restart, Step
 from clusterboot.data.results import BackupResult, CompareResult, MigrateResult, RestoreResult
-from clusterboot.errors import Exit, Location, Problem, worst_exit
+from clusterboot.errors import Exit, Problem, worst_exit
 from clusterboot.render import words
 from clusterboot.render.explanations import Entry
 from clusterboot.topology import Topology
@@ -35,10 +35,17 @@ _UNSAFE_CHARACTERS = re.compile(
 # The problem and node fields that appear in documents, in this order.
 _NODE_FIELDS = "name address ip id role primary slots keys memory maxmemory version state unseen unseen_by"
 
+_NO_LOCATION: Document = {"file": None, "line": None, "column": None}
 _EMPTY_RESTORE: Document = {
     "source": [],
     "target": None,
-    **dict.fromkeys(("keys", "expired", "outdated", "kept", "replaced", "bytes", "libraries"), 0),
+    "keys": 0,
+    "expired": 0,
+    "outdated": 0,
+    "kept": 0,
+    "replaced": 0,
+    "bytes": 0,
+    "libraries": 0,
     "memory": None,
     "seconds": 0.0,
     "dry_run": False,
@@ -79,7 +86,11 @@ _EMPTY_RESULT: Mapping[str, Document] = {
 def dumps(doc: Document, *, one_line: bool = False) -> str:
     """Return a document as UTF-8 text with nothing that terminals or CI runners act on."""
     text = json.dumps(doc, ensure_ascii=False, indent=None if one_line else 2, allow_nan=False)
-    return escape_ci_commands(_UNSAFE_CHARACTERS.sub(lambda match: json.dumps(match[0])[1:-1], text))
+    return escape_ci_commands(_UNSAFE_CHARACTERS.sub(_as_json_escape, text))
+
+
+def _as_json_escape(character: re.Match[str]) -> str:
+    return json.dumps(character[0]).strip('"')
 
 
 def failure(command: str, errors: Sequence[Problem], warnings: Sequence[Problem] = ()) -> Document:
@@ -95,8 +106,16 @@ def init(result: results.InitResult) -> Document:
 
 def validate(result: results.ValidateResult, command: str = "validate") -> Document:
     """Return the document of `validate`, or of `plan`, which has the same keys."""
-    topology, places = result.topology, result.placement.places
-    rows = [results.NodeRow(node.name, node.address, None, *places[node.name]) for node in topology.nodes]
+    topology = result.topology
+    places = result.placement.places
+    rows = []
+    for node in topology.nodes:
+        role, primary, slots = places[node.name]
+        rows.append(
+            results.NodeRow(
+                name=node.name, address=node.address, id=None, role=role, primary=primary, slots=slots
+            )
+        )
     placement = {name: _fields(spot, "role", "primary", "slots") for name, spot in places.items()}
     fields: Document = {"nodes": nodes(rows, topology), "placement": placement, "plan": _plan(result)}
     return _document(command, (), result.warnings, **fields)
@@ -105,17 +124,21 @@ def validate(result: results.ValidateResult, command: str = "validate") -> Docum
 def validate_files(files: Sequence[tuple[str, Document]]) -> Document:
     """Return the document of `validate` for several files; `files` holds each file's own document."""
     documents = [{"file": file, **document} for file, document in files]
-    merged = {
-        key: [{**entry, "file": entry["file"] or doc["file"]} for doc in documents for entry in doc[key]]
-        for key in ("errors", "warnings")
-    }
     status = worst_exit(Exit(document["exit"]) for document in documents)
-    return {**_document("validate", status=status, **_EMPTY_RESULT["validate"]), **merged, "files": documents}
+    merged = _document("validate", status=status, **_EMPTY_RESULT["validate"])
+    for document in documents:
+        for key in ("errors", "warnings"):
+            for entry in document[key]:
+                file = entry["file"] or document["file"]
+                merged[key].append({**entry, "file": file})
+    merged["files"] = documents
+    return merged
 
 
 def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | None = None) -> Document:
     """Return the document of `up`, with the `errors` that stopped it. `status` overrides the exit status."""
-    boost, moved = result.boost, result.moved
+    boost = result.boost
+    moved = result.moved
     fields: Document = {
         "changed": result.changed,
         "ready": result.ready,
@@ -132,26 +155,33 @@ def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | 
         "seconds": round(result.seconds, 3),
     }
     if result.dry_run:
-        moves = [
-            _fields(move.step, "node", "peer", "slots")
-            | _fields(move, "keys", "method", "why_copied")
-            | {"memory": move.size}
-            for move in result.planned_moves
-        ]
-        balanced = result.balanced and result.balanced._asdict()
-        fields |= {"dry_run": True, "plan": _plan(result), "transfers": moves, "balanced": balanced}
+        fields["dry_run"] = True
+        fields["plan"] = _plan(result)
+        fields["transfers"] = [_transfer(move) for move in result.planned_moves]
+        fields["balanced"] = result.balanced._asdict() if result.balanced else None
         fields["stops"] = [{"node": name, "command": line} for name, line in result.stops.due.items()]
-        fields["after"] = result.forecast and _after(result.forecast)
+        fields["after"] = _after(result.forecast) if result.forecast else None
     return _document("up", errors, result.warnings, status, **fields)
 
 
+def _transfer(move: results.PlannedMove) -> Document:
+    return {
+        **_fields(move.step, "node", "peer", "slots"),
+        **_fields(move, "keys", "method", "why_copied"),
+        "memory": move.size,
+    }
+
+
 def _after(forecast: results.Forecast) -> list[Document]:
-    unknown = {} if forecast.slots_known else {"slots": None}
-    return [
-        {"name": name, **_fields(place, "role", "primary", "slots"), **unknown}
-        for name, place in forecast.after.items()
-        if name not in forecast.down
-    ]
+    documents = []
+    for name, place in forecast.after.items():
+        if name in forecast.down:
+            continue
+        document = {"name": name, **_fields(place, "role", "primary", "slots")}
+        if not forecast.slots_known:
+            document["slots"] = None
+        documents.append(document)
+    return documents
 
 
 def status(result: results.StatusResult, exit_status: Exit | None = None) -> Document:
@@ -171,10 +201,14 @@ def standalone(result: results.StandaloneResult) -> Document:
 
 def roll(result: results.RollResult, errors: Sequence[Problem] = ()) -> Document:
     """Return the document of `roll`, with the `errors` that stopped it."""
-    fields = _fields(result, *_EMPTY_RESULT["roll"])
-    fields |= {"steps": list(map(step, result.steps)), "nodes": nodes(result.nodes, result.topology)}
-    fields["changes"] = [{"node": node, "change": change} for node, change in result.changes]
-    fields["seconds"] = round(result.seconds, 3)
+    fields: Document = {
+        "steps": [step(planned) for planned in result.steps],
+        "left": result.left,
+        "changes": [{"node": node, "change": change} for node, change in result.changes],
+        "nodes": nodes(result.nodes, result.topology),
+        "seconds": round(result.seconds, 3),
+        "dry_run": result.dry_run,
+    }
     if result.dry_run:
         fields["plan"] = {"steps": fields["steps"]}  # the same place as in a dry run of `up`
     return _document("roll", errors, result.warnings, changed=bool(result.steps), **fields)
@@ -190,7 +224,8 @@ def backup(result: BackupResult) -> Document:
     """Return the document of `backup`."""
     shards = [shard.fields for shard in result.shards]
     fields: Document = {"changed": True, "folder": result.directory, "shards": shards}
-    fields |= {total: sum(shard[total] for shard in shards) for total in ("keys", "bytes")}
+    fields["keys"] = sum(shard["keys"] for shard in shards)
+    fields["bytes"] = sum(shard["bytes"] for shard in shards)
     return _document("backup", (), result.warnings, **fields, seconds=round(result.seconds, 3))
 
 
@@ -200,9 +235,10 @@ def restore(
     """Return the document of `restore`, with the `errors` that stopped it."""
     counts = _fields(result, "keys", "expired", "outdated", "kept", "replaced", "libraries")
     fields = _EMPTY_RESULT["restore"] | counts
-    fields |= {"memory": result.memory} if result.dry_run and not errors else {}
+    if result.dry_run and not errors:
+        fields["memory"] = result.memory
     fields |= {
-        "source": [*source],
+        "source": list(source),
         "target": target,
         "bytes": result.size,
         "seconds": round(result.seconds, 3),
@@ -226,18 +262,23 @@ def migrate(
     result: MigrateResult, source: str, target: str | None, errors: Sequence[Problem] = ()
 ) -> Document:
     """Return the document of `migrate`, with the `errors` that stopped it."""
-    document: Document = restore(result.copy, [source], target, errors) | {"command": "migrate"}
-    document["changed"] |= bool(result.unfenced) or result.pause_seconds is not None
-    pause = result.pause_seconds and round(result.pause_seconds, 3)
-    return (
-        document | _fields(result, "followed", "compared") | {"pause_seconds": pause, "fenced": result.fenced}
-    )
+    document = restore(result.copy, [source], target, errors)
+    document["command"] = "migrate"
+    pause = result.pause_seconds
+    if result.unfenced or pause is not None:
+        document["changed"] = True
+    document["followed"] = result.followed
+    document["compared"] = result.compared
+    document["pause_seconds"] = None if pause is None else round(pause, 3)
+    document["fenced"] = result.fenced
+    return document
 
 
 def down(result: results.DownResult) -> Document:
     """Return the document of `down`."""
     changed = bool(result.stopped or result.reset or (result.gone and not result.kept))
-    return _document("down", changed=changed, **_fields(result, *_EMPTY_RESULT["down"]))
+    fields = _fields(result, "stopped", "gone", "reset", "left", "kept")
+    return _document("down", changed=changed, **fields)
 
 
 def fault(result: results.FaultResult, errors: Sequence[Problem] = ()) -> Document:
@@ -268,19 +309,23 @@ def explain(entries: Sequence[Entry]) -> Document:
 
 def problem(reported: Problem) -> Document:
     """Return an error, warning or reason. `file`, `line` and `column` are null unless it is in a file."""
+    location = reported.location._asdict() if reported.location else _NO_LOCATION
+    server_steps = reported.server_steps
+    if server_steps:
+        server_steps = words.with_file(server_steps, reported.source)
     return {
         **_fields(reported, "code", "message", "node", "peer"),
         "hint": words.format_advice(reported) or None,
-        **(reported.location._asdict() if reported.location else dict.fromkeys(Location._fields)),
+        **location,
         "commands": [words.with_file(command, reported.source) for command in reported.commands],
-        "unless": reported.server_steps and words.with_file(reported.server_steps, reported.source),
+        "unless": server_steps,
         "retire": reported.retire,
     }
 
 
 def step(planned: Step | Restart) -> Document:
     """Return a step: its kind, and its fields under their own names."""
-    return _fields(planned, *dict.fromkeys(("kind", *planned._fields)))
+    return _fields(planned, "kind", *planned._fields)
 
 
 def nodes(rows: Sequence[results.NodeRow], topology: Topology) -> list[Document]:
@@ -306,7 +351,8 @@ def _document(
     **fields: Any,
 ) -> Document:
     """Return the document of a command: the common keys first, then `fields`."""
-    status = worst_exit(error.exit for error in errors) if status is None else status
+    if status is None:
+        status = worst_exit(error.exit for error in errors)
     return {
         "schema": SCHEMA_VERSION,
         "command": command,
@@ -320,8 +366,8 @@ def _document(
 
 
 def _plan(result: results.ValidateResult | results.UpResult) -> Document:
-    topology, plan = result.topology, result.plan
-    return {"strategy": topology.strategy, "groups": plan.groups, "steps": list(map(step, plan.steps))}
+    steps = [step(planned) for planned in result.plan.steps]
+    return {"strategy": result.topology.strategy, "groups": result.plan.groups, "steps": steps}
 
 
 def _fields(source: object, *names: str) -> Document:

@@ -25,9 +25,12 @@ from clusterboot.render.words import join_names, sanitize
 if TYPE_CHECKING:
     from rich.live import Live
 
+    from clusterboot.core.diagnosis.verdict import NodeHealth
+
 FRAMES_PER_SECOND = 10  # per second
 MAX_ROWS = 16  # up to this many nodes get a line each; beyond that, only nodes that are not ready are named
 _MAX_NAMES = 5
+_LINES_BESIDE_TABLE = 8  # the lines of the terminal that the rest of the screen needs
 _STATE_STYLES = {"ready": GOOD, "away": BAD}
 
 
@@ -71,7 +74,9 @@ class LiveReporter(RunReporter):
             page = Page(self._console)
             # A failed run reports how much it moved in its result, but an interrupted run has no result.
             moved = self.speed.last
-            if any(exc) and not isinstance(exc[1], ClusterbootError) and isinstance(moved, MoveProgress):
+            _, error, _ = exc
+            interrupted = error is not None and not isinstance(error, ClusterbootError)
+            if interrupted and isinstance(moved, MoveProgress):
                 page.line(f"{moved.slots:,} of {moved.total_slots:,} slots moved")
             page.print()
 
@@ -97,11 +102,13 @@ class LiveReporter(RunReporter):
         elapsed = TextColumn(" {task.elapsed:.1f} s", DIM)
         title = Progress(spinner, name, elapsed, console=console, get_time=self.clock)
         phase = title.add_task("", total=None)
-        label, share = TextColumn("  {task.description}"), MofNCompleteColumn(" of ")
+        label = TextColumn("  {task.description}")
+        share = MofNCompleteColumn(" of ")
         # rich's default pink looks like an error, and on a light terminal its dark track looks full.
         filled = BarColumn(style="grey50", complete_style="cyan", finished_style=GOOD, pulse_style="cyan")
         bars = Progress(label, filled, share, console=console, get_time=self.clock)
-        links, nodes = bars.add_task("links"), bars.add_task("nodes")
+        links = bars.add_task("links")
+        nodes = bars.add_task("nodes")
         moved = TextColumn("{task.completed:,} of {task.total:,}")
         moves = Progress(label, filled, moved, console=console, get_time=self.clock)
         bar = moves.add_task("")
@@ -113,8 +120,8 @@ class LiveReporter(RunReporter):
                 return page
             title.update(phase, description=page.text(self.title()).plain)
             page.parts.append(title)
-            verdict, last = self.verdict, self.speed.last
-            if last is not None:
+            verdict = self.verdict
+            if self.speed.last is not None:
                 completed, total, noun = self.speed.completion
                 moves.update(bar, completed=completed, total=total, description=noun)
                 page.parts.append(moves)
@@ -125,7 +132,9 @@ class LiveReporter(RunReporter):
                 bars.update(nodes, completed=self.peak_ready_count, total=self.node_count)
                 page.parts.append(bars)
             _add_nodes(page, self)
-            if self.phase is not None and self.phase.name == "retire" and (done := self.progress()):
+            is_retiring = self.phase is not None and self.phase.name == "retire"
+            done = self.progress() if is_retiring else ""
+            if done:
                 page.line((f"  {done}", DIM), hang=4)
             if self.following:
                 page.line(f"  {self.following}", hang=4)
@@ -138,31 +147,41 @@ class LiveReporter(RunReporter):
 
 def _add_nodes(page: Page, run: RunReporter) -> None:
     """Add a line for each node or, if there are too many, the names of the nodes that are not ready."""
-    target, verdict = run.target, run.verdict
+    target = run.target
+    verdict = run.verdict
     if target is None or verdict is None:
         if run.away:
             page.line((f"  not answering: {join_names(run.away, _MAX_NAMES)}", WARN), hang=4)
         return
     healths = {name: None if name in run.away else verdict.nodes.get(name) for name in target.places}
     states = words.node_states(healths)
+    max_rows = min(MAX_ROWS, page.console.height - _LINES_BESIDE_TABLE)
     # While slots move, only nodes that are not ready are of interest.
-    if run.speed.last is None and len(states) <= min(MAX_ROWS, page.console.height - 8):
-        others = len(states) - 1
-        missed = {name: len({*health.unseen} - {name}) for name, health in healths.items() if health}
-        sees = [f"sees {others - missed[name]}/{others}" if name in missed else "" for name in healths]
+    if run.speed.last is None and len(states) <= max_rows:
+        sees = [_sees_cell(name, health, others=len(states) - 1) for name, health in healths.items()]
         shown: list[Part] = [(state, _STATE_STYLES.get(state, WARN)) for state in states.values()]
         page.line()
         page.table(
             Column("", [sanitize(name) for name in states], min_width=16),
-            Column("", [spot.role for spot in target.places.values()], OPTIONAL),
-            Column("", sees, 1),
+            Column("", [spot.role for spot in target.places.values()], drop_rank=OPTIONAL),
+            Column("", sees, drop_rank=1),
             Column("", shown),
         )
         return
-    for state in dict.fromkeys(states.values()):
+    names_by_state: dict[str, list[str]] = {}
+    for name, state in states.items():
         if state != "ready":
-            names = [name for name in states if states[name] == state]
-            page.line((f"  {state}: ", _STATE_STYLES.get(state, WARN)), join_names(names, _MAX_NAMES), hang=4)
+            names_by_state.setdefault(state, []).append(name)
+    for state, names in names_by_state.items():
+        style = _STATE_STYLES.get(state, WARN)
+        page.line((f"  {state}: ", style), join_names(names, _MAX_NAMES), hang=4)
+
+
+def _sees_cell(name: str, health: NodeHealth | None, others: int) -> str:
+    if health is None:
+        return ""
+    missed = set(health.unseen) - {name}
+    return f"sees {others - len(missed)}/{others}"
 
 
 @contextmanager
@@ -177,8 +196,10 @@ def watch(
     Both forms start with the time of the last poll. A terminal also shows `interval`, the seconds between
     polls, and the age of the last poll if the next one is late.
     """
-    shown, printed = Page(console), ""
-    look_time, look_label = clock(), ""
+    shown = Page(console)
+    printed = ""
+    look_time = clock()
+    look_label = ""
 
     def draw() -> Page:
         page = Page(console)
@@ -194,10 +215,15 @@ def watch(
         nonlocal shown, printed, look_time, look_label
         page = Page(console)
         text.status(page, result, watched=True)
-        # Replace the page as a whole, because rich's thread may draw a frame at any time.
-        shown, look_time, look_label = page, clock(), time_of_day()
+        now = clock()
+        now_label = time_of_day()
+        # Replace the page and its time as a whole, because rich's thread may draw a frame at any time.
+        shown = page
+        look_time = now
+        look_label = now_label
         if live is None:
-            if (state := _text_without_activity(console, result)) != printed:
+            state = _text_without_activity(console, result)
+            if state != printed:
                 if printed:
                     console.print()
                 console.print(look_label)
@@ -216,7 +242,8 @@ def _text_without_activity(console: Console, result: StatusResult) -> str:
     """Return a status as text for detecting changes. It names slow nodes, but omits ops/s and latencies."""
     page = Page(console)
     text.status(page, result)
-    page.line(*(warning.node or "" for warning in words.slow_node_warnings(result.warnings)))
+    slow_nodes = [warning.node or "" for warning in words.slow_node_warnings(result.warnings)]
+    page.line(*slow_nodes)
     with console.capture() as capture:
         page.print()
     return capture.get()
@@ -237,17 +264,26 @@ def _start_live(console: Console, draw: Callable[[], Page], *, transient: bool) 
             return self.page
 
         def refresh(self) -> None:
-            before, self.width = self.width, console.width
+            old_width = self.width
+            self.width = console.width
             try:
-                if self.width < before:
-                    # Narrowing the window wraps what was drawn, and rich does not know about those rows.
-                    lengths = [sum(segment.cell_length for segment in line) for line in self.page.drawn_lines]
-                    wrapped = sum(max(0, min(length, before) - 1) // self.width for length in lengths)
-                    up = ((ControlType.CURSOR_UP, 1), (ControlType.ERASE_IN_LINE, 2))
-                    console.control(Control((ControlType.ERASE_IN_LINE, 2), *up * wrapped))
+                if self.width < old_width:
+                    self._erase_wrapped_rows(old_width)
                 super().refresh()
             except CLOSED_STREAM_ERRORS:
                 return
+
+        def _erase_wrapped_rows(self, old_width: int) -> None:
+            # Narrowing the window wraps what was drawn, and rich does not know about those rows.
+            extra_rows = 0
+            for line in self.page.drawn_lines:
+                length = min(sum(segment.cell_length for segment in line), old_width)
+                extra_rows += max(0, length - 1) // self.width
+            erase_row = (ControlType.ERASE_IN_LINE, 2)
+            codes = [erase_row]
+            for _ in range(extra_rows):
+                codes += [(ControlType.CURSOR_UP, 1), erase_row]
+            console.control(Control(*codes))
 
     live = Display(
         console=console,

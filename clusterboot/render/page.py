@@ -6,6 +6,7 @@ searchable. A stream that is not UTF-8 gets ASCII in place of symbols and line-d
 
 from __future__ import annotations
 
+import math
 import os
 import re
 import sys
@@ -21,12 +22,19 @@ from clusterboot.render.words import CiSafeStream, escape, under_ci_runner
 
 Part = str | tuple[str, str]  # text, or text and its style
 
-GOOD, BAD, WARN, DIM, HEADING = "green", "bold red", "yellow", "dim", "bold"
+GOOD = "green"
+BAD = "bold red"
+WARN = "yellow"
+DIM = "dim"
+HEADING = "bold"
 
 OPTIONAL = 10  # in a table that is too wide, columns from this `drop_rank` up go before others shrink
 _UNLIMITED_WIDTH = 10**9
-# Quoted text is meant to be typed, so it must not wrap. Its spaces are replaced during wrapping.
-_QUOTED_TEXT, _NO_BREAK_SPACE = re.compile(r"(?<!\w)'[^']+'(?!\w)"), "\ue000"
+_COLUMN_GAP = 2
+# Quoted text is meant to be typed, so it must not wrap.
+_QUOTED_TEXT = re.compile(r"(?<!\w)'[^']+'(?!\w)")
+# Replaces the spaces in such text during wrapping.
+_NO_BREAK_SPACE = "\ue000"
 # A command stays on one line even if the terminal is narrower. Either it is in quotes, and may have quoted
 # arguments, or it ends the paragraph.
 _COMMAND = re.compile(
@@ -34,7 +42,7 @@ _COMMAND = re.compile(
     r"|(?:(?<=: )|(?<=, run ))clusterboot (?:up|down|status|call|run|roll|init|backup|restore) .*"
     r"|(?<=, run: ).*"
 )
-_TO_ASCII = str.maketrans(dict(zip("→▶─├└●○✗✓·–×’…", ">>-+`*oxv.-x'~", strict=True)))
+_TO_ASCII = str.maketrans("→▶─├└●○✗✓·–×’…", ">>-+`*oxv.-x'~")
 
 
 def console(*, stderr: bool = False, no_color: bool = False, append_only: bool = False) -> Console:
@@ -62,11 +70,14 @@ def confirm(console: Console, question: str) -> bool:
 
     class YesOrNo(Confirm):
         def process_response(self, value: str) -> bool:
-            return super().process_response({"yes": "y", "no": "n"}.get(value.strip().lower(), value))
+            letters = {"yes": "y", "no": "n"}
+            answer = letters.get(value.strip().lower(), value)
+            return super().process_response(answer)
 
     try:
         # rich would read a plain string as markup, and drop the host of [fd00::1]:6379.
-        return YesOrNo.ask(Text(Page(console).text(question).plain), console=console, default=False)
+        prompt = Text(Page(console).text(question).plain)
+        return YesOrNo.ask(prompt, console=console, default=False)
     except (EOFError, Interrupted) as error:
         console.print()
         if isinstance(error, Interrupted):
@@ -105,7 +116,8 @@ class Page:
 
     def start_details(self) -> None:
         """Start the details section with an empty line. Everything added before it is called the summary."""
-        self.has_headline, self._details_start = True, len(self.parts)
+        self.has_headline = True
+        self._details_start = len(self.parts)
         self.line()
 
     def set_last_line(self, *parts: Part, hang: int | None = None) -> None:
@@ -118,9 +130,12 @@ class Page:
         shown = []
         for column in columns:
             cells = [self.text(cell) if isinstance(cell, str | tuple) else cell for cell in column.cells]
-            if any(cells):
-                cells = [self.text((column.title, DIM)), *cells] if titled else cells
-                shown.append((column, cells, max(cell.cell_len for cell in cells)))
+            if not any(cells):
+                continue
+            if titled:
+                cells.insert(0, self.text((column.title, DIM)))
+            width = max(cell.cell_len for cell in cells)
+            shown.append(_FilledColumn(column, cells, width))
         if shown:
             self.parts.append(_Table(shown, indent))
 
@@ -128,7 +143,11 @@ class Page:
         """Return text that is safe for the console."""
         text = Text(overflow="ignore")
         for part in parts:
-            shown, style = (part, "") if isinstance(part, str) else part
+            if isinstance(part, str):
+                shown = part
+                style = ""
+            else:
+                shown, style = part
             # Callers clean and truncate external text. This escapes anything that they missed.
             shown = escape(shown)
             if self._ascii:
@@ -145,10 +164,15 @@ class Page:
         stays visible. If the summary alone is too tall, its first line is repeated at the end.
         """
         end = self._details_start or len(self.parts)
-        summary, details = self.parts[:end], self.parts[end:]
+        summary = self.parts[:end]
+        details = self.parts[end:]
         parts = [*summary, *details, *self._last_line]
         if self.has_headline and self.console.is_terminal and self._would_scroll(parts):
-            parts = [*details[1:], *details[:1], *summary, *self._last_line]
+            parts = []
+            if details:
+                empty_line, *content = details
+                parts += [*content, empty_line]
+            parts += [*summary, *self._last_line]
             if self._would_scroll([*summary, *self._last_line]):
                 parts += ["", *summary[:1]]
         if lines := self._render(self.console.options, parts):
@@ -159,7 +183,9 @@ class Page:
         width, height = self.console.size
         lines = self._render(self.console.options, parts)
         # The terminal wraps lines that are too long.
-        rows = sum(max(1, -(-Segment.get_line_length(line) // width)) for line in lines)
+        rows = 0
+        for line in lines:
+            rows += max(1, math.ceil(Segment.get_line_length(line) / width))
         return rows >= height
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
@@ -169,10 +195,15 @@ class Page:
     def _render(self, options: ConsoleOptions, parts: Sequence[RenderableType]) -> list[list[Segment]]:
         if not self.console.is_terminal:
             options = options.update(width=_UNLIMITED_WIDTH)
-        lines = list(Segment.split_lines(self.console.render(Group(*parts), options)))
+        segments = self.console.render(Group(*parts), options)
+        lines = list(Segment.split_lines(segments))
         if self._ascii:  # rich adds an ellipsis of its own
-            lines = [[Segment(text.translate(_TO_ASCII), style) for text, style, _ in line] for line in lines]
+            return [_ascii_line(line) for line in lines]
         return lines
+
+
+def _ascii_line(line: list[Segment]) -> list[Segment]:
+    return [Segment(segment.text.translate(_TO_ASCII), segment.style) for segment in line]
 
 
 def _trim_padding(lines: list[list[Segment]]) -> Iterator[Segment]:
@@ -204,51 +235,88 @@ class _Paragraph(NamedTuple):
         text.plain = _COMMAND.sub(lambda command: command[0].replace(" ", _NO_BREAK_SPACE), text.plain)
         text.plain = _QUOTED_TEXT.sub(protect_spaces, text.plain)
         first = text.wrap(console, options.max_width)[0]
-        skip = len(text) - len(text.plain[len(first) :].lstrip(" "))
-        lines = [first, *text[skip:].wrap(console, width)]
+        remainder = text.plain[len(first) :].lstrip(" ")
+        remainder_start = len(text) - len(remainder)
+        lines = [first, *text[remainder_start:].wrap(console, width)]
         for line in lines:
             line.plain = line.plain.replace(_NO_BREAK_SPACE, " ")
-        yield Text("\n" + " " * self.hang, overflow="ignore", no_wrap=True).join(lines)
+        line_break = Text("\n" + " " * self.hang, overflow="ignore", no_wrap=True)
+        yield line_break.join(lines)
+
+
+class _FilledColumn(NamedTuple):
+    """A column with its cells as safe text, and the width of the widest cell."""
+
+    column: Column
+    cells: list[Text]
+    width: int
+
+    @property
+    def min_width(self) -> int:
+        if not self.column.min_width:
+            return self.width
+        return min(self.width, self.column.min_width)
 
 
 class _Table(NamedTuple):
     """A table with one multi-line text per column, which renders much faster than one text per cell."""
 
-    columns: list[tuple[Column, list[Text], int]]  # with the width of the widest cell
+    columns: list[_FilledColumn]
     indent: int
 
     def __rich_console__(self, console: Console, options: ConsoleOptions) -> RenderResult:
         from rich.padding import Padding
         from rich.table import Table
 
-        shown = list(self.columns)
-
-        def total_width(*, shrunk: bool) -> int:
-            widths = [min(full, column.min_width or full) if shrunk else full for column, _, full in shown]
-            return sum(widths) + 2 * (len(widths) - 1) + self.indent
-
-        for entry in sorted(self.columns, key=lambda entry: -entry[0].drop_rank):
-            rank = entry[0].drop_rank
-            if rank and len(shown) > 1 and total_width(shrunk=rank < OPTIONAL) > options.max_width:
-                shown.remove(entry)
-        widths = [width for _, _, width in shown]
-        min_widths = [min(width, column.min_width or width) for column, _, width in shown]
-        for _ in range(total_width(shrunk=False) - options.max_width):
-            # Narrow the widest column that may still shrink.
-            widest = max(range(len(widths)), key=lambda at: widths[at] if widths[at] > min_widths[at] else 0)
-            widths[widest] = max(min_widths[widest], widths[widest] - 1)
-        table = Table(box=None, show_header=False, padding=(0, 0, 0, 2))
-        line_end, texts = Text("\n", no_wrap=True, overflow="ellipsis"), []
-        for (column, cells, _), width in zip(shown, widths, strict=True):
-            table.add_column(justify="right" if column.right else "left", width=width)
-            texts.append(line_end.join(_shorten_middle(cell, width) for cell in cells))
+        shown = self._columns_that_fit(options.max_width)
+        widths = self._narrowed_widths(shown, options.max_width)
+        table = Table(box=None, show_header=False, padding=(0, 0, 0, _COLUMN_GAP))
+        line_end = Text("\n", no_wrap=True, overflow="ellipsis")
+        texts = []
+        for filled, width in zip(shown, widths, strict=True):
+            table.add_column(justify="right" if filled.column.right else "left", width=width)
+            texts.append(line_end.join(_shorten_middle(cell, width) for cell in filled.cells))
         table.add_row(*texts)
-        yield Padding.indent(table, self.indent - 2) if self.indent > 2 else table
+        # The gap before the first column is part of the indent.
+        yield Padding.indent(table, self.indent - _COLUMN_GAP) if self.indent > _COLUMN_GAP else table
+
+    def _columns_that_fit(self, max_width: int) -> list[_FilledColumn]:
+        """Return the columns that remain after dropping some, by `drop_rank`, to fit into `max_width`."""
+        shown = list(self.columns)
+        for candidate in sorted(self.columns, key=lambda filled: filled.column.drop_rank, reverse=True):
+            rank = candidate.column.drop_rank
+            if not rank or len(shown) == 1:
+                continue
+            if rank >= OPTIONAL:
+                widths = [filled.width for filled in shown]
+            else:
+                widths = [filled.min_width for filled in shown]
+            if self._total_width(widths) > max_width:
+                shown.remove(candidate)
+        return shown
+
+    def _narrowed_widths(self, shown: Sequence[_FilledColumn], max_width: int) -> list[int]:
+        """Return the widths of the columns, narrowed toward `max_width` as far as they allow."""
+        widths = [filled.width for filled in shown]
+        min_widths = [filled.min_width for filled in shown]
+        excess = self._total_width(widths) - max_width
+        for _ in range(excess):
+            shrinkable = [index for index, width in enumerate(widths) if width > min_widths[index]]
+            if not shrinkable:
+                break
+            widest = max(shrinkable, key=lambda index: widths[index])
+            widths[widest] -= 1
+        return widths
+
+    def _total_width(self, widths: Sequence[int]) -> int:
+        return self.indent + sum(widths) + _COLUMN_GAP * (len(widths) - 1)
 
 
 def _shorten_middle(text: Text, width: int) -> Text:
     """Shorten `text` in the middle, because node names differ at the start (host) or the end (number)."""
     if text.cell_len <= width:
         return text
-    tail = (width - 1) // 3
-    return text[: width - 1 - tail].append("…").append_text(text[len(text) - tail :])
+    tail_length = (width - 1) // 3
+    head = text[: width - 1 - tail_length]
+    tail = text[len(text) - tail_length :]
+    return head.append("…").append_text(tail)

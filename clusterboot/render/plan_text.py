@@ -27,14 +27,16 @@ _EPOCH_NOTE = " (version numbers: the higher one wins a disputed slot)"
 
 def plan(page: Page, result: ValidateResult) -> None:
     """Add the plan for fresh nodes: first the nodes with their placement, then the steps."""
-    topology, target = result.topology, result.placement
+    topology = result.topology
+    target = result.placement
     big = len(topology.nodes) > tables.MAX_NODES
     page.line(("Plan for fresh nodes: ", HEADING), plan_summary(result))
     page.line()
     if big:
         tables.add_distribution(page, topology, target)
         if topology.slots != "none":
-            page.line((f"  {_format_shares([len(spot.slots) for spot in target.places.values()])}", DIM))
+            sizes = [len(spot.slots) for spot in target.places.values()]
+            page.line((f"  {_format_shares(sizes)}", DIM))
     else:
         tables.add_placement(page, topology, target)
     if topology.retire:
@@ -51,10 +53,17 @@ def plan(page: Page, result: ValidateResult) -> None:
 
 def _format_shares(sizes: Sequence[int]) -> str:
     """Return the slot count of the primaries that get slots: "546 to 547 slots (3.3%) per primary"."""
-    owned = [size for size in sizes if size] or [0]
-    ends = (min(owned), max(owned))
-    slots = "1 slot" if ends == (1, 1) else f"{' to '.join(dict.fromkeys(f'{end:,}' for end in ends))} slots"
-    return f"{slots} ({' to '.join(dict.fromkeys(map(words.slot_percent, ends)))}%) per primary"
+    owned = [size for size in sizes if size]
+    fewest = min(owned, default=0)
+    most = max(owned, default=0)
+    slots = _format_range(f"{fewest:,}", f"{most:,}")
+    noun = "slot" if most == 1 else "slots"
+    percent = _format_range(words.slot_percent(fewest), words.slot_percent(most))
+    return f"{slots} {noun} ({percent}%) per primary"
+
+
+def _format_range(low: str, high: str) -> str:
+    return low if low == high else f"{low} to {high}"
 
 
 def validated(page: Page, result: ValidateResult, file: str) -> None:
@@ -74,35 +83,43 @@ def add_steps(page: Page, planned: Plan, moves: Sequence[PlannedMove] = (), *, b
     limit = MAX_STEPS if big else len(planned.steps) + len(moves)
     page.line(("Steps, in order", HEADING))
     for kind, group in groupby(planned.steps, key=lambda step: step.kind):
-        steps: list[Any] = [*group]
+        steps: list[Any] = list(group)
         if kind == "slots-move":
             _add_moves(page, steps, moves, limit)
+            continue
+        heading: list[Part] = [f"  {count_of(len(steps), words.STEP_NAMES[kind])}"]
+        if kind == "epoch":
+            heading.append((_EPOCH_NOTE, DIM))
+        page.line(*heading, hang=4)
+        if kind == "meet":
+            _add_meets(page, steps, limit)
+        elif kind == "forget":
+            _add_forgets(page, steps, limit)
         else:
-            meaning = [(_EPOCH_NOTE, DIM)] if kind == "epoch" else []
-            page.line(f"  {count_of(len(steps), words.STEP_NAMES[kind])}", *meaning, hang=4)
-            add = _add_meets if kind == "meet" else _add_forgets if kind == "forget" else _add_rows
-            add(page, steps, limit)
+            _add_rows(page, steps, limit)
 
 
 def _add_rows(page: Page, steps: Sequence[Step], limit: int) -> None:
     """Add a line for each step: its node, and what the step does to that node."""
-    rows = [(sanitize(step.node), _step_detail(step)) for step in steps[:limit]]
-    columns = list(zip(*rows, strict=True))
-    if isinstance(steps[0], kinds.Replicate | kinds.Failover | kinds.Detach | kinds.TakeOver) and not _fits(
-        page, columns
-    ):
+    nodes = [sanitize(step.node) for step in steps[:limit]]
+    details = [_step_detail(step) for step in steps[:limit]]
+    names_two_nodes = isinstance(steps[0], kinds.Replicate | kinds.Failover | kinds.Detach | kinds.TakeOver)
+    if names_two_nodes and not _fits(page, [nodes, details]):
         # Put the second name below the first, so that neither is truncated.
-        for replica, primary in rows:
-            page.line(f"    {replica}", hang=None)
-            page.line(f"      {primary}", hang=8 if isinstance(steps[0], kinds.TakeOver) else None)
+        hang = 8 if isinstance(steps[0], kinds.TakeOver) else None
+        for node, detail in zip(nodes, details, strict=True):
+            page.line(f"    {node}", hang=None)
+            page.line(f"      {detail}", hang=hang)
     else:
-        page.table(*(Column("", column, min_width=12) for column in columns), indent=4)
+        page.table(Column("", nodes, min_width=12), Column("", details, min_width=12), indent=4)
     _add_omitted_count(page, len(steps), limit)
 
 
 def _fits(page: Page, columns: Iterable[Sequence[str]]) -> bool:
     """Return whether these columns fit in a table without truncation, which would make names look alike."""
-    width = 2 + sum(2 + max(map(cell_len, column)) for column in columns)
+    width = 2
+    for column in columns:
+        width += 2 + max(cell_len(cell) for cell in column)
     return not page.console.is_terminal or width <= page.console.width
 
 
@@ -141,54 +158,82 @@ def _add_meets(page: Page, meets: Sequence[Meet], limit: int) -> None:
     while start < len(meets):
         end = start + 1
         chained = end < len(meets) and meets[end].node == meets[start].peer
-        while end < len(meets) and meets[end].node == (meets[end - 1].peer if chained else meets[start].node):
+        while end < len(meets):
+            next_sender = meets[end - 1].peer if chained else meets[start].node
+            if meets[end].node != next_sender:
+                break
             end += 1
-        peers = [_format_peer(meet) for meet in meets[start : min(end, start + limit)]]
-        if end - start > limit:
-            peers.append(f"{end - start - limit} more")
-        hub = sanitize(meets[start].node)
-        if chained or len(peers) == 1:
-            arrows: list[Part] = [part for peer in peers for part in ((" ─▶ ", DIM), peer)]
-            page.line(f"    {hub}", *arrows, hang=4)
-        else:
-            page.line(f"    {hub}", hang=None)
-            for index, peer in enumerate(peers):
-                branch = "└▶" if index == len(peers) - 1 else "├▶"
-                page.line((f"     {branch} ", DIM), peer, hang=None)
+        _add_chain_or_star(page, meets[start:end], limit, chained=chained)
         start = end
+
+
+def _add_chain_or_star(page: Page, meets: Sequence[Meet], limit: int, *, chained: bool) -> None:
+    peers = [_format_peer(meet) for meet in meets[:limit]]
+    if len(meets) > limit:
+        peers.append(f"{len(meets) - limit} more")
+    hub = sanitize(meets[0].node)
+    if chained or len(peers) == 1:
+        arrows: list[Part] = []
+        for peer in peers:
+            arrows += [(" ─▶ ", DIM), peer]
+        page.line(f"    {hub}", *arrows, hang=4)
+    else:
+        page.line(f"    {hub}", hang=None)
+        for index, peer in enumerate(peers):
+            branch = "└▶" if index == len(peers) - 1 else "├▶"
+            page.line((f"     {branch} ", DIM), peer, hang=None)
 
 
 def _format_peer(meet: Meet) -> str:
     """Return a MEET's peer, with its address and bus port unless its name already shows them."""
     bus = f"@{meet.bus_port}" if meet.bus_port is not None else ""
     address = str(Endpoint(meet.host, meet.port))
-    return f"{sanitize(meet.peer)}{bus if address == meet.peer else f' ({sanitize(address + bus)})'}"
+    if address == meet.peer:
+        return f"{sanitize(meet.peer)}{bus}"
+    return f"{sanitize(meet.peer)} ({sanitize(address + bus)})"
 
 
 def _add_moves(page: Page, planned: Sequence[MoveSlots], moves: Sequence[PlannedMove], limit: int) -> None:
     """Add the first `limit` moves. They come from `moves` if given; `planned` has no key counts."""
-    steps = [move.step for move in moves] or planned
-    keys = f" with {large_count(sum(move.keys for move in moves), 'key')}" if moves else ""
+    steps = [move.step for move in moves] if moves else planned
+    contents = large_count(sum(len(step.slots) for step in steps), "slot")
+    if moves:
+        keys = sum(move.keys for move in moves)
+        contents += f" with {large_count(keys, 'key')}"
     if sizes := [move.size for move in moves if move.size is not None]:
-        keys += f", about {format_size(sum(sizes))}"
-    slots = large_count(sum(len(step.slots) for step in steps), "slot")
-    page.line(f"  {count_of(len(steps), words.STEP_NAMES['slots-move'])}: {slots}{keys}", hang=4)
-    rows = [[sanitize(step.node), sanitize(step.peer), f"{len(step.slots):,}"] for step in steps[:limit]]
-    for row, move in zip(rows, moves, strict=False):
-        row += [f"{move.keys:,}", move.method]
-    columns = list(zip(("from", "to", "slots", "keys", "by"), *rows, strict=False))
-    if _fits(page, columns):
-        table = [Column(title, cells, right=title in ("slots", "keys")) for title, *cells in columns]
-        ranges = Column("ranges", [(step.slots.summary, DIM) for step in steps[:limit]], OPTIONAL)
-        page.table(*table, ranges, indent=4)
-    else:
-        for node, peer, slot_count, *measured in rows:
-            page.line(f"    {node}", (" → ", DIM), peer, hang=6)
-            more = f" with {measured[0]} keys: {measured[1]}" if measured else ""
-            page.line((f"      {slot_count} slots{more}", DIM), hang=6)
+        contents += f", about {format_size(sum(sizes))}"
+    page.line(f"  {count_of(len(steps), words.STEP_NAMES['slots-move'])}: {contents}", hang=4)
+    _add_move_rows(page, steps[:limit], moves[:limit])
     _add_omitted_count(page, len(steps), limit)
-    for reason in dict.fromkeys(move.why_copied for move in moves if move.why_copied):
+    reasons = [move.why_copied for move in moves if move.why_copied]
+    for reason in dict.fromkeys(reasons):  # without duplicates, in order
         page.line((f"    keys must be copied: {sanitize(reason)}", DIM), hang=6)
+
+
+def _add_move_rows(page: Page, steps: Sequence[MoveSlots], moves: Sequence[PlannedMove]) -> None:
+    """Add the steps as a table, or as two lines each if that is too wide. `moves` may be empty."""
+    cells_by_title = {
+        "from": [sanitize(step.node) for step in steps],
+        "to": [sanitize(step.peer) for step in steps],
+        "slots": [f"{len(step.slots):,}" for step in steps],
+    }
+    if moves:
+        cells_by_title["keys"] = [f"{move.keys:,}" for move in moves]
+        cells_by_title["by"] = [move.method for move in moves]
+    titled_columns = [[title, *cells] for title, cells in cells_by_title.items()]
+    if _fits(page, titled_columns):
+        columns = [
+            Column(title, cells, right=title in ("slots", "keys")) for title, cells in cells_by_title.items()
+        ]
+        ranges = Column("ranges", [(step.slots.summary, DIM) for step in steps], drop_rank=OPTIONAL)
+        page.table(*columns, ranges, indent=4)
+        return
+    for index, step in enumerate(steps):
+        page.line(f"    {sanitize(step.node)}", (" → ", DIM), sanitize(step.peer), hang=6)
+        contents = f"{len(step.slots):,} slots"
+        if moves:
+            contents += f" with {moves[index].keys:,} keys: {moves[index].method}"
+        page.line((f"      {contents}", DIM), hang=6)
 
 
 def _add_forgets(page: Page, steps: Sequence[Forget], limit: int) -> None:

@@ -50,7 +50,8 @@ def print_errors(console: Console, problems: Sequence[Problem], *, quiet: bool =
     if not quiet:
         _add_explain_hint(page, problems)
     # A timeout is the headline, and all other problems are its reasons.
-    page.has_headline = any(problem.code == "out-of-time" for problem in problems[:1])
+    if problems and problems[0].code == "out-of-time":
+        page.has_headline = True
     page.print()
 
 
@@ -72,16 +73,21 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
     problems have the same hint and code, the hint and code are printed only once. A list of reasons ends with
     the `explain` command.
     """
-    margin = " " * (4 if label == REASON else 2)
+    margin = "    " if label == REASON else "  "
     # A terminal gets about four lines of names. A log gets all, so that a search finds any node's problem.
     max_names = page.console.width // 5 if page.console.is_terminal else len(problems)
     shown = list(_first_of_each_code(group_problems(problems)))
     for index, (group, omitted) in enumerate(shown):
         problem = group.problem
         first, *other_lines = _safe_lines(problem.message)
-        following = shown[index + 1][0].problem if index + 1 < len(shown) and not omitted else Problem("", "")
+        next_code = ""
+        next_hint = ""
+        if index + 1 < len(shown) and not omitted:
+            next_group, _ = shown[index + 1]
+            next_code = next_group.problem.code
+            next_hint = format_advice(next_group.problem)
         hint = format_advice(problem)
-        like_next = (problem.code, hint) == (following.code, format_advice(following))
+        like_next = problem.code == next_code and hint == next_hint
         code = "" if like_next else f" [{sanitize(problem.code)}]"
         page.line(*_message_prefix(problem, label), first, (code, DIM), hang=len(margin))
         for line in other_lines:
@@ -91,17 +97,21 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
         if omitted:
             more = f" and {omitted} more like these; -o json lists them all"
             page.line(label, (more, DIM), hang=len(margin))
-        if hint and hint != format_advice(following):
-            # Hints are never truncated, because a command with a node missing is useless.
-            text, *commands = hint.split("\n")
-            indent = 5 if _NUMBERED_STEP.match(text) else 2
-            page.line((f"{margin}→ ", DIM), sanitize(text, MAX_HINT), hang=len(margin) + indent)
-            for line in commands:
-                # Users paste commands, so these must never wrap.
-                hang = len(margin) + 5 if _NUMBERED_STEP.match(line) else None
-                page.line(f"{margin}  ", sanitize(line, MAX_HINT), hang=hang)
+        if hint and hint != next_hint:
+            _add_hint(page, hint, margin)
     if label == REASON:
         _add_explain_hint(page, problems)
+
+
+def _add_hint(page: Page, hint: str, margin: str) -> None:
+    # Hints are never truncated, because a command with a node missing is useless.
+    text, *commands = hint.split("\n")
+    indent = 5 if _NUMBERED_STEP.match(text) else 2
+    page.line((f"{margin}→ ", DIM), sanitize(text, MAX_HINT), hang=len(margin) + indent)
+    for line in commands:
+        # Users paste commands, so these must never wrap.
+        hang = len(margin) + 5 if _NUMBERED_STEP.match(line) else None
+        page.line(f"{margin}  ", sanitize(line, MAX_HINT), hang=hang)
 
 
 def _add_explain_hint(page: Page, problems: Sequence[Problem]) -> None:
@@ -131,11 +141,11 @@ def add_codes(page: Page, entries: Sequence[Entry]) -> None:
     page.line("'clusterboot explain CODE' explains a message and what to do about it.")
     page.line("The code appears in brackets after the message.")
     page.start_details()
-    for chapter, its_entries in groupby(entries, lambda entry: entry.chapter):
+    for chapter, chapter_entries in groupby(entries, lambda entry: entry.chapter):
         if chapter != entries[0].chapter:
             page.line()
         page.line((chapter, HEADING))
-        _add_wrapped(page, ", ".join(entry.code for entry in its_entries), margin="  ")
+        _add_wrapped(page, ", ".join(entry.code for entry in chapter_entries), margin="  ")
 
 
 def _add_wrapped(page: Page, text: str, style: str = "", margin: str = "", hang: str = "") -> None:
@@ -143,8 +153,12 @@ def _add_wrapped(page: Page, text: str, style: str = "", margin: str = "", hang:
     if item := re.match(r"- |\d+\. ", text):
         hang = " " * item.end()
     width = min(page.console.width, _EXPLAIN_WIDTH)
-    paragraph = textwrap.TextWrapper(width, margin, margin + hang, break_on_hyphens=False)
-    for line in paragraph.wrap(page.text(text).plain) or [""]:  # the ASCII form is longer, so convert first
+    wrapper = textwrap.TextWrapper(
+        width, initial_indent=margin, subsequent_indent=margin + hang, break_on_hyphens=False
+    )
+    converted = page.text(text).plain  # the ASCII form is longer, so convert first
+    lines = wrapper.wrap(converted) or [""]  # an empty paragraph is an empty line
+    for line in lines:
         page.line((line, style), hang=None)
 
 
@@ -164,7 +178,8 @@ def _safe_lines(message: str) -> list[str]:
     """Return a message as safe lines. It may include the tail of a server log."""
     lines = message.strip("\n").split("\n")
     if len(lines) > _MAX_LINES:
-        lines = [*lines[: _MAX_LINES - 1], f"… ({len(lines) - _MAX_LINES + 1} more lines)"]
+        kept = lines[: _MAX_LINES - 1]
+        lines = [*kept, f"… ({len(lines) - len(kept)} more lines)"]
     return [sanitize(line, MAX_MESSAGE) for line in lines]
 
 
@@ -179,4 +194,5 @@ def _first_of_each_code(groups: Sequence[Group]) -> Iterator[tuple[Group, int]]:
             yield group, 0
         elif seen[code] < MAX_PER_CODE:
             seen[code] += 1
-            yield group, omitted if seen[code] == MAX_PER_CODE else 0
+            is_last_shown = seen[code] == MAX_PER_CODE
+            yield group, (omitted if is_last_shown else 0)

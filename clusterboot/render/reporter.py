@@ -49,7 +49,10 @@ class Speed(NamedTuple):
         if self.events and event.seconds < self.events[-1].seconds:
             return Speed((event,))
         since = event.seconds - _RATE_WINDOW_SECONDS
-        start = max((index for index, old in enumerate(self.events) if old.seconds <= since), default=0)
+        start = 0
+        for index, old in enumerate(self.events):
+            if old.seconds <= since:
+                start = index
         return Speed((*self.events[start:], event))
 
     @property
@@ -59,20 +62,34 @@ class Speed(NamedTuple):
 
     def rate(self, field: str) -> float:
         """Return how much an event field grows per second, or 0 while that is unknown."""
-        points = [(event.seconds, getattr(event, field)) for event in self.events] or [(0.0, 0)]
-        end, last = points[-1]
-        for start, first in (points[0], (0.0, 0)):
-            if end - start >= _MIN_RATE_SECONDS:
-                return float((last - first) / (end - start))
+        if not self.events:
+            return 0.0
+        first = self.events[0]
+        last = self.events[-1]
+        amount: int = getattr(last, field)
+        window_seconds = last.seconds - first.seconds
+        if window_seconds >= _MIN_RATE_SECONDS:
+            first_amount: int = getattr(first, field)
+            return (amount - first_amount) / window_seconds
+        # The events are too close together, so measure from the start of the move or the copy.
+        if last.seconds >= _MIN_RATE_SECONDS:
+            return amount / last.seconds
         return 0.0
 
     def seconds_left(self) -> float | None:
         """Return the estimated seconds left, based on slots or keys, or None if unknown."""
         last = self.last
-        left = {} if last is None else {"keys": last.total_keys - last.keys}
-        left |= {"slots": last.total_slots - last.slots} if isinstance(last, MoveProgress) else {}
-        pairs = ((amount, self.rate(field)) for field, amount in left.items())
-        return max((amount / rate for amount, rate in pairs if amount > 0 and rate > 0), default=None)
+        if last is None:
+            return None
+        left = {"keys": last.total_keys - last.keys}
+        if isinstance(last, MoveProgress):
+            left["slots"] = last.total_slots - last.slots
+        estimates = []
+        for field, amount in left.items():
+            rate = self.rate(field)
+            if amount > 0 and rate > 0:
+                estimates.append(amount / rate)
+        return max(estimates, default=None)
 
     @property
     def completion(self) -> tuple[int, int, str]:
@@ -91,13 +108,16 @@ class Speed(NamedTuple):
         yield f"{completed:,} of {total:,} {noun}"
         done = completed >= total
         if isinstance(last, CopyProgress):
-            rate = self.rate("size")
-            yield format_size(last.size) + (f" ({format_size(int(rate))}/s)" if rate else "")
+            size = format_size(last.size)
+            if byte_rate := self.rate("size"):
+                size += f" ({format_size(int(byte_rate))}/s)"
+            yield size
         elif last.keys or last.total_keys:
             about = "" if done else f" of about {max(last.keys, last.total_keys):,}"
             yield f"{last.keys:,}{about} keys"
-        if last.total_keys and (keys := self.rate("keys")):
-            yield f"{keys:,.0f} keys/s"
+        key_rate = self.rate("keys")
+        if last.total_keys and key_rate:
+            yield f"{key_rate:,.0f} keys/s"
         elif rate := self.rate(noun):
             yield f"{rate:,.0f} {noun}/s"
         seconds = self.seconds_left()
@@ -144,7 +164,8 @@ class RunReporter:
         self.phase: Phase | None = None
         self.target: Placement | None = None
         self.verdict: Verdict | None = None
-        self.ready_count = self.peak_ready_count = 0  # of nodes
+        self.ready_count = 0  # of nodes
+        self.peak_ready_count = 0
         self.away: tuple[str, ...] = ()
         self.note = ""
         self.clock = clock
@@ -167,16 +188,21 @@ class RunReporter:
         match event:
             case Phase():
                 if self.is_new_phase(event):
-                    self._done, self._looked = [], False
-                    self.note, self.speed = "", Speed()
+                    self._done = []
+                    self._looked = False
+                    self.note = ""
+                    self.speed = Speed()
                 self.phase = event
             case events.Planned():
                 self.target = event.target
             case events.StepDone():
                 self._done.append(event)
             case events.Looked():
-                self.verdict, self.away, self._looked = event.verdict, event.away, True
-                self.ready_count = [*words.node_states(event.verdict.nodes).values()].count("ready")
+                self.verdict = event.verdict
+                self.away = event.away
+                self._looked = True
+                states = words.node_states(event.verdict.nodes)
+                self.ready_count = list(states.values()).count("ready")
                 self.peak_ready_count = max(self.peak_ready_count, self.ready_count)
             case MoveProgress() | CopyProgress():
                 self.speed = self.speed.with_event(event)
@@ -197,9 +223,11 @@ class RunReporter:
 
     def is_new_phase(self, event: Event) -> bool:
         """Return whether an event begins a new phase. Each stage of `--rebalance` counts as a phase."""
-        if not isinstance(event, Phase) or self.phase is None:
-            return isinstance(event, Phase)
-        return event.name != self.phase.name or (event.name in _STAGED_PHASES and event != self.phase)
+        if not isinstance(event, Phase):
+            return False
+        if self.phase is None or event.name != self.phase.name:
+            return True
+        return event.name in _STAGED_PHASES and event != self.phase
 
     def _add_warning(self, problem: Problem) -> None:
         """Show a warning as soon as the run next waits, so that warnings found together can be grouped."""
@@ -213,7 +241,8 @@ class RunReporter:
             self._flush_warnings()
 
     def _flush_warnings(self) -> None:
-        warnings, self._unshown = self._unshown, []
+        warnings = self._unshown
+        self._unshown = []
         if warnings:
             with suppress(*CLOSED_STREAM_ERRORS):
                 self._show_warnings(warnings)
@@ -230,7 +259,10 @@ class RunReporter:
 
     def progress(self) -> str:
         """Return what was done and seen in this phase, which may be empty."""
-        parts = [*self.speed.progress_parts(), *words.count_done(self._done), *filter(None, [self.following])]
+        parts = list(self.speed.progress_parts())
+        parts += words.count_done(self._done)
+        if self.following:
+            parts.append(self.following)
         if self._looked and self.verdict is not None:
             parts.append(f"{self.verdict.links} of {self.verdict.total_links} links")
             parts.append(f"{self.ready_count} of {count_of(self.node_count, 'node')} ready")
@@ -243,7 +275,9 @@ class RunReporter:
         """How many nodes there are, as far as that is known."""
         if self.target is not None:
             return len(self.target.places)
-        return len(self.verdict.nodes) + len(self.away) if self.verdict is not None else 0
+        if self.verdict is not None:
+            return len(self.verdict.nodes) + len(self.away)
+        return 0
 
 
 class LogReporter(RunReporter):
@@ -291,11 +325,14 @@ class LogReporter(RunReporter):
 
     def _show_warnings(self, warnings: Sequence[Problem]) -> None:
         if self._groups:
-            for group in group_problems(problem for problem in warnings if not words.is_note(problem)):
+            annotated = [problem for problem in warnings if not words.is_note(problem)]
+            for group in group_problems(annotated):
                 self._write_command("warning", group.text, title=group.problem.code)
-            warnings = [*filter(words.is_note, warnings)]
-        if warnings:
-            problems.print_warnings(self._console, warnings)
+            printed: Sequence[Problem] = [problem for problem in warnings if words.is_note(problem)]
+        else:
+            printed = warnings
+        if printed:
+            problems.print_warnings(self._console, printed)
 
     def _write_phase_end(self) -> None:
         self._write_progress()
@@ -322,7 +359,8 @@ class LogReporter(RunReporter):
     def _write_line(self, text: str) -> None:
         self._written_at = self.clock()
         page = Page(self._console)
-        page.line(f"{format_seconds(self._written_at - self.started):>8}  {text}", hang=12)
+        elapsed = format_seconds(self._written_at - self.started)
+        page.line(f"{elapsed:>8}  {text}", hang=12)
         with suppress(*CLOSED_STREAM_ERRORS):
             page.print()
 
@@ -340,23 +378,30 @@ def exchange_printer(console: Console) -> Callable[[Exchange], None]:
     def escape(text: str) -> str:
         return page.text(text).plain
 
-    def truncate(text: str, width: int) -> str:
-        return text if cell_len(text) <= width else set_cell_size(text, width - len(ellipsis)) + ellipsis
+    arrow = escape(" → ")
+    ellipsis = escape("…")
 
-    arrow, ellipsis = escape(" → "), escape("…")
+    def truncate(text: str, width: int) -> str:
+        if cell_len(text) <= width:
+            return text
+        return set_cell_size(text, width - len(ellipsis)) + ellipsis
 
     def show(exchange: Exchange) -> None:
-        node, sent = escape(f"{exchange.node} "), escape(exchange.command)
-        reply = escape(_LINE_ENDS.sub(" | ", truncate_with_note(exchange.reply.strip(), MAX_REPLY_LENGTH)))
+        node = escape(f"{exchange.node} ")
+        sent = escape(exchange.command)
+        reply_lines = truncate_with_note(exchange.reply.strip(), MAX_REPLY_LENGTH)
+        reply = escape(_LINE_ENDS.sub(" | ", reply_lines))
         if console.is_terminal:
             available = max(12, console.width - cell_len(node + arrow))
             # A short reply always stays visible.
-            sent = truncate(sent, max(available * 2 // 3, available - cell_len(reply)))
+            command_width = max(available * 2 // 3, available - cell_len(reply))
+            sent = truncate(sent, command_width)
             reply = truncate(reply, available - cell_len(sent))
         style = console.get_style(WARN if exchange.failed else DIM)
         with suppress(*CLOSED_STREAM_ERRORS):
             # This is ten times as fast as `console.print`, and a run may send thousands of commands.
-            console.file.write(style.render(node + sent + arrow + reply, color_system=colors) + "\n")
+            line = style.render(node + sent + arrow + reply, color_system=colors)
+            console.file.write(line + "\n")
             console.file.flush()
 
     return show

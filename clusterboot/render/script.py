@@ -87,31 +87,34 @@ _HEADINGS = {
 
 def script(topology: Topology, plan: Plan, file: str | None = None) -> str:
     """Return the script for a plan for fresh nodes. Its header comment names `file`."""
-    return "\n\n".join(filter(None, _blocks(topology, plan, file))) + "\n"
+    return "\n\n".join(_blocks(topology, plan, file)) + "\n"
 
 
 def _blocks(topology: Topology, plan: Plan, file: str | None) -> Iterator[str]:
     functions = {node.name: f"node_{number}" for number, node in enumerate(topology.nodes, 1)}
-    all_nodes, total = list(functions.values()), len(functions)
-    nodes = count_of(total, "node")
+    all_nodes = list(functions.values())
+    nodes = count_of(len(all_nodes), "node")
     has_slots = any(isinstance(step, AddSlots) for step in plan.steps)
     replicas = [functions[step.node] for step in plan.steps if isinstance(step, Replicate)]
     passwords = _password_variables(topology)
     source = f" in {_comment_text(file)}" if file else ""
+    work = words.count_steps(plan.steps) or "nothing to do"
     yield f"""#!/bin/sh
 # Forms the cluster{source} on fresh nodes, which know no other nodes and hold no data:
-# {nodes}; {words.count_steps(plan.steps) or "nothing to do"}.
+# {nodes}; {work}.
 # Unlike 'clusterboot up', it repairs nothing and cannot resume after an interruption.
 set -eu"""
-    yield "\n".join(lines for _, lines in passwords.values())
+    if passwords:
+        yield "\n".join(lines for _, lines in passwords.values())
     calls = [_node_function(node, functions[node.name], topology.tls, passwords) for node in topology.nodes]
     yield "\n".join((_NODES_COMMENT, *calls))
-    quoted = {name: quote(_comment_text(name)) for name in functions}
-    names = [f"    {function}) printf %s {quoted[name]} ;;" for name, function in functions.items()]
-    yield "\n".join(('name() { # NODE: its name in the topology\n    case "$1" in', *names, "    esac\n}"))
-    yield _COMMON_FUNCTIONS.replace("TIMEOUT:-TIMEOUT", f"TIMEOUT:-{max(60, total)}")
-    yield "" if all(is_ip_address(step.host) for step in plan.meets) else _RESOLVE_FUNCTION
-    yield _REPLICAS_FUNCTION if replicas else ""
+    yield _name_function(functions)
+    timeout = max(60, len(all_nodes))
+    yield _COMMON_FUNCTIONS.replace("TIMEOUT:-TIMEOUT", f"TIMEOUT:-{timeout}")
+    if not all(is_ip_address(step.host) for step in plan.meets):
+        yield _RESOLVE_FUNCTION
+    if replicas:
+        yield _REPLICAS_FUNCTION
     comment = "# Change nothing until every node has answered and is fresh."
     yield "\n".join((comment, _for_each_node(all_nodes, '    fresh "$node"')))
     for kind, heading in _HEADINGS.items():
@@ -119,23 +122,42 @@ set -eu"""
         if steps:
             yield "\n".join((f"# {heading}", *steps))
         if steps and kind == "meet":
-            sees = f'seen=$(sees "$node"); [ "$seen" -eq {total} ]'
-            reason = f'$(name "$node") sees $seen of {total} nodes; '
-            reason += "can the nodes reach each other's bus ports?"
-            gossip = "# Gossip does the rest. Wait until every node sees every other node."
-            yield f"{gossip}\ndeadline\n{_wait_loop(all_nodes, sees, reason)}"
+            yield _wait_for_mesh(all_nodes)
     if has_slots:
-        serves = '"$node" CLUSTER INFO 2>/dev/null | grep -q "^cluster_state:ok"'
-        waits = [_wait_loop(all_nodes, serves, '$(name "$node") still reports cluster_state:fail')]
-        if replicas:
-            knows = f'known=$(replicas "$node"); [ "$known" -eq {len(replicas)} ]'
-            reason = f'$(name "$node") knows $known of {len(replicas)} replicas'
-            waits.append(_wait_loop(all_nodes, knows, reason))
-            in_sync = '"$node" INFO replication 2>/dev/null | grep -q "^master_link_status:up"'
-            waits.append(_wait_loop(replicas, in_sync, '$(name "$node") is not in sync with its primary'))
-        also = " and knows every replica" if replicas else ""
-        yield "\n".join((f"# Wait until every node serves clients{also}.", "deadline", *waits))
-    yield f"echo {quote(nodes + (': Ready' if has_slots else ': a full mesh'))}"
+        yield _wait_until_ready(all_nodes, replicas)
+    outcome = f"{nodes}: Ready" if has_slots else f"{nodes}: a full mesh"
+    yield f"echo {quote(outcome)}"
+
+
+def _name_function(functions: dict[str, str]) -> str:
+    """Return the shell function that prints the name of a node, given the node's own function."""
+    lines = ["name() { # NODE: its name in the topology", '    case "$1" in']
+    for name, function in functions.items():
+        lines.append(f"    {function}) printf %s {quote(_comment_text(name))} ;;")
+    lines += ["    esac", "}"]
+    return "\n".join(lines)
+
+
+def _wait_for_mesh(all_nodes: Sequence[str]) -> str:
+    total = len(all_nodes)
+    sees = f'seen=$(sees "$node"); [ "$seen" -eq {total} ]'
+    reason = f'$(name "$node") sees $seen of {total} nodes; '
+    reason += "can the nodes reach each other's bus ports?"
+    gossip = "# Gossip does the rest. Wait until every node sees every other node."
+    return f"{gossip}\ndeadline\n{_wait_loop(all_nodes, sees, reason)}"
+
+
+def _wait_until_ready(all_nodes: Sequence[str], replicas: Sequence[str]) -> str:
+    serves = '"$node" CLUSTER INFO 2>/dev/null | grep -q "^cluster_state:ok"'
+    waits = [_wait_loop(all_nodes, serves, '$(name "$node") still reports cluster_state:fail')]
+    if replicas:
+        knows = f'known=$(replicas "$node"); [ "$known" -eq {len(replicas)} ]'
+        reason = f'$(name "$node") knows $known of {len(replicas)} replicas'
+        waits.append(_wait_loop(all_nodes, knows, reason))
+        in_sync = '"$node" INFO replication 2>/dev/null | grep -q "^master_link_status:up"'
+        waits.append(_wait_loop(replicas, in_sync, '$(name "$node") is not in sync with its primary'))
+    also = " and knows every replica" if replicas else ""
+    return "\n".join((f"# Wait until every node serves clients{also}.", "deadline", *waits))
 
 
 def _step_command(step: Step, functions: dict[str, str]) -> str:
@@ -147,11 +169,12 @@ def _step_command(step: Step, functions: dict[str, str]) -> str:
             ranges = [str(low) if low == high else f"$(seq {low} {high})" for low, high in step.slots.ranges]
             return f"must {node} CLUSTER ADDSLOTS {' '.join(ranges)}"
         case Meet():
-            # Resolve in an assignment, so that a failure stops the script. `set -e` ignores it in arguments.
-            resolved = "" if is_ip_address(step.host) else f"ip=$(resolve {quote(step.host)})\n"
-            host = quote(step.host) if is_ip_address(step.host) else '"$ip"'
             bus = "" if step.bus_port is None else f" {step.bus_port}"
-            return f"{resolved}must {node} CLUSTER MEET {host} {step.port}{bus}"
+            if is_ip_address(step.host):
+                return f"must {node} CLUSTER MEET {quote(step.host)} {step.port}{bus}"
+            # Resolve in an assignment, so that a failure stops the script. `set -e` ignores it in arguments.
+            resolve = f"ip=$(resolve {quote(step.host)})"
+            return f'{resolve}\nmust {node} CLUSTER MEET "$ip" {step.port}{bus}'
         case Replicate():
             return f'must {node} CLUSTER REPLICATE "$({functions[step.primary]} CLUSTER MYID)"'
         case _:
@@ -161,8 +184,11 @@ def _step_command(step: Step, functions: dict[str, str]) -> str:
 def _node_function(node: Node, function: str, tls: Tls | None, passwords: Passwords) -> str:
     """Return a shell function that sends its arguments to one node as a command."""
     auth = node.auth or Auth()
-    variable, _ = passwords.get(auth._replace(username=None), ("", ""))
-    environment = f'REDISCLI_AUTH="{variable}" ' if variable else ""
+    password_source = auth._replace(username=None)
+    environment = ""
+    if password_source in passwords:
+        variable, _ = passwords[password_source]
+        environment = f'REDISCLI_AUTH="{variable}" '
     options = cli_options({"-h": node.host, "-p": node.port, "--user": auth.username}, tls)
     line = f'{function}() {{ {environment}"${{REDIS_CLI:-redis-cli}}" {options} "$@" </dev/null; }}'
     named = _comment_text(node.name)
@@ -174,7 +200,8 @@ def connect_command(program: str, node: Node, tls: Tls | None, *, password: bool
     user = node.auth.username if node.auth and password else None
     host = None if node.host == "127.0.0.1" else node.host  # redis-cli's default host needs no -h
     options: dict[str, object] = {"-h": host, "-p": node.port, "--user": user}
-    options["--askpass"] = "" if password else None
+    if password:
+        options["--askpass"] = ""  # it takes no value
     return f"{program} -c {cli_options(options, tls)}"
 
 
@@ -182,7 +209,9 @@ def _password_variables(topology: Topology) -> Passwords:
     passwords: Passwords = {}
     substitutes = 0
     for node in topology.nodes:
-        auth = (node.auth or Auth())._replace(username=None)
+        if node.auth is None:
+            continue
+        auth = node.auth._replace(username=None)
         if auth == Auth() or auth in passwords:
             continue
         # This goes inside "${NAME:?…}", so it must not contain quotes, braces or expansions.
@@ -198,8 +227,8 @@ def _password_variables(topology: Topology) -> Passwords:
             variable = "REDISCLI_AUTH" if substitutes == 1 else f"REDISCLI_AUTH_{substitutes}"
             comment = "# This password is in plain text in the topology, so it is omitted here.\n"
             if auth.password_env is not None:
-                name = _comment_text(auth.password_env)
-                comment = f"# A shell cannot read the variable {name} that the topology names.\n"
+                unreadable = _comment_text(auth.password_env)
+                comment = f"# A shell cannot read the variable {unreadable} that the topology names.\n"
             source = f'"${{{variable}:?set it to {description}}}"'
         shell_name = f"password_{len(passwords) + 1}"
         passwords[auth] = (f"${shell_name}", f"{comment}{shell_name}={source}")
@@ -212,7 +241,8 @@ def _wait_loop(nodes: Sequence[str], condition: str, reason: str) -> str:
 
 def _for_each_node(nodes: Sequence[str], body: str) -> str:
     lines = wrap(" ".join(nodes), 90, break_long_words=False)
-    return "for node in " + " \\\n    ".join(lines) + f"; do\n{body}\ndone"
+    node_list = " \\\n    ".join(lines)
+    return f"for node in {node_list}; do\n{body}\ndone"
 
 
 def _comment_text(text: str) -> str:

@@ -23,10 +23,12 @@ from clusterboot.topology import Topology
 MAX_NODES = 32  # the most nodes that get a row each; more would not fit on a screen
 _MAX_UNSEEN_NODES = 20
 _TOP_NODES = 3  # busiest and slowest nodes
-_OPS, _RESPONSE_TIME = attrgetter("ops_per_second"), attrgetter("response_seconds")
+_OPS = attrgetter("ops_per_second")
+_RESPONSE_TIME = attrgetter("response_seconds")
 _NAME_WIDTH = 16  # the minimum width of a name column
 _ROLE_WIDTH = 24  # enough for a primary with its share
-_SLOTS_WIDTH, _WIDE_TERMINAL = 17, 120  # longer lists of ranges are shown only on a wide terminal
+_SLOTS_WIDTH = 17  # longer lists of ranges are shown only on a wide terminal
+_WIDE_TERMINAL = 120
 
 
 def _tree_order(primary_of: Mapping[str, str | None]) -> Iterator[tuple[str, str]]:
@@ -37,17 +39,23 @@ def _tree_order(primary_of: Mapping[str, str | None]) -> Iterator[tuple[str, str
     replicas_of = group_pairs((primary, name) for name, primary in primary_of.items())
     primaries = set(replicas_of.pop(None, ()))
     for name, primary in primary_of.items():
-        if primary not in primaries:
-            yield name, ""
-            replicas = replicas_of.get(name, []) if name in primaries else []
-            yield from ((replica, "├ ") for replica in replicas[:-1])
-            yield from ((replica, "└ ") for replica in replicas[-1:])
+        if primary in primaries:
+            continue  # it appears below its primary
+        yield name, ""
+        if name in primaries and name in replicas_of:
+            *replicas, last_replica = replicas_of[name]
+            for replica in replicas:
+                yield replica, "├ "
+            yield last_replica, "└ "
 
 
 def version_suffix(rows: Sequence[NodeRow]) -> str:
     """Return ", Valkey 9.1.2" for the headline if every node answers and runs that version, otherwise ""."""
-    [version, *others] = {row.version for row in rows} or {None}
-    return f", {sanitize(version.capitalize())}" if version and not others else ""
+    versions = {row.version for row in rows}
+    if len(versions) != 1:
+        return ""
+    [version] = versions
+    return f", {sanitize(version.capitalize())}" if version else ""
 
 
 def add_node_table(
@@ -64,33 +72,51 @@ def add_node_table(
     shown = [by_name[name] for name, _ in order]
     roles = [_role_cell(by_name[name], branch, topology) for name, branch in order]
     isolated = words.isolated_nodes({row.name: row.unseen for row in rows if row.id is not None})
-    mixed = len({row.version for row in rows if row.version}) > 1
-    # If no node has keys, omit the keys and memory columns.
-    loaded = shown if any(row.keys for row in rows) else []
-    # If the activity columns need the room, drop the role and slots columns first. Their values rarely
-    # change, and the tree already shows the roles.
-    timed, role_rank, slots_rank = ([], 1, 0) if slow is None else (shown, OPTIONAL + 2, OPTIONAL + 1)
+    # `Page.table` omits a column that has no cells.
+    versions = []
+    if len({row.version for row in rows if row.version}) > 1:
+        versions = [sanitize(row.version or "") for row in shown]
+    keys = []
+    memory = []
+    if any(row.keys for row in rows):
+        keys = ["" if row.keys is None else f"{row.keys:,}" for row in shown]
+        memory = [_memory_cell(row) for row in shown]
+    operations = []
+    responses = []
+    role_rank = 1
+    slots_rank = 0
+    if slow is not None:
+        operations = [_ops_cell(row) for row in shown]
+        responses = [_response_cell(row, slow) for row in shown]
+        # If the activity columns need the room, drop the role and slots columns first. Their values rarely
+        # change, and the tree already shows the roles.
+        role_rank = OPTIONAL + 2
+        slots_rank = OPTIONAL + 1
+    addresses = [_address_cell(row) for row in shown]
+    sees = [_sees_cell(row, len(rows) - 1, isolated) for row in shown]
     page.table(
         Column("node", [f"{branch}{sanitize(name)}" for name, branch in order], min_width=_NAME_WIDTH),
-        Column("address", [_address_cell(row) for row in shown], OPTIONAL + 3, min_width=_NAME_WIDTH),
-        Column("role", [] if mesh_only else roles, role_rank),
-        Column("slots", [_slots_cell(page, row.slots) for row in shown], slots_rank),
-        Column("keys", ["" if row.keys is None else f"{row.keys:,}" for row in loaded], OPTIONAL, right=True),
-        Column("memory", [_memory_cell(row) for row in loaded], 3, right=True),
-        Column("ops/s", [_ops_cell(row) for row in timed], right=True),
-        Column("response", [_response_cell(row, slow or ()) for row in timed], right=True),
+        Column("address", addresses, drop_rank=OPTIONAL + 3, min_width=_NAME_WIDTH),
+        Column("role", [] if mesh_only else roles, drop_rank=role_rank),
+        Column("slots", [_slots_cell(page, row.slots) for row in shown], drop_rank=slots_rank),
+        Column("keys", keys, drop_rank=OPTIONAL, right=True),
+        Column("memory", memory, drop_rank=3, right=True),
+        Column("ops/s", operations, right=True),
+        Column("response", responses, right=True),
         # This column is dropped first. It rarely varies, and `add_link_matrix` shows any missing links.
-        Column("sees", [_sees_cell(row, len(rows) - 1, isolated) for row in shown], OPTIONAL + 5, right=True),
+        Column("sees", sees, drop_rank=OPTIONAL + 5, right=True),
         Column("state", [_state_cell(row, mesh_only, isolated) for row in shown]),
-        Column("server", [sanitize(row.version or "") for row in shown] if mixed else [], 2),
-        Column("zone", [(sanitize(zones.get(row.name, "")), DIM) for row in shown], OPTIONAL + 4),
+        Column("server", versions, drop_rank=2),
+        Column("zone", [(sanitize(zones.get(row.name, "")), DIM) for row in shown], drop_rank=OPTIONAL + 4),
     )
 
 
 def add_busiest_and_slowest(page: Page, rows: Sequence[NodeRow], slow: Set[str]) -> None:
     """Add the nodes with the most operations and the longest response times, side by side."""
-    busiest = nlargest(_TOP_NODES, filter(_OPS, rows), key=_OPS)
-    slowest = nlargest(_TOP_NODES, filter(_RESPONSE_TIME, rows), key=_RESPONSE_TIME)
+    busy = [row for row in rows if row.ops_per_second]
+    timed = [row for row in rows if row.response_seconds]
+    busiest = nlargest(_TOP_NODES, busy, key=_OPS)
+    slowest = nlargest(_TOP_NODES, timed, key=_RESPONSE_TIME)
     page.table(
         Column("busiest", [sanitize(row.name) for row in busiest], min_width=_NAME_WIDTH),
         Column("ops/s", [_ops_cell(row) for row in busiest], right=True),
@@ -105,8 +131,10 @@ def _ops_cell(row: NodeRow) -> str:
 
 
 def _response_cell(row: NodeRow, slow: Container[str]) -> Part:
-    seconds = row.response_seconds
-    return "" if seconds is None else (milliseconds(seconds), WARN if row.name in slow else "")
+    if row.response_seconds is None:
+        return ""
+    style = WARN if row.name in slow else ""
+    return (milliseconds(row.response_seconds), style)
 
 
 def _address_cell(row: NodeRow) -> str:
@@ -120,7 +148,8 @@ def _address_cell(row: NodeRow) -> str:
 def _role_cell(row: NodeRow, branch: str, topology: Topology) -> str:
     retiring = ", retiring" if row.name in topology.leaving else ""
     if row.role == "replica" and not branch:
-        return f"replica of {sanitize(words.node_label(row.primary or '?'))}{retiring}"
+        primary = words.node_label(row.primary or "?")
+        return f"replica of {sanitize(primary)}{retiring}"
     return f"{row.role}{retiring}" if row.role else ""
 
 
@@ -130,15 +159,17 @@ def _memory_cell(row: NodeRow) -> Part:
     if row.maxmemory is None:
         return format_size(row.memory)
     used = percent_full(row.memory, row.maxmemory)
-    return (f"{format_size(row.memory)} ({used}%)", WARN if used >= NEARLY_FULL_PERCENT else "")
+    style = WARN if used >= NEARLY_FULL_PERCENT else ""
+    return (f"{format_size(row.memory)} ({used}%)", style)
 
 
 def _sees_cell(row: NodeRow, others: int, isolated: Set[str]) -> Part:
     if row.id is None:
         return ""
-    missed = {*row.unseen} - {row.name}
+    missed = set(row.unseen) - {row.name}
     # If no node sees a certain node, only that node is at fault, so do not highlight the others' counts.
-    return (f"{others - len(missed)}/{others}", "" if isolated >= missed else BAD)
+    style = "" if missed.issubset(isolated) else BAD
+    return (f"{others - len(missed)}/{others}", style)
 
 
 def _state_cell(row: NodeRow, mesh_only: bool, isolated: Set[str]) -> Part:
@@ -146,7 +177,10 @@ def _state_cell(row: NodeRow, mesh_only: bool, isolated: Set[str]) -> Part:
         return ("away", BAD)
     if row.name in isolated:
         return ("not seen", BAD)
-    return "" if mesh_only else (sanitize(row.state), GOOD if row.state == "ok" else BAD)
+    if mesh_only:
+        return ""
+    style = GOOD if row.state == "ok" else BAD
+    return (sanitize(row.state), style)
 
 
 def _slots_cell(page: Page, slots: Slots) -> str:
@@ -169,17 +203,21 @@ def add_placement(
     nodes = [by_name[name] for name, _ in order]
     places = [target.places[name] for name, _ in order]
     addresses = [sanitize(node.address) if node.address != node.name else "" for node in nodes]
-    sizes = [len(place.slots) for place in places]
-    shares = [f"{size:,} ({words.slot_percent(size)}%)" if size else "" for size in sizes]
-    if balanced is not None:
+    roles = [] if topology.slots == "none" else [place.role for place in places]
+    if balanced is None:
+        sizes = [len(place.slots) for place in places]
+        shares = [f"{size:,} ({words.slot_percent(size)}%)" if size else "" for size in sizes]
+        share_column = Column("share", shares, drop_rank=2, right=True)
+    else:
         shares = [share_of(balanced.by, balanced.before, name) for name, _ in order]
+        share_column = Column(balanced.by, shares, right=True)
     page.table(
         Column("node", [f"{branch}{sanitize(name)}" for name, branch in order], min_width=_NAME_WIDTH),
-        Column("address", addresses, OPTIONAL, min_width=_NAME_WIDTH),
-        Column("role", [] if topology.slots == "none" else [place.role for place in places], 1),
+        Column("address", addresses, drop_rank=OPTIONAL, min_width=_NAME_WIDTH),
+        Column("role", roles, drop_rank=1),
         Column("slots", [_slots_cell(page, place.slots) for place in places]),
-        Column(balanced.by if balanced else "share", shares, 0 if balanced else 2, right=True),
-        Column("zone", [(sanitize(node.zone or ""), DIM) for node in nodes], 2),
+        share_column,
+        Column("zone", [(sanitize(node.zone or ""), DIM) for node in nodes], drop_rank=2),
     )
 
 
@@ -190,17 +228,16 @@ def add_forecast(
 
     For a large cluster, the table has only the shards in which a node joins or changes roles.
     """
-    before, after = forecast.before, forecast.after
-    order = list(_tree_order({name: place.primary for name, place in after.items()}))
-    removed = [(name, "") for name in before if name not in after]
-    total = len(order) + len(removed)
-    if total > MAX_NODES:
-        changed = (
-            name for name in after if name not in before or before[name].primary != after[name].primary
-        )
-        shards = {after[name].primary or name for name in changed}
-        order = [(name, branch) for name, branch in order if (after[name].primary or name) in shards]
-    order = [*order, *removed] if total <= MAX_NODES else [*removed, *order][:MAX_NODES]
+    after = forecast.after
+    members = list(_tree_order({name: place.primary for name, place in after.items()}))
+    removed = [(name, "") for name in forecast.before if name not in after]
+    total = len(members) + len(removed)
+    if total <= MAX_NODES:
+        order = members + removed
+    else:
+        changed = _in_changed_shards(forecast)
+        order = removed + [(name, branch) for name, branch in members if name in changed]
+        order = order[:MAX_NODES]
     if not order:
         return
     names = [name for name, _ in order]
@@ -209,63 +246,82 @@ def add_forecast(
     zones = {node.name: sanitize(node.zone or "") for node in topology.nodes}
     ranges = [_slots_cell(page, after[name].slots) if name in after else "" for name in names]
     measure = f" ({balanced.by})" if balanced else ""
+    labels = [branch + sanitize(words.node_label(name)) for name, branch in order]
     page.line()
     page.table(
-        Column(
-            "node",
-            [branch + sanitize(words.node_label(name)) for name, branch in order],
-            min_width=_NAME_WIDTH,
-        ),
-        Column("address", [addresses.get(name, "") for name in names], OPTIONAL + 2),
-        Column(f"now{measure}", [now for now, _ in cells], 1, min_width=_ROLE_WIDTH),
+        Column("node", labels, min_width=_NAME_WIDTH),
+        Column("address", [addresses.get(name, "") for name in names], drop_rank=OPTIONAL + 2),
+        Column(f"now{measure}", [now for now, _ in cells], drop_rank=1, min_width=_ROLE_WIDTH),
         Column("after", [(then, DIM if now == then else HEADING) for now, then in cells]),
-        Column("slots after", ranges if forecast.slots_known else [], OPTIONAL + 1),
-        Column("zone", [(zones.get(name, ""), DIM) for name in names], OPTIONAL),
+        Column("slots after", ranges if forecast.slots_known else [], drop_rank=OPTIONAL + 1),
+        Column("zone", [(zones.get(name, ""), DIM) for name in names], drop_rank=OPTIONAL),
     )
     if omitted := total - len(order):
         page.line((f"  and {count_of(omitted, 'more node')}; -o json lists them all", DIM))
 
 
+def _in_changed_shards(forecast: Forecast) -> set[str]:
+    """Return all future members of the shards in which a node joins or changes roles."""
+    shard_of = {name: place.primary or name for name, place in forecast.after.items()}
+    changed_shards = set()
+    for name, place in forecast.after.items():
+        old_place = forecast.before.get(name)
+        if old_place is None or old_place.primary != place.primary:
+            changed_shards.add(shard_of[name])
+    return {name for name, shard in shard_of.items() if shard in changed_shards}
+
+
 def add_distribution(page: Page, topology: Topology, target: Placement) -> None:
     """Add the planned number of primaries and replicas per zone, or per host if there are no zones."""
-    zoned = any(node.zone is not None for node in topology.nodes)
-    places = {node.name: (node.zone or "no zone") if zoned else node.host for node in topology.nodes}
+    if any(node.zone is not None for node in topology.nodes):
+        kind = "zone"
+        places = {node.name: node.zone or "no zone" for node in topology.nodes}
+    else:
+        kind = "host"
+        places = {node.name: node.host for node in topology.nodes}
     roles_at = group_pairs((place, target.places[name].role) for name, place in places.items())
-    kind = "zone" if zoned else "host"
-    omitted = len(roles_at) - MAX_NODES
-    shown = list(roles_at.items())[: MAX_NODES if omitted > 1 else None]
+    shown = list(roles_at.items())
+    omitted = len(shown) - MAX_NODES
+    if omitted > 1:  # a note about one row would take as much room as the row
+        shown = shown[:MAX_NODES]
     page.table(
         Column(kind, [sanitize(place) for place, _ in shown], min_width=_NAME_WIDTH),
         Column("primaries", [str(roles.count("primary")) for _, roles in shown], right=True),
         Column("replicas", [str(roles.count("replica")) for _, roles in shown], right=True),
     )
     if omitted > 1:
-        page.line((f"  and {count_of(omitted, f'more {kind}')}", DIM))
+        more = count_of(omitted, f"more {kind}")
+        page.line((f"  and {more}", DIM))
 
 
 def add_slow_log(page: Page, reply: object) -> bool:
     """Add a SLOWLOG GET reply with one row per command. Returns False if the reply has a different shape."""
     if not isinstance(reply, list):
         return False
-    rows = []
+    times = []
+    durations = []
+    clients = []
+    commands = []
     for entry in reply:
         match entry:
             case [_, int(timestamp), int(microseconds), list(command), str(client), *_] if (
                 0 <= timestamp < 2**32 and 0 <= microseconds < 2**63
             ):
-                when = f"{datetime.fromtimestamp(timestamp, UTC):%Y-%m-%d %H:%M:%S}"
-                line = sanitize(" ".join(map(str, command)), words.MAX_MESSAGE)
-                rows.append((when, milliseconds(microseconds / 10**6), sanitize(client), line))
+                when = datetime.fromtimestamp(timestamp, UTC)
+                line = " ".join(str(argument) for argument in command)
+                times.append(f"{when:%Y-%m-%d %H:%M:%S}")
+                durations.append(milliseconds(microseconds / 10**6))
+                clients.append(sanitize(client))
+                commands.append(sanitize(line, words.MAX_MESSAGE))
             case _:
                 return False
-    if not rows:
+    if not commands:
         page.line("  no slow commands")
         return True
-    times, durations, clients, commands = zip(*rows, strict=True)
     page.table(
         Column("time (UTC)", times),
         Column("took", durations, right=True),
-        Column("client", clients, 1),
+        Column("client", clients, drop_rank=1),
         Column("command", commands, min_width=20),
     )
     return True
@@ -274,7 +330,8 @@ def add_slow_log(page: Page, reply: object) -> bool:
 def add_link_matrix(page: Page, rows: Sequence[NodeRow]) -> None:
     """If any answering nodes do not see each other, add the link matrix (a list for a large cluster)."""
     answering = {row.name for row in rows if row.id is not None}
-    if not any(answering & set(row.unseen) - {row.name} for row in rows):
+    unseen_by_others = (set(row.unseen) - {row.name} for row in rows)
+    if all(answering.isdisjoint(unseen) for unseen in unseen_by_others):
         return
     page.line()
     if len(rows) > MAX_NODES:
@@ -287,13 +344,18 @@ def add_link_matrix(page: Page, rows: Sequence[NodeRow]) -> None:
     digits = len(str(len(rows)))
     numbers = [str(number).rjust(digits) for number in range(1, len(rows) + 1)]
     # Each column's number is written vertically above it.
-    heading = [page.text((gap.join(digit), DIM)) for digit in zip(*numbers, strict=True)]
-    cells = [page.text(*_link_cells(row, rows, gap)) for row in rows]
-    above: list[Part] = [""] * digits
+    heading = []
+    for position in range(digits):
+        line = gap.join(number[position] for number in numbers)
+        heading.append(page.text((line, DIM)))
+    beside_heading: list[Part] = [""] * digits
+    row_numbers: list[Part] = [(number, DIM) for number in numbers]
+    names: list[Part] = [sanitize(row.name) for row in rows]
+    links = [page.text(*_link_cells(row, rows, gap)) for row in rows]
     page.table(
-        Column("", [*above, *((number, DIM) for number in numbers)]),
-        Column("", [*above, *(sanitize(row.name) for row in rows)], 1, min_width=4),
-        Column("", [*heading, *cells]),
+        Column("", beside_heading + row_numbers),
+        Column("", beside_heading + names, drop_rank=1, min_width=4),
+        Column("", heading + links),
     )
 
 
@@ -314,9 +376,10 @@ def _add_unseen_nodes(page: Page, rows: Sequence[NodeRow], answering: Set[str]) 
     """Add a line for each node that answers but is not seen, starting with those that most nodes miss."""
     page.line(("nodes not seen", HEADING))
     missed = [row for row in rows if row.name in answering and row.unseen_by]
-    missed.sort(key=lambda row: -len(row.unseen_by))
+    missed.sort(key=lambda row: len(row.unseen_by), reverse=True)
+    other_count = len(answering) - 1
     for row in missed[:_MAX_UNSEEN_NODES]:
-        by_all = len(row.unseen_by) >= len(answering) - 1 > 1
+        by_all = other_count > 1 and len(row.unseen_by) >= other_count
         others = f"all {len(row.unseen_by)} others" if by_all else join_names(row.unseen_by, 4)
         page.line(f"  {sanitize(row.name)} is not seen by {others}", hang=4)
     if omitted := missed[_MAX_UNSEEN_NODES:]:

@@ -41,7 +41,9 @@ def _headline(*, ready: bool, mesh_only: bool, already: bool = False) -> Part:
     goal = "a full mesh" if mesh_only else "Ready"
     if not ready:
         return (f"✗ Not {goal}", BAD)
-    return (f"● Already {goal}" if already else f"● {goal[0].upper()}{goal[1:]}", _SUCCESS)
+    if already:
+        return (f"● Already {goal}", _SUCCESS)
+    return ("● A full mesh" if mesh_only else "● Ready", _SUCCESS)
 
 
 def up(page: Page, result: results.UpResult, *, verbose: bool = False, connect: str | None = None) -> None:
@@ -65,9 +67,11 @@ def _add_outcome(page: Page, result: results.UpResult, *, verbose: bool) -> None
     mesh_only = result.mesh_only or result.topology.slots == "none"
     unchanged = not result.changed
     head = _headline(ready=result.verdict.ready, mesh_only=mesh_only, already=unchanged)
-    took = format_seconds(result.seconds)
     shape += tables.version_suffix(result.nodes)
-    page.line(head, f": {shape}; nothing to do" if unchanged else f" in {took}: {shape}")
+    if unchanged:
+        page.line(head, f": {shape}; nothing to do")
+    else:
+        page.line(head, f" in {format_seconds(result.seconds)}: {shape}")
     sent = words.count_done([done for done in result.steps if not isinstance(done.step, MoveSlots)])
     if sent and verbose:
         page.line(f"  sent: {', '.join(sent)}", hang=4)
@@ -93,27 +97,34 @@ def _add_boost(page: Page, boost: results.BoostReport, *, verbose: bool, slow: b
     lowered = count_of(len(boost.settings), "setting")
     text = f"  boost: {lowered} lowered on {count_of(boost.nodes, 'node')}, restored on "
     if boost.restored < boost.nodes:
-        page.line((f"{text}only {boost.restored}{reason and f': {reason}'}", WARN), hang=4)
+        why = f": {reason}" if reason else ""
+        page.line((f"{text}only {boost.restored}{why}", WARN), hang=4)
     elif verbose:
-        page.line((f"{text}{'all of them' if boost.nodes > 1 else 'it'}", DIM), hang=4)
+        nodes = "all of them" if boost.nodes > 1 else "it"
+        page.line((f"{text}{nodes}", DIM), hang=4)
 
 
 def _add_dry_run(page: Page, result: results.UpResult) -> None:
     shape = words.cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
     finished = f"{large_count(result.open_slots, 'open slot')} would be finished"
     # If the load is unknown, the plan ends before the first move, although nodes may leave after it.
-    if result.plan.steps or (
-        result.forecast and result.forecast.more_steps and result.forecast.changes_roles
-    ):
+    changes_later = (
+        result.forecast is not None and result.forecast.more_steps and result.forecast.changes_roles
+    )
+    if result.plan.steps or changes_later:
         _add_changes(page, result, finished)
     elif result.verdict.ready:
         head = _headline(ready=True, mesh_only=not result.ready, already=True)
         shape += tables.version_suffix(result.nodes)
-        unknown = any(warning.kind is Kind.LOAD_UNKNOWN for warning in result.warnings)
-        nothing = "whether slots would move is not known" if unknown else "nothing to do"
-        if result.stops.due:
-            nothing = f"{count_of(len(result.stops.due), 'retired server')} would be stopped"
-        page.line(head, f": {shape}; {finished if result.open_slots else nothing}")
+        if result.open_slots:
+            outcome = finished
+        elif result.stops.due:
+            outcome = f"{count_of(len(result.stops.due), 'retired server')} would be stopped"
+        elif any(warning.kind is Kind.LOAD_UNKNOWN for warning in result.warnings):
+            outcome = "whether slots would move is not known"
+        else:
+            outcome = "nothing to do"
+        page.line(head, f": {shape}; {outcome}")
         if result.balanced is not None and len(result.topology.nodes) <= tables.MAX_NODES:
             page.start_details()
             tables.add_placement(page, result.topology, result.target, result.balanced)
@@ -127,17 +138,22 @@ def _add_dry_run(page: Page, result: results.UpResult) -> None:
 
 def _add_changes(page: Page, result: results.UpResult, finished: str) -> None:
     """Add what a dry run would change: the outcome, what it gives up, each node, and then the steps."""
-    topology, plan = result.topology, result.plan
+    topology = result.topology
+    plan = result.plan
     page.line(("Dry run", HEADING), f": {forecast.headline(result)}")
     problems.add(page, result.given_up, problems.WARNING)
-    fresh = len(result.forecast.after.keys() - result.forecast.before.keys()) if result.forecast else 0
+    fresh = 0
+    if result.forecast:
+        fresh = len(result.forecast.after.keys() - result.forecast.before.keys())
+    # It is no news that the cluster is one group and each fresh node another, or that every node is alone.
     if 1 + fresh < plan.groups < len(topology.nodes):
         page.line(f"  the nodes currently form {plan.groups} groups that do not know each other", hang=4)
     # A reused server may have loaded an old dump.rdb.
     holders = {row.name: row.keys for row in result.nodes if row.keys}
     if holders and plan.groups == len(topology.nodes):
-        keys = f"{large_count(sum(holders.values()), 'key')} on {words.join_names([*holders], 5)}"
-        page.line(f"  the cluster does not start empty: {keys}", hang=4)
+        keys = large_count(sum(holders.values()), "key")
+        names = join_names(list(holders), 5)
+        page.line(f"  the cluster does not start empty: {keys} on {names}", hang=4)
     if result.open_slots:
         page.line(f"  {finished} first")
     if result.forecast:
@@ -147,7 +163,7 @@ def _add_changes(page: Page, result: results.UpResult, finished: str) -> None:
     if result.forecast and result.forecast.more_steps:
         page.line("  further steps are planned during the run")
     if result.forecast and result.forecast.unlisted:
-        names = words.join_names([*map(words.node_label, result.forecast.unlisted)], 5)
+        names = join_names([words.node_label(name) for name in result.forecast.unlisted], 5)
         page.line((f"  the run then stops, unless you list {names} under 'nodes' or 'retire'", WARN), hang=4)
 
 
@@ -162,10 +178,12 @@ def status(page: Page, result: results.StatusResult, *, watched: bool = False) -
     mesh_only = result.topology.slots == "none"
     head = _headline(ready=verdict.ready, mesh_only=mesh_only)
     if verdict.ready:
-        parts, roles = [total], Counter(row.role for row in result.nodes)
+        parts = [total]
         if not mesh_only:
+            roles = Counter(row.role for row in result.nodes)
             parts.append(count_of(roles["primary"], "primary", "primaries"))
-            parts += [count_of(roles["replica"], "replica")] if roles["replica"] else []
+            if roles["replica"]:
+                parts.append(count_of(roles["replica"], "replica"))
             parts.append(count_of(len(verdict.covered), "slot"))
         page.line(head, f": {', '.join(parts)}{version}")
     else:
@@ -189,15 +207,15 @@ def _add_activity(page: Page, result: results.StatusResult) -> None:
     slow = [warning.node for warning in warnings if warning.node]
     # The screen does not scroll, so more warnings would push the table off it.
     problems.add(page, warnings[:1], problems.WARNING)
-    if slow[1:]:
+    if len(slow) > 1:
         page.line(f"  also slow: {join_names(slow[1:], 3)}", hang=4)
     page.line()  # `page.details()` would move the verdict below the table on a short terminal
     visible_rows = max(page.console.height - _LINES_ABOVE_TABLE, _FEW_NODES)
     cropped = page.console.is_terminal and len(result.nodes) > visible_rows
     if cropped or len(result.nodes) > tables.MAX_NODES:
-        tables.add_busiest_and_slowest(page, result.nodes, {*slow})
+        tables.add_busiest_and_slowest(page, result.nodes, set(slow))
         page.line()
-    tables.add_node_table(page, result.topology, result.nodes, {*slow})
+    tables.add_node_table(page, result.topology, result.nodes, set(slow))
 
 
 def standalone(page: Page, result: results.StandaloneResult) -> None:
@@ -228,17 +246,19 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
     from clusterboot.core.goal.forecast import forecast_roll
 
     version = tables.version_suffix(result.nodes)
+    restart_count = sum(isinstance(step, Restart) for step in result.steps)
     if not result.steps:
         page.line(("● Nothing to restart", _SUCCESS), f": all nodes are done{version}")
     elif result.dry_run:
-        restarts = count_of(sum(isinstance(step, Restart) for step in result.steps), "restart")
-        page.line(("Dry run", HEADING), f": {restarts}; {forecast.summary(forecast_roll(result))}")
+        summary = forecast.summary(forecast_roll(result))
+        page.line(("Dry run", HEADING), f": {count_of(restart_count, 'restart')}; {summary}")
     else:
-        restarted = count_of(sum(isinstance(step, Restart) for step in result.steps), "node")
+        restarted = count_of(restart_count, "node")
         page.line((f"● {restarted} restarted", _SUCCESS), f" in {format_seconds(result.seconds)}{version}")
     if result.left and result.steps:
         page.line(f"  skipped: {join_names(result.left, _MAX_NAMES)}", hang=4)
-    for change, count in Counter(change for _, change in result.changes).items():
+    nodes_per_change = Counter(change for _, change in result.changes)
+    for change, count in nodes_per_change.items():
         page.line(f"  changed on {count_of(count, 'node')}: {sanitize(change, MAX_MESSAGE)}", hang=4)
     if result.dry_run and result.steps:
         tables.add_forecast(page, result.topology, forecast_roll(result))
@@ -265,7 +285,8 @@ def call(page: Page, result: results.CallResult, *, closed: bool = False, slow_l
             page.line((f"{count_of(len(nodes), 'node')}{names}", HEADING))
         if slow_log and tables.add_slow_log(page, reply):
             continue
-        for line in _reply_lines(reply or "(closed the connection)" if closed else reply):
+        shown = "(closed the connection)" if closed and not reply else reply
+        for line in _reply_lines(shown):
             page.line(line, hang=None)
 
 
@@ -273,15 +294,19 @@ def _reply_lines(reply: object, margin: str = "") -> Iterator[str]:
     """Yield the lines of a reply as redis-cli prints it for scripts, with nested lists indented."""
     if isinstance(reply, list):
         for item in reply:
-            yield from _reply_lines(item, margin + "  " if isinstance(item, list) else margin)
+            item_margin = margin + "  " if isinstance(item, list) else margin
+            yield from _reply_lines(item, item_margin)
     else:
         text = "(nil)" if reply is None else str(reply)
-        yield from (f"{margin}{line}" for line in text.splitlines() or [""])
+        lines = text.splitlines() or [""]  # an empty reply is an empty line
+        for line in lines:
+            yield f"{margin}{line}"
 
 
 def down(page: Page, result: results.DownResult) -> None:
     """Add what was stopped or reset, and what became of the keys."""
-    stopped = f", {inflect('its', result.stopped)} keys {'kept' if result.kept else 'deleted'}"
+    fate = "kept" if result.kept else "deleted"
+    stopped = f", {inflect('its', result.stopped)} keys {fate}"
     gone = "" if result.kept else f", {inflect('its', result.gone)} keys deleted"
     for names, noun, what in (
         (result.stopped, "spawned server", f"stopped{stopped}"),
@@ -314,18 +339,21 @@ def ls(page: Page, result: results.LsResult) -> None:
         running = [server.address for server in cluster.servers if server.running]
         exited = [server.address for server in cluster.servers if not server.running]
         if not running:
-            page.line(("○ ", DIM), name, (": stopped, saved keys kept" if cluster.kept else ": exited", DIM))
+            state = ": stopped, saved keys kept" if cluster.kept else ": exited"
+            page.line(("○ ", DIM), name, (state, DIM))
         elif exited:
             state = f": {len(running)} of {len(cluster.servers)} servers running"
             page.line(("✗ ", BAD), name, (state, WARN))
         else:
             page.line(("● ", GOOD), name, f": {count_of(len(running), 'server')} running")
-        for label, value, style in (
+        exited_style = DIM if cluster.kept and not running else BAD
+        details = (
             ("file", sanitize(cluster.file or "", MAX_MESSAGE), ""),
             ("server", sanitize(words.server_label(cluster.version) or ""), ""),
             ("running", join_names(running, tables.MAX_NODES), ""),
-            ("exited", join_names(exited, tables.MAX_NODES), DIM if cluster.kept and not running else BAD),
-        ):
+            ("exited", join_names(exited, tables.MAX_NODES), exited_style),
+        )
+        for label, value, style in details:
             if value:
                 page.line((f"  {label.ljust(7)} ", DIM), (value, style), hang=10)
         if cluster.logs:

@@ -13,7 +13,7 @@ import re
 import shlex
 import unicodedata
 from collections import Counter
-from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from typing import TYPE_CHECKING, TextIO
@@ -76,8 +76,9 @@ def sanitize(text: str, limit: int = MAX_NAME) -> str:
     text = escape(text)
     if len(text) <= limit:
         return text
-    head = (limit - 1) // 2
-    return f"{text[:head]}…{text[len(text) - (limit - 1 - head) :]}"
+    head_length = (limit - 1) // 2
+    tail_length = limit - 1 - head_length
+    return text[:head_length] + "…" + text[len(text) - tail_length :]
 
 
 def escape(text: str) -> str:
@@ -87,9 +88,14 @@ def escape(text: str) -> str:
     shown: list[str] = []
     combining = 0
     for char in text:
-        combining = combining + 1 if unicodedata.category(char) in ("Mn", "Me") else 0
-        plain = char.isprintable() and combining <= _MAX_COMBINING
-        shown.append(char if plain else char.encode("unicode_escape", "surrogatepass").decode("ascii"))
+        if unicodedata.category(char) in ("Mn", "Me"):  # marks that combine with the character before them
+            combining += 1
+        else:
+            combining = 0
+        if char.isprintable() and combining <= _MAX_COMBINING:
+            shown.append(char)
+        else:
+            shown.append(char.encode("unicode_escape", "surrogatepass").decode("ascii"))
     return "".join(shown)
 
 
@@ -100,7 +106,7 @@ def on_github() -> bool:
 
 def under_ci_runner() -> bool:
     """Return whether this process runs under a CI runner that looks for commands in its output."""
-    return on_github() or not os.environ.keys().isdisjoint({"TF_BUILD", "TEAMCITY_VERSION"})
+    return on_github() or "TF_BUILD" in os.environ or "TEAMCITY_VERSION" in os.environ
 
 
 class CiSafeStream:
@@ -119,14 +125,20 @@ class CiSafeStream:
 
 def large_count(number: int, noun: str) -> str:
     """Return a number that may be large with its noun: "4,096 slots"."""
-    return f"{number:,} {noun if number == 1 else noun + 's'}"
+    ending = "" if number == 1 else "s"
+    return f"{number:,} {noun}{ending}"
 
 
 def format_size(byte_count: int) -> str:
     """Return a number of bytes in the units of maxmemory, in which 1 GB is 1024 MB: "1.2 GB", "340 MB"."""
-    power = max(2, min(4, (byte_count.bit_length() - 1) // 10))
-    value = byte_count / 1024**power
-    return f"{value:.{1 if value < 10 else 0}f} {'MGT'[power - 2]}B"
+    value = byte_count / 1024**2
+    unit = "MB"
+    for larger_unit in ("GB", "TB"):
+        if abs(value) >= 1024:
+            value /= 1024
+            unit = larger_unit
+    decimals = 1 if value < 10 else 0
+    return f"{value:.{decimals}f} {unit}"
 
 
 def format_seconds(value: float) -> str:
@@ -141,7 +153,7 @@ def format_seconds(value: float) -> str:
 def differing_keys(result: CompareResult) -> str:
     """Return "3 keys differ"."""
     total = sum(result.counts.values())
-    return f"{total:,} {'key differs' if total == 1 else 'keys differ'}"
+    return "1 key differs" if total == 1 else f"{total:,} keys differ"
 
 
 def following(progress: FollowProgress) -> str:
@@ -162,7 +174,9 @@ def node_label(name: str) -> str:
 
 def server_label(version: str | None) -> str | None:
     """Return a server and its version as nodes report it: "redis 7.0.15" for "Redis 7.0.15"."""
-    kind, space, number = (version or "").partition(" ")
+    if version is None:
+        return None
+    kind, space, number = version.partition(" ")
     return f"{kind.lower()} {number}" if space and kind in ("Redis", "Valkey") else version
 
 
@@ -180,9 +194,16 @@ def count_steps(steps: Iterable[Step]) -> str:
 def count_done(steps: Sequence[StepDone]) -> list[str]:
     """Return the steps that were done: the planned ones, repeated MEETs, MEETs beyond the plan."""
     planned = count_steps(done.step for done in steps if not (done.resent or done.extra))
-    again, extra = sum(done.resent for done in steps), sum(done.extra for done in steps)
-    repeated = f"{count_of(again, 'MEET')} sent again" if again else ""
-    return [part for part in (planned, repeated, count_of(extra, "extra MEET") if extra else "") if part]
+    resent = sum(done.resent for done in steps)
+    extra = sum(done.extra for done in steps)
+    parts = []
+    if planned:
+        parts.append(planned)
+    if resent:
+        parts.append(f"{count_of(resent, 'MEET')} sent again")
+    if extra:
+        parts.append(count_of(extra, "extra MEET"))
+    return parts
 
 
 def cluster_shape(topology: Topology, target: Placement, *, meet_only: bool = False) -> str:
@@ -194,10 +215,12 @@ def cluster_shape(topology: Topology, target: Placement, *, meet_only: bool = Fa
         return total
     replicas = sum(spot.role == "replica" for spot in target.places.values())
     primaries = count_of(len(target.places) - replicas, "primary", "primaries")
-    leaving = len(topology.leaving)
-    parts = [count_of(replicas, "replica")] if replicas else []
-    parts += [f"{leaving} of them retiring"] if leaving else []
-    return ", ".join((total, primaries, *parts))
+    parts = [total, primaries]
+    if replicas:
+        parts.append(count_of(replicas, "replica"))
+    if topology.leaving:
+        parts.append(f"{len(topology.leaving)} of them retiring")
+    return ", ".join(parts)
 
 
 def rebalance_lines(result: UpResult) -> Iterator[str]:
@@ -205,8 +228,9 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
     from clusterboot.core.diagnosis.verdict import served_suffix
     from clusterboot.core.plan.steps import TakeOver
 
-    moved, stops = result.moved, result.stops
-    all_stopped = {*stops.stopped} == {*result.retired}
+    moved = result.moved
+    stops = result.stops
+    all_stopped = set(stops.stopped) == set(result.retired)
     takeovers = [done.step for done in result.steps if isinstance(done.step, TakeOver)]
     if pairs := [f"{step.node} took over from {step.peer}" for step in takeovers]:
         yield f"{join_names(pairs, _MAX_RETIRED)}{served_suffix(result.verdict.served)}"
@@ -219,7 +243,8 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
         listed = [entry for entry in result.topology.retire if entry.line and entry.name in result.retired]
         entries = "its entry" if len(listed) == 1 else "their entries"
         more = f"; you can now delete {entries} under 'retire'" if listed and not stops.due else ""
-        yield f"{retired} retired{' and stopped' if all_stopped else ''}{more}"
+        outcome = "retired and stopped" if all_stopped else "retired"
+        yield f"{retired} {outcome}{more}"
     if stops.stopped and not all_stopped:
         yield f"{join_names(stops.stopped, _MAX_RETIRED)} stopped"
 
@@ -227,9 +252,11 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
 def stop_advice(result: UpResult) -> str:
     """Return the advice to stop the retired servers that no stop command covers, if there are any."""
     names = [name for name in result.stops.running if name not in result.stops.due]
+    if not names:
+        return ""
     servers = "this server" if len(names) == 1 else "these servers"
     reason = "While a retired server runs, its clients get CLUSTERDOWN and its subscribers get no messages"
-    return f"stop {servers} now: {join_names(names, len(names))}. {reason}" if names else ""
+    return f"stop {servers} now: {join_names(names, len(names))}. {reason}"
 
 
 def is_routine(warning: Problem) -> bool:
@@ -273,6 +300,7 @@ def isolated_nodes(unseen: Mapping[str, Sequence[str]]) -> set[str]:
     a cluster is only starting to form.
     """
     isolated = set(unseen)
+    # Start with the nodes that miss the fewest, because they rule out the most.
     for name in sorted(unseen, key=lambda name: len(unseen[name])):
         isolated &= {name, *unseen[name]}
         if not isolated or len(isolated) > len(unseen) / 2 + 1:
@@ -281,14 +309,14 @@ def isolated_nodes(unseen: Mapping[str, Sequence[str]]) -> set[str]:
     return isolated if 2 * connected > len(unseen) else set()
 
 
-def _node_state(name: str, health: NodeHealth | None, isolated: Set[str], behind: Set[str]) -> str:
+def _node_state(name: str, health: NodeHealth | None, isolated: set[str], behind: set[str]) -> str:
     if health is None:
         return "away"
-    if name in isolated or not isolated >= {*health.unseen}:
+    if name in isolated or not isolated.issuperset(health.unseen):
         return "joining"
     if health.unlisted:
         return "sees unlisted nodes"
-    if name in behind or not behind >= {*health.stale}:
+    if name in behind or not behind.issuperset(health.stale):
         return "learning roles"
     if not health.in_sync:
         return "syncing"
@@ -333,10 +361,17 @@ def placeholder_was_shown() -> bool:
 
 def plain_problem(message: str, hint: str | None) -> str:
     """Return a message with its hint below it, as plain text."""
-    parts = (message.split("\n"), *([hint.split("\n")] if hint else []))
-    return "\n  → ".join("\n    ".join(map(escape, lines)) for lines in parts)
+    text = _escape_and_indent(message)
+    if hint:
+        text += f"\n  → {_escape_and_indent(hint)}"
+    return text
+
+
+def _escape_and_indent(text: str) -> str:
+    return "\n    ".join(escape(line) for line in text.split("\n"))
 
 
 def format_advice(problem: Problem) -> str:
     """Return what to do about a problem, plus a line for each command that the text does not mention."""
-    return with_file("\n".join(filter(None, (problem.advice, *problem.unmentioned_commands))), problem.source)
+    lines = [line for line in (problem.advice, *problem.unmentioned_commands) if line]
+    return with_file("\n".join(lines), problem.source)
