@@ -73,6 +73,8 @@ class Kind(Enum):
     SPAWNABLE = auto()
     # A check was skipped, because the node does not allow its command. `status --strict` ignores that.
     NOT_PERMITTED = auto()
+    # Separate nodes have keys in the same slots. The advice says itself what a merge may bring back.
+    OVERLAPPING_KEYS = auto()
     SETSLOT_REFUSED = auto()
     SETSLOT_AT_REPLICA = auto()
     # `migrate` cannot be safe, but `restore` would work if the writers were stopped.
@@ -158,6 +160,9 @@ class Problem(NamedTuple):
     `retire` holds the node IDs to add under 'retire' in the topology. If the problem concerns a live source
     of `restore`, `source` holds its name, which the advice shows in place of TOPOLOGY.
 
+    `option_message` replaces a message that names keys of a topology file, for a user who has given options
+    instead. `restore_options` go on the `restore` line that `Kind.NEEDS_RESTORE` suggests.
+
     How it is handled:
         exit         the exit status for this problem alone
         kind         any special handling by a run
@@ -185,6 +190,8 @@ class Problem(NamedTuple):
     hides: frozenset[str | Exit | tuple[str, str]] = frozenset({"state-fail"})
     lasting: Lasting = Lasting.MAY_CLEAR
     source: str | None = None
+    option_message: str | None = None
+    restore_options: tuple[str, ...] = ()
 
     @property
     def cause(self) -> Cause:
@@ -229,6 +236,10 @@ class Problem(NamedTuple):
     def unmentioned_commands(self) -> tuple[str, ...]:
         """The commands that the advice does not mention, which are shown below it."""
         return tuple(command for command in self.commands if command not in self.advice)
+
+    def suggests(self, command: str) -> bool:
+        """Return whether the advice includes `command`, one of the lines in `base/command_lines`."""
+        return any(command in line for line in (self.advice, *self.commands))
 
     def with_hint(
         self,

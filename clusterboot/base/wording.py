@@ -94,3 +94,10 @@ def os_error_text(error: OSError | ValueError) -> str:
     """Return the operating system's error text for the end of a sentence, such as "permission denied"."""
     text = getattr(error, "strerror", None) or str(error)
     return text.lower()
+
+
+def introduce(role: str, name: str, sentence: str) -> str:
+    """Return a sentence with the role of `name`: "the source a is down", "in the source a, b is down"."""
+    if re.match(rf"{re.escape(name)}(?!\w)", sentence):
+        return f"the {role} {sentence}"
+    return f"in the {role} {name}, {sentence}"

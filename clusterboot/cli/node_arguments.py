@@ -16,17 +16,6 @@ from clusterboot.topology import MAX_NODES, Node, Topology, load
 from clusterboot.topology.address import MAX_PORT, AddressError, client_address, parse
 from clusterboot.topology.writer import starter_yaml
 
-# Phrases in messages that refer to the topology file, and their equivalents for command-line options.
-_OPTION_WORDING = {
-    "the topology does not specify one": "none was given",
-    "put the username and password under 'auth'": "use --username and --password-env",
-    "'username'": "--username",
-    "'password_env'": "--password-env",
-    "'password_file'": "--password-file",
-    "tls.ca": "--tls-ca",
-    "tls.cert": "--tls-cert",
-    "tls.key": "--tls-key",
-}
 # Hints for when the connection settings come from options.
 _HINTS = {
     "wrong-password": "check the password and --username",
@@ -93,9 +82,8 @@ def load_generated(text: str, file: str, option: str = "") -> Topology:
         problems = []
         for problem in error.problems:
             prefix = option if problem.node or not file else ""
-            message = re.sub(r", first on line \d+$", "", problem.message)  # arguments have no line numbers
-            without_file = problem._replace(message=f"{prefix}{message}.", location=None)
-            problems.append(_reword_problem(without_file, hints={}))
+            reworded = _reword_problem(problem, hints={})
+            problems.append(reworded._replace(message=f"{prefix}{reworded.message}.", location=None))
         raise UsageError(*problems) from None
 
 
@@ -113,10 +101,7 @@ def reword_for_options(hints: Mapping[str, str]) -> Iterator[None]:
 
 def _reword_problem(problem: Problem, hints: Mapping[str, str]) -> Problem:
     """Return a problem reworded to refer to options, with the command's hint for its code."""
-    message = problem.message
-    for in_file, in_options in _OPTION_WORDING.items():
-        message = message.replace(in_file, in_options)
-    reworded = problem._replace(message=message)
+    reworded = problem._replace(message=problem.option_message or problem.message, option_message=None)
     hint = hints.get(problem.code) or _HINTS.get(problem.code)
     return reworded.with_hint(hint) if hint else reworded
 

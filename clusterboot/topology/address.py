@@ -30,7 +30,6 @@ HOSTNAME = r"(?![0-9-]{1,11}(?![\w.-]))[\w.-]+"
 """Matches the hostname that a node announces, but not a port or a port range, as in a:1@2,7002."""
 
 MAX_LENGTH = 1000
-_AUTH_HINT = "put the username and password under 'auth'"
 _PORTS = re.compile(r"([0-9]{1,5})(?:-([0-9]{1,5}))?")
 # A range of ports or bus ports in shell notation, such as {7001..7006}.
 _BRACED_PORTS = re.compile(r"(?<=[:@])\{([0-9]+)\.\.([0-9]+)\}(?=@|$)")
@@ -45,7 +44,6 @@ _ADDRESS_COLUMN = re.compile(
 _HOST_RANGE = re.compile(r"((?:[0-9]+\.){3})([0-9]+)-(?:[0-9]+\.){0,3}([0-9]+)")
 # Patterns that never occur in a valid host, with their messages ({} is the host). The first match wins.
 _NOT_IN_A_HOST = {
-    "[@＠﹫]": "a host cannot contain '@'; put the username and password under 'auth'",
     r"^\Z": "the host is empty; it must be a hostname or an IP address",
     "/": "the host must be a hostname or an IP address without a scheme or path, not {}",
     "[{}]": "{} is a range, which only works in the short form, as in redis-{{0..5}}.svc:6379",
@@ -55,6 +53,16 @@ _NOT_IN_A_HOST = {
 
 class AddressError(ValueError):
     """An invalid address. The text of the exception is a message for the user."""
+
+    option_message: str | None = None  # see `Problem`
+
+
+class LoginInAddressError(AddressError):
+    """An address that seems to contain a username or a password."""
+
+    def __init__(self, reason: str) -> None:
+        super().__init__(f"{reason}; put the username and password under 'auth'")
+        self.option_message = f"{reason}; use --username and --password-env"
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,7 +103,7 @@ def parse(text: str) -> AddressPattern:
     _refuse_list(text)
     if "://" in text:
         if may_have_password(text):
-            raise AddressError(f"an address must be host:port, without a scheme or credentials; {_AUTH_HINT}")
+            raise LoginInAddressError("an address must be host:port, without a scheme or credentials")
         scheme = text.partition("://")[0] + "://"
         raise AddressError(f"an address must be host:port, without {excerpt(scheme)}")
     text = _BRACED_PORTS.sub(r"\1-\2", text)
@@ -116,7 +124,7 @@ def _split_bus_port(text: str) -> tuple[str, str]:
     address, _, bus = text.rpartition("@")
     if may_have_password(address) or ":" not in address or not _PORTS.fullmatch(bus):
         # Do not quote the text before the @, because it may be a password.
-        raise AddressError(f"only a bus port may follow '@', as in 10.0.0.1:7001@17001; {_AUTH_HINT}")
+        raise LoginInAddressError("only a bus port may follow '@', as in 10.0.0.1:7001@17001")
     return address, bus
 
 
@@ -274,6 +282,8 @@ def check_host(host: str) -> str:
     labels = host.removesuffix(".").split(".")
     if not host_range and len(host) <= 253 and all(map(_DNS_LABEL.fullmatch, labels)):
         return host
+    if re.search("[@＠﹫]", host):
+        raise LoginInAddressError("a host cannot contain '@'")
     for pattern, message in _NOT_IN_A_HOST.items():
         if re.search(pattern, host):
             raise AddressError(message.format(excerpt(host)))

@@ -39,6 +39,7 @@ class Problems:
         node: str | None = None,
         peer: str | None = None,
         secret: bool = False,
+        option_message: str | None = None,
     ) -> None:
         """Add a problem at a position in the file, or for the whole file if `span` is None.
 
@@ -47,13 +48,16 @@ class Problems:
         """
         typo = typo_in_value(span, message, secret) if span else None
         if typo:
+            if span and option_message:
+                option_typo = typo_in_value(span, option_message, secret)
+                option_message = option_typo.message if option_typo else None
             message, span, hint = typo
         position = (span.line, span.column) if span else ()
         if (position, message) in self._problems or self.is_full():
             return
         location = Location(self._file, *position)
         problem = Problem(code, message, node=node, peer=peer, hint=hint, exit=Exit.USAGE, location=location)
-        self._problems[position, message] = problem
+        self._problems[position, message] = problem._replace(option_message=option_message)
 
     def warn(self, code: str, message: str, span: Span, node: str | None, hint: str) -> None:
         """Add a warning about something that is valid, but probably a mistake."""

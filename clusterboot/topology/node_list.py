@@ -34,7 +34,9 @@ def expand(key: str, entries: Entries, span: Span, problems: Problems) -> list[N
                 for host, port, bus_port in entry.addresses():
                     drafts.append(NodeDraft(host, port, bus_port, span=place))
             except AddressError as error:
-                problems.add("topology-invalid-address", str(error), place)
+                problems.add(
+                    "topology-invalid-address", str(error), place, option_message=error.option_message
+                )
         elif isinstance(entry, str):
             drafts.append(NodeDraft(id=entry, span=place))
         else:
@@ -98,7 +100,8 @@ def _check_listed_once(drafts: Iterable[NodeDraft], code: str, hint: str, proble
             duplicates.append((draft, first))
     for draft, first, subject in _group_by_entry(duplicates):
         message = f"{subject} listed twice, first on line {first.span.line}"
-        problems.add(code, message, draft.span, node=draft.name, hint=hint)
+        without_line = f"{subject} listed twice"
+        problems.add(code, message, draft.span, node=draft.name, hint=hint, option_message=without_line)
     return index
 
 

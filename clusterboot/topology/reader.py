@@ -8,6 +8,7 @@ from operator import ge, gt, le
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
+from clusterboot.topology.address import AddressError
 from clusterboot.topology.document import INVALID
 from clusterboot.topology.excerpts import Span
 from clusterboot.topology.keys import MEMBERS, NODES, SECTIONS, TOPOLOGY, Schema, Spec
@@ -42,6 +43,7 @@ class Violation(NamedTuple):
     value: Any
     spec: Spec
     reason: str = ""  # the complete message from `Spec.convert`, if it gave one
+    option_reason: str | None = None  # the same as a `Problem.option_message`
 
 
 def read_values(values: Any, span: Span, directory: Path = Path()) -> tuple[Any, list[Violation]]:
@@ -72,6 +74,7 @@ class _Reader:
         if isinstance(value, dict) and spec.section is not None:
             return self._read_section(spec, value, span, path)
         reason = ""
+        option_reason = None
         # Reject a list with more than MAX_NODES entries without reading them.
         too_many_nodes = isinstance(value, list) and len(value) > MAX_NODES and spec in (NODES, MEMBERS)
         if _has_type(value, spec.schema) and not too_many_nodes:
@@ -82,10 +85,12 @@ class _Reader:
                 parsed = spec.convert(inner) if spec.convert else inner
             except ValueError as error:
                 reason = str(error)
+                if isinstance(error, AddressError):
+                    option_reason = error.option_message
             else:
                 if _is_within_limits(value, spec.schema):
                     return self._directory / parsed if isinstance(parsed, Path) else parsed
-        self.violations.append(Violation(path, span, value, spec, reason))
+        self.violations.append(Violation(path, span, value, spec, reason, option_reason))
         return INVALID
 
     def _read_section(self, spec: Spec, values: dict[str, Any], span: Span, path: KeyPath) -> Any:

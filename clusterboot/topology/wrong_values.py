@@ -38,6 +38,12 @@ _KEY_ALIASES = (
     ("nodes", "primary([_-]?of)?", "replica_of"),
     ("tls", "ca.*", "ca"),  # ca_cert, cafile
 )
+# The options from which `init` and `status HOST:PORT` fill in these keys.
+_LOGIN_OPTIONS: dict[KeyPath, str] = {
+    ("auth", "username"): "--username",
+    ("auth", "password_env"): "--password-env",
+    ("auth", "password_file"): "--password-file",
+}
 _AUTH_HINT = "use auth: {password_env: REDIS_PASSWORD}, and set that environment variable"
 _NAME_VALUE_HINT = "use 'name: value', with a space after the ':'"
 _HOST_AND_PORT = r"([\w.-]+):(\d+)"
@@ -214,23 +220,36 @@ def _guess_unknown_key(
 
 def _report_wrong_value(violation: Violation, problems: Problems, rewritten: str | None) -> None:
     code, message, hint = _explain_value(violation)
+    option_message = violation.option_reason
+    if violation.path in _LOGIN_OPTIONS:
+        _, option_message, _ = _explain_value(violation, name=_LOGIN_OPTIONS[violation.path])
     secret = _may_be_password(violation) and violation.path[-1] not in ("password_env", "password_file")
     # Any printable character is valid in free text, so do not report lookalikes as typos.
     text = violation.span.text or ""
     free_text = violation.spec in (keys.TEXT, keys.SETTING) and text.isprintable()
-    problems.add(code, message, violation.span, hint=rewritten or hint, secret=secret or free_text)
+    problems.add(
+        code,
+        message,
+        violation.span,
+        hint=rewritten or hint,
+        secret=secret or free_text,
+        option_message=option_message,
+    )
 
 
-def _explain_value(violation: Violation) -> tuple[str, str, str | None]:
-    """Return the code, the message and the hint for a value in the file."""
-    path, span, value, spec, reason = violation
+def _key_name(path: KeyPath) -> str:
+    # Setting names are free text, so they are quoted like values.
+    name = f"an entry of '{path[-2]}'" if isinstance(path[-1], int) else excerpt(path[-1])
+    return "this key" if may_have_password(name) else name
+
+
+def _explain_value(violation: Violation, name: str = "") -> tuple[str, str, str | None]:
+    """Return the code, the message and the hint for a value in the file. `name` replaces its key's name."""
+    path, span, value, spec, reason, _ = violation
     suffix = "" if _may_be_password(violation) else _found_suffix(value, span)
     if not path:
         return "topology-invalid-value", f"a topology file must be {spec.expected}{suffix}", None
-    # Setting names are free text, so they are quoted like values.
-    name = f"an entry of '{path[-2]}'" if isinstance(path[-1], int) else excerpt(path[-1])
-    if may_have_password(name):
-        name = "this key"
+    name = name or _key_name(path)
     if value is EMPTY:
         message, hint = _explain_empty(violation, name)
         return "topology-no-value", message, hint
@@ -304,7 +323,7 @@ def _found_suffix(value: Any, span: Span) -> str:
 
 def _value_hint(violation: Violation) -> str | None:
     """Return a hint if YAML read the value differently from how it was meant."""
-    path, span, value, spec, _reason = violation
+    path, span, value, spec, *_ = violation
     text = span.text
     if text is None:
         is_ipv6 = path[-1] == "host" and isinstance(value, list) and ":" in str(value)

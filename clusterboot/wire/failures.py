@@ -118,11 +118,14 @@ def client_cert_problem(node: Node, cert: Path | None, reason: str = "") -> Prob
 
     `cert` is None if no certificate was sent. Otherwise `reason` is the reason for the rejection.
     """
-    hint = "set tls.cert to a certificate signed by a CA in the server's tls-ca-cert-file"
-    text = f"rejects the client certificate {cert}: {reason}."
     if cert is None:
         hint = "set tls.cert and tls.key, or set 'tls-auth-clients no' on the server"
         text = "requires a client certificate, but the topology does not specify one."
+        problem = _problem("tls-client-certificate", text, node, hint)
+        for_options = f"{node.name} requires a client certificate, but none was given."
+        return problem._replace(option_message=for_options)
+    hint = "set tls.cert to a certificate signed by a CA in the server's tls-ca-cert-file"
+    text = f"rejects the client certificate {cert}: {reason}."
     return _problem("tls-client-certificate", text, node, hint)
 
 
@@ -142,7 +145,12 @@ def _server_cert_problem(error: ssl.SSLCertVerificationError, node: Node, tls: T
     if code in _UNKNOWN_CA:
         cas = f"a CA in tls.ca ({tls.ca})" if tls.ca else "a CA that this system trusts"
         hint = "set tls.ca to the CA that issued the nodes' certificates"
-        return _problem("tls-unknown-ca", f"presents a certificate that is not signed by {cas}.", node, hint)
+        text = f"presents a certificate that is not signed by {cas}."
+        problem = _problem("tls-unknown-ca", text, node, hint)
+        if tls.ca is None:
+            return problem
+        for_options = f"{node.name} presents a certificate that is not signed by a CA in --tls-ca ({tls.ca})."
+        return problem._replace(option_message=for_options)
     hint = f"issue a new certificate for {node.name}"
     text = f"presents a certificate that cannot be trusted: {error.verify_message}."
     return _problem("tls-failed", text, node, hint)

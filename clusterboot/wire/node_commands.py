@@ -77,7 +77,7 @@ _TABLE = {
     "SCAN": Spec("command", rules=_READ_RULE),
     "MEMORY USAGE, OBJECT ENCODING, DUMP, PEXPIRETIME": Spec(probe=_NO_KEY, rules=(*_READ_RULE, "~*")),
     "TYPE, EXISTS, PTTL, STRLEN, LLEN, ZCARD, HLEN, SCARD, ARCOUNT": Spec(probe=_NO_KEY, rules=_READ_RULE),
-    "HSCAN, HGET, SSCAN, SISMEMBER": Spec(probe=f"{_NO_KEY} 0", rules=_READ_RULE),
+    "HSCAN, SSCAN": Spec(probe=f"{_NO_KEY} 0", rules=_READ_RULE),
     "GETRANGE, LRANGE, ZRANGE": Spec(probe=f"{_NO_KEY} 0 0", rules=_READ_RULE),
 }
 # The same table with one entry per command.

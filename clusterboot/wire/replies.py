@@ -26,6 +26,7 @@ ENABLE_CLUSTER = (
     "set {} in its config file, and change nothing else in that file. Stop it with 'SHUTDOWN SAVE', which "
     "keeps its keys, and start it again. 'clusterboot status HOST:PORT' shows what else it needs"
 )
+_OPTION_MESSAGES = {"auth-required": "{node} requires a password, but none was given."}
 # For each problem code: the pattern at the start of the reply, the message and the hint. The first match
 # wins. If the reply suggests SCRIPT KILL or FUNCTION KILL, `or_kill` adds that command to the hint.
 _KNOWN_ERRORS = {
@@ -256,7 +257,10 @@ def explain_reply(reply: Rejected, node: str) -> Problem:
             kill_command = re.search(r"\w+ KILL", reply)
             or_kill = _KILL_HINT.format(kill_command[0]) if kill_command else ""
             hint = hint_template.format(or_kill=or_kill)
-            return node_problem(code, message, node, hint=hint, extra_lines=_EXTRA_LINES.get(code, ()))
+            problem = node_problem(code, message, node, hint=hint, extra_lines=_EXTRA_LINES.get(code, ()))
+            if code in _OPTION_MESSAGES:
+                return problem._replace(option_message=_OPTION_MESSAGES[code].format(node=node))
+            return problem
     if reply.command != "CLUSTER SETSLOT":
         kind = Kind.OTHER
     elif "SETSLOT only with" in reply:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable
 from pathlib import Path
 
 from clusterboot.base.x509 import Certificate, parse_certificate
-from clusterboot.errors import UsageError
+from clusterboot.errors import Exit, Problem, UsageError
 from clusterboot.topology import Tls
 
 _MAX_FILE_BYTES = 16 * 2**20
@@ -67,7 +67,9 @@ def _load(load: Callable[[], None], setting: str, path: Path) -> None:
         load()
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
-            raise _file_error(setting, path, "it does not match the certificate in tls.cert") from None
+            reason = "it does not match the certificate in tls.cert"
+            option_reason = "it does not match the certificate in --tls-cert"
+            raise _file_error(setting, path, reason, option_reason) from None
         reason = ssl_reason(error) or "the file is damaged"
         raise _file_error(setting, path, f"OpenSSL rejected it ({reason})") from None
     except OSError as error:
@@ -80,9 +82,11 @@ def ssl_reason(error: ssl.SSLError) -> str:
     return (error.reason or "").lower().replace("_", " ")
 
 
-def _file_error(setting: str, path: Path, reason: str) -> UsageError:
+def _file_error(setting: str, path: Path, reason: str, option_reason: str = "") -> UsageError:
     hint = f"correct tls.{setting} in the topology; paths are relative to the topology file's directory"
-    return UsageError.of("tls-file", f"tls.{setting} ({path}) cannot be used: {reason}.", hint=hint)
+    message = f"tls.{setting} ({path}) cannot be used: {reason}."
+    for_options = f"--tls-{setting} ({path}) cannot be used: {option_reason or reason}."
+    return UsageError(Problem("tls-file", message, hint=hint, exit=Exit.USAGE, option_message=for_options))
 
 
 async def read_certificate(context: ssl.SSLContext, ip: str, port: int) -> Certificate | None:

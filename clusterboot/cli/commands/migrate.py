@@ -306,22 +306,20 @@ class _Run:
         if problem.kind is Kind.FENCED:
             problem = problem._replace(extra_lines=(self._undo_line,))
         if problem.kind is Kind.NEEDS_RESTORE:
-            problem = problem._replace(extra_lines=self._restore_lines(problem.extra_lines))
+            problem = problem._replace(extra_lines=self._restore_lines(problem.restore_options))
         return problem_after_writes(problem) if self._shell.changed else problem
 
-    def _restore_lines(self, templates: Sequence[str]) -> tuple[str, ...]:
-        from clusterboot.data.migrate.refusals import RESTORE_LINE
-
+    def _restore_lines(self, options: Sequence[str]) -> tuple[str, ...]:
         target = shlex.quote(self._sides[-1].name)
         if self._ask_pass:
             target += " --ask-pass"
         restore = f"clusterboot restore {self._source} {target}{self._login.flags()}"
-        lines = tuple(line.replace(RESTORE_LINE, restore) for line in templates)
+        line = " ".join((restore, *options))
         if not self._shell.changed:
-            return lines
+            return (line,)
         # The incomplete copy has keys that the source has deleted since.
         flush = f"clusterboot call {target} --primaries -- FLUSHALL  # deletes the incomplete copy"
-        return (flush, *lines)
+        return (flush, line)
 
 
 def _with_saving_hint(problem: Problem) -> Problem:

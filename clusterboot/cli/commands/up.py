@@ -238,8 +238,9 @@ def _start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
 
 def _with_stop_reminder(problem: Problem) -> Problem:
     """Remind the user of the stop command, which hints never repeat because it may contain a secret."""
-    names_rerun = any(REBALANCE in text for text in (problem.advice, *problem.commands))
-    return problem.with_remarks("add your stop command again") if names_rerun else problem
+    if problem.suggests(REBALANCE):
+        return problem.with_remarks("add your stop command again")
+    return problem
 
 
 def _open_screen(shell: Shell, *, live: bool) -> AbstractContextManager[Reporter]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from enum import StrEnum
 from itertools import combinations
 from typing import NamedTuple
 
@@ -120,20 +121,29 @@ def active_users(client_list: str) -> set[str]:
     return active
 
 
-def locked_out(source: Users, target: Users) -> dict[str, str]:
-    """Return the users who can work on `source` but not on `target`, each with a verb for `target`."""
+class Lockout(StrEnum):
+    """Why a user cannot work on a node. The value completes "the node … the user app"."""
+
+    MISSING = "lacks"
+    DISABLED = "has disabled"
+    OTHER_PASSWORD = "has a different password for"  # noqa: S105 (not a password)
+    NO_COMMANDS = "allows no commands for"
+
+
+def locked_out(source: Users, target: Users) -> dict[str, Lockout]:
+    """Return the users who can work on `source` but not on `target`, each with the reason."""
     faults = {}
     for name, user in source.items():
         if not (user.enabled and user.passwords):
             continue
         if name not in target:
-            faults[name] = "lacks"
+            faults[name] = Lockout.MISSING
         elif not target[name].enabled:
-            faults[name] = "has disabled"
+            faults[name] = Lockout.DISABLED
         elif target[name].passwords.isdisjoint({*user.passwords, _ANY_LOGIN}):
-            faults[name] = "has a different password for"
+            faults[name] = Lockout.OTHER_PASSWORD
         elif user.grants("+") and not target[name].grants("+"):
-            faults[name] = "allows no commands for"
+            faults[name] = Lockout.NO_COMMANDS
     return faults
 
 
@@ -223,8 +233,8 @@ def _differences(
             yield odd, "", others
 
 
-def missing_user_refusal(target: str, source: str, user: str, fault: str) -> Problem:
-    """Return the refusal to hand clients over to `target`. `fault` is from `locked_out`."""
+def missing_user_refusal(target: str, source: str, user: str, fault: Lockout) -> Problem:
+    """Return the refusal to hand clients over to `target`."""
     message = f"{target} {fault} the user {user}, which clients are using on {source}, so it cannot take "
     message += "over slots."
     hint = "give it the same user, with ACL SETUSER and in its config file or aclfile, then rerun the same "

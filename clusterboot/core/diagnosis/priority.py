@@ -39,7 +39,8 @@ def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
 
 def is_hidden(hides: AbstractSet[object], problem: Problem) -> bool:
     """Whether another problem's `hides` covers `problem`."""
-    return problem.code in hides or problem.exit in hides or (problem.code, problem.node) in hides
+    ways_to_name = {problem.code, problem.exit, (problem.code, problem.node)}
+    return not hides.isdisjoint(ways_to_name)
 
 
 def _without_release_advice(problem: Problem) -> Problem:

@@ -23,7 +23,7 @@ from clusterboot.wire.resp import KEEP_BYTES
 _MAX_DUMP_BYTES = 4 * 2**20
 # Max size in bytes of a value that is compared in a batch with other values.
 _SMALL_BYTES = 4096
-# A client has changed the key meanwhile, or the server or the ACL user lacks the command that reads it.
+# A client has just changed the key, or the server or the ACL user lacks the command that reads it.
 _UNREADABLE = "^(WRONGTYPE|NOGROUP|NOPERM|ERR) "
 # The results of a check that mean that both copies are equal, or that at most one is left.
 _NO_CONFLICT = ("", differences.ONLY_IN_SOURCE, differences.ONLY_IN_TARGET)

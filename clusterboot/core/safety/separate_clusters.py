@@ -20,7 +20,7 @@ from clusterboot.core.plan.placement import Placement
 from clusterboot.core.plan.steps import DropSlots, connected_groups
 from clusterboot.core.safety.held_syncs import OLD_KEYS_CAUTION
 from clusterboot.core.safety.unlisted_nodes import nodes_from_backups
-from clusterboot.errors import Problem, Remedy, refusal
+from clusterboot.errors import Kind, Problem, Remedy, refusal
 from clusterboot.topology import Topology
 
 _OWN_TOPOLOGY_HINT = "give each cluster its own topology"
@@ -107,8 +107,7 @@ def with_merge_caution(problem: Problem, views: Views) -> Problem:
     """
     joining = (view for view in views.primaries if len(view.peers) == 1 or not view.me.slots)
     merges = REBALANCE in problem.commands and any(view.key_count for view in joining)
-    # The advice for overlapping slots has the caution already, whenever it suggests `up --rebalance`.
-    if not merges or problem.code == "slots-overlap":
+    if not merges or problem.kind is Kind.OVERLAPPING_KEYS:
         return problem
     if problem.unmentioned_commands:  # a remark would come between the hint and its commands
         return problem._replace(message=f"{problem.message} {OLD_KEYS_CAUTION} when the nodes rejoin.")
@@ -260,6 +259,7 @@ def _copied_keys_refusal(views: Views) -> Problem:
         f"some keys exist on two separate nodes, as happens when nodes.conf is lost: {join_few(pairs)}.",
         node=first_copy,
         peer=copies[first_copy],
+        kind=Kind.OVERLAPPING_KEYS,
         hint=f"join the nodes. {join_words(originals)} {inflect('keeps its', originals)} keys and "
         f"{inflect('receives', originals)} those that only the other nodes have. If two values differ, the "
         f"other node's value is saved to a file. {OLD_KEYS_CAUTION}:",
@@ -320,7 +320,7 @@ def _overlap_refusal(owner: str, peer: str, shared: Slots, remedy: Remedy) -> Pr
         f"{owner} and {peer} do not know each other, but both own {shared.phrase} and have keys. One of "
         "them would lose its keys."
     )
-    return refusal("slots-overlap", message, owner, peer, **remedy)
+    return refusal("slots-overlap", message, owner, peer, kind=Kind.OVERLAPPING_KEYS, **remedy)
 
 
 def _remove_remedy(names: Sequence[str]) -> Remedy:

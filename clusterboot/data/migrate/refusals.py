@@ -32,13 +32,11 @@ UNCOMPARED_WARNING = warning(
     "some keys of module types were copied, but cannot be compared, because their dumps vary.",
     hint="check some of them with the module's own commands",
 )
-# `commands/migrate` fills in both arguments.
-RESTORE_LINE = "clusterboot restore SOURCE TARGET"
+# `commands/migrate` adds the line that runs `restore`.
 needs_restore = partial(
     refusal,
     kind=Kind.NEEDS_RESTORE,
     hint="stop the writers, and copy the keys with:",
-    extra_lines=(RESTORE_LINE,),
 )
 
 
@@ -116,8 +114,8 @@ def database_refusal(name: str, used: Collection[int], user: str = "keys") -> Pr
         return None
     message = f"{name} has {user} in {describe_databases(others)}, whose writes the cutover would stop too."
     hint = "keep only database 0 on this server. Or stop the writers, and copy only one database:"
-    line = f"{RESTORE_LINE} --database {min(used)}"
-    return needs_restore("other-databases", message, name, hint=hint, extra_lines=(line,))
+    options = ("--database", str(min(used)))
+    return needs_restore("other-databases", message, name, hint=hint, restore_options=options)
 
 
 def application_clients(nodes: Iterable[SourceNode]) -> Iterator[Mapping[str, str]]:

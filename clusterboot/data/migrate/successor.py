@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from clusterboot.base.wording import with_verb
 from clusterboot.core.application.settings import persistence_of, settings_of
-from clusterboot.core.application.users import Users, locked_out
+from clusterboot.core.application.users import Lockout, Users, locked_out
 from clusterboot.core.nodes.views import View, group_pairs
 from clusterboot.errors import Problem, warning
 
@@ -32,7 +32,7 @@ def successor_problems(
             continue
         for user, fault in locked_out(source_users, users).items():
             # A new cluster often has new passwords, which the clients get with its address.
-            if user in used and "password" not in fault:
+            if user in used and fault is not Lockout.OTHER_PASSWORD:
                 faults.append(((user, fault), view.name))
     for (user, fault), names in group_pairs(faults).items():
         message = f"{with_verb(names, fault)} the user {user}, which clients are using on the source."

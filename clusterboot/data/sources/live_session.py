@@ -11,6 +11,7 @@ from shlex import quote
 from clusterboot.base.causes import Cause
 from clusterboot.base.command_lines import STATUS
 from clusterboot.base.slots import Slots
+from clusterboot.base.wording import introduce
 from clusterboot.core.nodes.parsing import parse_info
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.core.observe.survey import sentinel_problem
@@ -89,9 +90,8 @@ class LiveSession(Session):
             problem = problem._replace(server_steps=join_steps(step, problem.server_steps or ""))
         if needs_status and not self._has_file:
             problem = self._with_status_by_address(problem)
-        prefix = f"the {self.side} "
-        prefix = prefix if problem.message.startswith(self.name) else f"in {prefix}{self.name}, "
-        return problem._replace(message=prefix + problem.message, source=self.name)
+        message = introduce(self.side, self.name, problem.message)
+        return problem._replace(message=message, source=self.name)
 
     def _with_status_by_address(self, problem: Problem) -> Problem:
         """Return the problem with a `status` command that logs in, and asks a node other than the faulty one.

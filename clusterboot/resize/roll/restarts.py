@@ -10,7 +10,7 @@ from clusterboot.base.command_lines import call_line
 from clusterboot.base.passwords import may_be_secret
 from clusterboot.base.wording import join_few
 from clusterboot.core.application.settings import persistence_of, show_value
-from clusterboot.core.application.users import Users, locked_out, name_users
+from clusterboot.core.application.users import Lockout, Users, locked_out, name_users
 from clusterboot.core.nodes.views import View
 from clusterboot.errors import Problem, node_problem, warning
 
@@ -82,13 +82,13 @@ def _setting_changes(before: Mapping[str, str], after: Mapping[str, str]) -> Ite
             yield f"{name}: {show_value(before[name])} → {show_value(after[name])}"
 
 
-def lost_users(before: Setup, after: Setup) -> dict[str, str]:
+def lost_users(before: Setup, after: Setup) -> dict[str, Lockout]:
     """Return the users who can no longer log in, as `locked_out` does."""
     return locked_out(before.users, after.users) if after.users else {}
 
 
-def lost_user_problem(node: str, user: str, fault: str) -> Problem:
-    """Return the reason to restart no more nodes. `fault` is from `lost_users`."""
+def lost_user_problem(node: str, user: str, fault: Lockout) -> Problem:
+    """Return the reason to restart no more nodes."""
     message = f"since its restart, {node} {fault} the user {user}, which clients are using."
     hint = f"copy the user's line from '{_ACL_LIST}' into the config file or aclfile of every node, and "
     hint += f"restart {node} again"

@@ -50,6 +50,7 @@ def rare_things(nodes, origin):
 
 
 @pytest.mark.about("forming")
+@pytest.mark.every_turn
 def test_everything_survives_three_shards_then_five_then_one(server_kind, cluster, tmp_path):
     databases = 3 if server_kind == "valkey91" else 1
     settings = ("--cluster-databases", "3") if databases > 1 else ()
@@ -78,6 +79,7 @@ def test_everything_survives_three_shards_then_five_then_one(server_kind, cluste
 
 @pytest.mark.parametrize("server_kind", ["redis810", "valkey91"], indirect=True)
 @pytest.mark.smoke("valkey91")
+@pytest.mark.every_turn
 def test_a_backup_goes_into_newer_servers_but_not_back(server_kind, cluster, tmp_path):
     old, new, data = cluster(2, kind="redis70"), cluster(3, kind=server_kind), Data(1000)
     data.fill(old.form().address)
