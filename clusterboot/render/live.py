@@ -121,17 +121,19 @@ class LiveReporter(RunReporter):
             title.update(phase, description=page.text(self.title()).plain)
             page.parts.append(title)
             verdict = self.verdict
-            if self.speed.last is not None:
-                completed, total, noun = self.speed.completion
+            speed = self.speed  # read once, because a new phase may replace it while this thread draws
+            is_moving = speed.last is not None
+            if is_moving:
+                completed, total, noun = speed.completion
                 moves.update(bar, completed=completed, total=total, description=noun)
                 page.parts.append(moves)
-                _, *details = self.speed.progress_parts()  # the bar already shows the first part
+                _, *details = speed.progress_parts()  # the bar already shows the first part
                 page.line(f"  {', '.join(details)}", hang=2)
             elif verdict is not None:
                 bars.update(links, completed=verdict.links, total=verdict.total_links)
                 bars.update(nodes, completed=self.peak_ready_count, total=self.node_count)
                 page.parts.append(bars)
-            _add_nodes(page, self)
+            _add_nodes(page, self, is_moving=is_moving)
             is_retiring = self.phase is not None and self.phase.name == "retire"
             done = self.progress() if is_retiring else ""
             if done:
@@ -145,7 +147,7 @@ class LiveReporter(RunReporter):
         return draw
 
 
-def _add_nodes(page: Page, run: RunReporter) -> None:
+def _add_nodes(page: Page, run: RunReporter, *, is_moving: bool) -> None:
     """Add a line for each node or, if there are too many, the names of the nodes that are not ready."""
     target = run.target
     verdict = run.verdict
@@ -157,7 +159,7 @@ def _add_nodes(page: Page, run: RunReporter) -> None:
     states = words.node_states(healths)
     max_rows = min(MAX_ROWS, page.console.height - _LINES_BESIDE_TABLE)
     # While slots move, only nodes that are not ready are of interest.
-    if run.speed.last is None and len(states) <= max_rows:
+    if not is_moving and len(states) <= max_rows:
         sees = [_sees_cell(name, health, others=len(states) - 1) for name, health in healths.items()]
         shown: list[Part] = [(state, _STATE_STYLES.get(state, WARN)) for state in states.values()]
         page.line()
