@@ -47,7 +47,9 @@ class Binary(NamedTuple):
 
         A server does not start if its config file has a setting that it does not know.
         """
-        names = set() if self.is_redis_before(4) else {"cluster-announce-ip"}
+        names = set()
+        if not self.is_redis_before(4):
+            names.add("cluster-announce-ip")
         # A server that does not report its version may be a fork of an older version.
         if self.kind and not self.is_redis_before(6, 2):
             names.add("set-proc-title")
@@ -119,7 +121,8 @@ def _server_on_path() -> str | None:
 
 
 def _not_found_error(command: str) -> UsageError:
-    shown = command if command.startswith(("/", ".", "~")) else mask_password(command)
+    is_clearly_path = command.startswith(("/", ".", "~"))
+    shown = command if is_clearly_path else mask_password(command)
     if os.sep not in command:
         return _binary_error(f"{shown} was not found on PATH.", "install it, or give the path to the server")
     try:

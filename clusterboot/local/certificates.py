@@ -117,7 +117,7 @@ def _alternative_names(hosts: Collection[str]) -> str:
 def _failure_reason(error: OSError | subprocess.SubprocessError) -> str:
     if isinstance(error, OSError):
         return os_error_text(error)
-    stderr = getattr(error, "stderr", None) or b""
+    stderr = getattr(error, "stderr", None) or b""  # after a timeout, it may be None
     output = stderr.decode(errors="replace").strip()
     last_line = output.split("\n")[-1]
     return f"openssl failed ({last_line})"
@@ -179,7 +179,10 @@ def prepare_certificates(tls: Tls, hosts: Collection[str], directory: Path) -> t
 
 
 def _handshake_error(files: Certificates, host: str | None) -> str | None:
-    """Return why two nodes with these files could not connect to each other at `host`, or None."""
+    """Return why two nodes with these files could not connect to each other at `host`, or None.
+
+    If `host` is None, the names in the certificate are not checked.
+    """
     import ssl
 
     for path in files:

@@ -33,7 +33,7 @@ _KILL_SECONDS = 2.0
 
 def adopt_orphans() -> bool:
     """Become the parent of every descendant whose own parent exits. Return whether this worked (Linux)."""
-    return _prctl(_PR_SET_CHILD_SUBREAPER, 1)
+    return _prctl(_PR_SET_CHILD_SUBREAPER, value=1)
 
 
 def signal_on_parent_exit(parent: int, signum: int) -> None:
@@ -55,10 +55,10 @@ def _prctl(option: int, value: int) -> bool:
 
 
 class ProcessTree:
-    """The descendants of this process, and the members of the process group `group`."""
+    """The descendants of this process, and the members of the process group `group` unless that is 0."""
 
     def __init__(
-        self, subreaper: bool, excluded: Callable[[], Collection[int]] = tuple, group: int = 0
+        self, subreaper: bool, excluded: Callable[[], Collection[int]] = lambda: (), group: int = 0
     ) -> None:
         """`subreaper` is the result of `adopt_orphans`. `excluded` returns PIDs to skip, with descendants."""
         self._is_subreaper = subreaper
@@ -76,7 +76,7 @@ class ProcessTree:
         self._known = {pid for pid in self._known | below if _process_exists(pid)}
         running = set(self._known)
         if self._group and _group_exists(self._group):
-            running.add(self._group)
+            running.add(self._group)  # the group's ID stands for its members, which may be unknown
         return running
 
     def wait(self, deadline: float) -> bool:
@@ -106,7 +106,8 @@ class ProcessTree:
             try_on_process(os.killpg, self._group, signum)
         for pid in pids:
             with suppress(OSError):  # it may have exited
-                if not self._group or os.getpgid(pid) != self._group:
+                got_group_signal = self._group != 0 and os.getpgid(pid) == self._group
+                if not got_group_signal:
                     os.kill(pid, signum)
 
 
@@ -127,7 +128,7 @@ def descendants(pid: int, excluded: Collection[int] = ()) -> set[int]:
     tree = [pid]
     for member in tree:  # the list grows, so the loop also visits the children that it adds
         tree += children.get(member, [])
-    return set(tree[1:])
+    return set(tree[1:])  # without `pid` itself
 
 
 def _pids_with_parents() -> Iterator[tuple[int, int]]:
@@ -174,7 +175,8 @@ def make_directory(directory: str) -> int:
         os.mkdir(directory, 0o700)  # noqa: PTH102 (pathlib would double the startup time)
         with suppress(FileNotFoundError):  # another run's `remove_abandoned` removed it before we locked it
             lock = lock_directory(directory)
-            if os.path.samestat(os.fstat(lock), os.lstat(directory)):
+            is_still_there = os.path.samestat(os.fstat(lock), os.lstat(directory))
+            if is_still_there:
                 return lock
 
 

@@ -72,11 +72,12 @@ def spawn(
     deadline = time.monotonic() + timeout
     spawned.remove_stale_clusters()
     key = spawned.cluster_key(file, topology.all_nodes)
-    new = _new_cluster(topology, file)
-    recorded = spawned.read_cluster(key) or new
+    new_cluster = _new_cluster(topology, file)
+    recorded = spawned.read_cluster(key) or new_cluster
     local = spawned.local_nodes(topology.nodes)
     topology = _with_module_paths(topology, file)
-    silent = [node for node in local if not any_server_answers(node.host, node.port, tls=bool(topology.tls))]
+    has_tls = topology.tls is not None
+    silent = [node for node in local if not any_server_answers(node.host, node.port, tls=has_tls)]
     warnings = spawn_plan.difference_warnings(topology, local, recorded.nodes, passwords)
     unchanged = SpawnResult(data_kept=recorded.data_kept, warnings=warnings)
     if not silent:
@@ -84,12 +85,14 @@ def spawn(
     spawn_plan.check_spawnable(topology, file, silent, passwords)
     binary = find_server(topology.servers.command)
     with records.lock_record(key, wait=timeout) as record:
-        recorded = _cluster_in_use(key) or new
+        # Read it again, because another run may have changed it before we got the lock.
+        recorded = _cluster_in_use(key) or new_cluster
         root = records.make_servers_directory(key)
-        servers = [
-            spawn_plan.server_for(topology, node, root, passwords.get(node.name), binary.optional_settings)
-            for node in silent
-        ]
+        servers = []
+        for node in silent:
+            password = passwords.get(node.name)
+            server = spawn_plan.server_for(topology, node, root, password, optional=binary.optional_settings)
+            servers.append(server)
         plan = _checked_plan(servers, recorded)
         if not plan:
             return unchanged
@@ -99,7 +102,7 @@ def spawn(
             certificates = _prepare_tls(topology, root)
             restarted_empty = [server.name for server in empty if plan[server] == "empty"]
             check(empty, restarted_empty)
-            cluster = new._replace(nodes=recorded.nodes, data_kept=kept)
+            cluster = new_cluster._replace(nodes=recorded.nodes, data_kept=kept)
             _start(plan, binary, deadline, record, cluster)
         except BaseException:
             _undo_start(plan, record, recorded)
@@ -123,7 +126,8 @@ def _prepare_tls(topology: Topology, root: Path) -> tuple[Path, ...]:
     """Check or create the servers' certificates, unless the user has set their own. Return the new files."""
     if topology.tls is None:
         return ()
-    if topology.tls.ca and "tls-cert-file" in dict(topology.servers.config):
+    has_own_certificate = "tls-cert-file" in dict(topology.servers.config)
+    if topology.tls.ca and has_own_certificate:
         return ()
     # Each host once, in order.
     hosts = dict.fromkeys(node.host for node in topology.nodes if is_loopback(node.host))
@@ -181,6 +185,7 @@ def _start(
     plan: Mapping[Server, StartMode], binary: Binary, deadline: float, record: Record, cluster: SpawnedCluster
 ) -> None:
     """Start the servers in a plan, recording each server as part of `cluster` before it runs."""
+    # The loop takes the plan's servers out of `others`, which leaves the nodes whose records stay the same.
     others = {node.endpoint: node for node in cluster.nodes}
     former_processes = []
     for server in plan:
@@ -220,8 +225,10 @@ def _undo_start(plan: Iterable[Server], record: Record, former: SpawnedCluster) 
     """
     endpoints = {server.endpoint for server in plan}
     cluster = spawned.read_cluster(record.key)
-    if cluster is not None and any(node.running for node in cluster.nodes if node.endpoint in endpoints):
-        return
+    if cluster is not None:
+        planned = [node for node in cluster.nodes if node.endpoint in endpoints]
+        if any(node.running for node in planned):
+            return
     if former.nodes:
         record.write(spawned.encode(former))
     else:
@@ -256,7 +263,7 @@ def stop(
             spawned.remove_data(key)
             record.delete()
         else:
-            _save(record, cluster, running, time.monotonic() + save_timeout)
+            _save(record, cluster, running, deadline=time.monotonic() + save_timeout)
     stopped = tuple(node.name for node in running)
     exited = tuple(node.name for node in cluster.nodes if node not in running)
     return stopped, exited
@@ -264,7 +271,7 @@ def stop(
 
 def _terminate(running: Sequence[SpawnedNode]) -> None:
     names = {node.process: node.name for node in running if node.process is not None}
-    survivors = process.terminate(names)
+    survivors = process.terminate(list(names))
     problems = []
     for survivor in survivors:
         name = names[survivor]

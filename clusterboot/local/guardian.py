@@ -73,7 +73,7 @@ def main(directory: str, server: str, control: int, inherited: Sequence[int]) ->
     pid = os.fork()
     if pid == 0:
         try:
-            Guardian(directory, server, control, (*streams, *inherited)).guard()
+            Guardian(directory, server, control, command_fds=(*streams, *inherited)).guard()
         finally:
             os._exit(1)
     for fd in (control, *streams, *inherited):
@@ -111,8 +111,9 @@ class Guardian:
         self._input = io.BufferedReader(self._reader)
         self._server_pids: dict[int, int] = {}
         self._restarted: set[int] = set()
-        self._requests = -1  # the FIFO's descriptor; negative until `_open_directory` has run
-        self._command_pid = 0
+        self._is_directory_open = False
+        self._requests = -1  # the FIFO's descriptor, once there is one
+        self._command_pid = 0  # while no command is running
         self._leads_group = False
         self._tree: cleanup.ProcessTree | None = None
         self._exited_at = 0.0
@@ -151,8 +152,8 @@ class Guardian:
         with suppress(ChildProcessError):
             # A server that is a script may have left processes behind.
             for _ in _reap_children():
-                pass
-            cleanup.ProcessTree(self._is_subreaper).terminate(0.0)
+                pass  # their exit statuses do not matter
+            cleanup.ProcessTree(self._is_subreaper).terminate(grace=0.0)
         cleanup.remove_directory(self._directory)
 
     def _stop_command(self) -> None:
@@ -205,7 +206,7 @@ class Guardian:
     def _open_directory(self) -> None:
         # Keep other guardians from removing the directory. The lock is released when this process exits.
         cleanup.lock_directory(self._directory)
-        self._requests = 0
+        self._is_directory_open = True
         with suppress(OSError):  # some file systems have no FIFOs; `own_servers` then says so
             os.mkfifo(f"{self._directory}/{REQUESTS}", 0o600)
             # As a writer too, so that it never reads the end of the input.
@@ -224,15 +225,15 @@ class Guardian:
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
 
     def _start_server(self, port: int) -> None:
-        if self._requests < 0:
+        if not self._is_directory_open:
             self._open_directory()
         parent = os.getpid()
         pid = os.fork()
         if pid == 0:
             try:
-                os.setpgid(0, 0)
+                os.setpgid(0, 0)  # lead a new process group
                 cleanup.signal_on_parent_exit(parent, signal.SIGKILL)
-                _reset_signals(())
+                _reset_signals(ignore=())
                 os.umask(0o077)
                 os.chdir(f"{self._directory}/{port}")
                 log = os.open(LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
@@ -280,7 +281,7 @@ class Guardian:
         for fd in self._command_fds:
             os.close(fd)
         with open(errno_reader, "rb") as report:  # noqa: PTH123
-            reason = report.read()
+            reason = report.read()  # empty if the exec succeeded, which closes the pipe
         if reason:
             os.waitpid(pid, 0)
             self._send(f"failed {reason.decode()} 0")

@@ -74,8 +74,16 @@ class GuardianClient:
         self._unread = b""
         self._lock: int | None = None
         self._socket, control = socket.socketpair()
-        streams = None if runs_command else subprocess.DEVNULL
-        inherited = _inheritable_fds() if runs_command else []
+        if runs_command:
+            streams = None  # the same as ours
+            inherited = _inheritable_fds()
+            cwd = None
+            process_group = 0  # a new one
+        else:
+            streams = subprocess.DEVNULL
+            inherited = []
+            cwd = "/"
+            process_group = None
         arguments = (str(self.directory), server, control.fileno(), inherited)
         argv, env = python_command("clusterboot.local.guardian.main", *arguments)
         with control:
@@ -86,9 +94,9 @@ class GuardianClient:
                 stderr=streams,
                 pass_fds=[control.fileno(), *inherited],
                 env=env,
-                cwd=None if runs_command else "/",
+                cwd=cwd,
+                process_group=process_group,
                 # A command needs the terminal, so it must stay in our session.
-                process_group=0 if runs_command else None,
                 start_new_session=not runs_command,
             )
         try:
@@ -110,10 +118,12 @@ class GuardianClient:
     def poll(self) -> None:
         """Handle the lines that the guardian has sent. Raises ClusterbootError if it was killed."""
         with suppress(BlockingIOError):
+            # While the guardian is running, this raises BlockingIOError after the last line.
             self._receive_until_closed(socket.MSG_DONTWAIT)
             raise _guardian_killed_error()
 
     def _handle(self, verb: str, first: int, second: int) -> None:
+        """Handle one line. The docstring of `guardian` says what the two numbers mean for each verb."""
         if verb == "started":
             self.pids[first] = second
         elif verb == "ended":
@@ -138,7 +148,7 @@ class GuardianClient:
 
     def close(self) -> None:
         """Stop everything and clean up, even if the guardian was killed. May raise ClusterbootError."""
-        if self._socket.fileno() < 0:
+        if self._socket.fileno() < 0:  # already closed
             return
         deadline = time.monotonic() + _CLOSE_SECONDS
         with suppress(OSError):
@@ -183,7 +193,7 @@ class GuardianClient:
             try:
                 data = self._socket.recv(65536, flags)
             except (TimeoutError, BlockingIOError):
-                raise
+                raise  # unlike other OSErrors, these do not mean that the guardian is gone
             except OSError:
                 return
             if not data:
@@ -204,7 +214,8 @@ def throwaway_directory(file: Path) -> Path | None:
 def _inheritable_fds() -> list[int]:
     """Return this process's inheritable descriptors, except for the standard streams."""
     inheritable = []
-    for fd in map(int, os.listdir("/dev/fd")):  # noqa: PTH208
+    for name in os.listdir("/dev/fd"):  # noqa: PTH208
+        fd = int(name)
         # The descriptor that was used to list /dev/fd is already closed.
         with suppress(OSError):
             if fd > 2 and os.get_inheritable(fd):
@@ -219,7 +230,7 @@ def _guardian_killed_error() -> ClusterbootError:
 
 
 def find_command(name: str) -> str:
-    """Return the path of a command. Raises NotStarted if it does not exist or cannot be executed."""
+    """Return the path of a command. Raises CommandNotStarted if it does not exist or cannot be executed."""
     if os.sep in name:
         candidates = [name]
     else:
@@ -237,7 +248,7 @@ def find_command(name: str) -> str:
             return path
         if not reason:
             reason = "it is a directory" if is_directory else "permission denied"
-    if name and reason:
+    if name and reason:  # an empty name finds the directories on PATH themselves
         raise _not_executable_error(name, reason)
     hint = "check its name; the command after -- is run without a shell"
     if " " in name:
@@ -265,10 +276,11 @@ def execute(
     """Run `command` to completion and return its exit status, or 128 + n if signal n killed it.
 
     From this point on, signals are forwarded to the command instead of terminating this process. Raises
-    NotStarted if the command cannot be executed, and ClusterbootError if the guardian was killed.
+    CommandNotStarted if the command cannot be executed, and ClusterbootError if the guardian was killed.
     """
     path = find_command(command[0])
-    group = 0 if _foreground_group() is None else os.getpgrp()
+    has_terminal = _foreground_group() is not None
+    group = os.getpgrp() if has_terminal else 0  # 0 gives the command a new group
     wakeup_fd, poller = cleanup.open_wakeup_pipe()
     for forwarded in _FORWARDED_SIGNALS:
         if forwarded not in ignore:
@@ -287,9 +299,13 @@ def execute(
             for signum in os.read(wakeup_fd, 256):
                 # If the command has started, a signal from the terminal has already reached it.
                 from_terminal = signum in _TERMINAL_SIGNALS and _foreground_group() == os.getpgrp()
-                if not (from_terminal and guardian.command_pid):
-                    guardian.send("signal", signum)
-    return guardian.exit_status if guardian.exit_status >= 0 else 128 - guardian.exit_status
+                if from_terminal and guardian.command_pid:
+                    continue
+                guardian.send("signal", signum)
+    if guardian.exit_status >= 0:
+        return guardian.exit_status
+    killed_by = -guardian.exit_status
+    return 128 + killed_by
 
 
 def _foreground_group() -> int | None:

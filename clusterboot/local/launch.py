@@ -63,7 +63,7 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
     output = f": {lines}" if lines else " with no output"
     hint = "fix servers.config (or 'run --set'), or choose another server"
     # On a full disk, servers log only "can't update cluster config file", or nothing at all.
-    outer_directory = server.directory.parent.parent
+    outer_directory = server.directory.parent.parent  # the one that holds the cluster's directory
     if shutil.disk_usage(outer_directory).free < _MIN_FREE_BYTES:
         hint = f"free up space, because the disk that holds {outer_directory} is full"
     return server.problem("server-died", f"the server exited immediately ({how}){output}.", hint=hint)
@@ -86,7 +86,7 @@ def with_unprotected_bus(server: Server, offset: int = 0) -> Server | None:
 
 def no_answer_problem(server: Server, timeout: float) -> Problem:
     """Return the problem for a running server that has not answered within `timeout` seconds."""
-    lines = last_lines(read_log(server, 0))
+    lines = last_lines(read_log(server, offset=0))
     log = f"; its log ends with: {lines}" if lines else ""
     message = f"the server started but did not answer on port {server.port} in {round(timeout, 1):g} s{log}."
     hint = "check bind and unixsocket in servers.config (or 'run --set'), or increase --timeout"
@@ -122,7 +122,8 @@ def last_lines(log: str) -> str:
         if level not in _LOW_LEVELS and not text.startswith(_NOISE):
             errors.append(text)
     relevant = errors or texts
-    joined = " / ".join(truncate_with_note(text.rstrip(), _MAX_CHARACTERS) for text in relevant[-_MAX_LINES:])
+    shortened = [truncate_with_note(text.rstrip(), _MAX_CHARACTERS) for text in relevant[-_MAX_LINES:]]
+    joined = " / ".join(shortened)
     printable = "".join(letter if letter.isprintable() else "�" for letter in joined)
     return printable.rstrip(".")
 
@@ -161,13 +162,14 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
         with process.defer_signals():
             for server in batch:
                 started[server.endpoint] = _launch(binary, server)
-            record([child.process for child in started.values()])
+            record([launched.process for launched in started.values()])
             for server in batch:
                 # If the child has already died, `check` reports why.
                 with suppress(BrokenPipeError), started[server.endpoint].gate as gate:
                     gate.write(b"\n")
 
     def check(server: Server) -> Server | Problem | None:
+        """Return None if it answers, a problem if it has died, and otherwise the server to wait for."""
         launched = started[server.endpoint]
         status = launched.child.poll()
         if status is None:
@@ -182,7 +184,7 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
         wait_for_servers(servers, check, deadline)
     except BaseException:
         with process.defer_signals():
-            process.terminate([child.process for child in started.values() if child.process])
+            process.terminate([launched.process for launched in started.values() if launched.process])
             for directory in created:
                 shutil.rmtree(directory, ignore_errors=True)
         raise

@@ -153,7 +153,9 @@ class OwnServer(ABC):
     @property
     def has_keys_on_disk(self) -> bool:
         """Whether it would start with keys, if only with those of its own last snapshot."""
-        return self.has_all_keys_on_disk or (self._keeps_files and self._rdb_file.exists())
+        if self.has_all_keys_on_disk:
+            return True
+        return self._keeps_files and self._rdb_file.exists()
 
     def discard_old_keys(self) -> None:
         """Delete an RDB file that nothing keeps current, because it would bring back deleted keys.
@@ -194,7 +196,9 @@ class OwnServer(ABC):
         if status is not None:
             problem = launch.exited_problem(self.server, status, self._log_offset)
             raise NodeFailed(problem.with_hint(f"fix that, then retry; its log is {self.directory / LOG}"))
-        return self.state == "stopped" or not is_answering(self.server)
+        if self.state == "stopped":  # the new process does not exist yet
+            return True
+        return not is_answering(self.server)
 
 
 class _GuardedServer(OwnServer):
@@ -227,7 +231,8 @@ class _SpawnedServer(OwnServer):
     def __init__(
         self, node: Node, password: str | None, key: str, cluster: spawned.SpawnedCluster, command: str | None
     ) -> None:
-        self._recorded = next(other for other in cluster.nodes if other.endpoint == (node.host, node.port))
+        endpoint = Endpoint(node.host, node.port)
+        self._recorded = next(recorded for recorded in cluster.nodes if recorded.endpoint == endpoint)
         super().__init__(node, self._recorded.directory, password)
         self._key = key
         self._data_kept = cluster.data_kept
@@ -305,7 +310,8 @@ def _spawned_servers(
     for node in spawned.local_nodes(topology.nodes):
         if Endpoint(node.host, node.port) in recorded:
             _, password = credentials[node.name]
-            servers[node.name] = _SpawnedServer(node, password, key, cluster, topology.servers.command)
+            command = topology.servers.command
+            servers[node.name] = _SpawnedServer(node, password, key=key, cluster=cluster, command=command)
     return servers
 
 
@@ -346,8 +352,9 @@ class FaultLock:
 
     def __init__(self, servers: Mapping[str, OwnServer]) -> None:
         """Open the lock of the cluster that has these servers."""
-        server, *_ = servers.values()
-        self._descriptor = os.open(server.directory.parent / _LOCK_FILE, os.O_CREAT | os.O_RDWR, 0o600)
+        any_server, *_ = servers.values()
+        cluster_directory = any_server.directory.parent
+        self._descriptor = os.open(cluster_directory / _LOCK_FILE, os.O_CREAT | os.O_RDWR, 0o600)
 
     def try_acquire(self) -> bool:
         """Take the lock if it is free, and return whether that worked."""

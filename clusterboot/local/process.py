@@ -122,8 +122,8 @@ def terminate(processes: Collection[Process]) -> list[Process]:
         for process in running:
             send_signal(process, signum)
             send_signal(process, signal.SIGCONT)  # a paused process handles SIGTERM only after this
-        running = _wait_for_exit(running)
-    return running
+        survivors = _wait_for_exit(running)
+    return survivors
 
 
 def _wait_for_exit(running: list[Process]) -> list[Process]:
@@ -152,7 +152,8 @@ def _start_time_linux(pid: int) -> str | None:
         fields = _stat_fields(pid)
         # The state is that of the main thread. The ports stay open until the last thread has exited.
         threads = int(fields[_THREADS_INDEX])
-        if fields[_STATE_INDEX] in ("Z", "X") and threads <= 1:
+        is_zombie_or_dead = fields[_STATE_INDEX] in ("Z", "X")
+        if is_zombie_or_dead and threads <= 1:
             return None
         return fields[_START_TIME_INDEX]
     return None

@@ -79,6 +79,7 @@ class Server:
             if may_be_secret(name):
                 secrets.append(value.strip())
             if name.lower() == "user":  # servers also repeat the one word that they reject
+                # Any word after the username may be a password, unless it is short or starts like a rule.
                 secrets += re.findall(r"(?<= )[^-+~&%( ]\S{3,}", value)
         nonempty = [secret for secret in secrets if secret]
         # Longest first, because a shorter secret may be part of a longer one.
@@ -87,7 +88,9 @@ class Server:
     @property
     def configuration(self) -> tuple[Setting, ...]:
         """The settings in its config file. By default it has no persistence and binds to its own address."""
-        fixed = {"port": "0", "tls-port": str(self.port)} if self.tls else {"port": str(self.port)}
+        fixed = {"port": str(self.port)}
+        if self.tls:
+            fixed = {"port": "0", "tls-port": str(self.port)}  # port 0 turns off connections without TLS
         fixed |= {"dir": ".", "pidfile": PIDFILE, "daemonize": "no"}
         fixed |= {"cluster-enabled": "yes", "cluster-config-file": "nodes.conf"}
         _, bus_port = self.ports
@@ -206,7 +209,7 @@ def check_ports(servers: Sequence[Server]) -> None:
     for server in servers:
         for port, port_kind in zip(server.ports, ("port", "bus port"), strict=True):
             own = f"the {port_kind} of {server.name}"
-            owner = owners.setdefault((server.host, port), own)
+            owner = owners.setdefault((server.host, port), own)  # the first to claim a port owns it
             if owner != own:
                 message = f"its {port_kind} {port} is also {owner}."
                 hint = "give one of the nodes different ports"
@@ -247,7 +250,7 @@ def unsaved_problem(name: str, reason: str, hint: str) -> Problem:
 def is_listening(host: str, port: int) -> bool:
     """Return whether any process listens on a port."""
     try:
-        socket.create_connection((host, port), 1.0).close()
+        socket.create_connection((host, port), timeout=1.0).close()
     except OSError as error:
         return not isinstance(error, ConnectionRefusedError)  # a listener with a full queue does not answer
     return True
@@ -257,7 +260,7 @@ def is_answering(server: Server) -> bool:
     """Return whether this server answers, even with an error. Raises NodeFailed if another has its port."""
     reply = ""
     with suppress(OSError):
-        connection = send(server.endpoint, server.directory, "INFO server", 1.0)
+        connection = send(server.endpoint, server.directory, "INFO server", timeout=1.0)
         reply = read_reply(connection)
     if not reply:
         return False
@@ -322,14 +325,14 @@ def any_server_answers(host: str, port: int, *, tls: bool = False) -> bool:
 
     With `tls`, any server that completes a TLS handshake counts too.
     """
-    with suppress(OSError), socket.create_connection((host, port), 1.0) as connection:
+    with suppress(OSError), socket.create_connection((host, port), timeout=1.0) as connection:
         connection.sendall(b"PING\r\n")
         reply_type = connection.recv(1)
         if reply_type in (b"+", b"-"):
             return True
     if tls:
         with suppress(OSError):
-            connection = socket.create_connection((host, port), 1.0)
+            connection = socket.create_connection((host, port), timeout=1.0)
             _with_tls(connection, config={}).close()
             return True
     return False

@@ -26,7 +26,10 @@ def merge_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) ->
             else:
                 layer[name] = [value]
         values |= layer
-    return tuple((name, value) for name, lines in values.items() for value in lines)
+    merged: list[Setting] = []
+    for name, lines in values.items():
+        merged += [(name, value) for value in lines]
+    return tuple(merged)
 
 
 def with_module_paths(settings: Iterable[Setting], directories: Sequence[Path]) -> tuple[Setting, ...]:

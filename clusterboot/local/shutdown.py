@@ -46,7 +46,10 @@ def stop_order(
             connection = send(node.endpoint, node.directory, "INFO", _INFO_SECONDS)
             reply = read_reply(connection)
         info = set(reply.splitlines())
-        if not reply.startswith("-") and not is_info_from(node.directory, reply):
+        is_error = reply.startswith("-")
+        is_replica = "role:slave" in info
+        has_lost_primary = is_replica and "master_link_status:down" in info
+        if not is_error and not is_info_from(node.directory, reply):
             # Either nothing answered, or a different server is on its port.
             hint = f"if it is suspended, resume it with 'kill -CONT {node.pid}', then rerun the same "
             hint += "command; no server has been stopped"
@@ -58,16 +61,16 @@ def stop_order(
             hint = "wait for the script to finish, or stop it with SCRIPT KILL or FUNCTION KILL, then rerun "
             hint += "the same command"
             problems.append(unsaved_problem(node.name, "it is busy with a script or a function", hint))
-        elif reply.startswith("-"):
+        elif is_error:
             hint = "restore the password that the server was started with, then rerun the same command"
             problems.append(unsaved_problem(node.name, reply.removeprefix("-"), hint))
-        elif others_died and "role:slave" in info and "master_link_status:down" in info:
+        elif others_died and has_lost_primary:
             reason = "it replicates a server that has exited, and may have the only copy of them"
             hint = "wait up to 30 seconds for it to take over, then rerun the same command; if it does not "
             hint += f"take over, run '{STATUS}' for the next step"
             problem = unsaved_problem(node.name, reason, hint)
             problems.append(problem._replace(exit=Exit.REFUSED))
-        if "role:slave" in info:
+        if is_replica:
             replicas.append(node)
         else:
             primaries.append(node)
@@ -93,8 +96,8 @@ def save_and_stop(nodes: Sequence[SpawnedNode], deadline: float) -> None:
         connection.settimeout(_seconds_left(deadline))
         # SHUTDOWN replies only if it fails.
         error = read_reply(connection).removeprefix("-")
-        while not error and node.running and _seconds_left(deadline) > _POLL_SECONDS:
-            time.sleep(_POLL_SECONDS)
+        if not error:
+            _wait_for_exit(node, deadline)
         log = f"for details, see {node.log}"
         if error:
             hint = f"free up space if its disk is full, then {retry_hint}; {log}"
@@ -108,10 +111,18 @@ def save_and_stop(nodes: Sequence[SpawnedNode], deadline: float) -> None:
     raise_problems(problems)
 
 
+def _wait_for_exit(node: SpawnedNode, deadline: float) -> None:
+    while node.running and _seconds_left(deadline) > _POLL_SECONDS:
+        time.sleep(_POLL_SECONDS)
+
+
 def exited_cleanly(node: SpawnedNode) -> bool:
     """Return whether a server has shut down cleanly. It removes its PID file only after it has saved."""
-    return not (node.running or (node.directory / PIDFILE).exists())
+    if node.running:
+        return False
+    return not (node.directory / PIDFILE).exists()
 
 
 def _seconds_left(deadline: float) -> float:
+    """Return the time until `deadline`, but never 0, which would make a socket non-blocking."""
     return max(_POLL_SECONDS, deadline - time.monotonic())

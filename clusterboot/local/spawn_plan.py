@@ -45,21 +45,25 @@ def check_spawnable(
     problems: list[Problem] = []
 
     def refuse(message: str, hint: str, node: str | None = None) -> None:
-        problems.append(Problem("spawn-unsupported", message, node, hint=hint, exit=Exit.USAGE))
+        problems.append(Problem("spawn-unsupported", message, node=node, hint=hint, exit=Exit.USAGE))
 
     if throwaway_directory(file):
         refuse("this is a throwaway cluster, and a spawned server would outlive it.", f"run '{HEAL}'")
-    if topology.tls and topology.tls.verify and topology.tls.ca is None:
+    tls = topology.tls
+    needs_public_ca = tls is not None and tls.verify and tls.ca is None
+    if needs_public_ca:
         hint = "use 'tls: {ca: tls/ca.pem}'; --spawn creates the file"
         refuse(
             "spawned servers cannot get a certificate from a public CA, and the topology has no tls.ca.", hint
         )
-    if len({passwords.get(node.name) for node in nodes}) > 1:
+    distinct_passwords = {passwords.get(node.name) for node in nodes}
+    if len(distinct_passwords) > 1:
         hint = "use the same auth for all nodes, or start the servers yourself"
         refuse("servers with different passwords cannot be spawned yet.", hint)
     for node in nodes:
-        if node.auth is not None and node.auth.username not in (None, "default"):
-            message = f"{node.name}: a server with the user {node.auth.username} cannot be spawned yet."
+        username = node.auth.username if node.auth else None
+        if username is not None and username != "default":
+            message = f"{node.name}: a server with the user {username} cannot be spawned yet."
             refuse(message, "use the default user, or start the server yourself", node.name)
     raise_problems(problems)
 
@@ -141,21 +145,24 @@ def difference_warnings(
     """
     running = {server.endpoint: server for server in recorded if server.running}
     command = topology.servers.command
-    path = command
+    wanted_binary = command
     if command:
-        with suppress(UsageError):  # there is no such file
-            path = locate(command)
+        with suppress(UsageError):  # if there is no such file, compare with the command as it is written
+            wanted_binary = locate(command)
     names_by_difference = defaultdict(list)
     for node in nodes:
         server = running.get(Endpoint(node.host, node.port))
         if server is None:
             continue
-        if path is not None and server.binary not in ("", path):
+        are_binaries_known = wanted_binary is not None and server.binary != ""
+        if are_binaries_known and server.binary != wanted_binary:
             names_by_difference[f"{server.binary}, but servers.command is now {command}"].append(node.name)
         with suppress(OSError):
             old = _unquoted(read_config(server.directory))
             root = server.directory.parent
-            wanted = server_for(topology, node, root, passwords.get(node.name), optional=dict(old))
+            # An optional setting that the server was started without is no difference.
+            old_names = {name for name, _ in old}
+            wanted = server_for(topology, node, root, passwords.get(node.name), optional=old_names)
             differing_lines = set(old).symmetric_difference(_unquoted(wanted.configuration))
             settings = sorted({name for name, _ in differing_lines})
             if settings:
@@ -215,7 +222,10 @@ def link_saved_keys(binary: Binary, server: Server, *, killed: bool) -> None:
         aof_dir = server.directory / new["appenddirname"]
         aof_exists = aof.exists()
         if not binary.is_redis_before(7):
-            aof_exists |= (aof_dir / f"{aof.name}.manifest").exists()
+            # Since Redis 7.0, an AOF is a directory of files with a manifest.
+            manifest = aof_dir / f"{aof.name}.manifest"
+            if manifest.exists():
+                aof_exists = True
         loads_aof = new["appendonly"] == "yes"
         if not rdb.exists():
             return

@@ -126,8 +126,15 @@ def _read_clusters() -> tuple[dict[str, SpawnedCluster], tuple[Problem, ...]]:
 
 def local_nodes(nodes: Iterable[Node]) -> list[Node]:
     """Return the loopback nodes, each with the IP address on which its server listens."""
-    local = (node for node in nodes if is_loopback(node.host))
-    return [node if is_loopback_address(node.host) else node._replace(host="127.0.0.1") for node in local]
+    local = []
+    for node in nodes:
+        if not is_loopback(node.host):
+            continue
+        if is_loopback_address(node.host):
+            local.append(node)
+        else:  # a name, such as localhost
+            local.append(node._replace(host="127.0.0.1"))
+    return local
 
 
 def cluster_key(file: Path, nodes: Iterable[Node]) -> str:
@@ -141,21 +148,20 @@ def cluster_key(file: Path, nodes: Iterable[Node]) -> str:
     path = STDIN if str(file) == STDIN else str(file.resolve())
     addresses = sorted(node.address for node in nodes)
     with_addresses = " ".join([path, *addresses])
-    if path == STDIN:
-        path = with_addresses
-    at_path = read_cluster(path)
-    if at_path is not None and _listed_servers(nodes, at_path):
-        return path
+    usual_key = with_addresses if path == STDIN else path
+    usual_cluster = read_cluster(usual_key)
+    if usual_cluster is not None and _listed_servers(nodes, usual_cluster):
+        return usual_key
     clusters, _ = _read_clusters()
     for key, cluster in clusters.items():
-        if str(cluster.file) == path:
+        if str(cluster.file) == usual_key:
             if _listed_servers(nodes, cluster):
                 return key
         elif _has_moved(cluster, nodes):
             return key
-    if at_path is not None and at_path.in_use:
+    if usual_cluster is not None and usual_cluster.in_use:
         return with_addresses
-    return path
+    return usual_key
 
 
 def _listed_servers(nodes: Iterable[Node], cluster: SpawnedCluster) -> set[Endpoint]:
@@ -167,9 +173,12 @@ def _listed_servers(nodes: Iterable[Node], cluster: SpawnedCluster) -> set[Endpo
 def _has_moved(cluster: SpawnedCluster, nodes: Iterable[Node]) -> bool:
     """Return whether `nodes` lists all of the cluster's servers, and its recorded file lists none of them."""
     with suppress(ClusterbootError):
-        if len(_listed_servers(nodes, cluster)) == len(cluster.nodes):
-            in_file = read(cluster.file, _READ_SECONDS).all_nodes if cluster.file.exists() else ()
-            return not _listed_servers(in_file, cluster)
+        if len(_listed_servers(nodes, cluster)) != len(cluster.nodes):
+            return False
+        if not cluster.file.exists():
+            return True
+        in_file = read(cluster.file, _READ_SECONDS).all_nodes
+        return not _listed_servers(in_file, cluster)
     return False
 
 
@@ -188,7 +197,10 @@ def record_key_by_name(name: str) -> str | None:
 
 def check_machine(key: str, cluster: SpawnedCluster | None) -> None:
     """Raise Refused if the servers were spawned on another machine that shares this state directory."""
-    if cluster is None or cluster.boot == process.boot_id() or cluster.machine == machine_name():
+    if cluster is None:
+        return
+    is_this_machine = cluster.boot == process.boot_id() or cluster.machine == machine_name()
+    if is_this_machine:
         return
     message = f"the servers of {cluster.file} were spawned on another machine, {cluster.machine}."
     path = records.record_path(key)
@@ -206,11 +218,14 @@ def remove_stale_clusters() -> None:
     """Remove the clusters that a reboot of this machine has stopped, unless their data is kept."""
     clusters, _ = _read_clusters()
     for key, cluster in clusters.items():
-        if cluster.data_kept or cluster.machine != machine_name() or cluster.boot == process.boot_id():
+        if cluster.data_kept:
+            continue
+        stopped_by_reboot = cluster.machine == machine_name() and cluster.boot != process.boot_id()
+        if not stopped_by_reboot:
             continue
         # Skip a locked or corrupt record. Any command that needs the record reports the problem.
         with suppress(ClusterbootError), records.lock_record(key, wait=0) as record:
-            if read_cluster(key) == cluster:
+            if read_cluster(key) == cluster:  # another run may have changed it before we got the lock
                 remove_data(key)
                 record.delete()
 
@@ -246,8 +261,12 @@ def decode(key: str, data: dict[str, Any]) -> SpawnedCluster:
     """
     root = records.servers_directory(key)
     try:
-        name, file, machine, boot = (_typed_field(data, field, str) for field in _CLUSTER_FIELDS)
-        nodes = tuple(_decode_node(node, root, boot) for node in _typed_field(data, "nodes", list))
+        name = _typed_field(data, "name", str)
+        file = _typed_field(data, "file", str)
+        machine = _typed_field(data, "machine", str)
+        boot = _typed_field(data, "boot", str)
+        entries = _typed_field(data, "nodes", list)
+        nodes = tuple(_decode_node(entry, root, boot) for entry in entries)
     except (KeyError, TypeError) as error:
         reason = f"{error.args[0]!r} is missing or has an invalid value"
         raise records.corrupt_error(records.record_path(key), reason) from None
