@@ -28,6 +28,7 @@ def deferred_reporter(open_screen: Callable[[Clock], RunReporter]) -> Iterator[R
     """Yield a reporter that buffers events with their times, until it calls `open_screen`."""
     events: deque[tuple[float, Event]] = deque()
     screen: RunReporter | None = None
+    stack = ExitStack()  # closes the screen
     loop = asyncio.get_running_loop()
 
     def event_time() -> float:
@@ -40,7 +41,7 @@ def deferred_reporter(open_screen: Callable[[Clock], RunReporter]) -> Iterator[R
     def show() -> None:
         nonlocal screen
         if screen is None:
-            screen = stack.enter_context(open_screen(event_time))
+            screen = stack.enter_context(open_screen(event_time))  # the event times are the screen's clock
         while events:
             _, event = events[0]
             screen(event)
@@ -61,7 +62,7 @@ def deferred_reporter(open_screen: Callable[[Clock], RunReporter]) -> Iterator[R
             timer.cancel()
             timer = loop.call_later(_AFTER_LOOK_SECONDS, show_early)
 
-    with ExitStack() as stack:
+    with stack:
         try:
             yield report
         finally:

@@ -73,6 +73,6 @@ def _entry(match: re.Match[str], chapter: str, page: str) -> Entry:
 def _section(page: str, anchor: str) -> str:
     """Return the text of the section that a link's anchor points to."""
     heading = anchor.replace("-", " ")
-    after_heading = re.split(rf"(?i)\n### {heading}\n", page)[1]
+    _, after_heading, *_ = re.split(rf"(?i)\n### {heading}\n", page)
     section, _, _ = after_heading.partition("\n#")
     return section.strip()

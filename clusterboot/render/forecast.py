@@ -35,8 +35,8 @@ def summary(forecast: Forecast) -> str:
             counts.append(f"{old} → {count_of(new, singular, plural)}")
         elif new:
             counts.append(count_of(new, singular, plural))
-    changes = list(_other_changes(forecast))
-    return "; ".join(", ".join(clause) for clause in (counts, changes) if clause)
+    clauses = [", ".join(counts), ", ".join(_other_changes(forecast))]
+    return "; ".join(clause for clause in clauses if clause)
 
 
 def _counts(places: Places, down: frozenset[str]) -> tuple[int, int, int]:
@@ -60,8 +60,11 @@ def _other_changes(forecast: Forecast) -> Iterator[str]:
     for name in before.keys() & after.keys():
         old = before[name].primary
         new = after[name].primary
+        if not old or not new:
+            continue  # it is a primary before or after the run
         # A replica that follows its primary's successor stays in its shard.
-        if old and new and successors.get(old, old) != new:
+        shard_primary = successors.get(old, old)
+        if new != shard_primary:
             moved += 1
     if moved:
         yield count_of(moved, "replica moves", "replicas move")
@@ -87,7 +90,8 @@ def _describe_now(forecast: Forecast, name: str, balanced: BalanceTotals | None)
         return f"down, {large_count(len(old.slots), 'slot')}" if old.slots else "down"
     if old.primary:
         new = forecast.after.get(name)
-        moves = new is not None and new.primary not in (None, old.primary)
+        new_primary = new.primary if new else None
+        moves = new_primary is not None and new_primary != old.primary
         return f"replica of {sanitize(node_label(old.primary))}" if moves else "replica"
     if balanced and name in balanced.before:
         return f"primary, {share_of(balanced.by, balanced.before, name)}"

@@ -96,7 +96,7 @@ def _flowchart(
         if ranges:
             labels[name] += f"<br/>{ranges}"
     if not zones:
-        zones = {None: list(slots)}
+        zones = {None: list(slots)}  # None holds the nodes that are in no zone
     lines = ["flowchart LR"]
     for index, (zone, inside) in enumerate(zones.items()):
         boxes = [f'  {ids[name]}["{labels[name]}"]' for name in inside]
@@ -192,7 +192,8 @@ def _node_table(result: UpResult, max_rows: int) -> list[str]:
     named = any(row.name != row.address for row in result.nodes)
     header = ["node", "address"] if named else ["node"]
     header += ["role", "slots", "state", "version"]
-    lines = ["", _table_row(header), "|---" * len(header) + "|"]
+    separator = "|---" * len(header) + "|"
+    lines = ["", _table_row(header), separator]
     for row in result.nodes[:max_rows]:
         cells = [_escape_cell(row.name)]
         if named:
@@ -210,8 +211,9 @@ def _diagrams(result: UpResult) -> Sequence[str]:
     """Return two diagrams: the primaries with arrows to their replicas, and the MEETs between nodes."""
     planned = result.forecast
     places = planned.after if planned else {row.name: row for row in result.nodes}
-    known = planned is None or planned.slots_known
-    slots = {name: place.slots.summary if known else "" for name, place in places.items()}
+    slots_known = planned is None or planned.slots_known
+    slots = {name: place.slots.summary if slots_known else "" for name, place in places.items()}
+    # Primaries get no arrow, and neither does a replica whose primary is not in the diagram.
     arrows = [(place.primary, "-->", name) for name, place in places.items() if place.primary in slots]
     shards = _flowchart(slots, arrows)
     if result.dry_run:
@@ -219,9 +221,14 @@ def _diagrams(result: UpResult) -> Sequence[str]:
     else:
         sent = [done.step for done in result.steps if isinstance(done.step, Meet)]
         steps = tuple(dict.fromkeys(sent))  # one arrow for a MEET that was sent again
-    met = {end: "" for step in steps for end in (step.node, step.peer)}  # this diagram shows no slots
+    met = {}
+    for step in steps:
+        # This diagram shows no slots.
+        met[step.node] = ""
+        met[step.peer] = ""
     meets = _flowchart(met, [(step.node, "-->|MEET|", step.peer) for step in steps])
-    if len(result.nodes) > _MAX_DIAGRAM_NODES or required_limits(shards) or required_limits(meets):
+    exceeds_limits = any(required_limits(diagram) for diagram in (shards, meets))
+    if len(result.nodes) > _MAX_DIAGRAM_NODES or exceeds_limits:
         return _NO_DIAGRAMS
     lines = ["", f"```mermaid\n{shards}```"]
     if steps:

@@ -47,7 +47,8 @@ def group_problems(problems: Iterable[Problem]) -> list[Group]:
     problems_by_key: dict[object, dict[str, Problem]] = {}
     for problem in problems:
         before, node, after = _split_at_node(problem)
-        key = (problem.code, problem.location, before, bool(node), after, format_advice(problem))
+        has_node = node != ""
+        key = (problem.code, problem.location, before, has_node, after, format_advice(problem))
         by_node = problems_by_key.setdefault(key, {})
         by_node.setdefault(node, problem)
     groups = []
@@ -63,8 +64,12 @@ def _split_at_node(problem: Problem) -> tuple[str, str, str]:
     node = problem.node
     if not node:
         return message, "", ""
+    # The name must be a whole word, although punctuation may follow it.
     mention = re.search(rf"(?<!\S){re.escape(node)}{_ADDRESS}(?=[.,:;]?(?!\S))", message)
+    if mention is None:
+        return message, node, ""
     # In a sentence about two nodes, readers take the other nodes as replacements for its subject.
-    if mention is None or (problem.peer and mention.start() > 0):
+    is_subject = mention.start() == 0
+    if problem.peer and not is_subject:
         return message, node, ""
     return message[: mention.start()], mention[0], message[mention.end() :]

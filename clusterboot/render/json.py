@@ -32,7 +32,7 @@ _UNSAFE_CHARACTERS = re.compile(
     "\ud800-\udfff\U000e0000-\U000e0fff]"
 )
 
-# The problem and node fields that appear in documents, in this order.
+# The fields of a node that appear in documents, in this order.
 _NODE_FIELDS = "name address ip id role primary slots keys memory maxmemory version state unseen unseen_by"
 
 _NO_LOCATION: Document = {"file": None, "line": None, "column": None}
@@ -100,8 +100,8 @@ def failure(command: str, errors: Sequence[Problem], warnings: Sequence[Problem]
 
 def init(result: results.InitResult) -> Document:
     """Return the document of `init`."""
-    fields = {"changed": result.file is not None, "file": result.file, "topology": result.text}
-    return _document("init", (), result.warnings, None, **fields)
+    fields: Document = {"changed": result.file is not None, "file": result.file, "topology": result.text}
+    return _document("init", warnings=result.warnings, **fields)
 
 
 def validate(result: results.ValidateResult, command: str = "validate") -> Document:
@@ -118,7 +118,7 @@ def validate(result: results.ValidateResult, command: str = "validate") -> Docum
         )
     placement = {name: _fields(spot, "role", "primary", "slots") for name, spot in places.items()}
     fields: Document = {"nodes": nodes(rows, topology), "placement": placement, "plan": _plan(result)}
-    return _document(command, (), result.warnings, **fields)
+    return _document(command, warnings=result.warnings, **fields)
 
 
 def validate_files(files: Sequence[tuple[str, Document]]) -> Document:
@@ -187,16 +187,20 @@ def _after(forecast: results.Forecast) -> list[Document]:
 def status(result: results.StatusResult, exit_status: Exit | None = None) -> Document:
     """Return the document of `status`."""
     reasons = [problem(reason) for reason in result.verdict.reasons]
-    fields = {"ready": result.ready, "mesh": result.verdict.mesh, "reasons": reasons}
-    rows = _nodes_with_activity(result)
-    return _document("status", (), result.warnings, exit_status or result.exit, **fields, nodes=rows)
+    fields: Document = {
+        "ready": result.ready,
+        "mesh": result.verdict.mesh,
+        "reasons": reasons,
+        "nodes": _nodes_with_activity(result),
+    }
+    return _document("status", warnings=result.warnings, status=exit_status or result.exit, **fields)
 
 
 def standalone(result: results.StandaloneResult) -> Document:
     """Return the document of `status` for a server that is not a cluster node."""
     reasons = [problem(reason) for reason in result.reasons]
     fields = {**_EMPTY_RESULT["status"], "reasons": reasons, "nodes": _nodes_with_activity(result)}
-    return _document("status", (), result.warnings, Exit.NODE, **fields)
+    return _document("status", warnings=result.warnings, status=Exit.NODE, **fields)
 
 
 def roll(result: results.RollResult, errors: Sequence[Problem] = ()) -> Document:
@@ -223,10 +227,15 @@ def call(result: results.CallResult) -> Document:
 def backup(result: BackupResult) -> Document:
     """Return the document of `backup`."""
     shards = [shard.fields for shard in result.shards]
-    fields: Document = {"changed": True, "folder": result.directory, "shards": shards}
-    fields["keys"] = sum(shard["keys"] for shard in shards)
-    fields["bytes"] = sum(shard["bytes"] for shard in shards)
-    return _document("backup", (), result.warnings, **fields, seconds=round(result.seconds, 3))
+    fields: Document = {
+        "changed": True,
+        "folder": result.directory,
+        "shards": shards,
+        "keys": sum(shard["keys"] for shard in shards),
+        "bytes": sum(shard["bytes"] for shard in shards),
+        "seconds": round(result.seconds, 3),
+    }
+    return _document("backup", warnings=result.warnings, **fields)
 
 
 def restore(
@@ -242,8 +251,9 @@ def restore(
         "target": target,
         "bytes": result.size,
         "seconds": round(result.seconds, 3),
+        "dry_run": result.dry_run,
+        "changed": bool(result.keys or result.libraries),
     }
-    fields |= {"dry_run": result.dry_run, "changed": bool(result.keys or result.libraries)}
     return _document("restore", errors, result.warnings, **fields)
 
 
@@ -253,9 +263,15 @@ def compare(result: CompareResult, source: str, target: str) -> Document:
         {"key": key.decode(errors="surrogateescape"), "database": database, "difference": kind}
         for key, database, kind in result.differences
     ]
-    fields: Document = {"source": source, "target": target, "keys": result.keys}
-    fields |= {"different": sum(result.counts.values()), "differences": differences}
-    return _document("compare", (), result.warnings, result.exit, **fields, seconds=round(result.seconds, 3))
+    fields: Document = {
+        "source": source,
+        "target": target,
+        "keys": result.keys,
+        "different": sum(result.counts.values()),
+        "differences": differences,
+        "seconds": round(result.seconds, 3),
+    }
+    return _document("compare", warnings=result.warnings, status=result.exit, **fields)
 
 
 def migrate(
@@ -276,7 +292,8 @@ def migrate(
 
 def down(result: results.DownResult) -> Document:
     """Return the document of `down`."""
-    changed = bool(result.stopped or result.reset or (result.gone and not result.kept))
+    removed_leftovers = bool(result.gone) and not result.kept
+    changed = bool(result.stopped or result.reset) or removed_leftovers
     fields = _fields(result, "stopped", "gone", "reset", "left", "kept")
     return _document("down", changed=changed, **fields)
 
@@ -331,7 +348,13 @@ def step(planned: Step | Restart) -> Document:
 def nodes(rows: Sequence[results.NodeRow], topology: Topology) -> list[Document]:
     """Return the nodes' current state. Unknown fields of a node that did not answer are null."""
     zones = {node.name: node.zone for node in topology.nodes}
-    return [{**_fields(row, *_NODE_FIELDS.split()), "zone": zones.get(row.name)} for row in rows]
+    field_names = _NODE_FIELDS.split()
+    documents = []
+    for row in rows:
+        document = _fields(row, *field_names)
+        document["zone"] = zones.get(row.name)
+        documents.append(document)
+    return documents
 
 
 def _nodes_with_activity(result: results.StatusResult | results.StandaloneResult) -> list[Document]:
@@ -371,5 +394,6 @@ def _plan(result: results.ValidateResult | results.UpResult) -> Document:
 
 
 def _fields(source: object, *names: str) -> Document:
+    """Return these attributes of `source` by name, with slots as text."""
     values = {name: getattr(source, name) for name in names}
     return {name: str(value) if isinstance(value, Slots) else value for name, value in values.items()}

@@ -98,8 +98,8 @@ class LiveReporter(RunReporter):
 
         console = self._console
         spinner = SpinnerColumn("line" if console.options.ascii_only else "dots")
-        name = TextColumn("{task.description}", HEADING, markup=False, table_column=RichColumn())
-        elapsed = TextColumn(" {task.elapsed:.1f} s", DIM)
+        name = TextColumn("{task.description}", style=HEADING, markup=False, table_column=RichColumn())
+        elapsed = TextColumn(" {task.elapsed:.1f} s", style=DIM)
         title = Progress(spinner, name, elapsed, console=console, get_time=self.clock)
         phase = title.add_task("", total=None)
         label = TextColumn("  {task.description}")
@@ -201,15 +201,20 @@ def watch(
     shown = Page(console)
     printed = ""
     look_time = clock()
-    look_label = ""
+    look_label = ""  # until the first poll has finished
 
     def draw() -> Page:
         page = Page(console)
         seconds = int(clock() - look_time)
         since = duration(seconds)
-        look = f"last check {look_label}" if look_label else f"first check running for {since}"
-        age = f", {since} ago" if look_label and seconds > interval + 1 else ""
-        page.line((f"every {duration(interval)}, {look}{age}", DIM))
+        is_late = seconds > interval + 1
+        if not look_label:
+            look = f"first check running for {since}"
+        elif is_late:
+            look = f"last check {look_label}, {since} ago"
+        else:
+            look = f"last check {look_label}"
+        page.line((f"every {duration(interval)}, {look}", DIM))
         page.parts += shown.parts
         return page
 
@@ -279,9 +284,10 @@ def _start_live(console: Console, draw: Callable[[], Page], *, transient: bool) 
             # Narrowing the window wraps what was drawn, and rich does not know about those rows.
             extra_rows = 0
             for line in self.page.drawn_lines:
-                length = min(sum(segment.cell_length for segment in line), old_width)
-                extra_rows += max(0, length - 1) // self.width
-            erase_row = (ControlType.ERASE_IN_LINE, 2)
+                length = sum(segment.cell_length for segment in line)
+                drawn_length = min(length, old_width)
+                extra_rows += max(0, drawn_length - 1) // self.width  # a line that just fills a row adds none
+            erase_row = (ControlType.ERASE_IN_LINE, 2)  # 2 means the whole row
             codes = [erase_row]
             for _ in range(extra_rows):
                 codes += [(ControlType.CURSOR_UP, 1), erase_row]

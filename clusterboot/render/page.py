@@ -88,7 +88,8 @@ def confirm(console: Console, question: str) -> bool:
 class Column(NamedTuple):
     """A table column. If the table is too wide, columns with a `drop_rank` are dropped, highest rank first.
 
-    If `min_width` is set, the column may shrink to that width, and its cells are shortened in the middle.
+    A column of rank 0 is never dropped. If `min_width` is set, the column may shrink to that width, and its
+    cells are shortened in the middle.
     """
 
     title: str
@@ -163,18 +164,19 @@ class Page:
         If a page with a headline is taller than the terminal, the summary moves below the details so that it
         stays visible. If the summary alone is too tall, its first line is repeated at the end.
         """
-        end = self._details_start or len(self.parts)
+        end = self._details_start or len(self.parts)  # without details, the whole page is the summary
         summary = self.parts[:end]
         details = self.parts[end:]
         parts = [*summary, *details, *self._last_line]
-        if self.has_headline and self.console.is_terminal and self._would_scroll(parts):
+        may_reorder = self.has_headline and self.console.is_terminal
+        if may_reorder and self._would_scroll(parts):
             parts = []
             if details:
                 empty_line, *content = details
                 parts += [*content, empty_line]
             parts += [*summary, *self._last_line]
             if self._would_scroll([*summary, *self._last_line]):
-                parts += ["", *summary[:1]]
+                parts += ["", *summary[:1]]  # an empty line, and the headline again
         if lines := self._render(self.console.options, parts):
             self.console.print(Segments(_trim_padding(lines)), crop=False)
 
@@ -209,7 +211,7 @@ def _ascii_line(line: list[Segment]) -> list[Segment]:
 def _trim_padding(lines: list[list[Segment]]) -> Iterator[Segment]:
     """Yield the lines without trailing padding, which would wrap if the window became narrower."""
     for line in lines:
-        while line and not line[-1].text.rstrip(" "):
+        while line and line[-1].text.rstrip(" ") == "":
             line.pop()
         if line:
             line[-1] = Segment(line[-1].text.rstrip(" "), line[-1].style)
@@ -228,12 +230,16 @@ class _Paragraph(NamedTuple):
         width = max(8, options.max_width - self.hang)
 
         def protect_spaces(typed: re.Match[str]) -> str:
-            return typed[0].replace(" ", _NO_BREAK_SPACE) if len(typed[0]) < width else typed[0]
+            quoted = typed.group()
+            if len(quoted) >= width:
+                return quoted  # it does not fit on one line anyway
+            return quoted.replace(" ", _NO_BREAK_SPACE)
 
         # Never break a command. If it were pasted from two lines, the shell would run the first half.
         text = self.text.copy()
         text.plain = _COMMAND.sub(lambda command: command[0].replace(" ", _NO_BREAK_SPACE), text.plain)
         text.plain = _QUOTED_TEXT.sub(protect_spaces, text.plain)
+        # Wrap twice, because only the first line has the full width.
         first = text.wrap(console, options.max_width)[0]
         remainder = text.plain[len(first) :].lstrip(" ")
         remainder_start = len(text) - len(remainder)
@@ -270,7 +276,7 @@ class _Table(NamedTuple):
 
         shown = self._columns_that_fit(options.max_width)
         widths = self._narrowed_widths(shown, options.max_width)
-        table = Table(box=None, show_header=False, padding=(0, 0, 0, _COLUMN_GAP))
+        table = Table(box=None, show_header=False, padding=(0, 0, 0, _COLUMN_GAP))  # only on the left
         line_end = Text("\n", no_wrap=True, overflow="ellipsis")
         texts = []
         for filled, width in zip(shown, widths, strict=True):
@@ -285,7 +291,7 @@ class _Table(NamedTuple):
         shown = list(self.columns)
         for candidate in sorted(self.columns, key=lambda filled: filled.column.drop_rank, reverse=True):
             rank = candidate.column.drop_rank
-            if not rank or len(shown) == 1:
+            if rank == 0 or len(shown) == 1:
                 continue
             if rank >= OPTIONAL:
                 widths = [filled.width for filled in shown]

@@ -80,7 +80,8 @@ def plan_summary(result: ValidateResult) -> str:
 
 def add_steps(page: Page, planned: Plan, moves: Sequence[PlannedMove] = (), *, big: bool) -> None:
     """Add the steps by kind, in the order they are sent. A `big` plan shows only a few of each kind."""
-    limit = MAX_STEPS if big else len(planned.steps) + len(moves)
+    enough_for_all = len(planned.steps) + len(moves)
+    limit = MAX_STEPS if big else enough_for_all
     page.line(("Steps, in order", HEADING))
     for kind, group in groupby(planned.steps, key=lambda step: step.kind):
         steps: list[Any] = list(group)
@@ -117,7 +118,7 @@ def _add_rows(page: Page, steps: Sequence[Step], limit: int) -> None:
 
 def _fits(page: Page, columns: Iterable[Sequence[str]]) -> bool:
     """Return whether these columns fit in a table without truncation, which would make names look alike."""
-    width = 2
+    width = 2  # with the gap before the first column, this is the table's indent of 4
     for column in columns:
         width += 2 + max(cell_len(cell) for cell in column)
     return not page.console.is_terminal or width <= page.console.width
@@ -156,15 +157,27 @@ def _add_meets(page: Page, meets: Sequence[Meet], limit: int) -> None:
     """Draw the MEETs in order: as a chain (a to b to c), or as a star if one node meets several."""
     start = 0
     while start < len(meets):
-        end = start + 1
-        chained = end < len(meets) and meets[end].node == meets[start].peer
-        while end < len(meets):
-            next_sender = meets[end - 1].peer if chained else meets[start].node
-            if meets[end].node != next_sender:
-                break
-            end += 1
+        chain_end = _end_of_chain(meets, start)
+        chained = chain_end - start > 1
+        end = chain_end if chained else _end_of_star(meets, start)
         _add_chain_or_star(page, meets[start:end], limit, chained=chained)
         start = end
+
+
+def _end_of_chain(meets: Sequence[Meet], start: int) -> int:
+    """Return the index of the first MEET after `start` that is not sent by the previous MEET's peer."""
+    end = start + 1
+    while end < len(meets) and meets[end].node == meets[end - 1].peer:
+        end += 1
+    return end
+
+
+def _end_of_star(meets: Sequence[Meet], start: int) -> int:
+    """Return the index of the first MEET after `start` that another node sends."""
+    end = start + 1
+    while end < len(meets) and meets[end].node == meets[start].node:
+        end += 1
+    return end
 
 
 def _add_chain_or_star(page: Page, meets: Sequence[Meet], limit: int, *, chained: bool) -> None:

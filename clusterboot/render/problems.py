@@ -58,8 +58,10 @@ def print_errors(console: Console, problems: Sequence[Problem], *, quiet: bool =
 def print_warnings(console: Console, problems: Sequence[Problem]) -> None:
     """Print warnings; those that need no action share one line."""
     page = Page(console)
-    add(page, [problem for problem in problems if not is_note(problem)], WARNING)
-    add(page, [problem for problem in problems if is_note(problem) and not is_routine(problem)], NOTE)
+    warnings = [problem for problem in problems if not is_note(problem)]
+    notes = [problem for problem in problems if is_note(problem) and not is_routine(problem)]
+    add(page, warnings, WARNING)
+    add(page, notes, NOTE)
     if line := routine_summary(problems):
         page.line(NOTE, f" {line}")
     page.print()
@@ -82,7 +84,9 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
         first, *other_lines = _safe_lines(problem.message)
         next_code = ""
         next_hint = ""
-        if index + 1 < len(shown) and not omitted:
+        # If groups were omitted, their count comes next.
+        is_followed_by_group = index + 1 < len(shown) and not omitted
+        if is_followed_by_group:
             next_group, _ = shown[index + 1]
             next_code = next_group.problem.code
             next_hint = format_advice(next_group.problem)
@@ -106,11 +110,11 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
 def _add_hint(page: Page, hint: str, margin: str) -> None:
     # Hints are never truncated, because a command with a node missing is useless.
     text, *commands = hint.split("\n")
-    indent = 5 if _NUMBERED_STEP.match(text) else 2
+    indent = len("→ 1. ") if _NUMBERED_STEP.match(text) else len("→ ")
     page.line((f"{margin}→ ", DIM), sanitize(text, MAX_HINT), hang=len(margin) + indent)
     for line in commands:
         # Users paste commands, so these must never wrap.
-        hang = len(margin) + 5 if _NUMBERED_STEP.match(line) else None
+        hang = len(margin) + len("  1. ") if _NUMBERED_STEP.match(line) else None
         page.line(f"{margin}  ", sanitize(line, MAX_HINT), hang=hang)
 
 
@@ -185,12 +189,13 @@ def _safe_lines(message: str) -> list[str]:
 
 def _first_of_each_code(groups: Sequence[Group]) -> Iterator[tuple[Group, int]]:
     """Yield the groups to show, each with the number of similar groups omitted after it."""
-    totals = Counter(problem.code for problem, _ in groups if problem.location is None)
+    totals = Counter(group.problem.code for group in groups if group.problem.location is None)
     seen: Counter[str] = Counter()
     for group in groups:
         code = group.problem.code
         omitted = totals[code] - MAX_PER_CODE
-        if group.problem.location is not None or omitted <= 1:
+        is_in_file = group.problem.location is not None
+        if is_in_file or omitted <= 1:  # a note about one group would take as much room as the group
             yield group, 0
         elif seen[code] < MAX_PER_CODE:
             seen[code] += 1

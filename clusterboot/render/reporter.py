@@ -49,7 +49,7 @@ class Speed(NamedTuple):
         if self.events and event.seconds < self.events[-1].seconds:
             return Speed((event,))
         since = event.seconds - _RATE_WINDOW_SECONDS
-        start = 0
+        start = 0  # becomes the index of the last event before the window
         for index, old in enumerate(self.events):
             if old.seconds <= since:
                 start = index
@@ -209,7 +209,7 @@ class RunReporter:
             case events.FollowProgress():
                 self.following = words.following(event)
             case events.Note():
-                self.note = sanitize(event.text, 400)
+                self.note = sanitize(event.text, limit=400)
             case events.Warned():
                 self._add_warning(event.problem)
 
@@ -255,7 +255,8 @@ class RunReporter:
         if self.phase is None:
             return "start"
         label = _PHASE_LABELS.get(self.phase.name, self.phase.name)
-        return f"{label}: {sanitize(self.phase.detail, 400)}" if self.phase.detail else label
+        detail = sanitize(self.phase.detail, limit=400)
+        return f"{label}: {detail}" if detail else label
 
     def progress(self) -> str:
         """Return what was done and seen in this phase, which may be empty."""
@@ -267,7 +268,7 @@ class RunReporter:
             parts.append(f"{self.verdict.links} of {self.verdict.total_links} links")
             parts.append(f"{self.ready_count} of {count_of(self.node_count, 'node')} ready")
         if self.away:
-            parts.append(f"not answering: {join_names(self.away, 5)}")
+            parts.append(f"not answering: {join_names(self.away, limit=5)}")
         return ", ".join(parts)
 
     @property
@@ -320,8 +321,10 @@ class LogReporter(RunReporter):
             if self.note and self.note not in self._notes:
                 self._notes.add(self.note)
                 self._write_line(f"  {self.note}")
-        elif not isinstance(event, Phase) and self.clock() - self._written_at >= PROGRESS_SECONDS:
-            self._write_progress()
+        elif not isinstance(event, Phase):
+            silent_seconds = self.clock() - self._written_at
+            if silent_seconds >= PROGRESS_SECONDS:
+                self._write_progress()
 
     def _show_warnings(self, warnings: Sequence[Problem]) -> None:
         if self._groups:
@@ -352,7 +355,8 @@ class LogReporter(RunReporter):
 
     def _write_progress(self) -> None:
         progress = self.progress()
-        if progress and progress != self._last_progress and not self._is_paused:
+        is_news = progress != "" and progress != self._last_progress
+        if is_news and not self._is_paused:
             self._last_progress = progress
             self._write_line(f"  {progress}")
 

@@ -110,7 +110,7 @@ set -eu"""
     yield "\n".join((_NODES_COMMENT, *calls))
     yield _name_function(functions)
     timeout = max(60, len(all_nodes))
-    yield _COMMON_FUNCTIONS.replace("TIMEOUT:-TIMEOUT", f"TIMEOUT:-{timeout}")
+    yield _COMMON_FUNCTIONS.replace("TIMEOUT:-TIMEOUT", f"TIMEOUT:-{timeout}")  # the default in `deadline`
     if not all(is_ip_address(step.host) for step in plan.meets):
         yield _RESOLVE_FUNCTION
     if replicas:
@@ -119,9 +119,10 @@ set -eu"""
     yield "\n".join((comment, _for_each_node(all_nodes, '    fresh "$node"')))
     for kind, heading in _HEADINGS.items():
         steps = [_step_command(step, functions) for step in plan.steps if step.kind == kind]
-        if steps:
-            yield "\n".join((f"# {heading}", *steps))
-        if steps and kind == "meet":
+        if not steps:
+            continue
+        yield "\n".join((f"# {heading}", *steps))
+        if kind == "meet":
             yield _wait_for_mesh(all_nodes)
     if has_slots:
         yield _wait_until_ready(all_nodes, replicas)
@@ -190,7 +191,9 @@ def _node_function(node: Node, function: str, tls: Tls | None, passwords: Passwo
         variable, _ = passwords[password_source]
         environment = f'REDISCLI_AUTH="{variable}" '
     options = cli_options({"-h": node.host, "-p": node.port, "--user": auth.username}, tls)
-    line = f'{function}() {{ {environment}"${{REDIS_CLI:-redis-cli}}" {options} "$@" </dev/null; }}'
+    client = '"${REDIS_CLI:-redis-cli}"'
+    body = f'{environment}{client} {options} "$@" </dev/null;'
+    line = f"{function}() {{ {body} }}"
     named = _comment_text(node.name)
     return line if named == node.address else f"{line} # {named}"
 
@@ -207,12 +210,13 @@ def connect_command(program: str, node: Node, tls: Tls | None, *, password: bool
 
 def _password_variables(topology: Topology) -> Passwords:
     passwords: Passwords = {}
-    substitutes = 0
+    substitutes = 0  # passwords that the script cannot read, so that the user must set a variable for them
     for node in topology.nodes:
         if node.auth is None:
             continue
         auth = node.auth._replace(username=None)
-        if auth == Auth() or auth in passwords:
+        has_password = auth != Auth()
+        if not has_password or auth in passwords:
             continue
         # This goes inside "${NAME:?…}", so it must not contain quotes, braces or expansions.
         name = re.sub(r"[^A-Za-z0-9_.:,\[\] -]", "?", _comment_text(node.name))
@@ -240,7 +244,7 @@ def _wait_loop(nodes: Sequence[str], condition: str, reason: str) -> str:
 
 
 def _for_each_node(nodes: Sequence[str], body: str) -> str:
-    lines = wrap(" ".join(nodes), 90, break_long_words=False)
+    lines = wrap(" ".join(nodes), width=90, break_long_words=False)
     node_list = " \\\n    ".join(lines)
     return f"for node in {node_list}; do\n{body}\ndone"
 

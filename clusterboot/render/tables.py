@@ -37,7 +37,7 @@ def _tree_order(primary_of: Mapping[str, str | None]) -> Iterator[tuple[str, str
     A replica whose primary is not one of the listed primaries gets no branch.
     """
     replicas_of = group_pairs((primary, name) for name, primary in primary_of.items())
-    primaries = set(replicas_of.pop(None, ()))
+    primaries = set(replicas_of.pop(None, ()))  # the nodes that have no primary
     for name, primary in primary_of.items():
         if primary in primaries:
             continue  # it appears below its primary
@@ -71,10 +71,12 @@ def add_node_table(
     order = list(_tree_order({row.name: row.primary for row in rows}))
     shown = [by_name[name] for name, _ in order]
     roles = [_role_cell(by_name[name], branch, topology) for name, branch in order]
-    isolated = words.isolated_nodes({row.name: row.unseen for row in rows if row.id is not None})
+    answering = [row for row in rows if row.id is not None]
+    isolated = words.isolated_nodes({row.name: row.unseen for row in answering})
     # `Page.table` omits a column that has no cells.
     versions = []
-    if len({row.version for row in rows if row.version}) > 1:
+    known_versions = {row.version for row in rows if row.version}
+    if len(known_versions) > 1:
         versions = [sanitize(row.version or "") for row in shown]
     keys = []
     memory = []
@@ -93,7 +95,7 @@ def add_node_table(
         role_rank = OPTIONAL + 2
         slots_rank = OPTIONAL + 1
     addresses = [_address_cell(row) for row in shown]
-    sees = [_sees_cell(row, len(rows) - 1, isolated) for row in shown]
+    sees = [_sees_cell(row, others=len(rows) - 1, isolated=isolated) for row in shown]
     page.table(
         Column("node", [f"{branch}{sanitize(name)}" for name, branch in order], min_width=_NAME_WIDTH),
         Column("address", addresses, drop_rank=OPTIONAL + 3, min_width=_NAME_WIDTH),
@@ -147,7 +149,7 @@ def _address_cell(row: NodeRow) -> str:
 
 def _role_cell(row: NodeRow, branch: str, topology: Topology) -> str:
     retiring = ", retiring" if row.name in topology.leaving else ""
-    if row.role == "replica" and not branch:
+    if row.role == "replica" and not branch:  # the tree does not show its primary
         primary = words.node_label(row.primary or "?")
         return f"replica of {sanitize(primary)}{retiring}"
     return f"{row.role}{retiring}" if row.role else ""
@@ -241,7 +243,12 @@ def add_forecast(
     if not order:
         return
     names = [name for name, _ in order]
-    cells = [now_and_after(forecast, name, balanced) for name in names]
+    now_cells = []
+    after_cells = []
+    for name in names:
+        now, then = now_and_after(forecast, name, balanced)
+        now_cells.append(now)
+        after_cells.append((then, DIM if now == then else HEADING))
     addresses = {node.name: sanitize(node.address) for node in topology.nodes if node.address != node.name}
     zones = {node.name: sanitize(node.zone or "") for node in topology.nodes}
     ranges = [_slots_cell(page, after[name].slots) if name in after else "" for name in names]
@@ -251,8 +258,8 @@ def add_forecast(
     page.table(
         Column("node", labels, min_width=_NAME_WIDTH),
         Column("address", [addresses.get(name, "") for name in names], drop_rank=OPTIONAL + 2),
-        Column(f"now{measure}", [now for now, _ in cells], drop_rank=1, min_width=_ROLE_WIDTH),
-        Column("after", [(then, DIM if now == then else HEADING) for now, then in cells]),
+        Column(f"now{measure}", now_cells, drop_rank=1, min_width=_ROLE_WIDTH),
+        Column("after", after_cells),
         Column("slots after", ranges if forecast.slots_known else [], drop_rank=OPTIONAL + 1),
         Column("zone", [(zones.get(name, ""), DIM) for name in names], drop_rank=OPTIONAL),
     )
@@ -339,8 +346,9 @@ def add_link_matrix(page: Page, rows: Sequence[NodeRow]) -> None:
         return
     page.line(("who sees whom", HEADING), ("  (row sees column: · seen, ✗ not seen, ? not answering)", DIM))
     # Use one character per node if two do not fit, so that 32 nodes still fit in 40 columns.
-    width = page.console.width if page.console.is_terminal else 1000
-    gap = " " if 8 + 2 * len(rows) + _NAME_WIDTH <= width else ""
+    width_with_gaps = 8 + _NAME_WIDTH + 2 * len(rows)  # 8 for the row numbers and the margins
+    is_too_wide = page.console.is_terminal and width_with_gaps > page.console.width
+    gap = "" if is_too_wide else " "
     digits = len(str(len(rows)))
     numbers = [str(number).rjust(digits) for number in range(1, len(rows) + 1)]
     # Each column's number is written vertically above it.
@@ -362,7 +370,7 @@ def add_link_matrix(page: Page, rows: Sequence[NodeRow]) -> None:
 def _link_cells(row: NodeRow, rows: Sequence[NodeRow], gap: str) -> Iterator[Part]:
     unseen = set(row.unseen)
     for index, other in enumerate(rows):
-        if index and gap:
+        if index > 0 and gap:
             yield gap
         if other.name == row.name:
             yield ("–", DIM)
@@ -380,7 +388,7 @@ def _add_unseen_nodes(page: Page, rows: Sequence[NodeRow], answering: Set[str]) 
     other_count = len(answering) - 1
     for row in missed[:_MAX_UNSEEN_NODES]:
         by_all = other_count > 1 and len(row.unseen_by) >= other_count
-        others = f"all {len(row.unseen_by)} others" if by_all else join_names(row.unseen_by, 4)
+        others = f"all {len(row.unseen_by)} others" if by_all else join_names(row.unseen_by, limit=4)
         page.line(f"  {sanitize(row.name)} is not seen by {others}", hang=4)
     if omitted := missed[_MAX_UNSEEN_NODES:]:
         page.line((f"  and {count_of(len(omitted), 'more node')}; -o json lists them all", DIM))

@@ -80,8 +80,9 @@ def _add_outcome(page: Page, result: results.UpResult, *, verbose: bool) -> None
     problems.add(page, result.given_up, problems.WARNING)
     if result.boost is not None:
         # Timers are never lowered in a live cluster, so they explain only why a new one formed slowly.
-        new = any(isinstance(done.step, AddSlots) for done in result.steps)
-        slow = new and result.seconds - result.moved.seconds >= _SLOW_RUN_SECONDS
+        is_new_cluster = any(isinstance(done.step, AddSlots) for done in result.steps)
+        forming_seconds = result.seconds - result.moved.seconds
+        slow = is_new_cluster and forming_seconds >= _SLOW_RUN_SECONDS
         _add_boost(page, result.boost, verbose=verbose, slow=slow)
     if len(result.nodes) <= tables.MAX_NODES:
         page.start_details()
@@ -89,7 +90,7 @@ def _add_outcome(page: Page, result: results.UpResult, *, verbose: bool) -> None
 
 
 def _add_boost(page: Page, boost: results.BoostReport, *, verbose: bool, slow: bool) -> None:
-    reason = sanitize(boost.reason or "", 400)
+    reason = sanitize(boost.reason or "", limit=400)
     if not boost.used:
         if reason and (verbose or slow):
             page.line((f"  timers not lowered (no boost): {reason}", DIM), hang=4)
@@ -114,6 +115,7 @@ def _add_dry_run(page: Page, result: results.UpResult) -> None:
     if result.plan.steps or changes_later:
         _add_changes(page, result, finished)
     elif result.verdict.ready:
+        # If the verdict is ready but the result is not, the goal was only a mesh.
         head = _headline(ready=True, mesh_only=not result.ready, already=True)
         shape += tables.version_suffix(result.nodes)
         if result.open_slots:
@@ -150,9 +152,10 @@ def _add_changes(page: Page, result: results.UpResult, finished: str) -> None:
         page.line(f"  the nodes currently form {plan.groups} groups that do not know each other", hang=4)
     # A reused server may have loaded an old dump.rdb.
     holders = {row.name: row.keys for row in result.nodes if row.keys}
-    if holders and plan.groups == len(topology.nodes):
+    every_node_is_alone = plan.groups == len(topology.nodes)
+    if holders and every_node_is_alone:
         keys = large_count(sum(holders.values()), "key")
-        names = join_names(list(holders), 5)
+        names = join_names(list(holders), limit=5)
         page.line(f"  the cluster does not start empty: {keys} on {names}", hang=4)
     if result.open_slots:
         page.line(f"  {finished} first")
@@ -163,7 +166,7 @@ def _add_changes(page: Page, result: results.UpResult, finished: str) -> None:
     if result.forecast and result.forecast.more_steps:
         page.line("  further steps are planned during the run")
     if result.forecast and result.forecast.unlisted:
-        names = join_names([words.node_label(name) for name in result.forecast.unlisted], 5)
+        names = join_names([words.node_label(name) for name in result.forecast.unlisted], limit=5)
         page.line((f"  the run then stops, unless you list {names} under 'nodes' or 'retire'", WARN), hang=4)
 
 
@@ -208,8 +211,8 @@ def _add_activity(page: Page, result: results.StatusResult) -> None:
     # The screen does not scroll, so more warnings would push the table off it.
     problems.add(page, warnings[:1], problems.WARNING)
     if len(slow) > 1:
-        page.line(f"  also slow: {join_names(slow[1:], 3)}", hang=4)
-    page.line()  # `page.details()` would move the verdict below the table on a short terminal
+        page.line(f"  also slow: {join_names(slow[1:], limit=3)}", hang=4)
+    page.line()  # `page.start_details()` would move the verdict below the table on a short terminal
     visible_rows = max(page.console.height - _LINES_ABOVE_TABLE, _FEW_NODES)
     cropped = page.console.is_terminal and len(result.nodes) > visible_rows
     if cropped or len(result.nodes) > tables.MAX_NODES:
@@ -225,8 +228,10 @@ def standalone(page: Page, result: results.StandaloneResult) -> None:
     server = f"{row.version}, {large_count(row.keys or 0, 'key')}"
     page.line(("✗ ", BAD), (head.message.removesuffix("."), BAD), f" ({server})")
     problems.add(page, obstacles, problems.REASON)
-    first, *others = (sanitize(step, MAX_MESSAGE) for step in head.advice.split("\n"))
-    if not others or head.kind is Kind.FENCED:
+    steps = [sanitize(step, MAX_MESSAGE) for step in head.advice.split("\n")]
+    is_conversion = len(steps) > 1 and head.kind is not Kind.FENCED
+    if not is_conversion:
+        first, *others = steps
         page.line(("  → ", DIM), first, hang=4)
         for line in others:
             page.line(f"    {line}", hang=None)
@@ -237,7 +242,7 @@ def standalone(page: Page, result: results.StandaloneResult) -> None:
         problems.add(page, result.warnings, problems.REASON)
         page.line()
     page.line(("To turn it into a cluster", HEADING), " (or move its keys with 'clusterboot migrate')")
-    for number, step in enumerate((first, *others), 1):
+    for number, step in enumerate(steps, 1):
         page.line(f"  {number}. {step}", hang=5)
 
 
@@ -280,11 +285,14 @@ def call(page: Page, result: results.CallResult, *, closed: bool = False, slow_l
     """
     unanimous = len(result.answers) == 1 and not result.errors
     for nodes, reply in result.answers:
-        if not (unanimous and len(nodes) == 1):
+        is_only_node = unanimous and len(nodes) == 1
+        if not is_only_node:
             names = "" if unanimous else f": {join_names(nodes, _MAX_NAMES)}"
             page.line((f"{count_of(len(nodes), 'node')}{names}", HEADING))
-        if slow_log and tables.add_slow_log(page, reply):
-            continue
+        if slow_log:
+            is_added = tables.add_slow_log(page, reply)
+            if is_added:
+                continue
         shown = "(closed the connection)" if closed and not reply else reply
         for line in _reply_lines(shown):
             page.line(line, hang=None)
@@ -308,11 +316,12 @@ def down(page: Page, result: results.DownResult) -> None:
     fate = "kept" if result.kept else "deleted"
     stopped = f", {inflect('its', result.stopped)} keys {fate}"
     gone = "" if result.kept else f", {inflect('its', result.gone)} keys deleted"
-    for names, noun, what in (
+    outcomes = (
         (result.stopped, "spawned server", f"stopped{stopped}"),
         (result.gone, "spawned server", f"had already exited{gone}"),
         (result.reset, "node", "reset, now empty and in no cluster"),
-    ):
+    )
+    for names, noun, what in outcomes:
         if names:
             page.line(f"{count_of(len(names), noun)} {what}: ", (join_names(names, _MAX_NAMES), DIM))
     if not page.parts:
@@ -322,7 +331,8 @@ def down(page: Page, result: results.DownResult) -> None:
         keys = "these keys" if result.stopped else "any saved keys"
         later = f"'{UP} --spawn' restarts the servers with {keys}; '{DOWN}' deletes the keys"
         page.line(("  → ", DIM), words.with_file(later), hang=4)
-    if result.left and not (result.stopped or result.gone or result.reset):
+    did_nothing = not (result.stopped or result.gone or result.reset)
+    if result.left and did_nothing:
         started = "'clusterboot ls' lists the spawned clusters"
         reset = "'down --reset' takes a live cluster apart"
         page.line(("  → ", DIM), f"{started}; {reset}", hang=4)
@@ -333,7 +343,7 @@ def ls(page: Page, result: results.LsResult) -> None:
     if not result.clusters:
         page.line("No spawned clusters.")
     for index, cluster in enumerate(result.clusters):
-        if index:
+        if index > 0:
             page.line()
         name: Part = (sanitize(cluster.name), HEADING)
         running = [server.address for server in cluster.servers if server.running]

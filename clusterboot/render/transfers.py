@@ -51,8 +51,9 @@ def restore(page: Page, result: RestoreResult, direction: str) -> None:
         return "was" if number == 1 else "were"
 
     wrong_shard = "in a shard that did not own the slot"
+    expired = "had expired or been deleted" if result.live else "had expired since the backup"
     others = (
-        (result.expired, "had expired or been deleted" if result.live else "had expired since the backup"),
+        (result.expired, expired),
         (result.outdated, f"{verb_for(result.outdated)} skipped as outdated ({wrong_shard})"),
         (result.kept, f"already existed and {verb_for(result.kept)} kept"),
         (result.replaced, f"already existed and {verb_for(result.replaced)} replaced"),
@@ -115,7 +116,7 @@ def migrate(page: Page, result: MigrateResult, source: str, target: str, *, swit
         copy = copy._replace(keys=result.keys)
     what = _copied(copy)
     direction = sanitize(f"{source} into {target}", MAX_MESSAGE)
-    if result.pause_seconds is None:
+    if result.pause_seconds is None:  # a dry run has no cutover
         page.line(("Would migrate", HEADING), f" {direction}: {what}; nothing was changed")
         _add_memory(page, copy)
         page.line(

@@ -71,7 +71,7 @@ def sanitize(text: str, limit: int = MAX_NAME) -> str:
     private and unassigned code points, every space but the plain one, and stacked combining marks. If the
     text is too long, an ellipsis replaces its middle.
     """
-    if len(text) > 2 * limit:
+    if len(text) > 2 * limit:  # do not spend time escaping a middle that will be cut
         text = f"{text[:limit]}{text[-limit:]}"
     text = escape(text)
     if len(text) <= limit:
@@ -177,7 +177,9 @@ def server_label(version: str | None) -> str | None:
     if version is None:
         return None
     kind, space, number = version.partition(" ")
-    return f"{kind.lower()} {number}" if space and kind in ("Redis", "Valkey") else version
+    if space and kind in ("Redis", "Valkey"):
+        return f"{kind.lower()} {number}"
+    return version
 
 
 def slot_percent(slot_count: int) -> str:
@@ -188,7 +190,8 @@ def slot_percent(slot_count: int) -> str:
 def count_steps(steps: Iterable[Step]) -> str:
     """Return how many steps of each kind there are: "3 config epochs, 3 slot ranges, 5 MEETs"."""
     per_kind = Counter(step.kind for step in steps)
-    return ", ".join(count_of(per_kind[kind], name) for kind, name in STEP_NAMES.items() if per_kind[kind])
+    counts = [count_of(per_kind[kind], name) for kind, name in STEP_NAMES.items() if kind in per_kind]
+    return ", ".join(counts)
 
 
 def count_done(steps: Sequence[StepDone]) -> list[str]:
@@ -239,7 +242,7 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
         yield f"{large_count(moved.slots, 'slot')}{keys} moved in {format_seconds(moved.seconds)}"
     if result.retired:
         retired = join_names([node_label(name) for name in result.retired], _MAX_RETIRED)
-        # --take-over removes nodes that have no entry under 'retire'.
+        # --take-over removes nodes that have no entry under 'retire', and so no line in the file.
         listed = [entry for entry in result.topology.retire if entry.line and entry.name in result.retired]
         entries = "its entry" if len(listed) == 1 else "their entries"
         more = f"; you can now delete {entries} under 'retire'" if listed and not stops.due else ""
@@ -256,7 +259,7 @@ def stop_advice(result: UpResult) -> str:
         return ""
     servers = "this server" if len(names) == 1 else "these servers"
     reason = "While a retired server runs, its clients get CLUSTERDOWN and its subscribers get no messages"
-    return f"stop {servers} now: {join_names(names, len(names))}. {reason}"
+    return f"stop {servers} now: {join_names(names, limit=len(names))}. {reason}"
 
 
 def is_routine(warning: Problem) -> bool:
@@ -289,7 +292,8 @@ def node_states(healths: Mapping[str, NodeHealth | None]) -> dict[str, str]:
     """
     answering = {name: health for name, health in healths.items() if health is not None}
     isolated = isolated_nodes({name: health.unseen for name, health in answering.items()})
-    behind = isolated | {name for name, health in answering.items() if name in health.stale}
+    without_own_role = {name for name, health in answering.items() if name in health.stale}
+    behind = isolated | without_own_role
     return {name: _node_state(name, health, isolated, behind) for name, health in healths.items()}
 
 
@@ -302,21 +306,29 @@ def isolated_nodes(unseen: Mapping[str, Sequence[str]]) -> set[str]:
     isolated = set(unseen)
     # Start with the nodes that miss the fewest, because they rule out the most.
     for name in sorted(unseen, key=lambda name: len(unseen[name])):
-        isolated &= {name, *unseen[name]}
-        if not isolated or len(isolated) > len(unseen) / 2 + 1:
+        isolated &= {name, *unseen[name]}  # rule out the other nodes that it sees
+        # If even the best-connected node misses more than half, no majority can be connected.
+        too_many = len(isolated) > len(unseen) / 2 + 1
+        if not isolated or too_many:
             return set()
-    connected = sum(name not in isolated and isolated.issuperset(missed) for name, missed in unseen.items())
-    return isolated if 2 * connected > len(unseen) else set()
+    connected = 0
+    for name, missed in unseen.items():
+        if name not in isolated and isolated.issuperset(missed):
+            connected += 1
+    most_are_connected = 2 * connected > len(unseen)
+    return isolated if most_are_connected else set()
 
 
 def _node_state(name: str, health: NodeHealth | None, isolated: set[str], behind: set[str]) -> str:
     if health is None:
         return "away"
-    if name in isolated or not isolated.issuperset(health.unseen):
+    misses_only_isolated = isolated.issuperset(health.unseen)
+    if name in isolated or not misses_only_isolated:
         return "joining"
     if health.unlisted:
         return "sees unlisted nodes"
-    if name in behind or not behind.issuperset(health.stale):
+    knows_settled_roles = behind.issuperset(health.stale)
+    if name in behind or not knows_settled_roles:
         return "learning roles"
     if not health.in_sync:
         return "syncing"
