@@ -63,8 +63,9 @@ def _is_small(size: Reply) -> bool:
 async def has_same_value(fleet: Asker, source: View, target: View, database: int, key: str) -> bool:
     """Return whether `key` has the same value on both nodes, or is now missing on either. TTLs may differ.
 
-    Arrays and module values above 4 MB cannot be compared. Each piece that is compared counts as progress.
-    Raises NodeFailed if a node does not answer for the key.
+    So may a stream's counters, delivery times, and consumers without pending entries. Arrays and module
+    values above 4 MB cannot be compared. Each piece that is compared counts as progress. Raises NodeFailed if
+    a node does not answer for the key.
     """
     comparison = _Comparison(fleet, source=source.name, target=target.name, database=database, key=key)
     return await comparison.is_equal()

@@ -31,6 +31,10 @@ PIECE_BYTES = 2**20
 _PIECE_ELEMENTS = 1000
 # A dump ends with its RDB format and a checksum.
 _FOOTER_BYTES = 10
+# A HyperLogLog starts with one of these headers (dense or sparse). Its cached count and its registers follow.
+_HLL_HEADERS = (b"HYLL\0\0\0\0", b"HYLL\1\0\0\0")
+_HLL_COUNT_START = 8
+_HLL_COUNT_END = 16
 _NO_COMMAND: Words = ()
 
 
@@ -130,8 +134,11 @@ def _check_string(key: Key) -> Check:
 
 
 def _without_cached_count(string: bytes) -> bytes:
-    """A HyperLogLog caches its count in bytes 8 to 15, so PFCOUNT changes them."""
-    return string[:8] + string[16:] if string.startswith(b"HYLL") else string
+    """Return a HyperLogLog with zeros for the count that PFCOUNT caches, and any other string as it is."""
+    if not string.startswith(_HLL_HEADERS) or len(string) <= _HLL_COUNT_END:
+        return string
+    zeros = bytes(_HLL_COUNT_END - _HLL_COUNT_START)
+    return string[:_HLL_COUNT_START] + zeros + string[_HLL_COUNT_END:]
 
 
 def _check_list(key: Key) -> Check:
@@ -167,9 +174,11 @@ def _scores(members_and_scores: list[bytes]) -> list[float]:
 def _check_set(key: Key) -> Check:
     """Look up the source's members on the target, because each server orders them differently."""
     count = yield from _piece_length(key, b"SCARD")
+    listed = 0
     cursor = b"0"
     while True:
         cursor, members = yield from _ask_source(b"SSCAN", key.name, cursor, b"COUNT", count)
+        listed += len(members)
         if members:
             are_on_target = yield from _ask_target(b"SMISMEMBER", key.name, *members)
             if not all(are_on_target):
@@ -177,7 +186,8 @@ def _check_set(key: Key) -> Check:
         if cursor == b"0":
             break
     source, target = yield from _ask_both(b"SCARD", key.name)
-    return VALUE_DIFFERS if source != target else ""
+    # A member that the source got after the scan must not make up for one that only the target has.
+    return VALUE_DIFFERS if source != target or listed < target else ""
 
 
 def _check_hash(key: Key) -> Check:
