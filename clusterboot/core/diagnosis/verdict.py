@@ -229,8 +229,9 @@ class Judge:
         others = len(self.ids) - 1
         links = 0
         for name, health in nodes.items():
-            unseen_others = set(health.unseen) - {name}
-            links += others - len(unseen_others)
+            links += others - len(health.unseen)
+            if name in health.unseen:  # a node has no link to itself that could be missing
+                links += 1
         mesh = not away and len(nodes) == len(self.ids) and all(node.meshed for node in nodes.values())
         ready = mesh and all(health.ready for health in nodes.values())
         total_links = len(self.ids) * others

@@ -127,9 +127,10 @@ async def with_copy_of(fleet: Asker, views: Views) -> Views:
     primaries.sort(key=lambda view: (len(view.peers) > 1, view.key_count), reverse=True)
     pairs = []
     for index, view in enumerate(primaries):
+        if len(view.peers) != 1:
+            continue
         originals = (other for other in primaries[:index] if other.me.slots & view.me.slots)
-        original = next(originals, None)
-        if original is not None and len(view.peers) == 1:
+        if original := next(originals, None):
             pairs.append((view, original))
     await asyncio.gather(*(compare(*pair) for pair in pairs))
     return Views(compared)
