@@ -71,13 +71,15 @@ class Redirect(NamedTuple):
         declared = host == self.view.me.hostname or host in declared_hosts
         if host in (self.view.ip, self.node.host):
             listens = str(port) in (self.view.info.get("tcp_port"), config.get("tls-port"))
-            return port != self.node.port and not (declared and listens)
+            is_intended = declared and listens
+            return port != self.node.port and not is_intended
         return is_ip_address(host) and not declared
 
 
 def find_redirects(topology: Topology, views: Views) -> list[Redirect]:
     """Return every address that any node gives to clients. A node that is alone redirects nobody."""
-    nodes = {views[node.name].id: node for node in topology.without_leaving.nodes if node.name in views}
+    answering = [node for node in topology.without_leaving.nodes if node.name in views]
+    nodes = {views[node.name].id: node for node in answering}
     members = (view for view in views.values() if len(view.peers) > 1)
     by_type = group_pairs((view.config.get(ENDPOINT_TYPE, "ip"), view.name) for view in members)
     giving_ips = set(by_type.get("ip", []))
@@ -153,7 +155,8 @@ def _announce_remedy(group: Sequence[Redirect]) -> Remedy:
         if host not in (view.ip, node.host):
             changes[_setting_for_host(view, host)] = view.ip
         # Valkey 8 caches its reply to CLUSTER SLOTS. A new port clears that cache, but a new host does not.
-        if port != node.port or (view.kind == "valkey" and view.version.major == 8):
+        caches_slots = view.kind == "valkey" and view.version.major == 8
+        if port != node.port or caches_slots:
             changes[setting_name(ANNOUNCE_PORT, view)] = node.port
     hint = "run this, which takes a few seconds to spread, and make the same change in the config files:"
     return Remedy(hint=hint, commands=config_set_lines(settings))
@@ -199,7 +202,7 @@ def _hostname_remedy(redirects: Sequence[Redirect]) -> Remedy:
     longest_timeout = max(redirect.view.node_timeout for redirect in redirects)
     gossip_seconds = longest_timeout / 2 + 2
     wait_line = f"sleep {gossip_seconds:.0f}"
-    switch_line = call_line((), f"CONFIG SET {ENDPOINT_TYPE} hostname")
+    switch_line = call_line((), f"CONFIG SET {ENDPOINT_TYPE} hostname")  # on all nodes
     hint = f"make the nodes give out their hostnames, also in their config files. {otherwise} instead"
     return Remedy(hint=hint, commands=(*announce_lines, wait_line, switch_line))
 

@@ -15,6 +15,7 @@ def odd_groups(values: Mapping[str, Hashable], views: Views) -> Iterator[tuple[l
     """
 
     def weight(names: list[str]) -> tuple[int, ...]:
+        """Return how many of the nodes hold a shard and, to break ties, own slots, and how many there are."""
         owners = [name for name in names if views[name].me.slots]
         replicas = [name for name in names if views[name].me.is_replica]
         holder_count = len(owners) + len(replicas)

@@ -163,7 +163,7 @@ def _notifications(nodes: _Nodes) -> Iterator[Problem]:
         return frozenset(flags.replace("A", _ALL_EVENT_CLASSES))
 
     def only_adds(old: str, new: str) -> bool:
-        return classes(old) <= classes(new)
+        return classes(old).issubset(classes(new))
 
     effect = "subscribers miss events from some nodes"
     return nodes.compare(_EVENTS, nodes.views, effect, key=classes, harmless=only_adds)

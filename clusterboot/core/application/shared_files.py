@@ -30,7 +30,7 @@ def shared_file_warnings(views: Views) -> Iterator[Problem]:
         message += "data, and a restart loses keys."
         hint = f"give each node its own {join_words(settings)} in its config file. Then restart them "
         hint += "with 'clusterboot roll', because a node that you restart by hand comes back without its keys"
-        yield warning("shared-data-files", message, names[0], names[1], hint)
+        yield warning("shared-data-files", message, node=names[0], peer=names[1], hint=hint)
 
 
 def shares_a_directory(views: Views) -> bool:
@@ -48,11 +48,16 @@ def _by_directory(views: Views) -> Iterator[list[View]]:
             place = (host, view.config["dir"])
             views_by_place.setdefault(place, []).append(view)
     for group in views_by_place.values():
-        processes = {view.info.get("process_id", view.name) for view in group}
+        process_ids = [view.info.get("process_id") for view in group]
         # Redis 6.2 does not show this setting.
-        locks = {view.config.get("cluster-config-file", view.name) for view in group}
-        if len(processes) > 1 and len(locks) > 1:
+        locks = [view.config.get("cluster-config-file") for view in group]
+        in_containers = _are_known_and_equal(process_ids) or _are_known_and_equal(locks)
+        if len(group) > 1 and not in_containers:
             yield group
+
+
+def _are_known_and_equal(values: list[str | None]) -> bool:
+    return None not in values and len(set(values)) == 1
 
 
 def _shared_files(neighbors: list[View]) -> Iterator[tuple[tuple[str, ...], str, str]]:

@@ -116,7 +116,8 @@ def active_users(client_list: str) -> set[str]:
         has_data_command = is_data_command(client.get("cmd", "null"))
         recent = "b" in flags or to_int(client.get("idle", "")) <= _MAX_IDLE_SECONDS  # b: blocked
         # P is a subscriber, and M the stream of writes from a primary.
-        if "P" in flags or (has_data_command and recent and "M" not in flags):
+        works_with_keys = has_data_command and recent and "M" not in flags
+        if "P" in flags or works_with_keys:
             active.add(client.get("user", ""))
     return active
 
@@ -140,11 +141,16 @@ def locked_out(source: Users, target: Users) -> dict[str, Lockout]:
             faults[name] = Lockout.MISSING
         elif not target[name].enabled:
             faults[name] = Lockout.DISABLED
-        elif target[name].passwords.isdisjoint({*user.passwords, _ANY_LOGIN}):
+        elif not _accepts_a_password(target[name], user.passwords):
             faults[name] = Lockout.OTHER_PASSWORD
         elif user.grants("+") and not target[name].grants("+"):
             faults[name] = Lockout.NO_COMMANDS
     return faults
+
+
+def _accepts_a_password(user: User, passwords: frozenset[str]) -> bool:
+    """Whether `user` can log in with at least one of `passwords`."""
+    return _ANY_LOGIN in user.passwords or bool(user.passwords & passwords)
 
 
 def declared_users(nodes: Collection[Node]) -> set[str]:
@@ -168,7 +174,8 @@ def definitions_line(node: str) -> str:
 
 def user_warnings(topology: Topology, views: Views, users: Mapping[str, Users]) -> Iterator[Problem]:
     """Yield the warnings about users that differ. `users` has the nodes that could be asked."""
-    for (odd, verb, others), names in _users_by_difference(topology, views, users).items():
+    for difference, names in _users_by_difference(topology, views, users).items():
+        odd, verb, others = difference
         if verb:
             message = f"{with_verb(odd, verb)} {name_users(names)}, unlike {name_group(others)}, so "
             message += "logins may work on only some nodes."

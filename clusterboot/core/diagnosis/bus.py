@@ -154,7 +154,8 @@ class BusView:
     def groups(self) -> list[list[str]]:
         """Return the groups of nodes that see each other, in topology order."""
         sees = list(self._sees.values())
-        return [list(names_in(mask, self.names)) for mask in mutual_groups(sees, sees)]
+        masks = mutual_groups(listed=sees, linked=sees)
+        return [list(names_in(mask, self.names)) for mask in masks]
 
     def bus_endpoint(self, name: str) -> Endpoint:
         """Return the address and bus port at which a node's peers should reach it."""
@@ -180,8 +181,9 @@ class BusView:
                 by_address.setdefault(address, name)
         # Equal lines share one `Peer` object, so most of the N² lines need only a lookup in `seen_lines`.
         # Each node gets a row with one binary digit per peer, which is then converted to a bit mask.
+        # The first node has the lowest bit, which is the last digit.
         columns = {name: len(self.names) - 1 - index for index, name in enumerate(self.names)}
-        seen_lines: dict[int, int] = {}
+        seen_lines: dict[int, int] = {}  # the column of each healthy line, by its id()
         for name in self.names:
             row = bytearray(b"0" * len(self.names))
             other_lines: list[Peer] = []
@@ -226,7 +228,10 @@ class BusView:
 
     def _add_one_sided_gaps(self) -> None:
         with_gaps = {gap.node for gap in self.gaps.values()}
-        active = sum(self._bit[name] for name, mask in self._sees.items() if mask)
+        active = 0  # the nodes that see any peer
+        for name, mask in self._sees.items():
+            if mask:
+                active |= self._bit[name]
         for name in self.names:
             # Skip a node that sees any peer, because it learns of the rest by gossip. Also skip a node that
             # already has a gap, because that gap explains why it does not list its peers.

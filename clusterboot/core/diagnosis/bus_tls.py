@@ -104,8 +104,11 @@ def mixed_tls_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> 
 
 def enable_tls_remedy(views: Mapping[str, View], old: Mapping[str, int], evidence: Evidence) -> Remedy:
     """Return the remedy that enables TLS on every node's bus without a restart. `old` is from `old_ports`."""
-    with_tls = [name for name, view in views.items() if evidence.tls.get(name, bus_has_tls(view))]
-    plaintext = {name: view for name, view in views.items() if name not in with_tls}
+    plaintext = {}
+    for name, view in views.items():
+        has_tls = evidence.tls.get(name, bus_has_tls(view))
+        if not has_tls:
+            plaintext[name] = view
     ports = {name: view.me.bus_port for name, view in plaintext.items() if _derives_port(view)}
     ports |= old
     # Only Redis before 7.2 gets tls-replication at runtime. Newer servers would keep dialing their primary's

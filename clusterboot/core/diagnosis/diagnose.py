@@ -29,12 +29,14 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
     for names in reset.values():
         explained_nodes.update(names)
     explained = Explained(nodes=explained_nodes, pairs=_banned_pairs(bus, evidence, banned))
-    gaps = [gap for pair, gap in bus.gaps.items() if not explained(*pair) and pair not in evidence.healed]
+    lasting_gaps = (gap for pair, gap in bus.gaps.items() if pair not in evidence.healed)
+    gaps = [gap for gap in lasting_gaps if not explained(gap.node, gap.peer)]
     shown = islice(banned.items(), MAX_PER_KIND)
     causes = [wrong_address.forgotten_problem(bus, evidence, peer, names) for peer, names in shown]
     causes += [wrong_address.reset_problem(names, cause) for cause, names in reset.items()]
     causes += explain_gaps(bus, gaps, evidence)
-    if not causes and evidence.healed.isdisjoint(bus.gaps):
+    some_gap_healed = any(pair in bus.gaps for pair in evidence.healed)
+    if not causes and not some_gap_healed:
         causes = _not_met_problems(bus)
     # Do not report a forgotten replica as out of sync. Its peers keep dropping it, so it cannot finish its
     # first sync.
@@ -50,7 +52,8 @@ def _banned_pairs(bus: BusView, evidence: Evidence, banned: Mapping[str, list[st
     # now, it may be about to drop it again.
     banning = set()
     for name in evidence.ran_forget:
-        if evidence.ports.get(bus.bus_endpoint(name), "open") == "open":
+        probe = evidence.ports.get(bus.bus_endpoint(name))
+        if probe is None or probe == "open":
             banning.add(name)
     pairs = set()
     for peer, rejecting in banned.items():

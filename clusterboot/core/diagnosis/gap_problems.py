@@ -56,7 +56,7 @@ def both_ways_problem(first: Gap, second: Gap, evidence: Evidence) -> Problem:
     """Return the problem for two nodes that cannot reach each other."""
     gaps = [second, first]
     both = f"{first.node} and {second.node}"
-    symptom = ", and ".join(symptom_text([gap], evidence, gap.peer) for gap in (first, second))
+    symptom = ", and ".join(symptom_text([gap], evidence, peer=gap.peer) for gap in (first, second))
     symptom += probe_note(gaps, evidence)
     message = f"{both} cannot reach each other on their bus ports {_join_addresses(gaps)}: {symptom}."
     hint = f"open TCP port {_join_ports(gaps)} between {both} in both directions; {evidence.rerun}"
@@ -120,7 +120,7 @@ def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evide
     origin = "that the other nodes have for it"
     if node.announce and node.announce.host == address.host:
         origin = "announced in the topology"
-    elif view.config.get("cluster-announce-ip") != "":
+    elif view.config.get("cluster-announce-ip") != "":  # it is set or, if CONFIG is refused, may be
         origin = "that it announces"
     message = (
         f"{cannot_reach_phrase(bus, gaps)} {name} at {address}, the address {origin}, although clusterboot "
@@ -155,10 +155,11 @@ def is_former_address(bus: BusView, gap: Gap) -> bool:
         return not bus.met
     node = bus.nodes[gap.peer]
     view = bus.views[gap.peer]
-    known = gap.kind in ("down", "fail?", "fail") and not bus.met
+    link_is_lost = gap.kind in ("down", "fail?", "fail")
+    if not link_is_lost or bus.met or node.announce is not None:
+        return False
     announced = view.config.get("cluster-announce-ip", view.me.ip)
-    elsewhere = gap.address.host != announced and gap.address != bus.bus_endpoint(gap.peer)
-    return known and elsewhere and node.announce is None
+    return gap.address.host != announced and gap.address != bus.bus_endpoint(gap.peer)
 
 
 def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
@@ -177,7 +178,8 @@ def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Prob
     # A node that changed address must have restarted, which resets its counters. So any MEET that it has
     # counted came after the change, as an attempt to reconnect it.
     between_moved = (gap for gap in tried if gap.node in names)
-    if met := [gap for gap in between_moved if evidence.ran_meet & {gap.node, gap.peer}]:
+    met = [gap for gap in between_moved if gap.node in evidence.ran_meet or gap.peer in evidence.ran_meet]
+    if met:
         message += " A MEET did not help, so the network is most likely down as well."
         step = f"repair the network between {met[0].node} and {met[0].peer} (bus ports, both directions)"
     problem = bus_problem("node-moved", message, names[0], lasting=Lasting.UNTIL_UP)
@@ -242,7 +244,7 @@ def is_established(gap: Gap, evidence: Evidence) -> bool:
 
 
 def symptom_text(gaps: Sequence[Gap], evidence: Evidence, peer: str = "") -> str:
-    """Return the clearest symptom of the gaps, and the command that showed it."""
+    """Return the clearest symptom of the gaps, and the command that showed it. `peer` replaces "it"."""
     kind = min((gap.kind for gap in gaps), key=_CLEAREST_FIRST.index)
     clearest = [gap for gap in gaps if gap.kind == kind]
     nodes = nodes_of(clearest)

@@ -115,7 +115,8 @@ def _network_split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Ite
     inside = (gap for gap in gaps if gap.node in side and gap.peer in side)
     across = [gap for gap in inside if side[gap.node] != side[gap.peer]]
     directions = {(side[gap.node], side[gap.peer]) for gap in across}
-    if across and all((there, here) in directions for here, there in directions):
+    blocked_both_ways = all((there, here) in directions for here, there in directions)
+    if across and blocked_both_ways:
         yield gap_problems.split_problem(groups, evidence), across
 
 
@@ -125,7 +126,9 @@ def _cut_off_nodes(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Ite
         return
     dialing = {gap.node for gap in gaps}
     unreached = {gap.peer for gap in gaps}
-    suspects = [name for name in bus.names if name in dialing and (name in unreached or bus.capped)]
+    suspects = [name for name in bus.names if name in dialing]
+    if not bus.capped:  # otherwise the gaps toward a node may have been omitted
+        suspects = [name for name in suspects if name in unreached]
     isolated = [name for name in suspects if not bus.peers_seen_by(name) and not bus.is_seen(name)]
     if len(isolated) >= 3:
         names_per_problem = [isolated]
@@ -176,7 +179,8 @@ def _unreachable_peers(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
     groups = list(similar.values())
     for group in groups[:MAX_PER_KIND]:
         yield gap_problems.unreachable_problem(bus, group, evidence), group
-    if more := [gap for group in groups[MAX_PER_KIND:] for gap in group]:
+    more = [gap for group in groups[MAX_PER_KIND:] for gap in group]
+    if more:
         yield gap_problems.more_gaps_problem(more, evidence), more
 
 

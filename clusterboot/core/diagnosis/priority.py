@@ -22,7 +22,7 @@ def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     - While a server is down, the other problems offer no commands to paste, except for `up`.
     - While there is a refusal, `up` does nothing, so a hint to run it says to correct the refusal first.
     """
-    distinct_problems = dict.fromkeys(problems)
+    distinct_problems = dict.fromkeys(problems)  # unlike a set, this keeps their order
     by_rank = group_pairs((_rank(problem), problem) for problem in distinct_problems)
     shown: list[Problem] = []
     hidden: set[object] = set()
@@ -59,7 +59,8 @@ def _defer_advice(top_rank: Urgency, problem: Problem, *, refused: bool) -> Prob
     harmless = _rank(problem) is Urgency.WARNING and not problem.commands
     in_danger = top_rank is Urgency.KEYS_IN_DANGER and not harmless
     too_early = top_rank is Urgency.SERVER_STEP and any(command != UP for command in problem.commands)
-    if (in_danger or too_early) and _rank(problem) is not top_rank:
+    is_less_urgent = _rank(problem) is not top_rank
+    if is_less_urgent and (in_danger or too_early):
         return problem.with_hint(None)
     if refused and problem.commands == (UP,):
         return problem._replace(server_steps="correct the problems above first")

@@ -103,8 +103,10 @@ class Facts:
         # still waiting for its slots.
         takes_over = me.primary_id is not None and me.primary_id not in self.judge.names
         is_primary = name not in target.primary_of and (takes_over or not me.is_replica)
-        awaits_slots = is_primary and me.slots == target.places[name].slots - self.unserved
-        return awaits_slots or name in self.pending_replicas
+        if not is_primary:
+            return name in self.pending_replicas
+        assigned_so_far = target.places[name].slots - self.unserved
+        return me.slots == assigned_so_far
 
 
 def with_reasons(verdict: Verdict, judge: Judge, views: Views, away: Mapping[str, Problem]) -> Verdict:
@@ -216,13 +218,18 @@ def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
     repeats = _repeating_lines(facts)
     for name, health in facts.nodes.items():
         yield from _link_problems(facts, name, health)
-        stale = [other for other in health.stale if other != name or not facts.is_pending(name)]
-        if any(other in off_plan for other in stale if other != name):
+        stale = list(health.stale)
+        if name in stale and facts.is_pending(name):
+            stale.remove(name)
+        # A line that only repeats what a peer says about itself is that peer's problem.
+        if any(other != name and other in off_plan for other in stale):
             repeated = {facts.judge.names[peer.id] for peer in facts.views[name].peers if id(peer) in repeats}
-            stale = [other for other in stale if other == name or other not in repeated]
+            repeated.discard(name)
+            stale = [other for other in stale if other not in repeated]
         about_one_peer = len(stale) == 1 and stale[0] != name
         peer = stale[0] if about_one_peer else None
-        if stale and facts.explained.nodes.isdisjoint((name, peer)):
+        is_explained = name in facts.explained.nodes or peer in facts.explained.nodes
+        if stale and not is_explained:
             details = join_few(["itself" if other == name else other for other in stale])
             message = f"{name} lists roles or slots for {details} that differ from the plan."
             yield symptom("roles-disagree", message, name, peer, _GOSSIP_HINT)
@@ -277,7 +284,7 @@ def _link_problems(facts: Facts, name: str, health: NodeHealth) -> Iterator[Prob
 
 def _slots_unserved(facts: Facts) -> Iterator[Problem]:
     if facts.unserved:
-        yield missing_slots_problem(facts.unserved, _UP_HINT, (UP,))
+        yield missing_slots_problem(facts.unserved, _UP_HINT, commands=(UP,))
 
 
 def _replicas_missing(facts: Facts) -> Iterator[Problem]:

@@ -53,7 +53,8 @@ class BufferStats(NamedTuple):
         idle = bool(rate) and to_int(rate) < _IDLE_KILOBYTES_PER_SECOND
         syncs = to_int(stats.get("sync_full", ""))
         partial_syncs = to_int(stats.get("sync_partial_ok", ""))
-        psync = dict(re.findall(r"(\w+)=(\d+)", stats.get("cmdstat_psync", "")))
+        psync_line = stats.get("cmdstat_psync", "")  # such as "calls=3,usec=90,failed_calls=0"
+        psync = dict(re.findall(r"(\w+)=(\d+)", psync_line))
         requests = to_int(psync.get("calls", "")) - to_int(psync.get("failed_calls", ""))
         # With a separate channel for the RDB file, a full sync takes a second PSYNC.
         abandoned = max(0, requests - partial_syncs - 2 * syncs)
@@ -67,6 +68,7 @@ class BufferStats(NamedTuple):
     @property
     def may_overflow(self) -> bool:
         """Whether the limit could be the reason why syncs start over."""
+        # None means unknown, so only 0 rules it out.
         return self.limit != 0 and self.disconnections != 0 and not self.idle
 
 
@@ -76,7 +78,9 @@ def has_overflowed(before: BufferStats, after: BufferStats) -> bool:
     The disconnection counter alone is not enough, because it also counts subscribers that hit their limit.
     """
     disconnected = (after.disconnections or 0) > (before.disconnections or 0)
-    return disconnected and after.syncs > max(1, before.syncs) and after.limit != 0
+    started_over = after.syncs > max(1, before.syncs)  # the first sync is no repeat
+    is_unlimited = after.limit == 0
+    return disconnected and started_over and not is_unlimited
 
 
 def overflow_problem(replica: str, before: BufferStats, after: BufferStats) -> Problem | None:
@@ -112,7 +116,8 @@ def overflow_remark(buffer: BufferStats, replicas: int) -> str:
     This covers syncs that start over too rarely to be caught between two readings.
     """
     # Each replica needs one full sync, and one extra sync is not unusual.
-    if buffer.syncs <= max(1, replicas) + 1 or not buffer.may_overflow:
+    usual_syncs = max(1, replicas) + 1
+    if buffer.syncs <= usual_syncs or not buffer.may_overflow:
         return ""
     remark = f"if the sync keeps starting over, the {LIMIT_SETTING} on {buffer.primary} may be too small"
     if buffer.limit is not None:

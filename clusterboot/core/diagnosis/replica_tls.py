@@ -29,6 +29,7 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
     dials_wrong_port = dialed == wrong and dialed != right
     # The port is 0 if the primary has only a TLS port.
     stale = dials_wrong_port or (tls and has_tls_port and dialed == 0)
+    bus_chooses_plaintext = syncs_by_tls_cluster(replica) and not bus_has_tls(replica)
     remedy: Remedy
     if replica.kind == "valkey" and stale:
         address = Endpoint(replica.sync_source.host, dialed)
@@ -43,13 +44,13 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
         detail = f"It has 'tls-replication no', but {primary.name} expects TLS"
         # Primaries need the setting too, because a failover turns them into replicas.
         edit = "add 'tls-replication yes' to all config files"
-        command = call_line((), "CONFIG SET tls-replication yes")
+        command = call_line((), "CONFIG SET tls-replication yes")  # on all nodes
         remedy = {"hint": f"{edit}, and set it at runtime; {evidence.rerun}", "commands": (command,)}
         if replica.kind == "valkey":
             remedy = _restart_remedy(name, edit, views, evidence)
             remedy["hint"] = f"set it at runtime too; {evidence.rerun}"
             remedy["commands"] = (command,)
-    elif tls and syncs_by_tls_cluster(replica) and not bus_has_tls(replica) and dials_wrong_port:
+    elif tls and bus_chooses_plaintext and dials_wrong_port:
         detail = "It uses TLS on the plaintext port, because before Redis 7.2 tls-cluster chooses the port"
         remedy = enable_tls_remedy(views, old={}, evidence=evidence)
     else:

@@ -50,7 +50,8 @@ def sync_problems(findings: Findings, evidence: Evidence, nodes: Collection[Node
         # A sync cannot finish while another server has the primary's ID, and cannot start while the primary
         # is unable to save. Both are reported as problems of the primary.
         blocked = primary in cloned or (source is not None and not source.writable)
-        if source and views[name].compare_error and views[name].key_count > source.key_count:
+        has_more_keys = source is not None and views[name].key_count > source.key_count
+        if has_more_keys and views[name].compare_error:
             # All other advice leads to the sync.
             steps = join_steps(_UNCOMPARED_STEP.format(name), problem.server_steps or "")
             problem = problem._replace(server_steps=steps)
@@ -150,7 +151,9 @@ def _versions_differ(replica: _Replica) -> Iterator[Problem]:
 
 def _primary_lost(replica: _Replica) -> Iterator[Problem]:
     primary = replica.view.line_for(replica.view.me.primary_id or "")
-    if primary and primary.id not in replica.views.name_by_id and primary.ip and not primary.healthy:
+    if primary is None or primary.id in replica.views.name_by_id:
+        return
+    if primary.ip and not primary.healthy:
         message = (
             f"{replica.name} has lost its primary, {primary.address}, and should take over once a majority "
             "of the primaries list that node as fail (CLUSTER NODES)."
@@ -172,8 +175,10 @@ def _old_primary_address(replica: _Replica) -> Iterator[Problem]:
     source = replica.primary_view
     if source is not None and view.me.primary_id == source.id:
         # Valkey may list a different address for clients.
-        known = ("", None, source.ip, source.me.ip, source.config.get("cluster-announce-ip"))
-        if replica.info.get("master_host") not in known or dials_old_address(view, source):
+        current_hosts = (source.ip, source.me.ip, source.config.get("cluster-announce-ip"))
+        host = replica.info.get("master_host")
+        dials_old_host = host and host not in current_hosts
+        if dials_old_host or dials_old_address(view, source):
             detail = f" because it still connects to the primary's old address, {replica.dialed}"
             hint = f"run '{UP}' to give {replica.name} the new address"
             yield replica.lag_problem(detail, hint, commands=(UP,))
@@ -250,7 +255,9 @@ def _syncs_have_failed(replica: _Replica) -> Iterator[Problem]:
     info = replica.info
     stats = replica.latest_buffer
     delay = evidence.sync_delay.get(primary, 0)
-    if stats is None or not replica.accepted or replica.auth_error or delay > HOLD_MIN_SECONDS:
+    logs_in = replica.accepted and not replica.auth_error
+    is_on_hold = delay > HOLD_MIN_SECONDS
+    if stats is None or not logs_in or is_on_hold:
         return
     waits = info.get("master_sync_in_progress") != "1"
     extra_in_run = failed_syncs.extra_syncs(stats, replica.views, since=evidence.first_syncs.get(primary))
@@ -408,10 +415,14 @@ def sync_state(view: View, primary_info: Mapping[str, str], views: Views) -> str
     waiting = []
     for key, line in primary_info.items():
         if key.startswith("slave") and key.removeprefix("slave").isdigit():
+            # The line looks like "ip=10.0.0.2,port=6379,state=online".
             fields = dict(field.split("=", 1) for field in line.split(",") if "=" in field)
             state = fields.get("state", "")
-            ports = (view.me.port, dialed_port(view, view, "replication"))
-            if to_int(fields.get("port", "")) in ports and fields.get("ip") in (view.ip, view.me.ip):
+            # A replica reports the kind of port that it dials itself: with or without TLS.
+            reported_port = dialed_port(caller=view, node=view, link="replication")
+            same_port = to_int(fields.get("port", "")) in (view.me.port, reported_port)
+            same_host = fields.get("ip") in (view.ip, view.me.ip)
+            if same_port and same_host:
                 return state
             if state != "online":
                 waiting.append(state)

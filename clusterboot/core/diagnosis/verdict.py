@@ -99,7 +99,8 @@ def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[st
             return None  # only reads succeed
     for peer in views.lines:
         dead = "fail" in peer.flags or (away.get(peer.id) and not peer.healthy)
-        if peer.slots and peer.id not in views.name_by_id and not dead:
+        owner_without_view = peer.slots and peer.id not in views.name_by_id
+        if owner_without_view and not dead:
             return None
     listed = {peer.id for peer in views.lines}
     for node_id, unresponsive in away.items():
@@ -168,7 +169,7 @@ class Judge:
 
     def health(self, view: View) -> NodeHealth:
         """Return what is wrong with one node, based only on its own view."""
-        if self._latest_peers.get(view.name) is not view.peers:
+        if self._latest_peers.get(view.name) is not view.peers:  # the same object means the same lines
             self._latest_health[view.name] = self._compare(view)
             self._latest_peers[view.name] = view.peers
         health = self._latest_health[view.name]

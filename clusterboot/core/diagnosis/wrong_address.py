@@ -52,7 +52,8 @@ def unexpected_sources(bus: BusView, gap: Gap, evidence: Evidence) -> set[str]:
         if address.port != peer_port:
             continue
         owners = bus.by_address.get(address, [])
-        if all(owner == gap.node for owner in owners):
+        belongs_to_other_node = any(owner != gap.node for owner in owners)
+        if not belongs_to_other_node:
             hosts.add(address.host)
     dialed = gap.address.host
     expected = bus.bus_endpoint(gap.peer).host
@@ -191,7 +192,10 @@ def _real_bus_address(bus: BusView, name: str) -> Endpoint | None:
     """
     view = bus.views[name]
     announced = to_int(view.config.get(ANNOUNCE_BUS_PORT, ""))
-    if not (announced and _announces_own_port(view)) or bus.nodes[name].announce:
+    if not announced:
+        return None
+    may_be_intended = not _announces_own_port(view) or bus.nodes[name].announce
+    if may_be_intended:
         return None
     real = to_int(view.config.get("cluster-port", "")) or default_bus_port(view, tls=bus_has_tls(view))
     if real in (0, announced):
@@ -238,7 +242,10 @@ def banned_nodes(bus: BusView, evidence: Evidence) -> dict[str, list[str]]:
 
 def _has_banned(bus: BusView, evidence: Evidence, node: str, peer: str) -> bool:
     """Whether `node` has most likely banned `peer`, given that `peer` sees `node` but is not listed by it."""
-    if (node, peer) in evidence.healed or evidence.ports.get(bus.bus_endpoint(peer), "open") != "open":
+    if (node, peer) in evidence.healed:
+        return False
+    probe = evidence.ports.get(bus.bus_endpoint(peer))
+    if probe is not None and probe != "open":
         return False
     gap = bus.gaps.get((node, peer))
     if gap is not None and gap.kind == "handshake":
@@ -247,7 +254,7 @@ def _has_banned(bus: BusView, evidence: Evidence, node: str, peer: str) -> bool:
         if links is None or gap.address in links:
             return False
     view = bus.views[node]
-    gossips_bans = view.kind == "valkey" or view.version[:2] >= (7, 2)
+    gossips_bans = view.kind == "valkey" or (view.version.major, view.version.minor) >= (7, 2)
     return node in evidence.ran_forget or (gossips_bans and bool(evidence.ran_forget))
 
 
@@ -293,7 +300,7 @@ def _takeover_remedy(bus: BusView, name: str) -> Remedy | None:
         if in_sync and all(view.line_for(replica.id) for view in views):
             # Clients may still be writing to the forgotten node, which will later sync from this replica.
             advice = f"promote {replica.name}, which all nodes still know, to get the slots served right away"
-            return promote_remedy([replica.name], unheld_nodes([replica]), advice)
+            return promote_remedy([replica.name], unheld=unheld_nodes([replica]), advice=advice)
     return None
 
 
@@ -311,7 +318,8 @@ def reset_nodes(bus: BusView) -> dict[str, list[str]]:
         return {}
     views = [bus.views[name] for name in bus.names]
     # Peers simply reconnect when such a node closes its links, so they never stop listing it.
-    listed_ids = {peer.id for view in views if len(view.peers) > 1 for peer in view.peers}
+    members = [view for view in views if len(view.peers) > 1]
+    listed_ids = {peer.id for view in members for peer in view.peers}
     by_cause: dict[str, list[str]] = {}
     for view in views:
         if len(view.peers) > 1 or view.id not in listed_ids:

@@ -73,10 +73,13 @@ def max_dump_bytes(owner: View) -> float:
 async def measure_key(fleet: Asker, name: str, database: int, key: str) -> KeyCost:
     """Return a key's cost, which is 0 if the key no longer exists. Raises NodeFailed."""
 
-    async def time_command(*command: str) -> float:
-        start = now()
-        await ask_in_db(fleet, name, database, command)
-        return now() - start
+    async def best_time(*command: str) -> float:
+        timings = []
+        for _ in range(_TIMINGS):
+            start = now()
+            await ask_in_db(fleet, name, database, command)
+            timings.append(now() - start)
+        return min(timings)
 
     size, kind = await ask_in_db(fleet, name, database, ("MEMORY", "USAGE", key), ("TYPE", key))
     if not isinstance(size, int):
@@ -89,9 +92,9 @@ async def measure_key(fleet: Asker, name: str, database: int, key: str) -> KeyCo
         members = 0
     if members < _SAMPLES:
         return KeyCost(key, size, members, seconds_per_member)
-    sampling = ("MEMORY", "USAGE", key, "SAMPLES", str(_SAMPLES))
-    round_trip = min([await time_command("TYPE", key) for _ in range(_TIMINGS)])
-    seconds_sampling = min([await time_command(*sampling) for _ in range(_TIMINGS)]) - round_trip
+    round_trip = await best_time("TYPE", key)
+    with_sampling = await best_time("MEMORY", "USAGE", key, "SAMPLES", str(_SAMPLES))
+    seconds_sampling = with_sampling - round_trip
     slowness = max(1.0, seconds_sampling / _SAMPLES / _SECONDS_PER_SAMPLE)
     return KeyCost(key, size, members, seconds_per_member, slowness)
 
@@ -111,7 +114,7 @@ async def measure_keys(
     `keys` has the key count of each slot. Raises NodeFailed.
     """
     safe_bytes = node_timeout / 2 / MAX_SECONDS_PER_BYTE
-    dataset = to_int(source.info.get("used_memory_dataset", "")) or inf
+    dataset = to_int(source.info.get("used_memory_dataset", "")) or inf  # if unknown, it may be huge
     if not keys or dataset < min(safe_bytes, _TINY_DATASET_BYTES):
         return KeySizes()
     totals: Counter[int] = Counter()
@@ -119,7 +122,8 @@ async def measure_keys(
     note_progress = progress_counter("measure", source.name, slots)
     try:
         for database in used_databases(source):
-            async for batch in iter_key_sizes(fleet, source.name, database, slots, keys, _SMALL_KEY_BYTES):
+            batches = iter_key_sizes(fleet, source.name, database, slots, keys, min_bytes=_SMALL_KEY_BYTES)
+            async for batch in batches:
                 for key, size in batch:
                     totals[slot_of(key)] += size
                     if size > safe_bytes:
@@ -127,7 +131,8 @@ async def measure_keys(
                         biggest = max(biggest, cost, key=lambda cost: cost.seconds)
                         note_progress()
     except NodeFailed as failed:
-        if dataset >= safe_bytes or failed.problems[0].cause not in Cause.FORBIDDEN | Cause.CLUSTER_DOWN:
+        tolerated_causes = Cause.FORBIDDEN | Cause.CLUSTER_DOWN
+        if dataset >= safe_bytes or failed.problems[0].cause not in tolerated_causes:
             raise
         # No key of so small a dataset can be too big, and the pace can do with an estimate.
         average_bytes = dataset / source.key_count
@@ -179,7 +184,7 @@ _QUERY_BUFFER_BYTES = 2**30
 
 def bulk_limit_refusal(source: View, target: View, cost: KeyCost, max_bytes: int) -> Problem:
     """Return the refusal to copy a key that is larger than the `max_bytes` that `target` accepts."""
-    limit = cost.size * 5 // 4
+    limit = cost.size * 5 // 4  # with a margin of 25 %
     excess = f"more than {target.name} accepts as a single value (proto-max-bulk-len)"
     hint = f"set proto-max-bulk-len to {limit} on {target.name} {_until_moved(max_bytes)}; "
     if limit > _QUERY_BUFFER_BYTES:

@@ -99,19 +99,24 @@ class _Comparison:
         primary = replica.line_for(replica.me.primary_id or "")
         # Keys in other slots do not count, because the replica may have just come from another shard.
         slots = primary.slots if primary else Slots()
-        as_owner = replace(replica, peers=(replica.me._replace(slots=slots),))
+        # Count as if the replica owned the slots, so that `count_keys` does not set them to importing.
+        owner_line = replica.me._replace(slots=slots)
+        as_owner = replace(replica, peers=(owner_line,))
         counts = await count_keys_by_db(fleet, as_owner, slots)
         if any(counts.values()):
             # Without READONLY, a replica redirects every read to its primary.
-            names = replica.name, other.name
-            await asyncio.gather(*(ask_or_raise(fleet, name, ("READONLY",)) for name in names))
+            await asyncio.gather(
+                ask_or_raise(fleet, replica.name, ("READONLY",)),
+                ask_or_raise(fleet, other.name, ("READONLY",)),
+            )
         for database, sizes in counts.items():
             occupied = Slots.from_numbers(sizes)
             async for keys in iter_keys(fleet, replica.name, database, occupied, sizes):
                 await self._compare_batch(database, keys)
         shared = self.result.compared - self.result.missing
-        others = sum(await visible_counts(fleet, other, slots)) - shared
-        self.result = self.result._replace(source_only=max(0, others), complete=True)
+        other_counts = await visible_counts(fleet, other, slots)
+        source_only = max(0, sum(other_counts) - shared)
+        self.result = self.result._replace(source_only=source_only, complete=True)
 
     async def _compare_batch(self, database: int, keys: list[str]) -> None:
         fleet = self._fleet
@@ -128,7 +133,10 @@ class _Comparison:
         same = await small_equal_keys(fleet, replica, other, database, shared)
         changed = []
         for key in shared:
-            if key not in same and not await has_same_value(fleet, replica, other, database, key):
+            if key in same:
+                continue
+            is_equal = await has_same_value(fleet, replica, other, database, key)
+            if not is_equal:
                 changed.append(key)
         self.result = self.result._replace(
             compared=self.result.compared + len(other_has),

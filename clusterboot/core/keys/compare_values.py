@@ -25,6 +25,8 @@ _MAX_DUMP_BYTES = 4 * 2**20
 _SMALL_BYTES = 4096
 # A client has just changed the key, or the server or the ACL user lacks the command that reads it.
 _UNREADABLE = "^(WRONGTYPE|NOGROUP|NOPERM|ERR) "
+# The reply to TYPE for a missing key, and for one that has just moved away (see `ask_in_db`).
+_NO_KEY = (b"none", None)
 # The results of a check that mean that both copies are equal, or that at most one is left.
 _NO_CONFLICT = ("", differences.ONLY_IN_SOURCE, differences.ONLY_IN_TARGET)
 
@@ -51,7 +53,9 @@ async def small_equal_keys(
     source_dumps, target_dumps = await ask_both("DUMP", small)
     equal = []
     for key, source_dump, target_dump in zip(small, source_dumps, target_dumps, strict=True):
-        if source_dump is not None and differences.same_dump(_as_bytes(source_dump), _as_bytes(target_dump)):
+        if source_dump is None:
+            continue
+        if differences.same_dump(_as_bytes(source_dump), _as_bytes(target_dump)):
             equal.append(key)
     return frozenset(equal)
 
@@ -83,17 +87,18 @@ class _Comparison:
 
     async def is_equal(self) -> bool:
         name = self.key.encode(errors=KEEP_BYTES)
-        kinds = await self._ask_both((b"TYPE", name))
-        if None in kinds or b"none" in kinds:
+        source_kind, target_kind = await self._ask_both((b"TYPE", name))
+        if source_kind in _NO_KEY or target_kind in _NO_KEY:
             return True
         sizes = await self._ask_both((b"MEMORY", b"USAGE", name))
         size = max(size or 0 for size in sizes)  # the key may expire between two queries
-        if size > _MAX_DUMP_BYTES and not differences.is_read_in_pieces(kinds[0]):
+        if size > _MAX_DUMP_BYTES and not differences.is_read_in_pieces(source_kind):
             return False  # a DUMP would block the nodes for too long
-        check = differences.check_value(Key(name, size, tolerance=0, field_ttls=(False, False)))
-        return await self._passes(check)
+        key = Key(name, size, tolerance=0, field_ttls=(False, False))  # the TTLs of fields may differ too
+        return await self._passes(differences.check_value(key))
 
     async def _passes(self, check: differences.Check) -> bool:
+        """Send the check's commands to the nodes and their replies to the check, until it has a result."""
         note_progress = progress_counter("compare", self.source, self.target, self.database, self.key)
         commands = next(check)
         while True:

@@ -115,7 +115,8 @@ def _piece_length(key: Key, length_command: bytes) -> _Reads[int]:
     if key.size <= PIECE_BYTES:
         return _PIECE_ELEMENTS
     length = yield from _ask_source(length_command, key.name)
-    return max(1, min(_PIECE_ELEMENTS, int(length) * PIECE_BYTES // key.size))
+    elements_that_fit = int(length) * PIECE_BYTES // key.size
+    return max(1, min(_PIECE_ELEMENTS, elements_that_fit))
 
 
 def _check_string(key: Key) -> Check:
@@ -234,7 +235,8 @@ def _check_field_values(key: Key, fields: list[bytes], values: list[bytes]) -> C
         difference = ttl_difference(ttl, target_ttl, key.tolerance)
         if difference == TTL_DIFFERS:
             return TTL_DIFFERS
-        if difference or target_value not in (value, None):
+        has_other_value = target_value is not None and target_value != value
+        if difference or has_other_value:
             return VALUE_DIFFERS
     return ""
 
@@ -245,7 +247,7 @@ def _read_field_ttls(key: Key, fields: list[bytes]) -> _Reads[tuple[list[int], l
     for_source = query if on_source else _NO_COMMAND
     for_target = query if on_target else _NO_COMMAND
     source, target = yield for_source, for_target
-    no_ttls = [NO_TTL] * len(fields)
+    no_ttls = [NO_TTL] * len(fields)  # for a side that was not asked
     return source or no_ttls, target or no_ttls
 
 
@@ -296,10 +298,11 @@ def _same_entries(query: Callable[[bytes, int], Words], count: int) -> _Reads[bo
         if len(source) < count:
             return True
         last_id = source[-1][0]
-        start = b"(" + last_id
+        start = b"(" + last_id  # the parenthesis excludes that ID
 
 
 def _fields(reply: list[Any]) -> dict[bytes, Any]:
+    """Return the fields of a reply in which names and values alternate."""
     return dict(zip(reply[::2], reply[1::2], strict=True))
 
 
@@ -314,8 +317,9 @@ def same_dump(source: bytes | None, target: bytes | None) -> bool:
         return True
     if source is None or target is None:
         return False
-    value = source[:-_FOOTER_BYTES]
-    return bool(value) and value == target[:-_FOOTER_BYTES]
+    if len(source) <= _FOOTER_BYTES:
+        return False
+    return source[:-_FOOTER_BYTES] == target[:-_FOOTER_BYTES]
 
 
 _CHECKS: dict[bytes, Callable[[Key], Check]] = {

@@ -48,14 +48,18 @@ async def read_libraries(fleet: Asker, view: View) -> Libraries:
 
 def _parse_library(entry: Reply) -> tuple[str, Library]:
     fields = _fields(entry)
-    names = [_fields(function).get("name") for function in as_list(fields.get("functions"))]
-    script = as_text(fields.get("library_code"))
-    return as_text(fields.get("library_name")), Library(script, frozenset(map(as_text, names)))
+    function_names = set()
+    for function in as_list(fields.get("functions")):
+        function_names.add(as_text(_fields(function).get("name")))
+    library = Library(script=as_text(fields.get("library_code")), functions=frozenset(function_names))
+    return as_text(fields.get("library_name")), library
 
 
 def _fields(reply: Reply) -> dict[str, Reply]:
     """Return the fields of a reply in which names and values alternate."""
-    return dict(zip(as_strings(reply)[::2], as_list(reply)[1::2], strict=False))
+    names = as_strings(reply)[::2]
+    values = as_list(reply)[1::2]
+    return dict(zip(names, values, strict=False))
 
 
 def taken_functions(name: str, library: Library, present: Libraries) -> dict[str, str]:
@@ -128,11 +132,13 @@ async def function_copy_problems(fleet: Asker, pairs: Sequence[tuple[View, View]
     load = []
     for name in sorted({target.name for _, target in pairs}):
         # The sources must also agree with each other, because their libraries all go to the same target.
-        nodes = [members[name], *(source for source, target in pairs if target.name == name)]
+        sources = [source for source, target in pairs if target.name == name]
+        nodes = [members[name], *sources]
         for index, view in enumerate(nodes):
             for other in nodes[:index]:
                 problems += library_refusals(view, by_node[view.name], other, by_node[other.name])
-            if by_node[view.name].keys() - by_node[name].keys():
+            missing_on_target = by_node[view.name].keys() - by_node[name].keys()
+            if missing_on_target:
                 load.append((name, ("FUNCTION", "LOAD")))
     problems += await missing_permissions(fleet, load)
     return problems

@@ -57,9 +57,7 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
         primary = view.line_for(view.me.primary_id or "")
         if primary is None or not view.key_count:
             continue
-        # Replicas connect by address. If another node now has the primary's address, it is the sync source.
-        at_address = (other for other in views.values() if is_dialing(view, other))
-        source = views.get(views.name_by_id.get(primary.id, "")) or next(at_address, None)
+        source = _sync_source(view, primary, views)
         if source is None:
             incomplete = not primary.healthy
         elif view.in_sync:
@@ -70,6 +68,14 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
             comparisons.append(compare(view, primary, source))
     compared = await asyncio.gather(*comparisons)
     return views.with_views({view.name: view for view in compared})
+
+
+def _sync_source(replica: View, primary: Peer, views: Views) -> View | None:
+    """Return the node that a replica will sync from, if it has a view."""
+    if primary.id in views.name_by_id:
+        return views[views.name_by_id[primary.id]]
+    # Replicas connect by address. If another node now has the primary's address, it is the sync source.
+    return next((other for other in views.values() if is_dialing(replica, other)), None)
 
 
 async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[int], took_over: bool) -> View:
@@ -83,7 +89,8 @@ async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[in
         return view
     at_source = await visible_counts(fleet, source, slots)
     # An elected primary may be empty because clients have deleted every key since.
-    if took_over and (any(at_source) or was_elected(source)) and is_superseded(view, source):
+    has_shard_data = took_over and (any(at_source) or was_elected(source))
+    if has_shard_data and is_superseded(view, source):
         return view
     pairs = list(zip(counts, at_source, strict=True))
     missing = sum(max(0, replica - primary) for replica, primary in pairs)
@@ -94,7 +101,7 @@ async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[in
         overlap = await _key_overlap(fleet, view, source, slots)
         if overlap is not None and overlap > _MIN_KEPT_SHARE:
             return view
-    if extra > missing / 10:
+    if extra > missing / 10:  # the source has a fair number of other keys in these slots
         return replace(view, reassigned_keys=missing)
     if source.key_count and missing <= _keys_with_ttl(view):
         missing = 0  # a server skips expired keys when it loads its data, but a replica keeps them
@@ -119,7 +126,8 @@ async def with_copy_of(fleet: Asker, views: Views) -> Views:
 
     async def compare(view: View, other: View) -> None:
         with suppress(NodeFailed):  # on failure, both nodes keep these slots and are not joined
-            if await _are_copies(fleet, view, other, view.me.slots & other.me.slots):
+            are_copies = await _are_copies(fleet, view, other, view.me.slots & other.me.slots)
+            if are_copies:
                 compared[view.name] = replace(view, copy_of=other.name)
 
     # Among nodes with overlapping slots, the first in this order is the original.
@@ -132,7 +140,7 @@ async def with_copy_of(fleet: Asker, views: Views) -> Views:
         originals = (other for other in primaries[:index] if other.me.slots & view.me.slots)
         if original := next(originals, None):
             pairs.append((view, original))
-    await asyncio.gather(*(compare(*pair) for pair in pairs))
+    await asyncio.gather(*(compare(view, original) for view, original in pairs))
     return Views(compared)
 
 
@@ -159,10 +167,11 @@ async def _key_overlap(fleet: Asker, view: View, other: View, slots: list[int]) 
         counted = slots[start::stride]
         replies = await ask_or_raise(fleet, view.name, *count_commands(counted))
         counts = zip(counted, replies, strict=True)
-        emptiest_first = sorted((keys, slot) for slot, keys in counts if isinstance(keys, int) and keys)
-        if emptiest_first:
+        occupied = {slot: keys for slot, keys in counts if isinstance(keys, int) and keys}
+        if occupied:
             break
-    sample = [slot for _, slot in emptiest_first[:_SAMPLE_SLOTS]]
+    emptiest_first = sorted(occupied, key=lambda slot: (occupied[slot], slot))
+    sample = emptiest_first[:_SAMPLE_SLOTS]
     on_view = await _sample_keys(fleet, view, sample)
     on_other = await _sample_keys(fleet, other, sample)
     total = 0
@@ -194,13 +203,15 @@ async def home_shards(fleet: Asker, views: Views) -> dict[str, str]:
     """
     homes = {}
     for view in views.values():
-        if not (view.me.is_replica and view.key_count) or view.in_sync:
+        is_unsynced_replica = view.me.is_replica and not view.in_sync
+        if not is_unsynced_replica or not view.key_count:
             continue
         keys: dict[str, int] = {}
         for peer in view.peers:
             if peer.slots:
                 keys[peer.id] = sum(await visible_counts(fleet, view, peer.slots))
-        if any(keys.values()) and not keys.get(view.me.primary_id or ""):
+        keys_in_own_shard = keys.get(view.me.primary_id or "")
+        if any(keys.values()) and not keys_in_own_shard:
             homes[view.name] = max(keys, key=lambda owner: keys[owner])
     return homes
 
@@ -217,7 +228,8 @@ async def nodes_losing_keys(fleet: Asker, members: Views, unlisted: Views) -> tu
     results = await asyncio.gather(*comparisons, return_exceptions=True)
     names = []
     for (view, _, _), are_copies in zip(rivals, results, strict=True):
-        if are_copies is False and view.name not in names:
+        has_other_keys = are_copies is False  # neither None (it has no keys) nor an exception
+        if has_other_keys and view.name not in names:
             names.append(view.name)
     failures = [result for result in results if isinstance(result, BaseException)]
     if failures and not names:

@@ -63,11 +63,14 @@ async def module_refusals(fleet: Asker, source: View, target: View, slots: Slots
 async def _find_module_type(fleet: Asker, view: View, slots: Slots) -> str:
     """Return the type of a module key in `slots`, or "" if there is none."""
     [sizes] = await fleet.ask(view.name, _INFO_KEYSIZES)
-    buckets = ",".join(_HISTOGRAM.findall(as_text(sizes))).split(",")
-    counted = [to_int(bucket.partition("=")[2]) for bucket in buckets]
+    counted = 0
+    for histogram in _HISTOGRAM.findall(as_text(sizes)):
+        for bucket in histogram.split(","):
+            _size, _, count = bucket.partition("=")
+            counted += to_int(count)
     _, keys_by_database = parse_info(sizes)
     total = sum(keys_by_database.values())
-    if 0 < total <= sum(counted):
+    if 0 < total <= counted:
         return ""
     moving = frozenset(slots)
     note_progress = progress_counter("types", view.name, slots)
@@ -83,4 +86,5 @@ async def _find_module_type(fleet: Asker, view: View, slots: Slots) -> str:
 
 def first_module_type(types: Iterable[str]) -> str:
     """Return one of `types` that belongs to a module, or "" if none does."""
-    return min((kind for kind in types if len(kind) == _NAME_LENGTH and kind != _BUILT_IN_TYPE), default="")
+    module_types = (kind for kind in types if len(kind) == _NAME_LENGTH and kind != _BUILT_IN_TYPE)
+    return min(module_types, default="")

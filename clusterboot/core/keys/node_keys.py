@@ -36,7 +36,10 @@ async def read_keyspace(fleet: Asker, view: View) -> dict[int, int]:
 
 def parse_keyspace(reply: Reply, view: View) -> dict[int, int]:
     """Like `read_keyspace`, for a reply to KEYSPACE."""
-    return dict(view.databases) if isinstance(reply, Rejected) else parse_info(reply)[1]
+    if isinstance(reply, Rejected):
+        return dict(view.databases)
+    _, keys_by_database = parse_info(reply)
+    return keys_by_database
 
 
 async def ask_in_db(
@@ -125,26 +128,31 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
     hidden = slots - view.accessible_slots if view.hides_unowned_keys else NO_SLOTS
     for database in used_databases(view):
         for batch in batches(list(slots - hidden), _BATCH_SLOTS):
-            add(batch, await ask_in_db(fleet, view.name, database, *count_commands(batch)))
+            replies = await ask_in_db(fleet, view.name, database, *count_commands(batch))
+            add(batch, replies)
     # A node that knows no other primary has nothing to import from, and no other node owns these slots.
     others = [peer.id for peer in view.peers if not (peer.myself or peer.is_replica)]
     if view.key_count and others:
         for batch in batches(list(hidden), _BATCH_SLOTS):
-            add(batch, await _count_hidden(fleet, view.name, batch, others[0]))
+            replies = await _count_hidden(fleet, view.name, batch, source_id=others[0])
+            add(batch, replies)
     return totals
 
 
 async def count_keys_by_db(fleet: Asker, view: View, slots: Slots) -> dict[int, dict[int, int]]:
     """Return the number of keys in each non-empty slot of `slots`, by database."""
-    return {
-        database: await count_keys(fleet, replace(view, databases={database: keys}), slots)
-        for database, keys in view.databases.items()
-    }
+    counts = {}
+    for database, keys in view.databases.items():
+        with_one_database = replace(view, databases={database: keys})
+        counts[database] = await count_keys(fleet, with_one_database, slots)
+    return counts
 
 
 def in_database(database: int, *commands: Command) -> tuple[Command, ...]:
     """Wrap `commands` so that they run in `database` and leave the connection in database 0."""
-    return (("SELECT", str(database)), *commands, ("SELECT", "0")) if database else commands
+    if not database:
+        return commands
+    return (("SELECT", str(database)), *commands, ("SELECT", "0"))
 
 
 async def visible_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list[int]:
@@ -156,14 +164,14 @@ async def visible_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list
     keys = [0] * len(commands)
     for database in used_databases(view):
         replies = await ask_or_raise(fleet, view.name, *in_database(database, *commands))
-        counts = [reply for reply in replies if isinstance(reply, int)]
+        counts = [reply for reply in replies if isinstance(reply, int)]  # without the replies to SELECT
         keys = [total + count for total, count in zip(keys, counts, strict=True)]
     return keys
 
 
 async def select_rejection(fleet: Asker, name: str, database: int) -> Rejected | None:
     """Return the error with which a node rejects SELECT of a database other than 0, or None."""
-    reply, _ = await fleet.ask(name, *in_database(database))
+    reply, _ = await fleet.ask(name, *in_database(database))  # SELECT it, and 0 again
     return reply if isinstance(reply, Rejected) else None
 
 
@@ -231,7 +239,7 @@ async def iter_keys(
     crowded = {slot for slot in slots if keys.get(slot, 0) > _MAX_LISTED_KEYS}
     remaining = [slot for slot in slots if keys.get(slot) and slot not in crowded]
     while remaining:
-        group = leading_slots(remaining[:_BATCH_SLOTS], keys, max(size, _KEYS_PER_LISTING))
+        group = leading_slots(remaining[:_BATCH_SLOTS], keys, limit=max(size, _KEYS_PER_LISTING))
         del remaining[: len(group)]
         replies = await ask_in_db(fleet, name, database, *getkeys_commands(group, _MAX_LISTED_KEYS))
         note_progress()
@@ -258,7 +266,7 @@ async def add_missing_keys(
     for key, ttl, dump in zip(keys, values[::2], values[1::2], strict=True):
         if dump is None:
             continue  # the key has expired
-        milliseconds = max(0, ttl) if isinstance(ttl, int) else 0
+        milliseconds = max(0, ttl) if isinstance(ttl, int) else 0  # for RESTORE, 0 means no TTL
         restored.append(key)
         commands.append(("RESTORE-ASKING", key, str(milliseconds), as_text(dump)))
     replies = await ask_in_db(fleet, name, database, *commands)

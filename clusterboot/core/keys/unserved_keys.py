@@ -48,13 +48,15 @@ async def _count_on_node(fleet: Asker, view: View) -> int:
     used, limit = memory_and_limit(view)
     nearly_full = used and limit and used + _TRANSACTION_BYTES > limit
     others = ALL_SLOTS - view.accessible_slots
-    if (nearly_full or len(others) < len(view.accessible_slots)) and not view.hides_unowned_keys:
+    has_most_slots = len(view.accessible_slots) > len(others)
+    if (nearly_full or has_most_slots) and not view.hides_unowned_keys:
         # The transaction in `_count_once` would make this node evict keys, or block it for milliseconds. So
         # count the other slots without a transaction, and run `_count_once` only if they have any keys.
         least = sum(await node_keys.visible_counts(fleet, view, others))
     for _ in range(_COUNT_ROUNDS):
         if least:
-            least = min(least, await _count_once(fleet, view))
+            count = await _count_once(fleet, view)
+            least = min(least, count)
     return least
 
 
@@ -77,7 +79,8 @@ async def _count_once(fleet: Asker, view: View) -> int:
         else:
             _, keys_by_database = parse_info(size)
             keys = keys_by_database.get(database, 0)
-        hidden += max(0, keys - sum(reply for reply in counted if isinstance(reply, int)))
+        accessible = sum(reply for reply in counted if isinstance(reply, int))
+        hidden += max(0, keys - accessible)
     return hidden
 
 
@@ -122,9 +125,13 @@ async def keys_elsewhere_problems(
     additions = [step for step in steps if isinstance(step, AddSlots)]
 
     async def check_node(node: str) -> list[Problem]:
-        foreign_slots = [(slot, step.node) for step in additions if step.node != node for slot in step.slots]
+        foreign_slots: list[tuple[int, str]] = []  # with their new owners
+        for step in additions:
+            if step.node != node:
+                foreign_slots += [(slot, step.node) for slot in step.slots]
         for batch in node_keys.batches(foreign_slots, _BATCH_SLOTS):
-            replies = await fleet.ask(node, *node_keys.count_commands(slot for slot, _ in batch))
+            commands = node_keys.count_commands(slot for slot, _ in batch)
+            replies = await fleet.ask(node, *commands)
             for (slot, new_owner), reply in zip(batch, replies, strict=True):
                 if isinstance(reply, Rejected):
                     return [explain_reply(reply, node)]

@@ -161,8 +161,9 @@ def _likely_successor(primary: LostPrimary, views: Views) -> View | None:
     if replica is None:
         return None
     # A replica that has just come from another shard has none of this shard's data.
-    other_shards = {view.info.get("master_replid") for view in views.primaries} - {None}
-    if replica.info.get("master_replid") in other_shards:
+    history = replica.info.get("master_replid")
+    other_histories = {view.info.get("master_replid") for view in views.primaries}
+    if history is not None and history in other_histories:
         return None
     return replica
 
@@ -181,9 +182,10 @@ def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: 
     former_and_down = former and all(node.down for node in nodes)
     if unheld and not former_and_down:
         return held_syncs.hold_remedy(unheld, HOLD_BEFORE_START_HINT)
-    if stranded := [name for node in nodes for name in node.stranded_replicas(views)]:
+    stranded = [name for node in nodes for name in node.stranded_replicas(views)]
+    if stranded:
         return held_syncs.detach_remedy(stranded, views)
-    if nodes[0].standalone:
+    if nodes[0].standalone:  # then they all are (`_first_to_come_back`)
         names = [node.name for node in nodes]
         enable = f"set 'cluster-enabled yes' in the config file of {join_words(names)}"
         stop = held_syncs.save_and_stop_step(names, views.values())
@@ -248,7 +250,7 @@ def _start_remedy(nodes: Sequence[AwayNode], views: Views, *, held: bool = True)
         steps.append(
             "back up the data directories first, because some nodes reject CONFIG and cannot hold full syncs"
         )
-    if modules := missing_modules(None, views.values()):
+    if modules := missing_modules(view=None, others=views.values()):
         steps.append(f"load the {modules} on {join_words(names)}, as on the other nodes (loadmodule)")
     if held:
         steps.append(held_syncs.start_held_step(names, views.values()))
@@ -284,7 +286,8 @@ def _former_primary_remedy(
     at_risk = (view.name for node in nodes for view in node.replicas_at_risk(views))
     replicas = list(dict.fromkeys(at_risk))  # without duplicates
     if replicas:
-        if any("fail" not in line.flags for node in nodes for line in node.lines):
+        lines = [line for node in nodes for line in node.lines]
+        if any("fail" not in line.flags for line in lines):
             hint = f"leave it stopped while a replica still connects to its address, and {RERUN_STATUS}"
             return {"hint": hint}
         return held_syncs.detach_remedy(replicas, views)

@@ -36,7 +36,7 @@ OLD_KEYS_CAUTION = "Deleted keys and older values may come back"
 def hold_commands(view: View) -> tuple[str, ...]:
     """Return the commands that put a node's full syncs on hold, whatever its current settings."""
     settings = [f"{setting} {value}" for setting, value in _HOLD_SETTINGS.items()]
-    if 0 < view.version.major < 7:
+    if 0 < view.version.major < 7:  # 0 means that the version is unknown
         return tuple(f"CONFIG SET {setting}" for setting in settings[:_SETTINGS_IN_REDIS_6])
     return (f"CONFIG SET {' '.join(settings)}",)
 
@@ -87,7 +87,7 @@ def start_held_step(names: Sequence[str], views: Iterable[View], *extra_options:
     """Return the step that starts servers with full syncs on hold; `views` supply the server version."""
     majors = {view.version.major for view in views}
     options = [f"--{setting} {value}" for setting, value in _HOLD_SETTINGS.items()]
-    # Redis 6.2 refuses to start with the last option.
+    # Redis 6.2 refuses to start with the last option. If no node answers, the version is unknown.
     remark = "" if majors else " (on Redis 6.2, omit the last one)"
     if 6 in majors:
         options = options[:_SETTINGS_IN_REDIS_6]
@@ -202,7 +202,8 @@ def reasons_to_hold(views: Views) -> Iterator[str]:
                 yield f"{replica.name} may have newer data than {name}"
         in_sync_count = sum(other.me.primary_id == view.id and other.in_sync for other in views.values())
         known_count = len(replicas) + in_sync_count
-        if has_hold_delay(view) and to_int(view.info.get("connected_slaves", "")) > known_count:
+        connected_count = to_int(view.info.get("connected_slaves", ""))
+        if has_hold_delay(view) and connected_count > known_count:
             yield f"a server outside the topology is waiting to sync from {name} (INFO replication)"
     # A former primary becomes a replica as soon as it learns that another node has replaced it.
     if unaware := [name for name, view in views.items() if _has_missed_failover(view, views)]:

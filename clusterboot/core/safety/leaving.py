@@ -98,7 +98,7 @@ def find_leaving(
         view = retiring.get(entry.name)
         node_id = entry.id or ""
         own_view = None  # stays None if the server at the entry's address has a different ID
-        if view is not None and entry.id in (None, view.id):
+        if view is not None and (entry.id is None or entry.id == view.id):
             node_id = view.id
             own_view = view
         if node_id in views.name_by_id:
@@ -141,7 +141,10 @@ def find_leaving(
 def _was_reset(view: View, staying: Views) -> bool:
     """Whether a server is empty and alone, but has had peers since it started, unlike a replacement."""
     had_peers = to_int(view.cluster.get("cluster_stats_messages_pong_received", "")) > 0
-    return had_peers and Views({view.name: view}).fresh and view.id not in staying.name_by_id
+    if not had_peers or view.id in staying.name_by_id:
+        return False
+    on_its_own = Views({view.name: view})
+    return on_its_own.fresh
 
 
 def addressed_entries(topology: Topology) -> list[Node]:
@@ -169,9 +172,14 @@ def _member_views(views: Views, retiring: Views) -> Views:
     Usually these are the nodes under `nodes`. But if none of them knows a node that owns slots, the whole
     current cluster is retiring, and the new nodes have not met it yet. The retiring nodes' views count then.
     """
-    serving = {name for name, view in retiring.items() if any(peer.slots for peer in view.peers)}
+    serving = set()
+    for name, view in retiring.items():
+        if any(peer.slots for peer in view.peers):
+            serving.add(name)
     joined = any(peer.slots for peer in views.lines)
-    return retiring.only(serving) if serving and not joined else views
+    if serving and not joined:
+        return retiring.only(serving)
+    return views
 
 
 def _flag_orphans(leavers: Sequence[Leaver], views: Views, retiring: Views) -> Iterator[Leaver]:
@@ -217,7 +225,8 @@ def _address_line(entry: RetireEntry, views: Views) -> Peer | None:
 
 def _leaver_from_view(entry: RetireEntry, view: View, views: Views) -> Leaver | None:
     lines = views.lines_about(view.id)
-    if not lines and not any(peer.id in views.name_by_id for peer in view.peers):
+    knows_a_member = any(peer.id in views.name_by_id for peer in view.peers)
+    if not lines and not knows_a_member:
         return None
     members = [name for name, member in views.items() if len(member.peers) > 1]
     owns_slots = bool(view.me.slots) or any(line.slots for line in lines.values())
@@ -291,9 +300,11 @@ def _maybe_alive_refusals(
     That is enough, because a sole surviving primary never flags other nodes as failed.
     """
     unaware = [name for name, line in lines.items() if not line.flags & LOST_FLAGS]
-    if unaware and failure is not None and failure.cause not in Cause.MAYBE_DEAD:
+    if not unaware:
+        return
+    if failure is not None and failure.cause not in Cause.MAYBE_DEAD:
         yield failure
-    elif unaware and not given_up:
+    elif not given_up:
         message = (
             f"{entry.name} is listed under 'retire' and does not answer, but {with_verb(unaware, 'does')} "
             f"not report it as failing. It may still be running (ID {node_id})."
@@ -314,7 +325,7 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
     importers = (view.name for view in with_keys if _imports_from(view, node_id))
     promoted = next((view.name for view in with_keys if was_promoted(view)), None)
     # If the node still has a replica, the remedy gives the slots to that replica, even without the keys.
-    empty = next((view.name for view in views.values() if view.me.primary_id == node_id), None)
+    heir = next((view.name for view in views.values() if view.me.primary_id == node_id), None)
     steps = f"if you can start {name} with its data, list it under 'nodes' instead, and stop here"
     if replica := successor_of(node_id, views):
         keys_note = f"Its replica {replica.name} has their keys and will take over automatically"
@@ -322,10 +333,10 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
     elif importer := next(importers, None):
         keys_note = f"{importer} has keys in these slots, but maybe not all of them"
         hint = f"assign these slots to {importer}, giving up any keys that it lacks:"
-        if empty:
-            hint = f"assign these slots to the replica {empty}, giving up any keys that {importer} lacks:"
+        if heir:
+            hint = f"assign these slots to the replica {heir}, giving up any keys that {importer} lacks:"
         remedy = give_up_keys_remedy(node_id, views, hint)
-    elif promoted and not empty:
+    elif promoted and not heir:
         # If a SETSLOT NODE that gave the lost node these slots reached only their previous owner, its replica
         # never learned of them.
         keys_note = f"The former replica {promoted} may have their keys"
@@ -333,7 +344,7 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
         remedy = give_up_keys_remedy(node_id, views, hint)
     else:
         if promoted:
-            keys_note = f"Its replica {empty} lacks their keys"
+            keys_note = f"Its replica {heir} lacks their keys"
         else:
             keys_note = "No surviving node has their keys"
         remedy = give_up_keys_remedy(node_id, views)

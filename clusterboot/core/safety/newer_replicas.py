@@ -83,6 +83,7 @@ def newer_replica_problems(views: Views) -> Iterator[Problem]:
         return
     emptied = [shard for shard in shards if not shard.source.key_count and shard.promotable]
     unheld = [shard for shard in shards if held_syncs.unheld_nodes(shard.members)]
+    # An emptied shard needs no separate step, because its remedy includes the hold.
     if any(shard not in emptied for shard in unheld):
         # One command covers all shards, because the syncs start within seconds.
         hold = held_syncs.hold_remedy(_unheld_members(unheld), "put full syncs on hold immediately")
@@ -127,7 +128,9 @@ def _allow_reads_remedy(replicas: Sequence[View]) -> Remedy:
     def settings(view: View) -> dict[str, str]:
         # A mark that stores nothing else goes too, because no run would recognize it any more.
         originals = values_to_revert(view.config)
-        return originals if originals.keys() == {SERVE_STALE, BARRIER} else {SERVE_STALE: "yes"}
+        if originals.keys() == {SERVE_STALE, BARRIER}:
+            return originals
+        return {SERVE_STALE: "yes"}
 
     hint = "allow stale reads, which clients also get, so that the keys can be compared. If you had turned "
     hint += f"them off, do that again after the recovery. Run this, then {RERUN_STATUS}:"
@@ -137,20 +140,25 @@ def _allow_reads_remedy(replicas: Sequence[View]) -> Remedy:
 def _is_at_risk(replica: View, source: View) -> bool:
     difference = replica.difference
     # If the source has all of the replica's writes, the replica's extra keys have been deleted since.
-    if is_sync_lossless(replica, source) or (source.key_count and is_contained_in(replica, source)):
+    if is_sync_lossless(replica, source):
+        return False
+    if source.key_count and is_contained_in(replica, source):
         return False
     if difference is None:
         down = not (source.state_ok and replica.state_ok)
     else:
         down = difference.cluster_down
-    if down and source.key_count and has_syncs_on_hold(source) and replica.me.primary_id == source.id:
+    is_own_primary = replica.me.primary_id == source.id
+    is_held_with_keys = source.key_count and has_syncs_on_hold(source)
+    if down and is_own_primary and is_held_with_keys:
         # Values cannot be read until the cluster is back up, and the hold leaves time for `up` to do that.
         return difference is not None and is_newer_than(replica, source)
+    has_extra_keys = bool(replica.shard_keys or replica.reassigned_keys)
     if difference is None or not source.key_count:
-        return bool(replica.shard_keys or replica.reassigned_keys)
+        return has_extra_keys
     has_aof = source.info.get("aof_enabled") == "1"
-    if difference.cluster_down and replica.me.primary_id != source.id and has_aof:
-        return bool(replica.shard_keys or replica.reassigned_keys)
+    if difference.cluster_down and not is_own_primary and has_aof:
+        return has_extra_keys
     return True
 
 
@@ -193,7 +201,9 @@ def _sync_time_phrase(source: View) -> str:
     if has_syncs_on_hold(source):
         return "once the hold is released"
     delay = to_int(source.config.get(SYNC_DELAY, ""))
-    return f"within {duration(delay)}" if source.config.get(DISKLESS_SYNC) == "yes" else "now"
+    if source.config.get(DISKLESS_SYNC) == "yes":
+        return f"within {duration(delay)}"
+    return "now"
 
 
 def _emptied_problem(shards: Sequence[_Shard], views: Views) -> Problem:
@@ -242,7 +252,7 @@ def _newer_data_problem(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
     facts = [_describe_difference(replica, shard.source) for shard in shards for replica in shard.at_risk]
     source = shards[0].source
     first = replicas[0]
-    given_away = first.reassigned_keys > 0 and bytes_ahead(first, source) == inf
+    given_away = first.reassigned_keys > 0 and bytes_ahead(first, source) == inf  # inf: no shared history
     message = "; ".join(facts[:_MAX_REPLICAS_DESCRIBED])
     if len(facts) > _MAX_REPLICAS_DESCRIBED:
         more = count_of(len(facts) - _MAX_REPLICAS_DESCRIBED, "more replica")

@@ -41,7 +41,8 @@ def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bo
     def rule_for(node: AwayNode) -> _Rule | None:
         if node.standalone or node.replicas_at_risk(views):
             return None
-        if node.lines and all(line.healthy for line in node.lines) and not held:
+        seen_by_peers = node.lines and all(line.healthy for line in node.lines)
+        if seen_by_peers and not held:
             return _check_access
         replicates_former = node.lines and all(line.primary_id in former for line in node.lines)
         if node.id in former or replicates_former or node.is_outdated(views):
@@ -55,7 +56,7 @@ def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bo
         return None
 
     groups = group_pairs((rule_for(node), node) for node in stopped)
-    if None in groups:
+    if None in groups:  # some node is not an ordinary case
         return {}
     # Replacing a node needs all the others, so `rejoin` comes last.
     rules: Sequence[_Rule] = (_start_only_copy, _resume, _check_access, add, rejoin)
@@ -72,8 +73,8 @@ def retire_remedy(members: Sequence[str], *, append: bool = False, command: str 
 
     `append` means that the topology already has a `retire` list, so a second one would be an error.
     """
-    quoted = '", "'.join(members)
-    entries = f'"{quoted}"'
+    quoted = [f'"{member}"' for member in members]
+    entries = ", ".join(quoted)
     if append:
         edit = f"add '{entries}' to 'retire' in the topology"
     else:
@@ -153,7 +154,7 @@ def _resume(nodes: Sequence[AwayNode], views: Views) -> Remedy:
 
 
 def _start_step(nodes: Sequence[AwayNode], views: Views) -> str:
-    modules = missing_modules(None, views.values())
+    modules = missing_modules(view=None, others=views.values())
     start = f"start {join_words(_names(nodes))} with {inflect('its', nodes)} data"
     if modules:
         start += f" and the {modules} (loadmodule)"

@@ -88,12 +88,15 @@ def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[P
     link as up. `primary_of` has the current and planned replicas. If a planned replica lacks the database,
     all primaries without slots that lack it are named too, because they may receive such keys later.
     """
-    highest_databases = [(view.highest_database, name) for name, view in views.items()]
-    last, owner = max(highest_databases, default=(0, ""))
+    if not views:
+        return
+    owner = max(views, key=lambda name: (views[name].highest_database, name))  # the name only breaks ties
+    last = views[owner].highest_database
     lacking = [name for name, databases in _database_counts(views).items() if databases <= last]
     replicas = [name for name in lacking if views[name].me.is_replica]
     slotless = [name for name in lacking if not (views[name].me.is_replica or views[name].me.slots)]
-    if not any(name in primary_of for name in slotless):
+    has_planned_replica = any(name in primary_of for name in slotless)
+    if not has_planned_replica:
         slotless = []
     spare = [name for name in replicas if _primary_has_its_keys(views[name], views)]
     last_copies = [name for name in replicas if name not in spare]
@@ -154,7 +157,10 @@ def node_warnings(
 
 
 def _mixed_major_versions(views: Views) -> Iterator[Problem]:
-    majors = {(view.kind, view.version.major): name for name, view in views.items() if view.version.major}
+    majors = {}  # one node as an example of each major version
+    for name, view in views.items():
+        if view.version.major:
+            majors[view.kind, view.version.major] = name
     if len(majors) > 1:
         versions = ", ".join(f"{kind} {major} on {name}" for (kind, major), name in sorted(majors.items()))
         hint = "finish the upgrade soon: a replica must not run an older version than its primary"
@@ -243,10 +249,12 @@ def _describe_open_slots(views: Views) -> list[str]:
     """Return the open slots as "slots 12-14 from a to b", based on the state of both source and target."""
     moves: dict[str, set[int]] = defaultdict(set)
     for view in views.primaries:
-        for slot, other in view.me.migrating:
-            moves[f"from {view.name} to {views.name_by_id.get(other, other)}"].add(slot)
-        for slot, other in view.me.importing:
-            moves[f"from {views.name_by_id.get(other, other)} to {view.name}"].add(slot)
+        for slot, target_id in view.me.migrating:
+            target = views.name_by_id.get(target_id, target_id)
+            moves[f"from {view.name} to {target}"].add(slot)
+        for slot, source_id in view.me.importing:
+            source = views.name_by_id.get(source_id, source_id)
+            moves[f"from {source} to {view.name}"].add(slot)
     return [f"{Slots.from_numbers(slots).phrase} {move}" for move, slots in moves.items()]
 
 
@@ -314,7 +322,8 @@ def _unsupported_bus_ports(topology: Topology, views: Views) -> Iterator[Problem
         view = views.get(node.name)
         if view is None or not node.bus_port:
             continue
-        if node.bus_port != node.port + BUS_OFFSET and 0 < view.version.major < 4:
+        before_redis_4 = 0 < view.version.major < 4  # 0 means that the version is unknown
+        if before_redis_4 and node.bus_port != node.port + BUS_OFFSET:
             server = f"{node.name} runs {view.kind} {view.version}"
             message = f"{server}, in which the bus port is always port + 10000."
             hint = "remove bus_port from the topology, or upgrade the server to 4.0 or later"

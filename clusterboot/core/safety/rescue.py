@@ -57,7 +57,7 @@ def urgent_problems(
     # Suggest no --take-over until the other nodes have noticed every stopped primary. Before that, the
     # suggested command would omit a primary that has just stopped.
     if not any(_is_unnoticed(node_id, views) for node_id in stopped):
-        checks.append(_election_problems(views, names, alive, paused))
+        checks.append(_election_problems(views, names, alive=alive, paused=paused))
     for check in checks:
         if problems := tuple(check):
             return problems
@@ -87,8 +87,10 @@ def merged_cluster_problems(
     """
     if not at_risk:
         return
-    ports = {name: peer_port(view, tls=tls is not None) for name, view in others.items()}
-    cli = {name: redis_cli_line(view.ip, ports[name], auth, tls) for name, view in others.items()}
+    cli = {}  # the start of a redis-cli line for each node of the other cluster
+    for name, view in others.items():
+        port = peer_port(view, tls=tls is not None)
+        cli[name] = redis_cli_line(view.ip, port, auth, tls)
     unheld = held_syncs.unheld_nodes(ours.values())
     unheld_others = held_syncs.unheld_nodes(others.values())
     remedy: Remedy
@@ -137,7 +139,8 @@ def _migratable_replicas(others: Views) -> list[View]:
     migratable = []
     for view in others.values():
         barrier = view.config.get(BARRIER)
-        if view.kind == "valkey" and view.key_count and barrier and to_int(barrier) < _NO_MIGRATION:
+        may_migrate = barrier and to_int(barrier) < _NO_MIGRATION
+        if view.kind == "valkey" and view.key_count and may_migrate:
             migratable.append(view)
     return migratable
 
@@ -210,7 +213,8 @@ def _primaries_still_replicating(views: Views) -> Iterator[Problem]:
     for name, view in views.items():
         seconds = link_down_seconds(view)
         persistent = seconds is None or seconds > 3 * view.node_timeout
-        if view.key_count and not (view.me.is_replica or view.in_sync) and persistent:
+        replicates_as_primary = not view.me.is_replica and not view.in_sync
+        if view.key_count and replicates_as_primary and persistent:
             message = (
                 f"{name} is a primary in the cluster (CLUSTER NODES), but is still trying to replicate "
                 "another node (INFO replication)."
@@ -242,7 +246,9 @@ def _election_problems(
         if primary.successor is None:
             continue
         # A node without an address is never flagged as failed.
-        if not can_elect or not is_electable(primary.successor, views) or "noaddr" in primary.line.flags:
+        can_be_flagged = "noaddr" not in primary.line.flags
+        will_fail_over = can_elect and can_be_flagged and is_electable(primary.successor, views)
+        if not will_fail_over:
             stuck.append(primary)
     if not stuck:
         replaceable = [_name_of(primary, names) for primary in gone if primary.id in successors]
@@ -311,7 +317,8 @@ def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: M
         steps = join_steps(network, start, READ_LOG_STEP, STOP_IF_RUNNING_STEP, stop)
     else:
         steps = stop
-    promoted = join_words([f"{view.name} ({count_of(view.shard_keys, 'key')})" for view in successors])
+    with_key_counts = [f"{view.name} ({count_of(view.shard_keys, 'key')})" for view in successors]
+    promoted = join_words(with_key_counts)
     return {"server_steps": steps, "hint": f"promote {promoted}:", "commands": (f"{REBALANCE}{options}",)}
 
 

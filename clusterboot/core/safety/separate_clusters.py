@@ -59,7 +59,9 @@ def join_refusals(
     The groups of a half-built cluster may be joined. With `rebalance`, so may any groups that share no slot.
     """
     groups = _owning_groups(views)
-    if len(groups) < 2 or (rebalance and not any(_overlapping_pairs(groups))):
+    if len(groups) < 2:
+        return
+    if rebalance and not any(_overlapping_pairs(groups)):
         return
     with_keys = [cluster for cluster in groups if cluster.keys]
     main = with_keys[0] if with_keys else _dominant_group(groups)
@@ -73,7 +75,8 @@ def join_refusals(
         yield _shared_slots_refusal(pairs, views, merge)
         return
     # Until a lost node is under `retire`, `unlisted_nodes` reports it and the node restored from its backup.
-    from_backup = {node.name for lost, node in nodes_from_backups(views).items() if lost not in topology.gone}
+    restored = nodes_from_backups(views)
+    from_backup = {node.name for lost_id, node in restored.items() if lost_id not in topology.gone}
     parts = [part for part in with_keys if part.names[0] not in from_backup]
     if len(parts) > 1:
         yield _outside_owner_refusal(parts, views) or _disjoint_parts_refusal(parts, views)
@@ -107,7 +110,8 @@ def with_merge_caution(problem: Problem, views: Views) -> Problem:
     """
     joining = (view for view in views.primaries if len(view.peers) == 1 or not view.me.slots)
     merges = REBALANCE in problem.commands and any(view.key_count for view in joining)
-    if not merges or problem.kind is Kind.OVERLAPPING_KEYS:
+    has_caution = problem.kind is Kind.OVERLAPPING_KEYS
+    if not merges or has_caution:
         return problem
     if problem.unmentioned_commands:  # a remark would come between the hint and its commands
         return problem._replace(message=f"{problem.message} {OLD_KEYS_CAUTION} when the nodes rejoin.")
@@ -156,10 +160,13 @@ def outranked_owner_refusals(views: Views) -> Iterator[Problem]:
     if len(groups) < 2 or any(_overlapping_pairs(groups)):
         return
     served = {view.id: view.me.slots for view in views.values()}
-    outdated = [line for line in views.lines if line.slots - served.get(line.id, NO_SLOTS)]
+    outdated = []  # lines with slots that their node does not serve
+    for line in views.lines:
+        if former_slots := line.slots - served.get(line.id, NO_SLOTS):
+            outdated.append((line, former_slots))
     for name, view in views.items():
-        for line in outdated:
-            taken = (line.slots - served.get(line.id, NO_SLOTS)) & view.me.slots
+        for line, former_slots in outdated:
+            taken = former_slots & view.me.slots
             outranked = 0 < view.me.epoch <= line.epoch
             if taken and outranked and view.line_for(line.id) is None:
                 reporters = list(views.lines_about(line.id))
@@ -229,7 +236,8 @@ def _empty_groups_refusal(main: _Group, empty: Sequence[_Group], views: Views) -
     owner = holders[0] if holders else main.owners[0]
     hint = f"remove {it_or_them(names)} from 'nodes'"
     # Nodes that know nodes outside the topology may belong to a live cluster.
-    if all(peer.id in views.name_by_id for name in names for peer in views[name].peers):
+    known_ids = (peer.id for name in names for peer in views[name].peers)
+    if all(node_id in views.name_by_id for node_id in known_ids):
         reset = f"run CLUSTER RESET HARD on {join_words(names)}, which {inflect('has', names)} no keys"
         hint = f"{reset}, then rerun the same command; or {hint}"
     # Taking a whole cluster apart is rarely the answer to one server with old keys.
@@ -284,7 +292,8 @@ def _rival_keys_refusal(pairs: list[tuple[_Group, _Group]], views: Views, merge:
         # By name, because a node can be in several pairs.
         lone = {view.name: view for view in first_nodes if len(view.peers) == 1}
         remedy = _lone_servers_remedy(list(lone.values()))
-    owner, peer, shared = _rival_owners(*pairs[0], views)
+    first, second = pairs[0]
+    owner, peer, shared = _rival_owners(first, second, views)
     return _overlap_refusal(owner, peer, shared, remedy)
 
 
@@ -346,7 +355,8 @@ def _merge_remedy(topology: Topology, clusters: Sequence[_Group], views: Views) 
     members = [name for group in sources for name in group.names]
     hint = f"{_remove_remedy(members)['hint']}. To merge the clusters, do that first, then "
     # A source given as a plain address has neither a login nor TLS.
-    if topology.tls or any(nodes[name].auth or views[name].config.get("requirepass") for name in members):
+    needs_login = any(nodes[name].auth or views[name].config.get("requirepass") for name in members)
+    if topology.tls or needs_login:
         by_file = {f"source-{index}.yaml": group for index, group in enumerate(sources, 1)}
         arguments = list(by_file)
         files = [f"{join_words(group.names)} in a new file {file}" for file, group in by_file.items()]
@@ -361,7 +371,11 @@ def _can_read_all(target: _Group, clusters: Sequence[_Group], views: Views) -> b
     """Return whether every node in `target` can read the keys of all other clusters."""
     sources = (group for group in clusters if group is not target)
     written = {rdb_format_of(views[name]) for group in sources for name in group.owners}
-    return all(rdb_readable(sent, rdb_format_of(views[name])) for sent in written for name in target.names)
+    for name in target.names:
+        readable = rdb_format_of(views[name])
+        if not all(rdb_readable(sent, readable) for sent in written):
+            return False
+    return True
 
 
 def _outside_owner_refusal(parts: Sequence[_Group], views: Views) -> Problem | None:

@@ -133,7 +133,8 @@ def address_successors(lines: Mapping[str, Mapping[str, Peer]], views: Views) ->
             successor = name_at.get((line.ip, line.port))
             if successor is None or successor == reporter:
                 continue
-            if not is_loopback_address(line.ip) or is_loopback_address(views[reporter].ip):
+            on_other_machine = is_loopback_address(line.ip) and not is_loopback_address(views[reporter].ip)
+            if not on_other_machine:
                 successors[node_id] = successor
     return successors
 
@@ -173,8 +174,14 @@ class _Unlisted:
         is also the case if another node has its address and no link to it remains.
         """
         lines = self.lines.values()
-        forgotten = all("noaddr" in line.flags or ("fail" in line.flags and not line.slots) for line in lines)
-        return forgotten or (self.successor is not None and not self.connected)
+        if all(_is_written_off(line) for line in lines):
+            return True
+        return self.successor is not None and not self.connected
+
+
+def _is_written_off(line: Peer) -> bool:
+    failed_without_slots = "fail" in line.flags and not line.slots
+    return "noaddr" in line.flags or failed_without_slots
 
 
 def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) -> Iterator[Problem]:
@@ -193,11 +200,12 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
     gone = set()
     for node in nodes:
         # If there is a suspect, it has most likely replaced the only unlisted node.
-        if suspect or node.dead or node.id in failed or node.id in restored:
+        is_replaced = suspect or node.id in restored
+        if is_replaced or node.dead or node.id in failed:
             gone.add(node.id)
     # A dead primary's disk may have the last copy of its keys. Its lost replicas are given up only with it.
-    unserved = (node for node in nodes if node.peer.slots - views.served_slots)
-    last_copies = {node.id for node in unserved if node.dead and node.id not in restored}
+    with_unserved_slots = (node for node in nodes if node.peer.slots - views.served_slots)
+    last_copies = {node.id for node in with_unserved_slots if node.dead and node.id not in restored}
     replicas = {node.id for node in nodes if node.id in gone and node.peer.primary_id in last_copies}
     # Servers list nodes in arbitrary order. The last copies come first.
     nodes.sort(key=lambda node: (node.id not in last_copies, node.peer.ip, node.peer.port, node.id))
@@ -209,7 +217,7 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
     # A node that is away, and that no node lists at its address, may be one of these nodes: it may have
     # moved, or its name may not resolve.
     moved_count = sum(isinstance(node_id, UnknownId) for node_id in away_ids)
-    alive: dict[tuple[str, ...], list[Peer]] = defaultdict(list)
+    alive: dict[tuple[str, ...], list[Peer]] = defaultdict(list)  # by the nodes that list them
     for node in nodes:
         may_have_moved = len(nodes) <= moved_count or (moved_count > 0 and node.id in gone)
         if may_have_moved or node.id in replicas:
@@ -300,7 +308,8 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
     address = dead.peer.address if dead.peer.ip else None
     # If it was the target of an unfinished move, it may have had some of the slot's keys. FORGET also clears
     # the open slot (clusterDelNode).
-    half_moved = any(target == dead.id for view in views.values() for _slot, target in view.me.migrating)
+    target_ids = {target for view in views.values() for _slot, target in view.me.migrating}
+    half_moved = dead.id in target_ids
     lost = dead.peer.slots - views.served_slots
     lead = ""
     detail = ""

@@ -92,7 +92,9 @@ def stopped_early_warning(names: Sequence[str]) -> Problem:
 def restarted_from_dump(before: View, views: Views) -> bool:
     """Return whether a node has restarted without an AOF since `before`, and serves what it found on disk."""
     after = views.get(before.name)
-    if after is None or after.run_id == before.run_id or after.info.get("aof_enabled") == "1":
+    if after is None or after.run_id == before.run_id:
+        return False
+    if after.info.get("aof_enabled") == "1":
         return False
     # If a replica has taken over, the node is about to learn of that, and to sync from it.
     others = (view for view in views.primaries if view is not after)
