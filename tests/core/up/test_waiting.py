@@ -287,8 +287,8 @@ def test_a_run_continues_while_something_has_changed_a_moment_ago(
         await asyncio.sleep(1)
         return [not_in_sync(code)]
 
-    for module in ("forming.standstill", "operations.status"):
-        monkeypatch.setattr(f"clusterboot.{module}.find_reasons", why)
+    monkeypatch.setattr("clusterboot.core.up.standstill.find_reasons", why)
+    monkeypatch.setattr("clusterboot.core.status.find_reasons", why)
     fleet = Late({})
     if command == "status":
         assert up(fleet).result
