@@ -120,6 +120,8 @@ def test_an_interrupted_call_cleans_up_before_it_raises():
             await asyncio.sleep(0)
             steps.append("cleaned up")
 
+    # Tests that run a command in this process leave the command's handler installed.
+    signal.signal(signal.SIGINT, signal.default_int_handler)
     with pytest.raises(KeyboardInterrupt):
         run_blocking(work())
     assert steps == ["cleaned up"]
