@@ -74,11 +74,13 @@ def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     names = getattr(item, "fixturenames", ())
     # A skipped test needs no cluster, and a missing cluster may be why it is skipped.
     skips = any(mark.name in ("skip", "skipif") for mark in item.iter_markers())
-    if "redis_cluster" in names and not skips and _option(item.config, "topology"):
+    needs_cluster = "redis_cluster" in names and not skips
+    if needs_cluster and _option(item.config, "topology"):
         _open_session(item.config)
     if lock := _session_lock(item.config):
         exclusive = "clean_redis_cluster" in names
-        if exclusive or "redis_cluster" in names or "request" in names:  # `request` can fetch any fixture
+        may_use_cluster = "redis_cluster" in names or "request" in names  # `request` can fetch any fixture
+        if exclusive or may_use_cluster:
             # pytest-xdist workers have no terminal.
             screen = item.config.pluginmanager.get_plugin("terminalreporter")
             notify = screen.write_line if screen else None
@@ -180,12 +182,15 @@ def _path_option(config: pytest.Config, name: str) -> str | None:
     whichever of the current directory and the ini file's directory has not been tried yet.
     """
     text = _option(config, name)
-    if text is None or (name == "server" and os.sep not in text):
+    if text is None:
+        return None
+    if name == "server" and os.sep not in text:
         return text
     current_dir = config.invocation_params.dir
     root = config.rootpath
     ini_dir = _ini_directory(config)
     given = config.getoption(f"redis_cluster_{name}")
+    # An option in the ini file's `addopts` looks like one on the command line.
     in_ini = given is None or any(given in word for word in config.getini("addopts"))
     directories = (ini_dir, root, current_dir) if in_ini else (current_dir, root, ini_dir)
     # Avoid Path.expanduser, which may raise.

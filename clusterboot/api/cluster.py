@@ -64,7 +64,9 @@ class RedisCluster:
         if password:
             defaults.update(username=username, password=password)
         running = self._running_names()
-        nodes = [node for node in self._topology.nodes if node.name in running] or self._topology.nodes
+        nodes = [node for node in self._topology.nodes if node.name in running]
+        if not nodes:  # let redis-py report that it cannot connect
+            nodes = list(self._topology.nodes)
         if tls := self._topology.tls:
             defaults.update(self._tls_options(tls, nodes[0].address, options))
         node_class: Any = cluster.ClusterNode  # redis-py leaves it untyped
@@ -134,7 +136,7 @@ class RedisCluster:
 
     def heal(self) -> None:
         """Return once every server runs, no slot is open, and the cluster is Ready."""
-        self._apply("heal", "")
+        self._apply("heal", subject="")
 
     def _apply(self, verb: str, subject: object, to: str | None = None) -> str:
         """Apply a fault, and return the address of the node that it was about."""
@@ -142,7 +144,7 @@ class RedisCluster:
         from clusterboot.testing.faults.fault import Fault, apply_fault
 
         with hints_for(self.topology):
-            if not self.environment:
+            if not self.environment:  # only a throwaway cluster has one
                 message = "faults are refused on the cluster of redis_cluster_topology."
                 hint = "remove that option, so that the fixtures start a cluster of their own"
                 raise Refused.of("not-a-test-cluster", message, hint=hint)
@@ -165,7 +167,7 @@ class RedisCluster:
         """Return the nodes that are not known to be down. A new client would hang on a paused node."""
         from clusterboot.local.own_servers import own_servers
 
-        if not self.environment:
+        if not self.environment:  # not a throwaway cluster, so the state of its servers is unknown
             return list(self._topology.names)
         with hints_for(self.topology):
             servers = own_servers(self.topology, self._topology, self._credentials)
@@ -175,7 +177,8 @@ class RedisCluster:
         from clusterboot.wire.tls import tls_context
 
         has_own_options = any(name.startswith("ssl") for name in options)
-        if has_own_options and tls.server_name is None and tls.min_version is None:
+        needs_our_context = tls.server_name is not None or tls.min_version is not None
+        if has_own_options and not needs_our_context:
             # For clients that need different TLS options, such as another user's certificate.
             return {
                 "ssl": True,

@@ -81,7 +81,7 @@ def ready_cluster(options: FixtureOptions) -> Iterator[tuple[RedisCluster, Fixtu
 def clean(cluster: RedisCluster) -> None:
     """Delete all keys, after healing the cluster if it is a throwaway cluster."""
     try:
-        if cluster.environment:
+        if cluster.environment:  # only a throwaway cluster has one
             cluster.heal()
     except ClusterbootError:
         # A test may have filled the memory, which only the flush can heal.
@@ -107,13 +107,13 @@ def _running_cluster(file: Path) -> tuple[RedisCluster, FixtureLock]:
         # Drop the reasons' hints. They include commands to paste, which only the command line shows.
         reasons = [reason.with_hint(None) for reason in result.verdict.reasons]
         raise error_from([head, *reasons])
-    first = next(row.address for row in result.nodes if row.role == "primary")
+    first_primary = next(row.address for row in result.nodes if row.role == "primary")
     scheme = "redis" if access.topology.tls is None else "rediss"
     # Identify the cluster by node ID, because other files and runs may use other names for the same nodes.
     lock = FixtureLock(min(row.id for row in result.nodes if row.id))
-    return RedisCluster(
-        file, access.topology, access.credentials, url=f"{scheme}://{first}", environment={}
-    ), lock
+    url = f"{scheme}://{first_primary}"
+    cluster = RedisCluster(file, access.topology, access.credentials, url, environment={})
+    return cluster, lock
 
 
 async def _read_status(access: Access) -> StatusResult:
@@ -152,7 +152,7 @@ class FixtureLock:
         If the wait is long, `notify` is called with a note for the user.
         """
         mode = fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH
-        if self._mode in (mode, fcntl.LOCK_EX):
+        if self._mode in (mode, fcntl.LOCK_EX):  # an exclusive lock also serves as a shared one
             return
         self.release()  # avoid a deadlock, since the first process in the queue may be waiting for our lock
         notice = _notify_if_slow(notify) if notify else nullcontext()
@@ -182,7 +182,7 @@ class FixtureLock:
 @contextmanager
 def _notify_if_slow(notify: Callable[[str], None]) -> Iterator[None]:
     line = "waiting for a test in another pytest run that uses the same cluster"
-    notice = threading.Timer(_NOTICE_SECONDS, notify, [line])
+    notice = threading.Timer(_NOTICE_SECONDS, notify, args=[line])
     notice.daemon = True
     notice.start()
     try:

@@ -78,7 +78,9 @@ def _as_file(topology: object) -> Path:
 def _time_limits(wait: object, timeout: object) -> TimeLimits:
     if not (isinstance(wait, int | float) and 0 <= wait < inf):
         raise usage_error("wait must be a number of seconds, 0 or more.", "use a number such as 30")
-    if not (timeout is None or (isinstance(timeout, int | float) and 0 < timeout < inf)):
+    if timeout is None:
+        return TimeLimits(wait=wait)
+    if not (isinstance(timeout, int | float) and 0 < timeout < inf):
         raise usage_error("timeout must be a number of seconds above 0.", "use a number such as 60, or None")
     return TimeLimits(timeout, wait)
 
@@ -103,7 +105,7 @@ def throwaway_cluster(
         if port is not None:
             numbers["port"] = port
         for name, number in numbers.items():
-            if type(number) is not int:
+            if type(number) is not int:  # `isinstance` would accept a bool
                 raise usage_error(f"{name} must be a whole number.", "pass an int")
         if tls not in (True, False) or auth not in (True, False):
             hint = "pass True; the password and the certificates are then in .environment"
@@ -169,6 +171,10 @@ def start_cluster(
             except OutOfTime as error:
                 first, *reasons = error.problems
                 raise OutOfTime(first.with_hint("check the settings, or use fewer nodes"), *reasons) from None
-        credentials = dict.fromkeys(topology.names, (None, servers.password))  # no username
-        cluster = RedisCluster(servers.file, topology, credentials, servers.url, servers.environment)
-        yield stack.enter_context(closing(cluster))
+        credential = (None, servers.password)  # no username
+        credentials = dict.fromkeys(topology.names, credential)
+        cluster = RedisCluster(
+            servers.file, topology, credentials, url=servers.url, environment=servers.environment
+        )
+        with closing(cluster):
+            yield cluster

@@ -109,8 +109,9 @@ def from_document(kind: type[T], document: Mapping[str, Any]) -> T:
             return tuple(from_document(Problem, problem) for problem in value)
         return tuple(value) if isinstance(value, list) else value
 
-    names = (field.name for field in fields(kind) if field.name in document)
-    return kind(**{name: convert(name, document[name]) for name in names})
+    names = [field.name for field in fields(kind) if field.name in document]
+    values = {name: convert(name, document[name]) for name in names}
+    return kind(**values)
 
 
 @contextmanager
@@ -125,7 +126,7 @@ def hints_for(file: Path | None) -> Iterator[None]:
             public = type(error)(*problems)
             public.warnings = tuple(_public_problem(problem) for problem in error.warnings)
             text = "\n".join(str(problem) for problem in public.problems)
-            public.args = (text,)
+            public.args = (text,)  # what `str(public)` shows
             raise public from None
 
 

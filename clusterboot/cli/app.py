@@ -83,8 +83,9 @@ class ConvertingCommand(TyperCommand):
         # The group and the command share `meta`, so the command also sees the options before its name.
         ctx.meta.update(given)
         ctx._opt_prefixes.add("-")  # completion recognizes options by this
-        kinds = get_type_hints(ctx.find_root().command.callback) | get_type_hints(self.callback)
-        eager_first = sorted(ctx.command.get_params(ctx), key=lambda param: not param.is_eager)
+        global_kinds = get_type_hints(ctx.find_root().command.callback)
+        kinds = global_kinds | get_type_hints(self.callback)
+        eager_first = sorted(ctx.command.get_params(ctx), key=lambda param: param.is_eager, reverse=True)
         for param in eager_first:
             if param.is_eager:  # --help and --version
                 asked = param.name in given and not ctx.resilient_parsing
@@ -206,8 +207,8 @@ _ARGUMENT_HINTS = {
     "completion": "name the shell: bash, zsh or fish",
 }
 _EPILOG = (
-    "Global options, before or after the command: {}-q/--quiet, -v/--verbose, --log FILE, --no-color, "
-    "--debug.\n\n\b\nExamples:\n{}"
+    "Global options, before or after the command: {output_option}-q/--quiet, -v/--verbose, --log FILE, "
+    "--no-color, --debug.\n\n\b\nExamples:\n{examples}"
 )
 
 
@@ -257,7 +258,9 @@ class Command(ConvertingCommand):
     def get_help(self, ctx: Any) -> str:
         """Return the help without Python type names."""
         text = super().get_help(ctx)
-        return text.replace("<list[Path]>", "<path>".ljust(12)).replace("<list[str]>", " " * 11)
+        for type_name, shown in (("<list[Path]>", "<path>"), ("<list[str]>", "")):
+            text = text.replace(type_name, shown.ljust(len(type_name)))  # keep the columns aligned
+        return text
 
     def collect_usage_pieces(self, ctx: Any) -> list[str]:
         """Return the parts of the usage line without typer's braces around required arguments."""
@@ -279,7 +282,8 @@ def _missing_argument_error(ctx: Any, metavar: str | None) -> UsageError:
     path = ctx.params.get("file")
     if not path or is_topology(path):
         return usage_error(f"Missing argument '{metavar}'.", _ARGUMENT_HINTS[ctx.info_name])
-    flags = parse_selection(ctx.params.get("database"), ctx.params.get("match")).flags
+    selection = parse_selection(ctx.params.get("database"), ctx.params.get("match"))
+    flags = selection.flags
     if ctx.params.get("dry_run"):
         flags += " --dry-run"
     return missing_topology_error(ctx.info_name, path, flags)
@@ -296,7 +300,7 @@ def command(*examples: str) -> Callable[[Work], Work]:
     def declare(work: Work) -> Work:
         name = work.__name__
         output_option = "" if name == "run" else "-o/--output text|json, "
-        epilog = _EPILOG.format(output_option, shown)
+        epilog = _EPILOG.format(output_option=output_option, examples=shown)
         own_app = typer.Typer(add_completion=False, rich_markup_mode=None)
         add_command = own_app.command(name, cls=Command, help=work.__doc__, epilog=epilog)
         add_command(_typer_callback(work))

@@ -21,7 +21,9 @@ _SWAPPED = "the arguments are swapped"
 
 def is_topology(path: Path) -> bool:
     """Return whether an argument has the name of a topology file, or stands for stdin."""
-    return str(path) == "-" or (path.suffix.lower() in _TOPOLOGY_SUFFIXES and path.name != MANIFEST_FILE)
+    if str(path) == "-":
+        return True
+    return path.suffix.lower() in _TOPOLOGY_SUFFIXES and path.name != MANIFEST_FILE
 
 
 def missing_topology_error(command: str, path: Path, flags: str) -> UsageError:
@@ -46,7 +48,7 @@ def check_backup_order(file: Path, directory: Path, flags: str) -> None:
         line = f"clusterboot backup {_quoted(directory, file)}{flags}"
         raise _error(f"{_SWAPPED}: the topology comes first, and the directory last.", "run:", line)
     if is_node_address(directory):
-        raise _backup_of_address_error(directory, file)
+        raise _backup_of_address_error(address=directory, directory=file)  # they are swapped too
 
 
 def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None:
@@ -63,7 +65,9 @@ def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None
             raise usage_error(message, hint)
         # Either side could be the intended target, so the command for the other direction must not write.
         hint += f". To write to {_quoted(*topologies)} instead, swap the arguments:"
-        raise _error(message, hint, f"{swapped.removesuffix(' --dry-run')} --dry-run")
+        if not swapped.endswith(" --dry-run"):
+            swapped += " --dry-run"
+        raise _error(message, hint, swapped)
     is_directory = os.path.isdir(file)
     is_backup_file = file.name.endswith((".rdb", ".rdb.gz")) or file.name == MANIFEST_FILE
     if not (is_directory or is_backup_file):

@@ -19,9 +19,11 @@ _SAFE_NAME = re.compile(r"[\w./+=:@%-]+", re.ASCII)
 
 def complete_files(incomplete: str) -> list[str]:
     """Return the topology files that begin with `incomplete`. If none do, the shell offers all files."""
-    directory = incomplete[: incomplete.rfind("/") + 1]
+    parent, slash, _ = incomplete.rpartition("/")
+    directory = parent + slash  # as typed, or empty
     with suppress(OSError):
         start = Path(directory or ".")
+        # Look in the directory, and in its subdirectories that are not hidden.
         yaml_files = chain(start.glob("*.y*ml"), start.glob("[!.]*/*.y*ml"))
         topologies = [file for file in islice(yaml_files, _MAX_FILES) if _has_nodes(file)]
         names = [f"{directory}{file.relative_to(start)}" for file in topologies]

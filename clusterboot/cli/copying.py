@@ -42,7 +42,8 @@ class OpenSides(NamedTuple):
 def load_sides(paths: Sequence[Path], options: ConnectOptions, login: Login) -> list[SourceAccess]:
     """Read a live source, and the target if there is one. The last one has the run's deadline."""
     # A password entered at the prompt is for the last one, and must not be sent anywhere else.
-    sides = [live_access(path, options._replace(ask_pass=False), login) for path in paths[:-1]]
+    without_prompt = options._replace(ask_pass=False)
+    sides = [live_access(path, without_prompt, login) for path in paths[:-1]]
     sides.append(live_access(paths[-1], options, login))
     if options.timeout is None:
         limit_only_stalls(sides[-1].access.deadline)
@@ -57,11 +58,12 @@ async def open_sides(shell: Shell, sides: Sequence[SourceAccess]) -> AsyncIterat
         async with AsyncExitStack() as stack:
             fleets = []
             for side in sides:
-                opening = open_fleet(side.access, None, on_exchange=shell.on_exchange)
+                opening = open_fleet(side.access, seconds=None, on_exchange=shell.on_exchange)
                 fleets.append(await stack.enter_async_context(opening))
             last = sides[-1].access
             run = Session(last.topology, fleets[-1], report, last.deadline)
             sessions = []
+            # With a source alone, the second role is left over.
             for side, fleet, role in zip(sides, fleets, ("source", "target"), strict=False):
                 session = WatchedSession(
                     run, side.name, side.access.topology, fleet, has_file=side.has_file, login=side.login
@@ -86,7 +88,9 @@ def problem_after_writes(problem: Problem) -> Problem:
     if problem.cause in _HINTS:
         problem = problem.with_hint(_HINTS[problem.cause])
     # Exit status 3 would promise that nothing was changed.
-    return problem._replace(exit=Exit.NODE) if problem.exit is Exit.REFUSED else problem
+    if problem.exit is Exit.REFUSED:
+        problem = problem._replace(exit=Exit.NODE)
+    return problem
 
 
 def spawned_warnings(file: Path, topology: Topology) -> Iterator[Problem]:

@@ -60,14 +60,15 @@ def _recover_command_and_options(given: list[str]) -> str | None:
     words up to and including an invalid one from the list, so that the next call continues after it.
     """
     words = list(takewhile(lambda word: word != "--", given))
-    context: Any = get_command(app).make_context(None, [], resilient_parsing=True)
+    context: Any = get_command(app).make_context(info_name=None, args=[], resilient_parsing=True)
     while words:
         rest = ConvertingCommand.parse_args(context.command, context, words)
-        if not rest or context.parent:
+        command_is_known = context.parent is not None
+        if command_is_known or not rest:
             continue
         name = words.pop(0)
         if name in COMMANDS:
-            context = COMMANDS[name].make_context(name, [], context, resilient_parsing=True)
+            context = COMMANDS[name].make_context(name, args=[], parent=context, resilient_parsing=True)
             # Keep only its flags, so that `--timeout $UNSET -o json` does not take -o for a value again.
             context.command.params = [param for param in context.command.params if param.default is False]
     cli.apply_global_options(context)
@@ -87,7 +88,9 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
         if misplaced:
             return misplaced
     extra = error.ctx.args if error.ctx else []
-    without_dashes = command in TAKES_USER_COMMAND and "--" not in given and (option or extra)
+    has_dashes = "--" in given
+    has_unknown_words = bool(option or extra)
+    without_dashes = command in TAKES_USER_COMMAND and has_unknown_words and not has_dashes
     if without_dashes and command == "run":
         return usage_error("no command was given.", "put it after '--': clusterboot run -- pytest -q")
     hint = f"run 'clusterboot {command} --help'" if command else "run 'clusterboot --help'"
@@ -101,8 +104,10 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
     elif extra and extra[0] == word_after.get("--ask-pass"):
         message = "--ask-pass takes no value."
         hint = "omit the password, and type it at the prompt"
-    elif command == "up" and extra and ("--" in given or "{" in "".join(extra)):
-        hint = "a stop command comes after the file and '--': clusterboot up FILE --rebalance -- COMMAND"
+    elif command == "up" and extra:
+        has_placeholder = any("{" in word for word in extra)
+        if has_dashes or has_placeholder:
+            hint = "a stop command comes after the file and '--': clusterboot up FILE --rebalance -- COMMAND"
     unknown = option or _word_in_place_of_command(error)
     if unknown:
         word = word_after.get("--cluster", unknown)  # in redis-cli syntax, that is the command

@@ -58,16 +58,21 @@ def parse_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:
     """Expand addresses and ranges into nodes. Raises UsageError as `load_generated` does."""
     with suppress(AddressError):
         patterns = [parse(text) for text in addresses]
-        if 0 < sum(pattern.count for pattern in patterns) <= MAX_NODES:
+        count = sum(pattern.count for pattern in patterns)
+        if 0 < count <= MAX_NODES:
             nodes = []
             for pattern in patterns:
                 for host, port, bus_port in pattern.addresses():
                     name = str(Endpoint(host, port))
                     nodes.append(Node(name, host, port, bus_port))
-            if all(node.bus_port or node.port + BUS_OFFSET <= MAX_PORT for node in nodes):
+            if all(_has_valid_bus_port(node) for node in nodes):
                 return tuple(nodes)
     # The topology loader can say what is wrong with an address, and what to write instead.
-    return load_generated(starter_yaml(addresses), "", option).nodes
+    return load_generated(starter_yaml(addresses), file="", option=option).nodes
+
+
+def _has_valid_bus_port(node: Node) -> bool:
+    return bool(node.bus_port) or node.port + BUS_OFFSET <= MAX_PORT
 
 
 def load_generated(text: str, file: str, option: str = "") -> Topology:
@@ -81,7 +86,8 @@ def load_generated(text: str, file: str, option: str = "") -> Topology:
     except TopologyError as error:
         problems = []
         for problem in error.problems:
-            prefix = option if problem.node or not file else ""
+            is_about_address = bool(problem.node) or not file
+            prefix = option if is_about_address else ""
             reworded = _reword_problem(problem, hints={})
             problems.append(reworded._replace(message=f"{prefix}{reworded.message}.", location=None))
         raise UsageError(*problems) from None
@@ -119,7 +125,8 @@ def chosen_nodes(arguments: Sequence[str], topology: Topology) -> list[str]:
         if entry.node:
             names[entry.node.address] = entry.name
     wanted = [client_address(argument) for argument in arguments]
-    if unknown := [mask_node(word) for word in wanted if word not in names]:
+    unknown = [mask_node(word) for word in wanted if word not in names]
+    if unknown:
         message = f"the topology has no node {join_words(unknown)}."
         hint = f"give --node one name or address from the topology, such as {topology.nodes[0].name}"
         raise usage_error(message, hint)

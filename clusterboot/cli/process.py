@@ -61,12 +61,12 @@ class _TimedOutput(io.FileIO):
         if _seconds_left is None:
             return super().write(data)
         chunk = bytes(data[:_CHUNK_BYTES])
-        try:
-            if not self._timed_out:
+        if not self._timed_out:
+            try:
                 seconds = max(_seconds_left(), _MIN_CHUNK_SECONDS)
                 return call_with_timeout(seconds, lambda: os.write(self.fileno(), chunk))
-        except TimeoutError:
-            self._timed_out = True
+            except TimeoutError:
+                self._timed_out = True
         raise TimeoutError(errno.ETIMEDOUT, "it was not read before the timeout")
 
 
@@ -76,6 +76,7 @@ def open_streams() -> None:
     A stream is closed after `>&-`, for example, and Python then sets it to None. Writing to a closed stdout
     still fails, as it does in other programs.
     """
+    # In the order of their descriptors. A replacement for stdout is read-only, so that writing to it fails.
     streams = {"stdin": os.O_RDONLY, "stdout": os.O_RDONLY, "stderr": os.O_WRONLY}
     for fd, (name, flags) in enumerate(streams.items()):
         try:
@@ -160,7 +161,8 @@ def is_reader_gone() -> bool:
 
 def stop_signals() -> tuple[signal.Signals, ...]:
     """Return the signals that stop a command after cleanup. SIGHUP is excluded if it is ignored (nohup)."""
-    numbers = [signal.Signals(number - 128) for number in SIGNAL_EXITS]
+    # A signal's exit status is 128 plus its number.
+    numbers = [signal.Signals(status - 128) for status in SIGNAL_EXITS]
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         numbers.remove(signal.SIGHUP)
     return tuple(numbers)
@@ -198,7 +200,7 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
     import asyncio
 
     if _caught_signals:
-        main.close()
+        main.close()  # otherwise Python warns that it was never awaited
     check_interrupted()
     caught: list[signal.Signals] = []
     handlers = {signum: signal.getsignal(signum) for signum in stop_signals()}

@@ -106,7 +106,9 @@ class Shell:
 
     def warn(self, problems: Sequence[Problem]) -> None:
         """Print warnings to stderr, unless quiet; with `-o json` they are in the document instead."""
-        if problems and not self.json and not self.quiet:
+        if self.json or self.quiet:
+            return
+        if problems:
             with process.guard_stderr():
                 render.problems.print_warnings(self.console(stderr=True), problems)
 
@@ -133,7 +135,8 @@ class Shell:
 
     def print_reasons(self, problems: Sequence[Problem], warnings: Sequence[Problem] = ()) -> None:
         """Print the causes of an exit status if no other output would show them (--quiet without JSON)."""
-        if self.json or not self.quiet:
+        already_shown = self.json or not self.quiet
+        if already_shown:
             return
         if problems:
             self._print_errors(problems)
@@ -173,7 +176,8 @@ class Shell:
         """
         process.catch_signals()
         try:
-            if command in _CONNECTING_COMMANDS and (self.verbose or self.log):
+            wants_tracing = self.verbose or self.log is not None
+            if wants_tracing and command in _CONNECTING_COMMANDS:
                 self._start_tracing(command)
             status = work()
         except BrokenPipeError:
@@ -267,6 +271,7 @@ def flush_and_exit(status: int) -> NoReturn:
     except OSError as error:
         # A failed command has already reported its error.
         if status == Exit.DONE:
-            status = Shell().fail("", process.output_error(error).problems)
+            # A new shell prints text to stderr, whatever the options were, so it needs no command's name.
+            status = Shell().fail(command="", problems=process.output_error(error).problems)
     # Avoid sys.exit, because threads that are waiting for DNS must not delay the exit.
     os._exit(status)

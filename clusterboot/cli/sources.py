@@ -46,7 +46,7 @@ def is_live(source: Path) -> bool:
 
 def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
     """Raise UsageError for invalid arguments. Call this before printing any, as they may hold a password."""
-    _check_login_and_stdin(sources, [file], login)
+    _check_login_and_stdin(sources, files=[file], login=login)
     for source in sources:
         _refuse_url(source)
         if is_node_address(source):
@@ -63,7 +63,7 @@ def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
 
 
 def _check_login_and_stdin(sources: Sequence[Path], files: Sequence[Path], login: Login) -> None:
-    login.check(by_address=any(map(is_node_address, sources)))
+    login.check(by_address=any(is_node_address(source) for source in sources))
     if login.username is not None and login.password_env is None:
         raise usage_error("--username needs a password.", "add --password-env")
     names = [str(path) for path in (*sources, *files)]
@@ -78,7 +78,7 @@ def check_live_arguments(paths: Sequence[Path], login: Login, *, target_is_file:
         raise usage_error(
             message, "name the source first; 'clusterboot init --from HOST:PORT' writes the file"
         )
-    _check_login_and_stdin(paths, (), login)
+    _check_login_and_stdin(sources=paths, files=(), login=login)
     for path in paths:
         if _SERVER_URL.match(str(path)) and not os.path.lexists(path):
             hint = "for a password, add --password-env VARIABLE; for TLS, name a topology file"
@@ -133,12 +133,12 @@ def parse_selection(databases: Sequence[int] | None, patterns: Sequence[str] | N
 
 def live_sources(sources: Sequence[Path], options: ConnectOptions, login: Login) -> Iterator[SourceAccess]:
     """Yield the connection details of each live source. Raises UsageError."""
-    for source in filter(is_live, sources):
+    for source in sources:
         if is_node_address(source):
             for address in _parse_addresses(source):
                 access = _address_access(address, login)
                 yield SourceAccess(str(address), access, has_file=False, login=login.flags())
-        else:
+        elif is_topology(source):
             # A password entered at the prompt is for the target, and must not be sent anywhere else.
             access = load_access(source, options._replace(ask_pass=False))
             yield SourceAccess(str(source), access, has_file=True)

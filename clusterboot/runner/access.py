@@ -70,9 +70,10 @@ class Access(NamedTuple):
 
     def with_heal_advice(self, problems: tuple[Problem, ...]) -> tuple[Problem, ...]:
         """Return `problems`. If a fault has caused them, their only advice is to heal the cluster."""
-        if not any(problem.exit is Exit.NODE for problem in problems) or not self.needs_healing:
-            return problems
-        return tuple(problem.with_hint(f"run '{HEAL}'", commands=(HEAL,)) for problem in problems)
+        node_has_failed = any(problem.exit is Exit.NODE for problem in problems)
+        if node_has_failed and self.needs_healing:
+            return tuple(problem.with_hint(f"run '{HEAL}'", commands=(HEAL,)) for problem in problems)
+        return problems
 
     def credential(self, node: Node) -> Credential:
         """Return a node's credential. A node known only by its ID gets the most common one."""
@@ -138,7 +139,8 @@ def read_with_deadline(
     if on_start is not None:
         on_start(deadline)
     typed_by_hand = str(file) == STDIN and sys.stdin.isatty()
-    topology = read(file, None if typed_by_hand else deadline.remaining())
+    reading_seconds = None if typed_by_hand else deadline.remaining()
+    topology = read(file, reading_seconds)
     deadline.seconds = limits.seconds_for(topology)
     if limits.timeout is None or typed_by_hand:
         deadline.restart()

@@ -8,19 +8,24 @@ from pathlib import Path
 
 from clusterboot.errors import usage_error
 
-# These arguments count as addresses:
-#   - anything that ends in a port
-#   - an IP address without a port
-#   - user:password@host
-#   - a URL (Path keeps only one of its two slashes)
-#   - an address from CLUSTER NODES that includes a hostname
-#   - an address followed by a client's options, which may include a password
-# Anything else that contains a / is a file. Adjacent parts of the pattern do not overlap, so matching takes
-# linear time.
-_PORT = r"(?:[^/]*[A-Za-z])?[^A-Za-z/:：]*[:：][^A-Za-z/\d]*\d[^A-Za-z/]*"
-# An exception, because a password may contain a /.
-_WITH_LOGIN = r".*@[\w.-]+:\d+|[^/:]*:[^@]*@.*(?<!\.yaml)(?<!\.yml)"
-_ADDRESS = rf"{_PORT}|{_WITH_LOGIN}|(\d+\.){{3}}[^A-Za-z/]+|\w{{2,}}:/.*|[^/]*:\d+@\d+,.*|[^/]*:\d+[\s,?].*"
+# The arguments that count as addresses. Anything else that contains a / is a file. Adjacent parts of each
+# pattern do not overlap, so matching takes linear time.
+_ADDRESS_FORMS = (
+    # Anything that ends in a port.
+    r"(?:[^/]*[A-Za-z])?[^A-Za-z/:：]*[:：][^A-Za-z/\d]*\d[^A-Za-z/]*",
+    # login@host:port and user:password@host, even with a /, because a password may contain one.
+    r".*@[\w.-]+:\d+",
+    r"[^/:]*:[^@]*@.*(?<!\.yaml)(?<!\.yml)",
+    # An IP address without a port.
+    r"(\d+\.){3}[^A-Za-z/]+",
+    # A URL. Path keeps only one of its two slashes.
+    r"\w{2,}:/.*",
+    # An address from CLUSTER NODES that includes a hostname.
+    r"[^/]*:\d+@\d+,.*",
+    # An address followed by a client's options, which may include a password.
+    r"[^/]*:\d+[\s,?].*",
+)
+_ADDRESS = "|".join(_ADDRESS_FORMS)
 
 
 def is_address(word: str) -> bool:

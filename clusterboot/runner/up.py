@@ -93,11 +93,12 @@ async def run_up(
     finally:
         # Stop the helper if the run never needed it, for example because the cluster was already Ready.
         helper.kill_if_unused()
-    if not (job.dry_run or result.verdict.ready):  # this happens only if a node's memory is full
-        not_done = error_from(result.verdict.reasons)
-        not_done.partial_result = result
-        raise not_done
-    return result
+    if job.dry_run or result.verdict.ready:
+        return result
+    # This happens only if a node's memory is full.
+    not_done = error_from(result.verdict.reasons)
+    not_done.partial_result = result
+    raise not_done
 
 
 async def _run_connected(

@@ -21,7 +21,7 @@ from clusterboot.runner.access import open_fleet
 def backup(
     shell: Shell,
     file: Annotated[Path, argument("The topology file, or '-' for stdin.")],
-    directory: Annotated[Path, argument("A new or empty directory.", any_path, "DIR")],
+    directory: Annotated[Path, argument("A new or empty directory.", complete=any_path, metavar="DIR")],
     *,
     timeout: parameters.ProgressTimeout = None,
     ask_pass: parameters.AskPass = False,
@@ -33,7 +33,7 @@ def backup(
     from clusterboot.data.results import BackupResult
     from clusterboot.data.session import Session
 
-    check_backup_order(file, directory, " --ask-pass" if ask_pass else "")
+    check_backup_order(file, directory, flags=" --ask-pass" if ask_pass else "")
     if str(directory) == "-":
         message = "a backup has several files, so it cannot be written to stdout."
         raise usage_error(message, "name a directory")
@@ -43,7 +43,7 @@ def backup(
 
     async def work(target: NewBackup) -> BackupResult:
         with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet, groups=True) as report:
-            async with open_fleet(access, None, on_exchange=shell.on_exchange) as fleet:
+            async with open_fleet(access, seconds=None, on_exchange=shell.on_exchange) as fleet:
                 session = Session(access.topology, fleet, report, access.deadline)
                 session.warn(access.warnings)
                 return await operation.backup(session, target)
@@ -54,5 +54,7 @@ def backup(
     except Interrupted as error:
         hint = "no backup was written; rerun the same command"
         raise Interrupted(error.problems[0].with_hint(hint)) from None
-    shell.show(lambda: render.json.backup(result), lambda page: render.transfers.backup(page, result))
+    shell.show(
+        document=lambda: render.json.backup(result), text=lambda page: render.transfers.backup(page, result)
+    )
     return Exit.DONE

@@ -111,7 +111,7 @@ def _print_result(shell: Shell, result: CallResult, command: Sequence[str]) -> N
     closed = operation.match_command(command, operation.SHUTDOWN_COMMANDS) is not None
     slow_log = name == ["SLOWLOG", "GET"]
     text = partial(render.text.call, result=result, closed=closed, slow_log=slow_log)
-    shell.show(lambda: render.json.call(result), text)
+    shell.show(document=lambda: render.json.call(result), text=text)
     if result.errors:
         if not shell.json:
             shell.fail("call", result.errors)
@@ -130,10 +130,11 @@ def _check_command(command: Sequence[str]) -> None:
     if not command:
         raise usage_error("no command was given.", "put it after '--': clusterboot call FILE -- PING")
     full_name = command_name([word.upper() for word in command])
-    if " " in command[0] or full_name.count(" ") > 1:
+    if " " in command[0] or full_name.count(" ") > 1:  # a name has at most two words, as in CONFIG GET
         message = "several words of the command are in one pair of quotes."
         raise usage_error(message, "omit the quotes: clusterboot call FILE -- CLUSTER INFO")
-    if mask_password(command[0]) != command[0]:
+    has_password = mask_password(command[0]) != command[0]
+    if has_password:
         raise usage_error("the command starts with a login.", "put the login under 'auth' in the topology")
     if name := operation.match_command(command, operation.UNSUPPORTED_COMMANDS):
         raise usage_error(f"{name} does not return a single reply.", "use redis-cli for this command")
@@ -148,10 +149,13 @@ def _mask_secrets(secrets: Iterable[str], reply: object) -> object:
             return hide_secrets(secrets, value)
         if not isinstance(value, list):
             return value
-        masked = []
+        masked: list[object] = []
         follows_secret_name = False
         for item in value:
-            masked.append("*****" if item and follows_secret_name else mask(item))
+            if follows_secret_name and item:  # an empty value shows that no password is set
+                masked.append("*****")
+            else:
+                masked.append(mask(item))
             # Servers repeat a setting's name as it was typed.
             follows_secret_name = isinstance(item, str) and item.lower() in SECRET_SETTINGS
         return masked

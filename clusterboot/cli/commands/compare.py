@@ -50,8 +50,8 @@ def compare(
 
     result = run_async(work())
     shell.show(
-        lambda: render.json.compare(result, str(source), str(target)),
-        lambda page: render.transfers.compare(page, result, display_name(source), display_name(target)),
+        document=lambda: render.json.compare(result, str(source), str(target)),
+        text=lambda page: render.transfers.compare(page, result, display_name(source), display_name(target)),
     )
     if result.counts:
         shell.print_reasons([Problem("keys-differ", f"{words.differing_keys(result)}.", exit=Exit.MISSING)])

@@ -30,6 +30,12 @@ def completion(
     get_completion_inspect_parameters()  # registers the shells that typer supports
     # typer complains on stderr about bash before 4.4, but its script works in bash 3.2, which macOS ships.
     with redirect_stdout(StringIO()) as script, redirect_stderr(StringIO()):
-        status = shell_complete(get_command(app), {}, "clusterboot", COMPLETE_VARIABLE, f"source_{name}")
+        status = shell_complete(
+            get_command(app),
+            ctx_args={},
+            prog_name="clusterboot",
+            complete_var=COMPLETE_VARIABLE,
+            instruction=f"source_{name}",
+        )
     write_stdout(script.getvalue())
     return status

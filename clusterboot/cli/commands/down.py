@@ -39,7 +39,7 @@ def down(
         argument(
             "The topology file ('-' for stdin), or the name of a spawned cluster as shown by 'ls'. "
             "Default: topology.yaml, except with --reset.",
-            complete_files_and_clusters,
+            complete=complete_files_and_clusters,
         ),
     ] = None,
     *,
@@ -88,7 +88,8 @@ def down(
     else:
         key = cluster_key(file, topology.all_nodes)
         seconds = deadline.remaining()
-    outcome = stop(key, wait=min(_LOCK_SECONDS, seconds), save_timeout=seconds if keep_data else None)
+    save_timeout = seconds if keep_data else None  # without one, nothing is saved
+    outcome = stop(key, wait=min(_LOCK_SECONDS, seconds), save_timeout=save_timeout)
     if outcome is not None:
         stopped, gone = outcome
         result = DownResult(stopped, gone, reset=reset_nodes, kept=keep_data)
@@ -101,7 +102,7 @@ def down(
         # This has to be an error: a stopped cluster leaves no record, so its name cannot be told from a typo.
         message = f"nothing to stop: {file} is neither a topology file nor the name of a spawned cluster."
         raise usage_error(message, "it may already be stopped; 'clusterboot ls' lists the spawned clusters")
-    shell.show(lambda: render.json.down(result), lambda page: render.text.down(page, result))
+    shell.show(document=lambda: render.json.down(result), text=lambda page: render.text.down(page, result))
     return Exit.DONE
 
 
@@ -114,10 +115,14 @@ def _check_options(*, reset: bool, yes: bool, flush: bool, keep_data: bool) -> N
     if keep_data and reset:
         message = "--keep-data keeps the cluster, so it cannot be combined with --reset, which dismantles it."
         raise usage_error(message, "use only one of them")
-    can_ask = sys.stdin.isatty() and sys.stderr.isatty()
-    if reset and not yes and not can_ask:
+    must_ask = reset and not yes
+    if must_ask and not _has_terminal():
         message = "--reset permanently removes every node in the topology from its cluster."
         raise usage_error(message, "add --yes if that is what you want")
+
+
+def _has_terminal() -> bool:
+    return sys.stdin.isatty() and sys.stderr.isatty()
 
 
 def _is_missing(file: Path) -> bool:
@@ -153,6 +158,7 @@ def _reset(shell: Shell, file: Path, access: Access, *, yes: bool, flush: bool) 
                         topology, fleet, report, helper, flush=flush, timeout=seconds, confirmed=confirmed
                     )
                 finally:
+                    # The phase "down" begins just before the first node is reset.
                     shell.changed = report.phase is not None and report.phase.name == "down"
 
     if not yes:

@@ -24,22 +24,32 @@ def explain(
     shell: Shell,
     code: Annotated[
         str | None,
-        argument("The code in brackets after a message. Omit it to list all codes.", _complete_codes, "CODE"),
+        argument(
+            "The code in brackets after a message. Omit it to list all codes.",
+            complete=_complete_codes,
+            metavar="CODE",
+        ),
     ] = None,
 ) -> Exit:
     """Explain what a message code means, and what to do about it."""
     shell.ignore_env_default("quiet")
     entries = explanations.read_entries()
     if code is None:
-        shell.show(lambda: render.json.explain(entries), lambda to: render.problems.add_codes(to, entries))
+        shell.show(
+            document=lambda: render.json.explain(entries),
+            text=lambda page: render.problems.add_codes(page, entries),
+        )
         return Exit.DONE
     code = code.strip("[]").lower()
     by_code = {entry.code: entry for entry in entries}
     by_prefix = (entry for entry in entries if entry.code_prefix and code.startswith(entry.code_prefix))
     entry = by_code.get(code) or next(by_prefix, None)
     if entry is None:
-        similar = get_close_matches(code, by_code, 1)
+        similar = get_close_matches(code, by_code, n=1)
         suggestion = f"; did you mean '{similar[0]}'?" if similar else "."
         raise usage_error(f"unknown code '{code}'{suggestion}", "run 'clusterboot explain' to list all codes")
-    shell.show(lambda: render.json.explain([entry]), lambda to: render.problems.add_explanation(to, entry))
+    shell.show(
+        document=lambda: render.json.explain([entry]),
+        text=lambda page: render.problems.add_explanation(page, entry),
+    )
     return Exit.DONE

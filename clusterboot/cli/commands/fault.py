@@ -37,9 +37,9 @@ _SUBJECTS = {
 @command("clusterboot fault failover order:1", "clusterboot fault heal topology.yaml")
 def fault(
     shell: Shell,
-    verb: Annotated[str, argument("One of the verbs above.", any_path, "VERB")],
+    verb: Annotated[str, argument("One of the verbs above.", complete=any_path, metavar="VERB")],
     subject: Annotated[
-        str | None, argument("A key, or a node's name or address.", any_path, "KEY|NODE")
+        str | None, argument("A key, or a node's name or address.", complete=any_path, metavar="KEY|NODE")
     ] = None,
     path: Annotated[
         str | None, argument("Default: $CLUSTERBOOT_TOPOLOGY, which 'run' sets, or else topology.yaml.")
@@ -69,7 +69,8 @@ def fault(
     from clusterboot.testing.faults.fault import Fault, apply_fault
 
     # A verb without a subject has its file in the subject's place.
-    key_or_node, named_file = _subject_and_file(verb, [word for word in (subject, path) if word is not None])
+    arguments = [word for word in (subject, path) if word is not None]
+    key_or_node, named_file = _subject_and_file(verb, arguments)
     if to is not None and verb not in ("move", "half-move"):
         raise usage_error("--to names the target of 'move' or 'half-move'.", "omit --to")
     hint = "run it inside 'clusterboot run', or add the file that you gave to 'up --spawn'"
@@ -86,10 +87,16 @@ def fault(
     shell.warn(result.warnings)
     if shell.json:
         shell.print_document(render.json.fault(result))
-    elif verb == "primary-of" or (_SUBJECTS[verb] == "KEY" and not shell.quiet):
-        # The address of the key's primary or its target, for use in scripts.
+    elif _prints_address(verb, quiet=shell.quiet):
         write_stdout(f"{result.address}\n")
     return Exit.DONE
+
+
+def _prints_address(verb: str, *, quiet: bool) -> bool:
+    """Return whether to print the address of the key's primary or its target, for use in scripts."""
+    if verb == "primary-of":  # printing is all that it does, so it ignores --quiet
+        return True
+    return _SUBJECTS[verb] == "KEY" and not quiet
 
 
 def _subject_and_file(verb: str, arguments: Sequence[str]) -> tuple[str, str | None]:

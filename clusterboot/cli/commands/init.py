@@ -125,23 +125,25 @@ def init(
     relative = partial(_relative_to, file.parent)
     auth = Auth(username, password_env=password_env, password_file=relative(password_file))
     tls_files = Tls(ca=relative(tls_ca), cert=relative(tls_cert), key=relative(tls_key))
-    uses_tls = tls or tls_files != Tls()
-    security = _Security(auth=auth if any(auth) else None, tls=tls_files if uses_tls else None)
+    uses_auth = any((username, password_env, password_file))
+    uses_tls = any((tls, tls_ca, tls_cert, tls_key))
+    security = _Security(auth=auth if uses_auth else None, tls=tls_files if uses_tls else None)
     if source is None:
         prefix = "--nodes: " if nodes else ""
         named_nodes = (nodes or []) + addresses
-        text = _new_text(named_nodes, prefix, local or 6, replicas, security)
+        text = _new_text(named_nodes, prefix, local=local or 6, replicas=replicas, security=security)
         topology = load_generated(text, label, prefix)
         placement = place_nodes(topology)
         warnings = (*placement.warnings, *topology.warnings)
         if password_env is not None:
             warnings += _unset_password_warnings(topology)
         # Nodes that the user names are usually running already.
-        next_step = "up" if named_nodes or topology.tls is not None else "up --spawn"
+        can_spawn = not named_nodes and topology.tls is None
+        next_step = "up --spawn" if can_spawn else "up"
     else:
         options = ConnectOptions(timeout, ask_pass)
         text, warnings = _describe_cluster(source, label, security, options, shell.on_exchange)
-        topology = load_generated(text, label, "--from: ")
+        topology = load_generated(text, label, option="--from: ")
         placement = place_nodes(topology)
         warnings += topology.warnings
         next_step = "status"
@@ -162,7 +164,9 @@ def init(
     if stdout and not shell.json:
         write_stdout(text)
     else:
-        shell.show(lambda: render.json.init(result), lambda page: render.text.init(page, result))
+        shell.show(
+            document=lambda: render.json.init(result), text=lambda page: render.text.init(page, result)
+        )
     return Exit.DONE
 
 
@@ -186,7 +190,8 @@ def _file_and_nodes(words: Sequence[str]) -> tuple[Path, list[str]]:
         message = f"'init' writes one file, but {len(files)} were given: {join_words(files)}."
         raise usage_error(message, "give each node as HOST:PORT")
     file = Path(files[0]) if files else DEFAULT_FILE
-    if addresses and str(file) != STDIN and file.suffix not in (".yaml", ".yml"):
+    is_clearly_a_file = str(file) == STDIN or file.suffix in (".yaml", ".yml")
+    if addresses and not is_clearly_a_file:
         message = f"{file} is neither HOST:PORT nor a file that ends in .yaml."
         raise usage_error(message, "give each node a port")
     return file, addresses
@@ -240,12 +245,12 @@ def _new_text(
     from clusterboot.topology.address import split_list
     from clusterboot.topology.writer import starter_yaml
 
-    entries = [entry for text in addresses for entry in split_list(text)]
-    if not addresses:
-        entry = f"127.0.0.1:{_LOCAL_PORT}"
-        if local > 1:
-            entry += f"-{_LOCAL_PORT + local - 1}"
-        entries = [entry]
+    if addresses:
+        entries = [entry for text in addresses for entry in split_list(text)]
+    elif local == 1:
+        entries = [f"127.0.0.1:{_LOCAL_PORT}"]
+    else:
+        entries = [f"127.0.0.1:{_LOCAL_PORT}-{_LOCAL_PORT + local - 1}"]
     nodes = parse_nodes(entries, prefix)
     # Fewer than 6 nodes get no replicas by default, because surviving the loss of a primary requires three
     # primaries, each with a replica.
@@ -279,7 +284,7 @@ def _describe_cluster(
     from clusterboot.topology.writer import live_cluster_yaml, starter_yaml
 
     auth, tls = security
-    if len(parse_nodes([source], "--from: ")) > 1:
+    if len(parse_nodes([source], option="--from: ")) > 1:
         raise _one_address_error(source)
     # Validate the other options by loading them as a topology file.
     seed_auth = None if options.ask_pass else auth

@@ -33,5 +33,5 @@ def ls(shell: Shell) -> Exit:
         rows.append(row)
     result = LsResult(tuple(rows), warnings=problems)
     shell.warn(result.warnings)
-    shell.show(lambda: render.json.ls(result), lambda page: render.text.ls(page, result))
+    shell.show(document=lambda: render.json.ls(result), text=lambda page: render.text.ls(page, result))
     return Exit.DONE

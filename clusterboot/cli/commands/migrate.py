@@ -96,13 +96,18 @@ def migrate(
 
     login = Login(username, password_env)
     discard = existing is not None
-    paths = [source] if undo or target is None else [source, target]
+    paths = [source]
+    if target is not None and not undo:
+        paths.append(target)
     check_live_arguments(paths, login, target_is_file=len(paths) > 1)
-    if not undo:
-        _check_cutover(source, target, max_pause, user_command, must_ask=not (yes or dry_run))
-    elif dry_run or discard or user_command:
-        message = "--undo only lifts the fence, so it takes no --dry-run, --existing or command."
-        raise usage_error(message, "name only the source")
+    if undo:
+        has_migration_options = dry_run or discard or bool(user_command)
+        if has_migration_options:
+            message = "--undo only lifts the fence, so it takes no --dry-run, --existing or command."
+            raise usage_error(message, "name only the source")
+    else:
+        must_ask = not yes and not dry_run
+        _check_cutover(source, target, max_pause, user_command, must_ask=must_ask)
     # --ask-pass is for the target, which --undo does not contact.
     options = ConnectOptions(timeout, ask_pass=ask_pass and not undo)
     sides = load_sides(paths, options, login)
@@ -151,7 +156,8 @@ def _check_cutover(
         message = f"--max-pause must be at most {LONGEST_PAUSE}."
         raise usage_error(message, "give it in seconds, as in --max-pause 0.5")
     if user_command:
-        check_interpreter(find_command(user_command[0]))  # later, writes would be failing
+        # Find a broken command now. It runs after the cutover, when the source already refuses writes.
+        check_interpreter(find_command(user_command[0]))
     can_ask = sys.stdin.isatty() and STDIN not in (str(source), str(target))
     if must_ask and not can_ask:
         message = "'migrate' asks before it cuts over, but there is no terminal."
@@ -184,10 +190,9 @@ class _Run:
         self._ask_pass = ask_pass
         self._source = shlex.quote(sides[0].name)
         self._undo_line = f"clusterboot migrate {self._source}{login.flags()} --undo"
-        self._undo_note = "From the cutover on, even if this run is killed, the source refuses writes. "
-        self._undo_note += f"To undo that:\n{words.escape(self._undo_line)}"
+        self._undo_line_shown = False
         self._result = MigrateResult(RestoreResult(dry_run=dry_run))
-        self._report: RunReporter
+        self._report: RunReporter  # set by `work`
 
     async def work(
         self, operate: Callable[[Session, WatchedSession, WatchedSession | None], Awaitable[MigrateResult]]
@@ -212,9 +217,11 @@ class _Run:
 
     async def confirm(self, progress: Callable[[], FollowProgress]) -> None:
         with self._report.paused():
-            if self._undo_note:
-                self._shell.note(self._undo_note)
-            self._undo_note = ""
+            if not self._undo_line_shown:
+                note = "From the cutover on, even if this run is killed, the source refuses writes. "
+                note += f"To undo that:\n{words.escape(self._undo_line)}"
+                self._shell.note(note)
+                self._undo_line_shown = True
             while not self._yes:
                 lag = words.following(progress()).capitalize()
                 answer = await _ask(f"{lag}. Cut over now? [y/n, Enter to refresh] ")
@@ -257,7 +264,7 @@ class _Run:
                 )
 
         target_name = str(target) if target else None
-        self._shell.show(lambda: render.json.migrate(result, str(source), target_name), text)
+        self._shell.show(document=lambda: render.json.migrate(result, str(source), target_name), text=text)
 
     def fail(self, error: ClusterbootError, source: Path, target: Path | None) -> Exit:
         """Print why the run has failed, with the state of the source and the next step."""
@@ -277,7 +284,8 @@ class _Run:
         result = self._result
         if isinstance(error, Interrupted) and result.fenced:
             # The usual message adds that no node settings were left changed, but the fence is one.
-            how = signal_and_activity(problem.exit - 128, error.activity)
+            signum = problem.exit - 128  # a signal's exit status is 128 plus its number
+            how = signal_and_activity(signum, error.activity)
             problem = problem._replace(message=f"stopped by {how}.")
         if result.saving:
             return _with_saving_hint(problem)
@@ -331,7 +339,7 @@ def _with_saving_hint(problem: Problem) -> Problem:
 
 
 def _fenced_hint(result: MigrateResult) -> str:
-    if result.pause_seconds is None:
+    if result.pause_seconds is None:  # the cutover did not finish
         return "the source may still refuse writes, and the target may be incomplete. Lift the fence:"
     hint = "the target is complete and the source refuses writes, so make sure that the clients switch. "
     return hint + "Or go back to the source; writes to the target are not copied back:"

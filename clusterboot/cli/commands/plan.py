@@ -32,7 +32,7 @@ def plan(
     from clusterboot.disk.topology_file import display_name
 
     file = path or default_file()
-    if form not in (None, "json"):
+    if form in ("table", "commands", "mermaid"):
         shell.ignore_env_default("output")
     if shell.json or form == "json":
         shell.json = True
@@ -50,5 +50,8 @@ def plan(
             shell.warn([warning("diagram-too-large", message, hint=hint)])
         write_stdout(diagram)
     else:
-        shell.show(lambda: render.json.validate(result, "plan"), lambda to: render.plan_text.plan(to, result))
+        shell.show(
+            document=lambda: render.json.validate(result, "plan"),
+            text=lambda page: render.plan_text.plan(page, result),
+        )
     return Exit.DONE

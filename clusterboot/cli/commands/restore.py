@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from clusterboot.cli.node_arguments import Login
     from clusterboot.data.results import OnExisting, RestoreResult
     from clusterboot.data.selection import Selection
+    from clusterboot.local.binary import Binary
     from clusterboot.topology import Topology
 
 
@@ -72,8 +73,8 @@ def restore(
         list[Path],
         argument(
             "A backup directory, RDB files, or a live server or cluster (HOST:PORT or its topology file).",
-            any_path,
-            "SOURCE",
+            complete=any_path,
+            metavar="SOURCE",
         ),
     ],
     file: Annotated[Path, argument("The topology file of the cluster to write to, or '-' for stdin.")],
@@ -132,12 +133,14 @@ def restore(
             problems = _with_resume_command(error.problems, resume)
         else:
             problems = _with_direction(error.problems, direction)
-        if outcome.keys and shell.changed and not shell.json:
+        wrote_keys = shell.changed and outcome.keys > 0
+        if wrote_keys and not shell.json:
             shell.note(f"at least {words.large_count(outcome.keys, 'key')} restored so far")
-        return shell.fail("restore", problems, render.json.restore(outcome, names, str(file), problems))
+        document = render.json.restore(outcome, names, str(file), problems)
+        return shell.fail("restore", problems, document)
     shell.show(
-        lambda: render.json.restore(result, names, str(file)),
-        lambda to: render.transfers.restore(to, result, direction),
+        document=lambda: render.json.restore(result, names, str(file)),
+        text=lambda page: render.transfers.restore(page, result, direction),
     )
     return Exit.DONE
 
@@ -160,9 +163,11 @@ def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
     topology = access.topology
     files = rdb_files([source for source in arguments.sources if not is_live(source)])
     # The server binary is looked up lazily in both cases, because a live source needs none.
-    binaries = installed_servers(topology.servers.command, "--server PATH")
+    binaries: Iterator[Binary]
     if arguments.server:
         binaries = map(find_server, [arguments.server])
+    else:
+        binaries = installed_servers(topology.servers.command, option="--server PATH")
     console = shell.console(stderr=True)
     if live:
         raise_file_limit()
@@ -177,15 +182,15 @@ def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
     async def work() -> RestoreResult:
         with render.live.reporter(console, quiet=shell.quiet, groups=True) as report:
             async with (
-                open_fleet(access, None, on_exchange=shell.on_exchange) as fleet,
+                open_fleet(access, seconds=None, on_exchange=shell.on_exchange) as fleet,
                 AsyncExitStack() as stack,
             ):
-                session = Session(topology, fleet, report, access.deadline, arguments.selection)
+                session = Session(topology, fleet, report, access.deadline, selection=arguments.selection)
                 session.warn((*access.warnings, *spawned_warnings(file, topology)))
                 session.warn(_origin_warnings(file, topology))
                 live_sessions = []
                 for source in live:
-                    opening = open_fleet(source.access, None, on_exchange=shell.on_exchange)
+                    opening = open_fleet(source.access, seconds=None, on_exchange=shell.on_exchange)
                     source_fleet = await stack.enter_async_context(opening)
                     live_session = LiveSession(
                         session,
@@ -228,6 +233,7 @@ def _with_resume_command(problems: Sequence[Problem], resume: str) -> tuple[Prob
 
     first, *others = [problem_after_writes(problem) for problem in problems]
     commands = first.commands
+    # A problem may list the commands that change a setting, followed by the lines that set it back.
     fix = first.extra_lines[: len(commands)]
     undo = first.extra_lines[len(commands) :]
     if fix and fix == commands:  # a temporary setting has to last until the resumed run is over

@@ -83,7 +83,8 @@ def roll(
     note_default_file(shell.note, file, topology)
     # The limit applies to each wait without progress. The user's command has no limit.
     limit_each_write(deadline)
-    restarter = _Restarter(shell, user_command, since=time.time() if since_seconds is None else since_seconds)
+    first_run_start = time.time() if since_seconds is None else since_seconds
+    restarter = _Restarter(shell, user_command, since=first_run_start)
 
     async def work() -> tuple[RollResult, list[Problem]]:
         """Return the result, and the warnings that were printed when they were found."""
@@ -91,7 +92,7 @@ def roll(
         # Never use a live screen, because the command's output appears between the progress lines.
         console = render.page.console(stderr=True, no_color=not shell.color, append_only=True)
         with render.live.reporter(console, quiet=shell.quiet, groups=True) as report:
-            async with open_fleet(access, None, on_exchange=shell.on_exchange) as fleet:
+            async with open_fleet(access, seconds=None, on_exchange=shell.on_exchange) as fleet:
                 request = operation.RollRequest(
                     topology,
                     fleet,
@@ -114,7 +115,9 @@ def roll(
     except ClusterbootError as error:
         return _fail(shell, error, restarter)
     shell.warn([problem for problem in result.warnings if problem not in printed])
-    shell.show(lambda: render.json.roll(result), lambda to: render.text.roll(to, result, commands))
+    shell.show(
+        document=lambda: render.json.roll(result), text=lambda page: render.text.roll(page, result, commands)
+    )
     return Exit.DONE
 
 
@@ -127,13 +130,14 @@ def _restart_commands(command: Sequence[str], nodes: Sequence[str], topology: To
     names = chosen_nodes(nodes, topology._replace(retire=()))
     argv = {node.name: fill_placeholders(command, node) for node in topology.nodes}
     lines = {name: shlex.join(argv[name]) for name in names}
-    if len(set(lines.values())) < len(lines):
-        # Only now, because a word in braces may belong to a working command, as in xargs -I{PORT}.
+    has_duplicates = len(set(lines.values())) < len(lines)
+    if has_duplicates:
+        # Check only now, because a word in braces may belong to a working command, as in xargs -I{PORT}.
         check_placeholders(command)
         hint = "identify the node in the command with {name}, or with both {host} and {port}"
         raise usage_error("the command is the same for several nodes.", hint)
-    program = argv[names[0]][0]
-    find_command(program)  # raises if it cannot be run
+    first_command = argv[names[0]]
+    find_command(first_command[0])  # raises if it cannot be run
     return lines
 
 
@@ -141,14 +145,15 @@ def _fail(shell: Shell, error: ClusterbootError, restarter: _Restarter) -> Exit:
     """Print why a run failed, what it had done so far, and how to resume it."""
     from clusterboot.core.results import RollResult
 
-    if not restarter.begun or not isinstance(error.partial_result, RollResult):
+    so_far = error.partial_result
+    if not restarter.begun or not isinstance(so_far, RollResult):
         raise error
-    restarted = sum(step.kind == "restart" for step in error.partial_result.steps)
+    restarted = sum(step.kind == "restart" for step in so_far.steps)
     if restarted:
         shell.note(f"{count_of(restarted, 'node')} restarted so far")
     first, *others = error.problems
     problems = (first.with_resume_command(restarter.resume_command), *others)
-    return shell.fail("roll", problems, render.json.roll(error.partial_result, problems))
+    return shell.fail("roll", problems, render.json.roll(so_far, problems))
 
 
 class _Restarter:

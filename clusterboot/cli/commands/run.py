@@ -85,7 +85,9 @@ def run(
     def new_cluster() -> ThrowawayCluster:
         """Return the cluster that the options describe, without starting it. Raises UsageError."""
         topology = _cluster_shape(file, primaries, replicas, timeout)
-        in_file = with_module_paths(topology.servers.config, [file.parent] if file else [])
+        # A module's path is relative to the topology file, or with --set to the working directory.
+        file_directories = [file.parent] if file else []
+        in_file = with_module_paths(topology.servers.config, file_directories)
         merged = server_settings(in_file, parse_settings(settings or ()))
         config = with_module_paths(merged, [Path()])
         binary = find_server(server or topology.servers.command, option="--server PATH")
@@ -125,9 +127,11 @@ def _cluster_shape(
     from clusterboot.testing.throwaway import new_topology
 
     if file is None:
-        return new_topology(
-            primaries=3 if primaries is None else primaries, replicas=1 if replicas is None else replicas
-        )
+        if primaries is None:
+            primaries = 3
+        if replicas is None:
+            replicas = 1
+        return new_topology(primaries, replicas)
     if primaries is not None or replicas is not None:
         message = "the topology file determines the number of nodes."
         raise usage_error(message, "omit --primaries and --replicas")

@@ -103,7 +103,7 @@ def status(
     reader = StatusReader(access, for_clients=shell.json or not watch, on_exchange=shell.on_exchange)
     if watch:
         return _watch(shell, _look_forever(shell, reader, options), interval or WATCH_INTERVAL)
-    result = process.run_async(_look_once(shell, reader, access.deadline.remaining(), wait))
+    result = process.run_async(_look_once(shell, reader, seconds=access.deadline.remaining(), wait=wait))
     exit_status = _print_result(shell, result, strict=strict)
     if by_address and words.placeholder_was_shown():
         flags = login.flags()
@@ -114,7 +114,10 @@ def status(
 
 
 def _print_standalone(shell: Shell, result: StandaloneResult) -> Exit:
-    shell.show(lambda: render.json.standalone(result), lambda page: render.text.standalone(page, result))
+    shell.show(
+        document=lambda: render.json.standalone(result),
+        text=lambda page: render.text.standalone(page, result),
+    )
     shell.print_reasons(result.reasons)
     return Exit.NODE
 
@@ -127,7 +130,10 @@ def _print_result(shell: Shell, result: StatusResult, *, strict: bool) -> Exit:
         counted = [problem for problem in findings if not words.is_note(problem)]
     exit_status = Exit.MISSING if counted and result.exit is Exit.DONE else result.exit
     shell.warn(result.warnings)
-    shell.show(lambda: render.json.status(result, exit_status), lambda page: render.text.status(page, result))
+    shell.show(
+        document=lambda: render.json.status(result, exit_status),
+        text=lambda page: render.text.status(page, result),
+    )
     shell.print_reasons(result.verdict.reasons, counted)
     return exit_status
 
@@ -136,7 +142,7 @@ async def _look_once(shell: Shell, reader: StatusReader, seconds: float, wait: f
     """Connect and poll the nodes. If a signal interrupts --wait, the error says what it waited for."""
     import asyncio
 
-    quiet = shell.quiet or not wait
+    quiet = shell.quiet or wait == 0  # only a wait has progress to show
     with render.live.reporter(shell.console(stderr=True), quiet=quiet, groups=True) as report:
         try:
             return await reader.connect_and_look(seconds, wait, report)
@@ -155,7 +161,7 @@ async def _look_forever(
         while True:
             yield await _look_once(shell, reader, options.timeout)
     seconds = options.limits.seconds_for(reader.access.topology)
-    async with open_fleet(reader.access, None, on_exchange=shell.on_exchange) as fleet:
+    async with open_fleet(reader.access, seconds=None, on_exchange=shell.on_exchange) as fleet:
         while True:
             yield await reader.look(fleet, seconds)
 
@@ -203,7 +209,8 @@ def _check_login(login: Login, options: ConnectOptions, *, by_address: bool) -> 
     login.check(by_address=by_address)
     if login.password_env is not None and options.ask_pass:
         raise usage_error("--ask-pass and --password-env cannot be combined.", "use only one of them")
-    if login.username is not None and login.password_env is None and not options.ask_pass:
+    has_password = login.password_env is not None or options.ask_pass
+    if login.username is not None and not has_password:
         raise usage_error("--username needs a password.", "add --password-env or --ask-pass")
 
 
@@ -220,7 +227,7 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
     if others:
         raise usage_error("'status' accepts only one address.", "give one node; it will find the rest")
     auth = None if login.password_env is None else Auth(password_env=login.password_env)
-    seed_topology = Topology((seed._replace(auth=auth),))
+    seed_topology = Topology(nodes=(seed._replace(auth=auth),))
 
     async def look(fleet: Fleet) -> Answers:
         return await discover(seed, fleet, member.deadline.remaining(), wait=options.wait)
@@ -231,7 +238,8 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
             answers = process.run_async(member.with_fleet(look, on_exchange=shell.on_exchange))
     except NodeFailed as error:
         problem = error.problems[0]
-        if problem.cause is not Cause.CLUSTER_DISABLED and problem.kind is not Kind.FENCED:
+        is_standalone = problem.cause is Cause.CLUSTER_DISABLED or problem.kind is Kind.FENCED
+        if not is_standalone:
             raise
         # A topology file without a password cannot have a username either.
         flags = login.flags() if login.password_env else ""

@@ -215,7 +215,8 @@ def _start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
         if others and endpoints:
             looking = access.with_fleet(lambda fleet: look_at(fleet, others), on_exchange=shell.on_exchange)
             look = run_async(looking)
-            if problems := list(replacement_refusals(endpoints, look.views, restarted)):
+            problems = list(replacement_refusals(endpoints, look.views, restarted))
+            if problems:
                 raise Refused(*problems)
 
     if access.needs_healing:
@@ -265,19 +266,25 @@ def _print_result(shell: Shell, result: UpResult, access: Access, status: Exit) 
     shell.add_job_summary(lambda size: render.github.job_summary(result, max_bytes=size))
     connect = _connect_hint(result, access.credentials)
     shell.show(
-        lambda: render.json.up(result, status=status),
-        lambda page: render.text.up(page, result, verbose=shell.verbose, connect=connect),
+        document=lambda: render.json.up(result, status=status),
+        text=lambda page: render.text.up(page, result, verbose=shell.verbose, connect=connect),
     )
 
 
 def _connect_hint(result: UpResult, credentials: Mapping[str, Credential]) -> str | None:
     """Return how to connect to the Ready cluster, or None if the run is not interactive."""
-    if not result.ready or result.dry_run or not sys.stdout.isatty() or os.environ.get("CI"):
+    if result.dry_run or not result.ready:
+        return None
+    interactive = sys.stdout.isatty() and not os.environ.get("CI")
+    if not interactive:
         return None
     serving = {row.name for row in result.nodes if row.slots}
     node = next(node for node in result.topology.nodes if node.name in serving)
-    program = next(filter(shutil.which, ("redis-cli", "valkey-cli")), None)
-    if program is None:
+    if shutil.which("redis-cli"):
+        program = "redis-cli"
+    elif shutil.which("valkey-cli"):
+        program = "valkey-cli"
+    else:
         return f"clients connect to {node.address}"
     _, password = credentials[node.name]
     line = render.script.connect_command(program, node, result.topology.tls, password=password is not None)
@@ -297,7 +304,7 @@ def _fail(shell: Shell, error: ClusterbootError, spawned: SpawnResult | None) ->
     outcome = error.partial_result
     if not isinstance(outcome, UpResult):
         return shell.fail("up", problems, render.json.failure("up", problems, error.warnings))
-    shell.add_job_summary(lambda size: render.github.job_summary(outcome, problems, size))
+    shell.add_job_summary(lambda size: render.github.job_summary(outcome, problems, max_bytes=size))
     if not shell.json:
         for line in words.rebalance_lines(outcome):
             shell.note(line)

@@ -10,7 +10,7 @@ from clusterboot.cli.app import command
 from clusterboot.cli.connect import default_file
 from clusterboot.cli.parameters import argument
 from clusterboot.cli.shell import Shell
-from clusterboot.errors import Exit, Location, TopologyError, worst_exit
+from clusterboot.errors import Exit, Location, Problem, TopologyError, worst_exit
 
 
 @command("clusterboot validate topology.yaml")
@@ -50,9 +50,16 @@ def _validate(shell: Shell, file: Path, *, named: bool = False) -> None:
     name = display_name(file)
     warnings = list(result.warnings)
     if named:
-        warnings = [problem._replace(location=problem.location or Location(name)) for problem in warnings]
+        warnings = [_with_location(problem, name) for problem in warnings]
     shell.warn(warnings)
-    shell.show(lambda: render.json.validate(result), lambda to: render.plan_text.validated(to, result, name))
+    shell.show(
+        document=lambda: render.json.validate(result),
+        text=lambda page: render.plan_text.validated(page, result, name),
+    )
+
+
+def _with_location(problem: Problem, file_name: str) -> Problem:
+    return problem if problem.location else problem._replace(location=Location(file_name))
 
 
 def _validation_document(file: Path) -> render.json.Document:
