@@ -16,6 +16,7 @@ from clusterboot.wire.replies import Rejected
 LINE = f"{1:040x} 192.0.2.1:6379@16379 myself,master - 0 0 1 connected 0-9"
 A, B = (View(name, "192.0.2.1", parse_nodes(LINE), {}) for name in "ab")
 HASH = {"TYPE": "hash", "HLEN": 1, "HSCAN": ["0", ["f", "1"]], "HMGET": ["1"]}
+TEXT = {"TYPE": "string", "GETRANGE": "HYLLAND street 1"}
 LIST = {"TYPE": "list", "LRANGE": ["x"]}
 SET = {"TYPE": "set", "SCARD": 1, "SSCAN": ["0", ["x"]], "SMISMEMBER": [1]}
 MODULE = {"TYPE": "ReJSON-RL", "DUMP": "value" + "\x0a\x00checksum"}
@@ -47,6 +48,8 @@ CASES = {
     "the server lacks the command": (SET, {"SMISMEMBER": Rejected("ERR unknown command")}, False),
     "the user may not read it": (SET, {"SMISMEMBER": Rejected("NOPERM no permissions")}, False),
     "it is too big to dump": (MODULE, {"MEMORY": 5_000_000}, False),
+    "a text only begins like a HyperLogLog": (TEXT, {"GETRANGE": "HYLLAND street 2"}, False),
+    "a member is added after the scan": ({**SET, "SCARD": 2}, {}, False),
     "HLEN counts an expired field": ({**HASH, "HLEN": 2}, {}, False),
 }
 
