@@ -67,10 +67,11 @@ class Session:
         return [self.reword(problem) for problem in problems]
 
     @asynccontextmanager
-    async def running(self, *others: Session) -> AsyncIterator[None]:
+    async def running(self, *others: Session, has_own_nodes: bool = True) -> AsyncIterator[None]:
         """Raise OutOfTime at the deadline, and pass the problems of a NodeFailed through `reword`.
 
-        OutOfTime also names the nodes that do not answer, in this session and in the `others`.
+        OutOfTime also names the nodes that do not answer, in this session and in the `others`. Pass
+        `has_own_nodes=False` if the `others` have all nodes of this session, so that none is named twice.
         """
         try:
             with call_after_pauses(self.deadline.exclude_pause):
@@ -82,7 +83,8 @@ class Session:
             limit = duration(self.deadline.seconds)
             reason = f"not finished within {limit}" if self.deadline.bounded else f"no progress for {limit}"
             hint = "use --timeout to set a longer limit for the whole run"
-            away_by_session = await asyncio.gather(*(session.away_problems() for session in (self, *others)))
+            asked = (self, *others) if has_own_nodes else others
+            away_by_session = await asyncio.gather(*(session.away_problems() for session in asked))
             message = f"{reason}: stopped while {self.waiting or self.activity}."
             problems = [not_ready("out-of-time", message, hint=hint)]
             for away in away_by_session:

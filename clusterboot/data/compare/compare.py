@@ -11,7 +11,7 @@ from clusterboot.errors import Refused, refusal
 
 async def compare(session: Session, source: LiveSession, target: LiveSession) -> CompareResult:
     """Compare all keys in all databases, and return the differences."""
-    async with session.running(source, target):
+    async with session.running(source, target, has_own_nodes=False):
         session.begin_phase("look", f"{source.name} and {target.name}", "checking the nodes")
         source_side = await look_at_side(source)
         target_side = await look_at_side(target)

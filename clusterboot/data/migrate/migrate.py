@@ -271,7 +271,7 @@ def _owner_views(side: Side) -> Views:
 
 async def undo(session: Session, source: LiveSession) -> MigrateResult:
     """Lift the fence on all nodes of a source that answer. An error carries its `partial_result`."""
-    async with session.running(source):
+    async with session.running(source, has_own_nodes=False):
         keys = await live_source(source)
         views, unreached = await keys.members()
         if views:
