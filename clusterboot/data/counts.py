@@ -41,7 +41,8 @@ def increase(before: View, after: View, *counters: str) -> int:
     for name in counters:
         old = to_int(before.info.get(name, ""))
         new = to_int(after.info.get(name, ""))
-        total += new - old if new >= old else new
+        was_reset = new < old
+        total += new if was_reset else new - old
     return total
 
 
@@ -81,7 +82,8 @@ async def count_flushes(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
     stats = await ask_each(fleet, names, COMMAND_STATS)
     flushes = {}
     for name, reply in stats.items():
-        flushes[name] = sum(int(calls) for calls in _FLUSH_CALLS.findall(as_text(reply)))
+        calls_per_command = _FLUSH_CALLS.findall(as_text(reply))
+        flushes[name] = sum(int(calls) for calls in calls_per_command)
     return flushes
 
 
@@ -97,7 +99,10 @@ async def check_replica_keys(session: Session, primary: View, replica: View) -> 
         for _ in range(_MAX_COMPARISONS):
             replica = await with_fresh_info(fleet, replica)
             samples.append(await with_fresh_info(fleet, primary))
-            counts = {to_int(view.info.get("master_repl_offset", "")): view.key_count for view in samples}
+            counts = {}  # the primary's keys, by offset
+            for sample in samples:
+                offset = to_int(sample.info.get("master_repl_offset", ""))
+                counts[offset] = sample.key_count
             if not replica.in_sync:
                 return False
             exact = counts.get(replica.repl_offset)
@@ -108,7 +113,8 @@ async def check_replica_keys(session: Session, primary: View, replica: View) -> 
                     session.warn([drift_warning(finding, replica)])
                 return replica.key_count == exact
             in_range = min(counts.values()) <= replica.key_count <= max(counts.values())
-            if in_range and not to_int(replica.info.get("evicted_keys", "")):
+            evicted = to_int(replica.info.get("evicted_keys", ""))
+            if in_range and not evicted:
                 return True
     return False
 

@@ -59,23 +59,25 @@ class Router:
                 self.owners[low : high + 1] = [view.name] * (high + 1 - low)
 
     async def ask(
-        self, name: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]
+        self, label: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]
     ) -> list[RawReply]:
         """Send each command to its slot's owner, and return the replies in order.
 
-        `name` is the name that all of `commands` share, such as RESTORE.
+        `label` is the name that all of `commands` share, such as RESTORE.
         """
-        replies = await self.ask_once(name, slots, commands)
+        replies = await self.ask_once(label, slots, commands)
         while any_rejected(replies):
             indexes = [index for index, reply in enumerate(replies) if _is_retryable(reply)]
             if not indexes:
                 break
-            waiting = [slots[index] for index in indexes]
-            await self._wait_for(Slots.from_numbers(waiting), replies[indexes[0]])
-            retried = await self.ask_once(name, waiting, [commands[index] for index in indexes])
+            retry_slots = [slots[index] for index in indexes]
+            retry_commands = [commands[index] for index in indexes]
+            first_error = replies[indexes[0]]
+            await self._wait_for(Slots.from_numbers(retry_slots), first_error)
+            retried = await self.ask_once(label, retry_slots, retry_commands)
             for index, reply in zip(indexes, retried, strict=True):
                 replies[index] = reply
-        if self._session.waiting:
+        if self._session.waiting:  # clear the note of `_wait_for`
             self._session.waiting = ""
             self._session.report(Note(""))
         return replies
@@ -96,7 +98,7 @@ class Router:
             raise_errors(self.owners[slot], reply)
 
     async def ask_once(
-        self, name: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]
+        self, label: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]
     ) -> list[RawReply]:
         """Like `ask`, but without retries, which could change the order of the commands for one key."""
         owners = self.owners
@@ -105,26 +107,29 @@ class Router:
         for node, command in zip(nodes, commands, strict=True):
             sent[node].append(command)
         self.asked_nodes |= sent.keys()
-        answers, problems = await ask_all(sent, lambda node: self._send(node, name, sent[node]))
+        answers, problems = await ask_all(sent, lambda node: self._send(node, label, sent[node]))
         if problems:
             raise NodeFailed(*problems.values())
         # The usual case of a restore, in which the replies need not be put back in order.
         if all(replies.count(b"OK") == len(replies) for replies in answers.values()):
             return [b"OK"] * len(nodes)
+        # Each node's replies are in the order of its commands, so take the next one for each command.
         unread = {node: iter(replies) for node, replies in answers.items()}
         return [next(unread[node]) for node in nodes]
 
-    async def _send(self, node: str, name: str, commands: list[bytes | Pieces]) -> list[RawReply]:
+    async def _send(self, node: str, label: str, commands: list[bytes | Pieces]) -> list[RawReply]:
         connection = self._connections.get(node)
         # A server closes idle connections after its `timeout`.
         if connection is None or connection.closed:
             connection = await self._stack.enter_async_context(self._session.fleet.raw(node))
             self._connections[node] = connection
             await connection.select(self.database)
-        return await self._exchange(connection, name, pipeline(commands), len(commands))
+        return await self._exchange(connection, label, pipeline(commands), len(commands))
 
-    async def _exchange(self, node: RawConnection, name: str, commands: Pieces, total: int) -> list[RawReply]:
-        return await node.ask(name, commands, total, total * _MAX_REPLY_BYTES)
+    async def _exchange(
+        self, connection: RawConnection, label: str, commands: Pieces, count: int
+    ) -> list[RawReply]:
+        return await connection.ask(label, commands, count, max_bytes=count * _MAX_REPLY_BYTES)
 
     async def _wait_for(self, slots: Slots, reply: RawReply) -> None:
         """Pause briefly, then refresh the slot owners."""
@@ -149,13 +154,16 @@ class Routers:
         """Return the router of the worker whose connections close with `stack`."""
         if stack not in self._by_worker:
             database = self._session.selection.target_database(source_database)
-            self._by_worker[stack] = Router(self._session, self._views, database, stack)
-            stack.callback(self._by_worker.pop, stack)
+            self._by_worker[stack] = Router(self._session, self._views, database=database, stack=stack)
+            stack.callback(self._by_worker.pop, stack)  # forget the router when its worker ends
         return self._by_worker[stack]
 
 
 class NestedRouter(Router):
     """A router for commands whose replies may be big, or lists. These are `Nested` values."""
 
-    async def _exchange(self, node: RawConnection, name: str, commands: Pieces, total: int) -> list[RawReply]:
-        return cast("list[RawReply]", await node.ask_nested(name, commands, total))
+    async def _exchange(
+        self, connection: RawConnection, label: str, commands: Pieces, count: int
+    ) -> list[RawReply]:
+        replies = await connection.ask_nested(label, commands, count)
+        return cast("list[RawReply]", replies)

@@ -31,8 +31,12 @@ class Selection(NamedTuple):
 
     def describe(self, source: str) -> str:
         """Return a phrase such as "keys matching 'a:*' in database 3 of dump.rdb"."""
-        where = source if self.database is None else f"database {self.database} of {source}"
-        return where if self.pattern is None else f"keys matching '{self.pattern}' in {where}"
+        phrase = source
+        if self.database is not None:
+            phrase = f"database {self.database} of {phrase}"
+        if self.pattern is not None:
+            phrase = f"keys matching '{self.pattern}' in {phrase}"
+        return phrase
 
     def databases(self, view: View) -> dict[int, int]:
         """Return a server's key count in each selected database that has keys, whatever their names."""

@@ -57,7 +57,7 @@ class Session:
 
     def reword(self, problem: Problem) -> Problem:
         """Return the problem, without any advice to start a stopped node if that could lose keys."""
-        if problem.source:
+        if problem.source:  # a source's session has already reworded it
             return problem
         return with_status_first_hint(problem, self.views, writes_keys=True)
 

@@ -48,13 +48,15 @@ async def look_at_shards(session: Session, look: _LookFunction | None = None) ->
     An unreachable node that owns no slots only causes a warning, because a dead replica must not stop the
     nightly backup. `look` defaults to `look_at_nodes`.
     """
-    look = look or look_at_nodes
+    if look is None:
+        look = look_at_nodes
     for _ in range(_MAX_LOOKS):
         views, away = await look(session)
         problems = list(_unserved_problems(views, away))
         if not problems:
             problems = list(_dispute_refusals(views))
-        if not problems or any(problem.exit is Exit.NODE for problem in problems):
+        is_outage = any(problem.exit is Exit.NODE for problem in problems)
+        if not problems or is_outage:
             break
         # While slots are moving, nodes that are queried a moment apart may disagree about the owners.
         await asyncio.sleep(POLL_SECONDS)
@@ -63,7 +65,8 @@ async def look_at_shards(session: Session, look: _LookFunction | None = None) ->
     needed = [(name, ("INFO",)) for name, view in views.items() if view.hides_info]
     raise_problems(await missing_permissions(session.fleet, needed))
     _refuse_emptied_primaries(views)
-    session.warn(with_status_hint(problem._replace(exit=Exit.DONE)) for problem in away.values())
+    warnings = [problem._replace(exit=Exit.DONE) for problem in away.values()]
+    session.warn(with_status_hint(problem) for problem in warnings)
     session.views = session.views.with_views(views)
     return views
 
@@ -74,7 +77,7 @@ def _keys_at_risk_refusals(views: Views) -> Iterator[Problem]:
     If a primary has restarted empty, a backup without its keys would look complete.
     """
     hint = f"keys are at risk: run '{STATUS}' now for the next step"
-    for problem in urgent_problems(views, {}):
+    for problem in urgent_problems(views, ids={}):
         if not problem.transient:
             yield with_status_hint(problem._replace(exit=Exit.REFUSED), hint, as_command=True)
 
@@ -114,9 +117,10 @@ async def look_at_nodes(session: Session) -> tuple[Views, dict[str, Problem]]:
 def _unserved_problems(views: Views, away: Mapping[str, Problem]) -> Iterator[Problem]:
     """Yield problems for slots that none of these nodes serves. `away` has the unreachable nodes by ID."""
     missing = ALL_SLOTS - views.served_slots
-    absent = {
-        line.id: line for line in views.lines if line.slots & missing and line.id not in views.name_by_id
-    }
+    absent = {}  # the owners of those slots that did not answer, as the other nodes list them
+    for line in views.lines:
+        if line.slots & missing and line.id not in views.name_by_id:
+            absent[line.id] = line
     for node_id, line in absent.items():
         if node_id in away:
             name = away[node_id].node
@@ -145,13 +149,15 @@ def _dispute_refusals(views: Views) -> Iterator[Problem]:
     # Gossip lags behind moves, so rely on what others say about a node only if it did not answer.
     claims = {}  # many nodes repeat the same claim
     for line in views.lines:
-        if line.slots and (line.myself or line.id not in views.name_by_id):
+        is_reliable = line.myself or line.id not in views.name_by_id
+        if is_reliable and line.slots:
             claims[line.id, line.epoch, line.slots] = line
     stable = [line._replace(slots=line.slots - line.open_slots) for line in claims.values()]
     for view in slot_owners(views):
         own = view.me.slots - view.me.open_slots
         others = (line for line in stable if line.id != view.id)
-        rivals = (line for line in others if line.epoch >= view.me.epoch and line.slots & own)
+        not_older = (line for line in others if line.epoch >= view.me.epoch)
+        rivals = (line for line in not_older if line.slots & own)
         if rival := next(rivals, None):
             name = views.name_by_id.get(rival.id, rival.address)
             message = f"{view.name} and {name} both claim {(rival.slots & own).phrase}."

@@ -35,7 +35,7 @@ async def backup(session: Session, directory: NewBackup) -> BackupResult:
         views = await look_at_shards(session)
         await refuse_moving_slots(session.fleet, views)
         snapshots = []
-        for number, primary in enumerate(slot_owners(views), 1):
+        for number, primary in enumerate(slot_owners(views), start=1):
             file = directory.create(f"{number}.rdb")
             snapshots.append(Snapshot(session, primary, replicas_of(primary, views), file))
         session.begin_phase("backup", count_of(len(snapshots), "shard"), "waiting for the files")
@@ -65,6 +65,7 @@ async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before
     after = await look_at_shards(session)
     await refuse_moving_slots(session.fleet, after)
     # Compare by shard: a failover moves no keys, but handing all slots to another primary does.
+    # A shard goes by the ID of the primary that it had before. A node that was unknown then has none.
     shard_of = {view.id: view.me.primary_id or view.id for view in before.values()}
     slots_before = {view.id: view.me.slots for view in slot_owners(before)}
     slots_after = {shard_of.get(view.id): view.me.slots for view in slot_owners(after)}

@@ -66,10 +66,12 @@ class NewBackup:
     def __enter__(self) -> NewBackup:
         directory = self.directory
         with _explain_write_errors(directory):
+            # These are the directories that `mkdir` is about to create, the innermost first.
             self._created = [path for path in (directory, *directory.parents) if not os.path.lexists(path)]
-            if not self._created and not directory.is_dir():
+            exists = not self._created
+            if exists and not directory.is_dir():
                 raise self._exists_error("is not a directory")
-            directory.mkdir(0o700, parents=True, exist_ok=True)
+            directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
             try:
                 self._lock_and_clean()
@@ -90,7 +92,7 @@ class NewBackup:
         paths = list(self.directory.iterdir())
         are_leftovers = locked and all(_is_partial(path.name) for path in paths)
         if paths and not are_leftovers:
-            has_backup = self.directory / MANIFEST_FILE in paths
+            has_backup = (self.directory / MANIFEST_FILE) in paths
             raise self._exists_error("already contains a backup" if has_backup else "is not empty")
         for path in paths:
             path.unlink()

@@ -83,12 +83,11 @@ class Snapshot:
                 continue
             try:
                 await self._receive_from(replica)
+                return
             except NodeFailed as failed:
                 # The replica may have just lost its primary (NOMASTERLINK), so try the next node.
                 if self.forked.is_set() or failed.problems[0].cause in Cause.FORBIDDEN:
                     raise
-            else:
-                return
         check_backlog(self._session, self._primary, "a backup")
         await self._receive_from(self._primary)
 
@@ -103,7 +102,9 @@ class Snapshot:
         # A replica only logs a command that it cannot run, so values may differ although counts do not.
         skipped_writes = to_int(replica.info.get("unexpected_error_replies", ""))
         same_count = await check_replica_keys(session, primary, replica)
-        return same_count and not skipped_writes and not missing_modules(replica, [primary])
+        if skipped_writes or not same_count:
+            return False
+        return not missing_modules(replica, [primary])
 
     async def _count_saved_keys(self) -> None:
         """Record how many keys the sender is saving. Raises NodeFailed if it has just lost some."""
@@ -113,7 +114,8 @@ class Snapshot:
         drifted = sender.me.is_replica and increase(sender, forked, *DRIFT_COUNTERS) > 0
         if restarted or drifted:
             raise _outdated_data_error(sender)
-        self.all_keys = to_int(forked.info.get("current_save_keys_total", "")) or forked.key_count
+        keys_in_save = to_int(forked.info.get("current_save_keys_total", ""))  # 0 if it has already ended
+        self.all_keys = keys_in_save or forked.key_count
 
     async def _receive_from(self, sender: View) -> None:
         self.sender = sender
@@ -167,10 +169,12 @@ class Snapshot:
             if not forked and not self.saving:
                 delayed = min(now() - since, self._allowed_delay)
             saved = save_progress(self.sender, fields)
-            self._session.deadline.note_progress(delayed, *saved, key=(self, since))
+            this_wait = (self, since)  # the counters start over with each request and each fork
+            self._session.deadline.note_progress(delayed, *saved, key=this_wait)
             if forked:
                 sent = to_int(fields.get("current_save_keys_processed", ""))
-                self.keys = max(self.keys, min(sent, self.all_keys))
+                sent = min(sent, self.all_keys)
+                self.keys = max(self.keys, sent)
 
     @property
     def _allowed_delay(self) -> int:
@@ -210,16 +214,23 @@ def _outdated_data_error(sender: View) -> NodeFailed:
 async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> None:
     """Report the senders' progress to the user and to the deadline, until all files are complete."""
     start = now()
-    while running := [snapshot for snapshot in snapshots if not snapshot.done]:
+    while True:
+        running = [snapshot for snapshot in snapshots if not snapshot.done]
+        if not running:
+            return
         waiting = [snapshot for snapshot in running if not snapshot.forked.is_set()]
         session.activity = _describe_activity(waiting, running)
-        if all(snapshot.requested for snapshot in waiting):  # before that, the senders have not been chosen
-            session.report(Note(session.activity if waiting else ""))
+        if not waiting:
+            session.report(Note(""))
+        elif all(snapshot.requested for snapshot in waiting):  # before that, the senders have not been chosen
+            session.report(Note(session.activity))
         if len(waiting) == len(snapshots):
             start = now()  # exclude the initial wait from the transfer rate
         await asyncio.sleep(_PROGRESS_SECONDS)
-        await asyncio.gather(*(snapshot.check_progress() for snapshot in running if snapshot.requested))
-        if size := sum(snapshot.size for snapshot in snapshots):
+        requested = [snapshot for snapshot in running if snapshot.requested]
+        await asyncio.gather(*(snapshot.check_progress() for snapshot in requested))
+        size = sum(snapshot.size for snapshot in snapshots)
+        if size:
             keys = sum(snapshot.keys for snapshot in snapshots)
             all_keys = sum(snapshot.all_keys for snapshot in snapshots)
             session.report(CopyProgress(keys=keys, total_keys=all_keys, size=size, seconds=now() - start))
@@ -243,7 +254,9 @@ def check_backlog(session: Session, primary: View, reason: str) -> None:
     """Warn if PSYNC would create a backlog that a primary has no room for. Refuse if keys could be lost."""
     used, limit = memory_and_limit(primary)
     growth = backlog_headroom(primary)
-    if has_backlog(primary) or not used or not limit or used + growth <= limit:
+    if not used or not limit:  # it hides its memory, or has no maxmemory
+        return
+    if has_backlog(primary) or used + growth <= limit:
         return
     evicts = primary.info.get("maxmemory_policy") != "noeviction"
     message = f"after {reason}, {primary.name} keeps a replication backlog of up to {megabytes(growth)}. "

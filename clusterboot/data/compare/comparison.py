@@ -34,7 +34,7 @@ _TOLERANCE_MS = 1000
 # The first versions with HPTTL.
 _FIELD_TTLS_SINCE = {"redis": (7, 4), "valkey": (9, 0)}
 # A client has deleted or replaced the key, or its consumer group.
-_CHANGED_MEANWHILE = "^(WRONGTYPE|NOGROUP|ERR no such key)"
+_KEY_HAS_CHANGED = "^(WRONGTYPE|NOGROUP|ERR no such key)"
 # These stand for all reads, because the rule that allows them is +@read.
 _READ_PROBES = (("MEMORY", "USAGE"), ("LRANGE",))
 
@@ -71,9 +71,10 @@ class _Reader:
 
     def __init__(self, side: Side, database: int, stack: AsyncExitStack) -> None:
         self._session = side.session
-        self._router = NestedRouter(side.session, side.views, database, stack)
-        # A cluster may not even have this database.
-        self._is_empty = database > 0 and not any(view.databases.get(database) for view in side.owners)
+        self._router = NestedRouter(session=side.session, views=side.views, database=database, stack=stack)
+        has_keys = any(view.databases.get(database) for view in side.owners)
+        # An empty database is not queried, because a cluster may not even have it. All have database 0.
+        self._is_empty = database > 0 and not has_keys
         self.has_field_ttls = any(view.version[:2] >= _FIELD_TTLS_SINCE[view.kind] for view in side.owners)
 
     async def per_key(self, command: str, keys: Sequence[bytes]) -> list[Any]:
@@ -81,7 +82,8 @@ class _Reader:
         if self._is_empty:
             reply = MISSING if command == "PTTL" else None
             return [reply] * len(keys)
-        return await self._ask(command, slots_of(keys), encode_per_key([command], keys), lambda _: command)
+        encoded = encode_per_key([command], keys)
+        return await self._ask(command, slots_of(keys), encoded, name_of=lambda index: command)
 
     async def run(self, keys: Sequence[bytes], commands: Sequence[Words]) -> list[Any]:
         """Return the reply to each key's command, or None if the command is empty."""
@@ -97,7 +99,7 @@ class _Reader:
             return name.decode()
 
         replies = await self._ask("read", slots, encoded, name_of)
-        unread = iter(replies)
+        unread = iter(replies)  # only the commands that were sent have one
         return [next(unread) if words else None for words in commands]
 
     async def _ask(
@@ -112,7 +114,7 @@ class _Reader:
                 if isinstance(reply, Rejected):
                     error = Rejected(reply, reply.user, name_of(index))
                     node = self._router.owners[slots[index]]
-                    raise_errors(node, error, ignore=_CHANGED_MEANWHILE)
+                    raise_errors(node, error, ignore=_KEY_HAS_CHANGED)
         return replies
 
 
@@ -123,6 +125,7 @@ class _Readers(NamedTuple):
 
 @asynccontextmanager
 async def _count_all(keys: set[bytes], differing: dict[bytes, str]) -> AsyncIterator[None]:
+    """The filter that removes nothing."""
     yield
 
 
@@ -224,7 +227,7 @@ def _parts(keys: Sequence[bytes], sizes: Sequence[int]) -> Iterator[dict[bytes, 
     for key, size in zip(keys, sizes, strict=True):
         total += min(size, PIECE_BYTES)  # a bigger key is read in pieces
         if total >= PIECE_BYTES:
-            total -= PIECE_BYTES
+            total -= PIECE_BYTES  # this key starts the next part, which is charged with the excess
             if part:
                 yield part
             part = {}
@@ -244,7 +247,9 @@ async def _find_differences(readers: _Readers, sizes: dict[bytes, int]) -> dict[
     small = []
     unsettled = {}  # for each key, whether its fields may have TTLs in the source, and in the target
     for key, source, target in zip(keys, source_ttls, target_ttls, strict=True):
-        difference = differences.ttl_difference(source, target, tolerance) if source != target else ""
+        difference = ""
+        if source != target:
+            difference = differences.ttl_difference(source, target, tolerance)
         if MISSING in (source, target):
             holder = readers.target if source == MISSING else readers.source
             if difference and holder.has_field_ttls:  # it may be a hash whose fields have all expired
@@ -275,7 +280,10 @@ def _has_field_ttls(dump: bytes | None) -> bool:
 
 
 async def _run_checks(readers: _Readers, checks: dict[bytes, Check]) -> dict[bytes, str]:
-    """Run all checks side by side, and return the differences."""
+    """Run all checks side by side, and return the differences.
+
+    A check is a generator. It yields a command for each side, is sent the replies, and returns a difference.
+    """
     differing = {}
     commands = {key: next(check) for key, check in checks.items()}  # each key's next command for both sides
     while commands:

@@ -32,7 +32,12 @@ Replay = tuple[Words, Words]
 
 
 class Obstacle(Exception):
-    """A command whose effect cannot be followed. The arguments are its name and its database."""
+    """A command whose effect cannot be followed."""
+
+    def __init__(self, command: bytes, database: int) -> None:
+        super().__init__(command, database)
+        self.command = command
+        self.database = database
 
 
 class Work(NamedTuple):
@@ -94,7 +99,7 @@ class Backlog:
             self._transaction.append((name, named))
         size = end - start
         for key in keys:
-            if size >= BIG_KEY_BYTES * len(keys):
+            if size >= BIG_KEY_BYTES * len(keys):  # so big a command makes its keys big
                 self._sizes.setdefault(key, size // len(keys))
             if key in self._sizes or key in self.replayed:
                 plain_name, plain_words = writes.plain_form(name, words, key)
@@ -112,7 +117,7 @@ class Backlog:
         elif name == b"FUNCTION":
             self.functions_changed = True
         elif name not in writes.HARMLESS:
-            raise Obstacle(name, 0)
+            raise Obstacle(name, database=0)
 
     def _end_transaction(self) -> None:
         commands = self._transaction or []
@@ -138,10 +143,11 @@ class Backlog:
             self._add_move(key, words, offset)
         elif name in writes.LENGTH_COMMANDS:
             self._replay(words, key, length=writes.LENGTH_COMMANDS[name])
-        elif name not in writes.TTL_CHANGES:
+        elif name in writes.TTL_CHANGES:
+            if key not in self.replayed:  # a replayed key gets its TTL at the cutover
+                self._propose(key)
+        else:
             self.copy_again([key])
-        elif key not in self.replayed:
-            self._propose(key)
 
     def _add_move(self, key: bytes, words: Words, offset: int) -> None:
         """Add what LMOVE does to one of its lists. It is called for the source list first."""
@@ -149,8 +155,8 @@ class Backlog:
         target = words[2]
         together = slot_of_bytes(source) == slot_of_bytes(target)
         # A list needs this command only if it is replayed, and was copied before the command.
-        source_needs_it = self.replayed.get(source, offset) < offset
-        target_needs_it = self.replayed.get(target, offset) < offset
+        source_needs_it = source in self.replayed and self.replayed[source] < offset
+        target_needs_it = target in self.replayed and self.replayed[target] < offset
         if together and source_needs_it and target_needs_it:
             if self._replays:
                 _, last_words = self._replays[-1]
@@ -176,6 +182,7 @@ class Backlog:
             self._propose(keys[0])
 
     def _propose(self, key: bytes) -> None:
+        """Have a key copied once more, and replayed from then on if there is room."""
         self.replayed.pop(key, None)
         self.changed.add(key)
         self._candidates.add(key)
@@ -227,7 +234,7 @@ class Backlog:
         for key in self._copy_seconds.keys() & changed:
             if len(self._copy_seconds[key]) >= _MAX_COPIES:
                 changed.remove(key)
-                if key in self._rewritten or key not in self.waiting:
+                if key in self._rewritten or key not in self.waiting:  # only a rewrite restarts the wait
                     self.waiting[key] = now
         for key, since in list(self.waiting.items()):
             if paused or now - since >= _QUIET_SECONDS:
@@ -250,7 +257,9 @@ class Backlog:
             self._candidates.remove(key)
             if key not in changed:  # an earlier group has it
                 continue
-            if key in self._never_replayed or (room <= 0 and not self._is_huge(key)):
+            if key in self._never_replayed:
+                continue
+            if room <= 0 and not self._is_huge(key):
                 continue
             group = self._linked.get(key, {key})
             room -= len(group)

@@ -101,7 +101,8 @@ class Cutover:
 
     def _changes(self, side: Side, views: Views) -> Iterator[Problem]:
         yield from refusals.role_changes(side.views, views, is_source=side is self._source)
-        for view in slot_owners(views.only(side.views)):
+        known = views.only(side.views)  # a member that has joined since has nothing to compare with
+        for view in slot_owners(known):
             if side is self._source:
                 used = [number for number, keys in view.databases.items() if keys]
                 if problem := refusals.database_refusal(view.name, used):
@@ -127,25 +128,25 @@ class Cutover:
         """Raise unless all members of both sides answer, and the target is in sync and accepts writes."""
 
         async def unreached() -> list[Problem]:
-            sources, silent = await self._source.keys.members()
-            targets, missing = await self._target.keys.members()
+            sources, source_away = await self._source.keys.members()
+            targets, target_away = await self._target.keys.members()
             self._sources = self._sources.with_views(sources)
             self._targets = targets
             self._refuse_changes(sources, targets)
-            problems = [refusals.unreached_problem(problem, is_source=True) for problem in silent]
-            problems += [refusals.unreached_problem(problem, is_source=False) for problem in missing]
+            problems = [refusals.unreached_problem(problem, is_source=True) for problem in source_away]
+            problems += [refusals.unreached_problem(problem, is_source=False) for problem in target_away]
             note = f"waiting for {problems[0].node}" if problems else ""
             self._session.report(Note(note))
             return problems
 
-        still_unreached = await poll_while(unreached, _MEMBER_SECONDS, _WATCH_SECONDS)
+        still_unreached = await poll_while(unreached, _MEMBER_SECONDS, pause=_WATCH_SECONDS)
         raise_problems(still_unreached)
         await self._read_all()
         raise_problems(unwritable_problems(self._targets))
         raise_problems(full_problem(name) for name, view in self._targets.items() if is_full(view))
         await self._wait_for_replicas(_MEMBER_SECONDS)
         await confirm_replicas(self._session, self._target.views, self._targets)  # only for its warnings
-        await self.check_source(attached=True)
+        await self.check_source(attached=True)  # only for its refusals
 
     async def _wait_for_replicas(self, seconds: float) -> None:
         """Raise NodeFailed unless the target's replicas get all that their primaries had at the last read."""
@@ -187,11 +188,12 @@ class Cutover:
                 slow_keys = following.slow_keys()
                 if sum(slow_keys.values()) <= ROUND_SHARE * max_pause:
                     await following.apply(paused=True)
-                    if now() - start <= 2 * ROUND_SHARE * max_pause:
+                    is_in_time = now() - start <= 2 * ROUND_SHARE * max_pause  # half of the pause is left
+                    if is_in_time:
                         await self._fence_and_finish(following, max_pause + _FENCED_SECONDS)
                         return now() - start
             except BaseException:
-                # As a task of its own, this also finishes if the run is canceled meanwhile.
+                # As a task of its own, this also finishes if the run is canceled before it ends.
                 giving_back = asyncio.ensure_future(self._give_back())
                 await finish_tasks([giving_back], _LIFT_SECONDS)
                 raise
@@ -217,7 +219,8 @@ class Cutover:
             async with asyncio.timeout(seconds):
                 with self._source.session.rewording_errors():
                     await self._fence.put_up(self._sources)
-                fenced = await read_roles(self._source.session, self._sources.only(self._owners))
+                owners = self._sources.only(self._owners)
+                fenced = await read_roles(self._source.session, owners)
                 await following.collect()
                 await following.apply(paused=True)
                 await run_all(follower.finish() for follower in following.followers)
@@ -238,7 +241,11 @@ class Cutover:
         flushes = await count_flushes(self._session.fleet, self._target.owners)
         if flushed := [name for name, count in flushes.items() if count > self._flushes[name]]:
             raise NodeFailed(refusals.differing_problem(f"in the target, {flushed[0]} was flushed."))
-        before_and_after = (slot_owners(fenced), slot_owners(self._sources))
-        unserved = self._source.keys.skipped + self._target.keys.skipped
-        raise_problems([refusals.count_problem(before_and_after, slot_owners(self._targets), unserved)])
+        problem = refusals.count_problem(
+            source_before=slot_owners(fenced),
+            source_after=slot_owners(self._sources),
+            target=slot_owners(self._targets),
+            unserved=self._source.keys.skipped + self._target.keys.skipped,
+        )
+        raise_problems([problem])
         await self._wait_for_replicas(_FENCED_SECONDS / 2)

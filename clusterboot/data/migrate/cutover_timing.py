@@ -50,7 +50,8 @@ class CatchUp:
 
 def _or_longer_pause(round_seconds: float, max_pause: float) -> str:
     """Return the end of a hint, if a longer pause can help. The next run's rounds may take twice as long."""
-    seconds = ceil(max(2 * round_seconds / ROUND_SHARE, 2 * max_pause))
+    needed_pause = round_seconds / ROUND_SHARE
+    seconds = ceil(2 * max(needed_pause, max_pause))
     return f", or add --max-pause {seconds}" if seconds <= LONGEST_PAUSE else ""
 
 

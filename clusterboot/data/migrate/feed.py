@@ -89,7 +89,7 @@ class Feed:
             self.parsed = starts[-1]
             yield list(zip(commands, starts, ends, strict=False))
         unparsed = data[self.parsed - first_offset :]
-        self._chunks.insert(0, unparsed)  # more chunks may have arrived meanwhile
+        self._chunks.insert(0, unparsed)  # more chunks may have arrived between two portions
 
 
 @asynccontextmanager
@@ -102,14 +102,14 @@ async def open_feed(fleet: Asker, primary: View) -> AsyncIterator[Feed]:
     name = primary.name
     async with fleet.raw(name) as connection:
         naming = encode_command(b"CLIENT", b"SETNAME", FEED_NAME.encode())
-        replies = await connection.ask("CLIENT SETNAME", naming, 1)
+        replies = await connection.ask("CLIENT SETNAME", naming, count=1)
         raise_errors(name, *replies)
-        replies = await connection.ask("REPLCONF", capabilities + no_keys, 2)
+        replies = await connection.ask("REPLCONF", capabilities + no_keys, count=2)
         raise_errors(name, replies[0])  # `no_keys` may be rejected
         async with running_alongside(_note_save_progress(fleet, primary)):
             offset = await connection.psync()
             feed = Feed(connection, offset)
-            async for _ in connection.rdb_file():
+            async for _ in connection.rdb_file():  # the file is not needed, but the stream comes after it
                 note_progress()
         tasks = [asyncio.ensure_future(job) for job in (feed.receive(), feed.acknowledge())]
         try:

@@ -64,10 +64,9 @@ class Follower:
             for portion in self._feed.commands():
                 for words, start, end in portion:
                     self.backlog.add(words, start, end)
-                await asyncio.sleep(0)
+                await asyncio.sleep(0)  # let the feed be read
         except Obstacle as obstacle:
-            command, database = obstacle.args
-            raise error_from([obstacle_problem(name, command, database)]) from None
+            raise error_from([obstacle_problem(name, obstacle.command, obstacle.database)]) from None
         if len(self.backlog.changed) > _MAX_CHANGED_KEYS:
             raise OutOfTime(overflow_problem(name))
 
@@ -160,21 +159,23 @@ class Follower:
             return
         slots = slots_of(keys)
         # A key that no command was replayed on is as its dump was.
-        names = [self.backlog.lengths.get(key, b"EXISTS") for key in keys]
-        length_queries = [encode_command(name, key) for name, key in zip(names, keys, strict=True)]
+        counters = [self.backlog.lengths.get(key, b"EXISTS") for key in keys]  # such as LLEN
+        length_queries = [encode_command(counter, key) for counter, key in zip(counters, keys, strict=True)]
         clocks = await self._writer.clocks_for(self._origin)
         ttl_query = "PTTL" if clocks.skews else self._origin.expiry_command
+        ttl_queries = encode_per_key([ttl_query], keys)
         source_replies, target_lengths = await asyncio.gather(
-            self._ask("read", [*length_queries, *encode_per_key([ttl_query], keys)]),
+            self._ask("read", [*length_queries, *ttl_queries]),
             self._target.ask("read", slots, length_queries),
         )
         source_lengths = source_replies[: len(keys)]
         times = cast("list[int]", source_replies[len(keys) :])
-        for key, length, copied, at in zip(keys, source_lengths, target_lengths, times, strict=False):
-            if at != MISSING and length != copied:
+        rows = zip(keys, source_lengths, target_lengths, times, strict=False)
+        for key, source_length, target_length, expiry in rows:
+            if expiry != MISSING and source_length != target_length:
                 message = f"the key {quoted_key(key)} has a different length on the target."
                 raise NodeFailed(differing_problem(message))
-        streams = [key for key, name in zip(keys, names, strict=True) if name == b"XLEN"]
+        streams = [key for key, counter in zip(keys, counters, strict=True) if counter == b"XLEN"]
         await self._copy_read_counts(streams)
         expire = b"PEXPIRE" if ttl_query == "PTTL" else b"PEXPIREAT"
         await self._set_ttls(expire, keys, slots, times)
@@ -193,7 +194,8 @@ class Follower:
 
     async def _copy_read_counts(self, streams: Sequence[bytes]) -> None:
         """Correct the lag that consumer groups report, because not all servers replicate its inputs."""
-        if not streams or any(view.version.major < 7 for view in self._writer.views.primaries):
+        lacks_read_counts = any(view.version.major < 7 for view in self._writer.views.primaries)
+        if not streams or lacks_read_counts:
             return
         queries = b"".join(encode_per_key(["XINFO GROUPS"], streams))
         with self._origin.rewording_errors():

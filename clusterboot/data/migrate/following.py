@@ -47,8 +47,8 @@ class Following:
         self.followers = followers
         self._libraries = libraries
         self._functions_changed = True  # they were read before the feeds began
-        self._watched: list[set[bytes]] = []
-        self._next_collection = asyncio.Event()
+        self._watched: list[set[bytes]] = []  # the keys of each batch that is being compared
+        self._next_collection = asyncio.Event()  # set once a `collect` that has not begun yet is done
         self._counts = deque([(now(), 0)], maxlen=_RATE_ROUNDS)  # times, each with the writes until then
         self._synced_at = now()  # the target has all writes from before this time
         self._cross_slot: set[str] = set()
@@ -102,7 +102,8 @@ class Following:
         """Copy what has changed. While writes are `paused`, leave nothing for later."""
         await run_all(follower.apply(paused=paused) for follower in self.followers)
         backlogs = [follower.backlog for follower in self.followers]
-        if self._functions_changed or any(backlog.functions_changed for backlog in backlogs):
+        was_in_feed = any(backlog.functions_changed for backlog in backlogs)
+        if self._functions_changed or was_in_feed:
             self._functions_changed = False
             for backlog in backlogs:
                 backlog.functions_changed = False
@@ -158,11 +159,11 @@ class Following:
         self._drop_changing(keys)
         self._watched.append(keys)
         yield
-        if differing:
+        if differing:  # a write that explains a difference may not have been collected yet
             await self._next_collection.wait()
         self._watched = [other for other in self._watched if other is not keys]
         for key, kind in list(differing.items()):
-            if key not in keys:  # it has changed meanwhile
+            if key not in keys:  # it has changed during the comparison
                 del differing[key]
             elif kind == TTL_DIFFERS:
                 # Redis 6.2 tells only the remaining TTL, so a slow reply makes the copy's TTL too long.
@@ -197,7 +198,7 @@ class Following:
             for name in self._libraries.keys() - libraries.keys():
                 replies = await session.fleet.ask(view.name, ("FUNCTION", "DELETE", name))
                 raise_errors(view.name, *replies, ignore="not found")
-        loads_by_node = await plan_libraries(session, self._target.views, libraries, "replace")
+        loads_by_node = await plan_libraries(session, self._target.views, libraries, policy="replace")
         for name, loads in loads_by_node.items():
             await ask_or_raise(session.fleet, name, *loads)
         self._libraries = libraries

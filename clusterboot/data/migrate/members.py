@@ -91,9 +91,9 @@ async def read_source_nodes(session: LiveSession, views: Views, table: CommandTa
     """Return the nodes with their clients, and the module commands that they have run. Raises NodeFailed."""
 
     async def read(name: str) -> SourceNode:
-        stats, _, listed = await ask_or_raise(
-            session.fleet, name, COMMAND_STATS, _SET_NAME, ("CLIENT", "LIST")
-        )
+        # The name tells this connection from those of the application.
+        queries = (COMMAND_STATS, _SET_NAME, ("CLIENT", "LIST"))
+        stats, _, listed = await ask_or_raise(session.fleet, name, *queries)
         used = (command.upper() for command in command_calls(as_text(stats)))
         module_writes = [
             command for command in used if command.encode(errors="replace") in table.module_writes
@@ -111,7 +111,7 @@ async def read_command_table(session: LiveSession, views: Views) -> CommandTable
     for view in one_per_version.values():
         with session.rewording_errors():
             async with session.fleet.raw(view.name) as connection:
-                [reply] = await connection.ask_nested("COMMAND", encode_command(b"COMMAND"), 1)
+                [reply] = await connection.ask_nested("COMMAND", encode_command(b"COMMAND"), count=1)
             raise_errors(view.name, reply)
         rows += cast("list[Any]", reply)
     return command_table(rows)
@@ -126,7 +126,7 @@ async def refuse_missing_commands(session: LiveSession, views: Views, *, try_psy
     following: list[Command] = [("REPLCONF",), ("COMMAND", "COUNT")]
     if try_psync:
         following.append(("PSYNC",))
-    needed = [(name, command) for name in owners for command in following]
+    reading = [(name, command) for name in owners for command in following]
     fencing = [(name, command) for name in views for command in _FENCING]
     fencing += [(name, ("CLIENT", "PAUSE")) for name in owners]
     # `status` would take a MULTI for the application's, so it is tried only for a user who may well lack it.
@@ -136,8 +136,8 @@ async def refuse_missing_commands(session: LiveSession, views: Views, *, try_psy
         transactions = [(name, (command,)) for name in owners for command in ("MULTI", "EXEC")]
     naming = [(name, _SET_NAME) for name in views]
     with session.rewording_errors():
-        unfenceable = await missing_permissions(session.fleet, fencing, naming)
-        unfollowable = await missing_permissions(session.fleet, needed, transactions)
+        unfenceable = await missing_permissions(session.fleet, fencing, extra_probes=naming)
+        unfollowable = await missing_permissions(session.fleet, reading, extra_probes=transactions)
     raise_problems(as_refusals("cannot-fence", unfenceable) + as_refusals("cannot-follow", unfollowable))
 
 
@@ -153,10 +153,10 @@ async def successor_warnings(
     source_fleet: Asker, source: View, fleet: Asker, targets: Sequence[View], used: Collection[str]
 ) -> list[Problem]:
     """Return what an application with the `used` users will miss on the `targets` of a migration."""
-    replies_by_node: list[list[Reply]] = await asyncio.gather(
-        source_fleet.ask(source.name, ACL_LIST, *config_queries(source)),
-        *(fleet.ask(view.name, ACL_LIST, *config_queries(view)) for view in targets),
-    )
+    requests = [source_fleet.ask(source.name, ACL_LIST, *config_queries(source))]
+    for view in targets:
+        requests.append(fleet.ask(view.name, ACL_LIST, *config_queries(view)))
+    replies_by_node: list[list[Reply]] = await asyncio.gather(*requests)
     setups = []
     replies_by_name = {}
     for view, replies in zip([source, *targets], replies_by_node, strict=True):

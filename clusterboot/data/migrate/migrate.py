@@ -100,7 +100,8 @@ class _Migration:
     @property
     def result(self) -> MigrateResult:
         copy = self._restore.result
-        if not (self._restore.writer or copy.dry_run):  # so far, the counts are only a plan
+        has_begun = self._restore.writer is not None
+        if not has_begun and not copy.dry_run:  # so far, the counts are only a plan
             copy = copy._replace(keys=0, replaced=0, libraries=0)
         followed = self._following.writes if self._following else 0
         return self._result._replace(copy=copy, followed=followed, fenced=bool(self._fence.nodes))
@@ -151,7 +152,8 @@ class _Migration:
         session.deadline.note_progress()  # the user's command had no time limit
         async with session.running(self._request.source):
             shards = views.only(serving_nodes(views))
-            await save_target(session, shards, "the cutover is done, so clients can use the target now")
+            detail = "the cutover is done, so clients can use the target now"
+            await save_target(session, shards, detail)
         self._result = self._result._replace(saving=False)
 
     async def _look(self) -> tuple[Side, Side]:
@@ -187,7 +189,11 @@ class _Migration:
         session.warn(refusals.quorum_warnings(node.view for node in nodes))
         users = {client.get("user", "") for client in refusals.application_clients(nodes)}
         warnings = await members.successor_warnings(
-            request.source.fleet, source.owners[0], session.fleet, target.owners, users
+            source_fleet=request.source.fleet,
+            source=source.owners[0],
+            fleet=session.fleet,
+            targets=target.owners,
+            used=users,
         )
         session.warn(warnings)
 
@@ -246,7 +252,7 @@ class _Migration:
             await save_target(session, _owner_views(target))
         session.begin_phase("follow", "catching up", "catching up with the source")
         await following.catch_up(request.max_pause)
-        following.warn_of_cross_slot_commands()
+        following.warn_of_cross_slot_commands()  # the user is asked next, whatever it returns
         session.begin_phase("follow", "ready to cut over", "following the source")
         must_ask = True
         while must_ask:  # ask again after a warning that came too late for the answer

@@ -103,7 +103,8 @@ def _other_databases(node: SourceNode) -> Problem | None:
         database = to_int(client.get("db", ""))
         is_subscriber = "P" in client.get("flags", "")
         if database and not is_subscriber:
-            return database_refusal(view.name, [0, database], f"the client {client.get('addr')}")
+            # Database 0 counts as used, so that the hint suggests copying that one.
+            return database_refusal(view.name, used=[0, database], user=f"the client {client.get('addr')}")
     return None
 
 
@@ -132,11 +133,12 @@ def application_clients(nodes: Iterable[SourceNode]) -> Iterator[Mapping[str, st
 def obstacle_problem(name: str, command: bytes, database: int) -> Problem:
     """Return the problem for a command in a node's replication stream that cannot be followed."""
     shown = command.decode(errors="replace")[:_MAX_SHOWN_COMMAND]
-    if command not in SWEEPING:
-        return database_refusal(name, [0, database]) or _unfollowable(name, [shown])
-    return node_problem(
-        "source-changed", f"{name} ran {shown} during the migration.", name, hint=CHECK_SOURCE
-    )
+    if command in SWEEPING:
+        message = f"{name} ran {shown} during the migration."
+        return node_problem("source-changed", message, name, hint=CHECK_SOURCE)
+    if in_other_database := database_refusal(name, used=[0, database]):
+        return in_other_database
+    return _unfollowable(name, [shown])
 
 
 def replica_refusal(view: View) -> Problem | None:
@@ -177,7 +179,8 @@ def target_keys_refusal(source: Iterable[View], target: Iterable[View], *, disca
     """Return a refusal if the target has keys. An empty source suggests that the arguments are swapped."""
     keys = sum(view.key_count for view in target)
     is_swapped = not any(view.key_count for view in source)
-    if not keys or (discard and not is_swapped):
+    may_discard = discard and not is_swapped
+    if not keys or may_discard:
         return None
     noun = "key" if keys == 1 else "keys"
     message = f"the target already has {keys:,} {noun}"
@@ -194,7 +197,7 @@ def busy_target_refusal(before: Views, after: Views) -> Problem | None:
 
     def writes(view: View) -> int:
         changes = to_int(view.info.get("rdb_changes_since_last_save", ""))
-        expired_fields = to_int(view.info.get("expired_fields", ""))
+        expired_fields = to_int(view.info.get("expired_fields", ""))  # these count as changes too
         return changes - expired_fields
 
     busy = [name for name, view in after.items() if writes(view) > writes(before[name])]
@@ -218,7 +221,7 @@ def role_changes(before: Views, after: Views, *, is_source: bool) -> Iterator[Pr
 
 
 def _role_change(before: View | None, after: View) -> str:
-    if before is None or not before.me.slots:
+    if before is None or not before.me.slots:  # it was unknown, or served no slots
         return "became a primary" if after.me.slots else ""
     if before.run_id != after.run_id:
         return "restarted"
@@ -238,22 +241,23 @@ def _lasting_keys(views: Iterable[View]) -> tuple[int, int]:
         counts = re.findall(rf"\b(?:{field})=(\d{{1,19}})", text)
         return sum(int(count) for count in counts)
 
-    return total("keys") - total("expires"), total("subexpiry|keys_with_volatile_items")
+    without_ttl = total("keys") - total("expires")
+    volatile_hashes = total("subexpiry|keys_with_volatile_items")
+    return without_ttl, volatile_hashes
 
 
 def count_problem(
-    source: tuple[Sequence[View], Sequence[View]], target: Sequence[View], unserved: int
+    source_before: Sequence[View], source_after: Sequence[View], target: Sequence[View], unserved: int
 ) -> Problem | None:
     """Return a problem if the target has more or fewer keys without a TTL than the fenced source.
 
-    That happens if somebody wrote to the target after the comparison. `source` has its primaries before and
+    That happens if somebody wrote to the target after the comparison. The source is counted before and
     after the last copy, because it may still evict keys. `unserved` keys are in slots of other nodes.
     """
-    before, after = source
-    most, hashes = _lasting_keys(before)
-    least, _ = _lasting_keys(after)
-    has, own_hashes = _lasting_keys(target)
-    slack = hashes + own_hashes + unserved
+    most, source_hashes = _lasting_keys(source_before)
+    least, _ = _lasting_keys(source_after)
+    has, target_hashes = _lasting_keys(target)
+    slack = source_hashes + target_hashes + unserved
     if least - slack <= has <= most + slack:
         return None
     return differing_problem(f"the target has {has:,} keys without a TTL, but the source has {least:,}.")

@@ -43,14 +43,15 @@ def _setting_gaps(source: Mapping[str, str], target: Mapping[str, str]) -> Itera
     """Yield how a target is worse than the source, as a verb and the rest of a sentence."""
     old = persistence_of(source)
     new = persistence_of(target)
+    is_known_not_to_save = not new and "save" in target
     if old == "appendonly" and new != "appendonly":
         yield "has", "no AOF, so a crash loses more writes"
-    elif old and not new and "save" in target:
+    elif old and is_known_not_to_save:
         yield "saves", "nothing to disk, so a restart can lose all keys"
     if _evicts(target) and not _evicts(source):
         yield "evicts", "keys when memory is full"
     events = "notify-keyspace-events"
-    if source.get(events) and target.get(events) == "":
+    if source.get(events) and target.get(events) == "":  # None would mean that it is unknown
         yield "sends", f"no keyspace notifications ({events})"
 
 

@@ -88,7 +88,7 @@ def changed_keys(name: bytes, words: Words, positions: KeyPositions) -> Words:
     if name in (b"COPY", b"BITOP"):
         return words[2:3]  # the destination follows the source, or the operation
     if name == b"SORT" or name.startswith(b"GEORADIUS"):
-        pairs = pairwise(words[2:])
+        pairs = pairwise(words[2:])  # after the name and the key; a destination follows STORE or STOREDIST
         return [key for option, key in pairs if option.upper().startswith(b"STORE")]
     return words[1:] if positions.movable else words[positions.keys]
 
@@ -125,8 +125,9 @@ def plain_form(name: bytes, words: Words, key: bytes) -> tuple[bytes, Words]:
         # The words from `start` on may be: MAXLEN|MINID = threshold LIMIT count
         limit = start + 3
         is_trimming = len(words) > limit and words[start].isalpha()
-        if is_trimming and words[start + 1] == b"=" and words[limit].upper() == b"LIMIT":
-            return name, [*words[:limit], *words[limit + 2 :]]
+        is_exact = is_trimming and words[start + 1] == b"="
+        if is_exact and words[limit].upper() == b"LIMIT":
+            return name, [*words[:limit], *words[limit + 2 :]]  # without LIMIT and its count
     return name, words
 
 

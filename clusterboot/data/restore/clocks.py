@@ -50,19 +50,21 @@ async def compare_clocks(fleet: Asker, views: Views, origin: Origin) -> Clocks:
         skew = clock.ahead - source.ahead
         if abs(skew) > _TOLERANCE_MS + clock.error + source.error:
             skews[name] = skew
-    return Clocks(latest=max(clocks), skews=skews)
+    latest = max(clocks, key=lambda clock: clock.ahead)
+    return Clocks(latest, skews)
 
 
 async def _read_clock(fleet: Asker, name: str) -> Clock:
     start = 1000 * time.time()
     [reply] = await fleet.ask(name, ("INFO", "server"))
     fields = parse_fields(reply)
-    # The server is taken to have read its clock halfway through the round trip.
-    error = abs(1000 * time.time() - start) / 2
+    half_round_trip = abs(1000 * time.time() - start) / 2
     microseconds = to_int(fields.get("server_time_usec", ""))
-    if not microseconds:
+    if not microseconds:  # the server does not tell its time
         return Clock(ahead=0, error=inf)
-    return Clock(ahead=round(microseconds / 1000 - start - error), error=error)
+    # The server is taken to have read its clock halfway through the round trip.
+    ahead = microseconds / 1000 - start - half_round_trip
+    return Clock(ahead=round(ahead), error=half_round_trip)
 
 
 def clock_warning(skews: dict[str, int], origin: Origin) -> Problem:

@@ -18,16 +18,23 @@ BIG_KEY_BYTES = 2**14
 # Types are only ever added, so those up to this one mean the same in Redis and in Valkey.
 LAST_COMMON_TYPE = 21
 _REDIS_ONLY_TYPES = {
-    **dict.fromkeys((22, 23, 24, 25), "hashes that have or had field TTLs"),
-    **dict.fromkeys((26, 27), "streams from Redis 8.6 or later"),
+    22: "hashes that have or had field TTLs",
+    23: "hashes that have or had field TTLs",
+    24: "hashes that have or had field TTLs",
+    25: "hashes that have or had field TTLs",
+    26: "streams from Redis 8.6 or later",
+    27: "streams from Redis 8.6 or later",
     28: "arrays",
 }
 # Intsets, ziplists and listpacks, which a server expands if they exceed its limits, and where their headers
 # count the entries. An expanded entry takes up to _ENTRY_BYTES more.
 _ENTRY_COUNTS = {
-    11: slice(4, 8),
-    **dict.fromkeys((12, 13), slice(8, 10)),
-    **dict.fromkeys((16, 17, 20), slice(4, 6)),
+    11: slice(4, 8),  # a set as an intset
+    12: slice(8, 10),  # a sorted set as a ziplist
+    13: slice(8, 10),  # a hash as a ziplist
+    16: slice(4, 6),  # a hash as a listpack
+    17: slice(4, 6),  # a sorted set as a listpack
+    20: slice(4, 6),  # a set as a listpack
 }
 _ENTRY_BYTES = 64
 # A header has this count if there are too many entries.
@@ -37,7 +44,8 @@ _HEADER_BYTES = 10
 _PACKED_HEADER_BYTES = 64
 _STRING = 0
 _LIST_SINCE_REDIS_7 = 18
-_LISTS = (14, _LIST_SINCE_REDIS_7)
+_OLDER_LIST = 14
+_LISTS = (_OLDER_LIST, _LIST_SINCE_REDIS_7)
 # A member takes two bytes or more in a dump, and about 80 in a hash table.
 _MAX_EXPANSION = 40
 # LZF stores at most 264 bytes in three.
@@ -73,7 +81,7 @@ def max_memory(dump: bytes) -> int:
     if kind != _STRING:
         return _MAX_EXPANSION * len(dump)
     if dump[1] == _LZF:
-        size, _, _ = _read_string(dump, 1)
+        size, _, _ = _read_string(dump, position=1)
         return size
     return len(dump)
 
@@ -91,7 +99,7 @@ def expanded_memory(dump: bytes, *, compresses_lists: bool) -> int:
 
 
 def _expanded_compact_value(dump: bytes) -> int:
-    size, start, _ = _read_string(dump, 1)
+    size, start, _ = _read_string(dump, position=1)
     if dump[1] == _LZF:
         header = _unpack_header(dump[start : start + _PACKED_HEADER_BYTES])
     else:
@@ -106,7 +114,7 @@ def _expanded_compact_value(dump: bytes) -> int:
 
 def _unpacked_list(dump: bytes) -> int:
     total = 0
-    _, position = _read_length(dump, 1)  # skip the number of nodes
+    _, position = _read_length(dump, start=1)  # skip the number of nodes
     while position < len(dump) - FOOTER_BYTES:
         if dump[0] == _LIST_SINCE_REDIS_7:
             position += 1  # each node starts with a byte for its kind
@@ -130,7 +138,7 @@ def _unpack_header(data: bytes) -> bytes:
     output = b""
     stream = iter(data)
     for control in stream:
-        length = control >> 5
+        length = control >> 5  # its top three bits
         if length == 0:  # the next bytes are output as they are
             output += bytes(islice(stream, control + 1))
         else:  # earlier output is repeated
@@ -138,7 +146,7 @@ def _unpack_header(data: bytes) -> bytes:
                 length += next(stream, 0)
             length += 2
             distance = 1 + next(stream, 0)
-            repeated = output[-distance:] * length
+            repeated = output[-distance:] * length  # a match may be longer than its distance
             output += repeated[:length]
         if len(output) >= _HEADER_BYTES:
             break
@@ -174,7 +182,8 @@ def common_footer(dump: bytes) -> bytes:
 def _footer_change(rdb_format: bytes) -> int:
     """Return the bits of a footer that flip if this format is replaced by the common one."""
     format_change = int.from_bytes(rdb_format, "little") ^ COMMON_FORMAT
-    return int.from_bytes(with_footer(b"", format_change))
+    footer_only = with_footer(value=b"", rdb_format=format_change)
+    return int.from_bytes(footer_only)
 
 
 def with_footer(value: bytes, rdb_format: int) -> bytes:

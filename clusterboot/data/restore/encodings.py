@@ -44,8 +44,9 @@ async def read_encodings(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
 
 def loader_settings(target: Mapping[str, int], loader: View) -> dict[str, int]:
     """Return the settings with which a local server stores keys as the target will."""
-    has_all = loader.version[:2] >= _SET_LISTPACKS_SINCE
-    return {setting: value for setting, value in target.items() if has_all or "listpack" not in setting}
+    if loader.version[:2] >= _SET_LISTPACKS_SINCE:
+        return dict(target)
+    return {setting: value for setting, value in target.items() if "listpack" not in setting}
 
 
 def lower_limits(target: Mapping[str, int], source: Mapping[str, int]) -> dict[str, int]:
@@ -54,8 +55,10 @@ def lower_limits(target: Mapping[str, int], source: Mapping[str, int]) -> dict[s
     for name in _MEMBER_LIMITS:
         if name not in target:
             continue
+        is_unknown = not source
         # A source that lacks a setting has no values in that encoding.
-        if not source or target[name] < source.get(name, 0):
+        is_lower = name in source and target[name] < source[name]
+        if is_unknown or is_lower:
             limits[name] = target[name]
     return limits
 
@@ -64,7 +67,7 @@ async def sizes_on_target(batch: Batch, sizes: list[int], limits: Mapping[str, i
     """Return the keys' `sizes`, with the growth of those that exceed the target's `limits`."""
     if not limits:
         return sizes
-    min_bytes = 2 * min(limits.values())
+    min_bytes = 2 * min(limits.values())  # a member takes two bytes or more
     large = batch.only([size > min_bytes for size in sizes])
     kinds = await large.texts("TYPE")
     encodings = await large.texts("OBJECT ENCODING")

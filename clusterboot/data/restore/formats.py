@@ -65,7 +65,7 @@ async def _format_refusal(fleet: Asker, written: RdbFormat, source: str, views: 
         if is_strict:
             message = f"{view.name} runs {server_title(view)}, which reads {source} only with "
             message += f"'{VERSION_CHECK} relaxed'."
-            line = call_line((), f"CONFIG SET {VERSION_CHECK} relaxed")
+            line = call_line(names=(), command=f"CONFIG SET {VERSION_CHECK} relaxed")  # for all nodes
             hint = "set that for the restore, and back to 'strict' afterward:"
             return refusal("versions-cannot-load", message, view.name, hint=hint, commands=(line,))
     return None
@@ -92,11 +92,14 @@ def choose_loader(
 
     For files from Redis and a Valkey target, Redis comes first: it can name the keys that Valkey cannot read.
     """
+    # The target has passed `file_format_refusal`, so it is relaxed if any file is foreign to it.
     relaxed = any(non_readers(file.format, views) for file in files)
     reasons = []
     fallback = None
     for binary in binaries:
-        local = View(name="", ip="", peers=(), info={f"{binary.kind.lower()}_version": binary.version})
+        # The rules for versions take a view, so describe the binary as its INFO would.
+        info = {f"{binary.kind.lower()}_version": binary.version}
+        local = View(name="", ip="", peers=(), info=info)
         version = rdb_format_of(local)
         settings = loader_settings(encodings, local)
         foreign = [file for file in files if not rdb_readable(file.format, version)]

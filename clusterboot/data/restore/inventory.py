@@ -121,9 +121,11 @@ class Inventory:
                 await self._add_libraries(origin)
             await self._check_clock(source, origin)
             first_owner = slot_owners(self._views)[0]
-            session.warn(await search_index_warnings(session.fleet, first_owner, origin))
-        limits, grows = await self._lower_limits(origins[0])
-        must_measure = self._dry_run or may_overlap or grows or any(map(self.checks.needs_types, origins))
+            index_warnings = await search_index_warnings(session.fleet, first_owner, origin)
+            session.warn(index_warnings)
+        limits, values_will_grow = await self._lower_limits(origins[0])
+        needs_types = any(self.checks.needs_types(origin) for origin in origins)
+        must_measure = self._dry_run or may_overlap or values_will_grow or needs_types
         if not must_measure:
             skipped = await self._try_skipping(source, origins, counts.total())
             if skipped:  # the scan would take a third of the run
@@ -176,13 +178,16 @@ class Inventory:
                 self._session.warn([clock_warning(clocks.skews, origin)])
 
     async def _lower_limits(self, origin: Origin) -> tuple[dict[str, int], bool]:
-        """Return the target's encoding limits that may be below a server's, and whether that is known."""
-        if not (origin.live and self._needs_growth and self.encodings):
+        """Return the target's encoding limits that may be below a server's, and whether any certainly is."""
+        if not origin.live:  # a file is loaded with the target's limits
+            return {}, False
+        if not self._needs_growth or not self.encodings:
             return {}, False
         with origin.rewording_errors():
-            own = await read_encodings(origin.fleet, [origin.view])
-        limits = lower_limits(self.encodings, own)
-        return limits, bool(own and limits)
+            source_encodings = await read_encodings(origin.fleet, [origin.view])
+        limits = lower_limits(self.encodings, source_encodings)
+        is_certain = bool(source_encodings) and bool(limits)
+        return limits, is_certain
 
     async def _try_skipping(self, source: Source, origins: Sequence[Origin], keys: int) -> bool:
         """Return whether a source's keys need not be measured. A skipped file is recorded."""
@@ -200,7 +205,7 @@ class Inventory:
         self._skipped[source] = _SkippedFile(
             slots=origin.slots, keys=keys, max_bytes=max_bytes, max_key_bytes=largest
         )
-        if not self.has_ample_memory(self._views):
+        if not self.has_ample_memory(self._views):  # this now counts the file
             del self._skipped[source]
             return False
         return True
@@ -252,7 +257,7 @@ class Inventory:
             for slot, size, growth in zip(batch.slots, sizes, growths, strict=True):
                 owner = target.owners[slot]
                 needed[owner] += growth
-                if growth or self._policy == "replace":
+                if growth or self._policy == "replace":  # otherwise the target keeps its own key
                     self._sent_bytes[owner] += size + _COMMAND_OVERHEAD_BYTES
             keys += len(sizes)
             measured += sum(sizes)
@@ -272,7 +277,7 @@ class Inventory:
         """Return the factor between the `measured` bytes of so many `keys` and what they really need."""
         # MEMORY USAGE omits the server's tables and only samples big values, so take the total from INFO.
         size = sum(data_size(origin.view.info) for origin in origins)
-        total = keys * size / max(1, keys + totals.outdated)
+        total = keys * size / max(1, keys + totals.outdated)  # without the share of the outdated keys
         if self._session.selection.is_partial:  # INFO also counts the other keys
             total = measured + keys * _TABLE_BYTES
         total += keys * _SLOT_INDEX_BYTES
@@ -289,7 +294,7 @@ class Inventory:
             return  # no libraries: skip the query, so that the user does not need FUNCTION permissions
         with origin.rewording_errors():
             incoming = await read_libraries(origin.fleet, origin.view)
-        if not incoming and "number_of_libraries" in origin.view.info:
+        if not incoming and "number_of_libraries" in origin.view.info:  # it has some, but lists none
             message = f"the functions of {origin.source} are not restored: it has FUNCTION renamed or "
             message += "disabled."
             hint = "load them manually on all primaries"
@@ -357,8 +362,10 @@ class Inventory:
         for view in slot_owners(views):
             peak = self.peak_memory(view)
             limit = _maxmemory(view)
-            if limit and self._sent_bytes[view.name] and peak > limit:
+            gets_keys = self._sent_bytes[view.name] > 0
+            if gets_keys and limit and peak > limit:
+                rounded_up = 1e6 * ceil(peak / 1e6)
                 message = f"{view.name} would exceed its maxmemory of {megabytes(limit)}: it needs about "
-                message += f"{megabytes(1e6 * ceil(peak / 1e6))} for the restore."
+                message += f"{megabytes(rounded_up)} for the restore."
                 hint = "raise maxmemory on it and its replicas, or restore into a cluster with more primaries"
                 yield refusal("too-little-memory", message, view.name, hint=hint)

@@ -92,7 +92,8 @@ class KeyChecks:
             doubtful = batch.only([kind not in _PORTABLE_TYPES for kind in kinds])
             parts = await batch.scan.split_batch(doubtful)
             for part in parts:
-                self._count_unreadable(await part.values())
+                values = await part.values()
+                self._count_unreadable(values)
 
     async def check_values(self, reader: KeyReader, values: Values) -> None:
         """Raise Refused if the target cannot take a value. It may be new, or may not have been measured."""
@@ -152,7 +153,8 @@ class KeyChecks:
             self.largest_key[owner.name] = max(size, self.largest_key[owner.name])
             if size > self._max_copied_bytes():  # only its dump shows whether it really is too big
                 only_this_key = batch._replace(keys=[key], slots=[slot])
-                self._check_value_sizes(await only_this_key.values())
+                dumped = await only_this_key.values()
+                self._check_value_sizes(dumped)
             if size * MAX_SECONDS_PER_BYTE > owner.node_timeout / 2:
                 name = key.decode(errors="surrogateescape")
                 with origin.rewording_errors():
@@ -172,9 +174,8 @@ class KeyChecks:
 def _big_key_refusal(key: bytes, size: int, limits: SizeLimits) -> Problem:
     message = f"the key {quoted_key(key)} is {megabytes(size)}, more than the nodes accept in one command."
     # Larger keys may follow, so a limit is raised to at least its default.
-    needed = {
-        setting: max(size * 5 // 4, default) for setting, default in target_checks.SIZE_DEFAULTS.items()
-    }
+    with_margin = size * 5 // 4
+    needed = {setting: max(with_margin, default) for setting, default in target_checks.SIZE_DEFAULTS.items()}
     too_low: SizeLimits = {}
     raised: SizeLimits = {}
     for name, values in limits.items():

@@ -46,9 +46,8 @@ def _restore_commands(values: Values, *options: bytes, foreign: bool = False) ->
     template = encode_command(b"RESTORE", b"", b"", b"", b"ABSTTL", *options)
     start, end = template.split(_EMPTY_WORD * 3)
     # A TTL also has the line end of the key before it. 0 means that the key never expires.
-    ttls = [
-        b"\r\n$1\r\n0\r\n" if at == -1 else b"\r\n$%d\r\n%d\r\n" % (len(str(at)), at) for at in values.expiry
-    ]
+    no_ttl = b"\r\n$1\r\n0\r\n"
+    ttls = [no_ttl if at == -1 else b"\r\n$%d\r\n%d\r\n" % (len(str(at)), at) for at in values.expiry]
     keys = values.keys
     dumps = values.dumps
     bodies: Iterable[bytes | memoryview] = dumps
@@ -56,13 +55,13 @@ def _restore_commands(values: Values, *options: bytes, foreign: bool = False) ->
     if foreign:  # each dump gets another footer
         bodies = (memoryview(dump)[:-FOOTER_BYTES] for dump in dumps)
         footers = map(common_footer, dumps)
-        ends = map(add, footers, ends)
+        ends = map(add, footers, ends)  # each footer, followed by the usual end
     rows = zip(repeat(start), bulk_headers(keys), keys, ttls, bulk_headers(dumps), bodies, ends, strict=False)
     if max(map(len, dumps), default=0) <= _BIG_DUMP_BYTES:
         return list(map(b"".join, rows))
     commands: list[bytes | Pieces] = []
     for pieces in rows:
-        *_, body, _ = pieces
+        *_, body, _end = pieces
         commands.append(pieces if len(body) > _BIG_DUMP_BYTES else b"".join(pieces))
     return commands
 
@@ -90,7 +89,8 @@ class KeyWriter:
         self._session = session
         self.views = views
         self._routers = Routers(session, views)
-        self._guard = MemoryGuard(session.fleet, views, inventory.encodings, keeps=policy != "replace")
+        keeps = policy != "replace"
+        self._guard = MemoryGuard(session.fleet, views, inventory.encodings, keeps=keeps)
         self._clocks: dict[str, Clocks] = {}
         self.samples: defaultdict[int, dict[int, bytes]] = defaultdict(dict)
         self.short_lived = 0
@@ -149,7 +149,7 @@ class KeyWriter:
         await self._inventory.checks.check_values(reader, values)
         self._record_big_keys(values)
         clocks = None
-        has_ttls = max(values.expiry, default=-1) != -1
+        has_ttls = max(values.expiry, default=-1) != -1  # -1 means no TTL
         if has_ttls:
             clocks = await self.clocks_for(reader.origin)
             if clocks.skews:
@@ -171,8 +171,9 @@ class KeyWriter:
         async def send(part: Values) -> None:
             await self._send(batch.origin, target, part)
 
-        values = await batch.values()
-        values, clocks = await self._write_values(batch.reader, target, values, send)
+        read = await batch.values()
+        values, clocks = await self._write_values(batch.reader, target, read, send)
+        # `zip` stops at its shortest list, so this takes only the first keys.
         first_values = zip(values.slots[:_SAMPLES_PER_BATCH], values.keys, values.expiry, strict=False)
         self.samples[target.database] |= {slot: key for slot, key, at in first_values if at == -1}
         if clocks:

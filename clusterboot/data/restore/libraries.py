@@ -37,9 +37,8 @@ async def plan_libraries(
     needed = [(view.name, ("FUNCTION", verb)) for view in views.primaries for verb in ("LIST", "LOAD")]
     raise_problems(await missing_permissions(session.fleet, needed))
     commands: dict[str, list[Command]] = {}
-    blocked: dict[
-        tuple[str, str], list[str]
-    ] = {}  # the nodes, by the incoming library and the one in its way
+    # The nodes, by the incoming library and the one in its way.
+    blocked: dict[tuple[str, str], list[str]] = {}
     for view in views.primaries:
         present = await read_libraries(session.fleet, view)
         for name, library in incoming.items():
@@ -70,7 +69,7 @@ async def _try_loading(session: Session, view: View, name: str, library: Library
         script = f"#!lua name=clusterboot_probe\n(function(...) {code}\nend)() {_UNDEFINED}()"
         [reply] = await session.fleet.ask(view.name, ("FUNCTION", "LOAD", script))
         if isinstance(reply, Rejected) and _UNDEFINED not in reply:
-            raise_errors(view.name, reply, ignore="^ERR ")
+            raise_errors(view.name, reply, ignore="^ERR ")  # only an ERR is the library's fault
             message = f"{view.name} cannot load the library {name}: {reply[:MAX_SHOWN_LENGTH]}"
             hint = "load an adapted library of that name on all primaries, and use '--existing keep'"
             raise Refused(refusal("functions-differ", message, view.name, hint=hint))

@@ -69,8 +69,10 @@ async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, i
     moved = union(gained.values())
     await _warn_of_gaps(session, writer, after, missing - writer.short_lived, moved)
     behind = await confirm_replicas(session, before, after)
-    shards = {name for holder in holders for name in after.shard_of(after[holder])}
-    return after.only(shards.difference(behind))
+    with_replicas: set[str] = set()
+    for holder in holders:
+        with_replicas.update(after.shard_of(after[holder]))
+    return after.only(with_replicas.difference(behind))
 
 
 async def _warn_of_gaps(
@@ -98,11 +100,15 @@ def _shard_slots(view: View, before: Views) -> Slots:
 
 
 def _node_losses(before: View, after: View | None) -> Iterator[Problem]:
-    if after is None or after.me.is_replica or after.run_id != before.run_id or was_demoted(before, after):
+    if after is None or _failed_over_or_restarted(before, after):
         message = f"{before.name} failed over or restarted during the restore, so keys may be missing."
         yield node_problem("primary-changed", message, before.name)
     elif evicted := increase(before, after, "evicted_keys"):
         yield full_problem(before.name, evicted)
+
+
+def _failed_over_or_restarted(before: View, after: View) -> bool:
+    return was_demoted(before, after) or after.me.is_replica or after.run_id != before.run_id
 
 
 def _missing_keys(writer: KeyWriter, after: Views) -> int:
@@ -113,7 +119,9 @@ def _missing_keys(writer: KeyWriter, after: Views) -> int:
     expired = 0
     for view in after.only(before).primaries:
         expired += increase(before[view.name], view, *EXPIRY_COUNTERS)
-    return had + writer.keys - writer.replaced - expired - has
+    added = writer.keys - writer.replaced
+    expected = had + added - expired
+    return expected - has
 
 
 async def _left_keys_behind(session: Session, writer: KeyWriter, views: Views, moved: Slots) -> bool:
@@ -139,7 +147,8 @@ async def confirm_replicas(session: Session, before: Views, after: Views) -> lis
             return False
         with suppress(NodeFailed):
             latest = await with_fresh_info(session.fleet, replica)
-            if increase(before.get(replica.name, replica), latest, *DRIFT_COUNTERS):
+            earliest = before.get(replica.name, replica)  # it may have joined during the copy
+            if increase(earliest, latest, *DRIFT_COUNTERS):
                 finding = f"the replica {replica.name} rejected or evicted keys during the copy"
                 session.warn([drift_warning(finding, replica)])
             else:

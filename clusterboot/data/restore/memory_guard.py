@@ -46,18 +46,21 @@ class MemoryGuard:
                 self._limited.add(name)
         self._last_free = {view.name: free_memory(view) for view in views.primaries}
         self._in_flight: Counter[str] = Counter()
-        self._alone = asyncio.Lock()
+        self._alone = asyncio.Lock()  # held by a batch that does not fit along with others
 
     async def write(self, target: Router, values: Values, send: Callable[[Values], Awaitable[None]]) -> None:
         """Call `send` with the values, in parts if necessary. Raises NodeFailed if a primary is full."""
         if not self._limited:
             await send(values)
             return
-        needed = self._rough_bound(target, values) or self._worst_case(target, values)
+        needed = self._rough_bound(target, values)
+        if not needed:
+            needed = self._worst_case(target, values)
         if not self._alone.locked():
             self._in_flight += needed
             try:
-                in_flight = self._in_flight.copy()  # INFO may not yet count a batch that ends meanwhile
+                # INFO may not yet count a batch that ends during the query.
+                in_flight = self._in_flight.copy()
                 free = await self._free_memory(needed)
                 if all(in_flight[name] <= free[name] for name in needed):
                     await send(values)
@@ -84,7 +87,7 @@ class MemoryGuard:
             values = values.between(count, len(values.keys))
 
     def _rough_bound(self, target: Router, values: Values) -> Counter[str]:
-        """Return a bound that is much cheaper than `_worst_case`, but only if it easily fits."""
+        """Return a bound that is much cheaper than `_worst_case`. It is empty unless it easily fits."""
         key_bytes = sum(map(len, values.keys)) + len(values.keys) * _OVERHEAD_BYTES
         dump_bytes = sum(map(len, values.dumps))
         size = 3 * key_bytes + (2 + dumps.MAX_COMPRESSION) * dump_bytes  # the factors of `_worst_case`
@@ -123,7 +126,8 @@ class MemoryGuard:
                 return 0
         command = len(dump) + _OVERHEAD_BYTES
         value = dumps.expanded_memory(dump, compresses_lists=self._compresses_lists)
-        if command + value + min(command, _MAX_BACKLOG_BYTES) > free[name]:
+        backlog = min(command, _MAX_BACKLOG_BYTES)
+        if command + value + backlog > free[name]:
             raise NodeFailed(full_problem(name))
         return 1
 

@@ -37,7 +37,7 @@ def modules_needed(kind: str, source: View, target: View) -> str:
         source_has_it = f"name={kind}," in source.info.get("module", "")
         target_has_it = f"name={kind}," in target.info.get("module", "")
         return f"module {kind}" if source_has_it and not target_has_it else ""
-    if not first_module_type([kind]):
+    if not first_module_type([kind]):  # it is a built-in type
         return ""
     module = _MODULE_BY_TYPE.get(kind, "")
     if module in source.modules:  # compare only this module
@@ -80,7 +80,7 @@ async def compaction_warning(origin: Origin, database: int, series: Sequence[byt
 def _may_have_rules(info: Reply) -> bool:
     if isinstance(info, Rejected):
         return info.denied_or_unknown
-    names = as_strings(info)[::2]
+    names = as_strings(info)[::2]  # names and values alternate
     values = as_list(info)[1::2]
     fields = dict(zip(names, values, strict=False))
     return bool(fields.get("rules"))

@@ -112,7 +112,8 @@ async def save_target(session: Session, views: Views, detail: str = "") -> None:
         await saver.save(disks, views)
     except BaseException:
         attempted = saver.done | saver.failed
-        unsaved = [disk.view.name for disk in disks if disk.needs_bgsave and disk.view.name not in attempted]
+        to_save = [disk.view.name for disk in disks if disk.needs_bgsave]
+        unsaved = [name for name in to_save if name not in attempted]
         if unsaved:
             session.warn([stopped_early_warning(unsaved)])
         raise
@@ -220,6 +221,7 @@ class Restore:
             only_source = live if has_one_source else ()
             problems += target_checks.existing_keys_refusals(views, only_source, session.selection)
         problems += target_checks.unwritable_problems(views)
+        # A primary that rejects writes already has its problem.
         writable = [view for view in target_checks.receivers(views) if view.writable or view.me.is_replica]
         problems += await failed_save_refusals(session.fleet, writable)
         restores = [(view.name, ("RESTORE",)) for view in slot_owners(views)]
@@ -230,16 +232,16 @@ class Restore:
         sources: list[Source] = []
         all_origins: list[Origin] = []
         servers = {"the target": list(views.values())}
-        for session in self._request.live_sources:
-            self._session.begin_phase("check", session.name, f"checking {session.name}")
-            source = await live_source(session)
+        for live in self._request.live_sources:
+            self._session.begin_phase("check", live.name, f"checking {live.name}")
+            source = await live_source(live)
             sources.append(source)
             origins = await source.origins()
             for origin in origins:
                 raise_problems([target_checks.same_server_refusal(origin, servers)])
                 unreadable = await formats.dump_format_refusal(self._session.fleet, origin, views)
                 raise_problems([unreadable])
-            servers[session.name] = [origin.view for origin in origins]
+            servers[live.name] = [origin.view for origin in origins]
             all_origins += origins
         return sources, all_origins
 

@@ -48,7 +48,8 @@ def existing_keys_refusals(
     hint = "check that the target is the right cluster. Then add '--existing keep' to restore only the "
     hint += "keys that it lacks, or '--existing replace' to overwrite keys with the same name"
     problem = refusal("target-has-keys", message, first, hint=hint)
-    if not source or any(origin.view.key_count for origin in source):
+    is_empty_source = bool(source) and not any(origin.view.key_count for origin in source)
+    if not is_empty_source:
         yield problem
         return
     source_name = source[0].source
@@ -63,7 +64,8 @@ def existing_keys_refusals(
 def unwritable_problems(views: Views) -> Iterator[Problem]:
     """Yield a problem for each primary that rejects writes from clients."""
     for view in slot_owners(views):
-        if not (view.state_ok and view.writable) or view.lacks_replicas:
+        accepts_writes = view.state_ok and view.writable and not view.lacks_replicas
+        if not accepts_writes:
             message = f"{view.name} is currently rejecting writes."
             hint = f"run '{STATUS}' to see why"
             yield node_problem("target-not-writable", message, view.name, hint=hint, commands=(STATUS,))
@@ -74,7 +76,8 @@ def same_server_refusal(origin: Origin, others: Mapping[str, Iterable[View]]) ->
 
     Copying a cluster onto itself would overwrite new values with those read a moment earlier.
     """
-    ids = {origin.view.run_id, origin.view.info.get("master_replid", "")} - {""}
+    ids = {origin.view.run_id, origin.view.info.get("master_replid", "")}
+    ids.discard("")  # two IDs that are unknown do not match
     for other, views in others.items():
         if any(ids & {view.run_id, view.info.get("master_replid")} for view in views):
             message = f"{origin.source} and {other} are the same server or cluster."

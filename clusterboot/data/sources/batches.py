@@ -118,9 +118,10 @@ class KeyReader:
         with self.origin.rewording_errors():
             source = await self.stack.enter_async_context(self.origin.fleet.raw(view.name))
             # A SCAN cursor or a replication offset is valid in only one server process.
-            replies = await source.ask("INFO", encode_command(b"INFO", b"server"), 1)
+            replies = await source.ask("INFO", encode_command(b"INFO", b"server"), count=1)
             [info] = expect_strings(source, replies)
-            if parse_fields(info.decode(errors="replace")).get("run_id", "") != view.run_id:
+            fields = parse_fields(info.decode(errors="replace"))
+            if fields.get("run_id", "") != view.run_id:
                 raise NodeFailed(restart_problem(view.name))
             await source.select(self.database)
         self.connection = source
@@ -140,15 +141,14 @@ class KeyReader:
                 return
             if before_big_value:
                 await before_big_value(self)
-            key = keys[index // len(names)]
+            key = keys[index // len(names)]  # each key has one reply for each name
             raise_problems([big_key_refusal(key, size)])
 
         if not keys:
             return []
         commands = b"".join(encode_per_key(names, keys))
-        return await self.connection.ask(
-            names[0], commands, len(names) * len(keys), on_big_reply=on_big_reply
-        )
+        count = len(names) * len(keys)
+        return await self.connection.ask(names[0], commands, count, on_big_reply=on_big_reply)
 
     async def values(self, keys: list[bytes], slots: list[int]) -> Values:
         """Return the values of the keys that still exist. Raises NodeFailed if any is refused."""
@@ -166,7 +166,8 @@ def _parse_values(origin: Origin, keys: list[bytes], slots: list[int], replies: 
     expiry = cast("list[int]", replies[1::2])
     values = Values(keys, slots, dumps, expiry)
     # A missing key has no dump, or an expiry of -2. This test is much faster than a loop over the keys.
-    if set(map(type, dumps)) != {bytes} or set(map(type, expiry)) != {int} or -2 in expiry:
+    has_other_replies = set(map(type, dumps)) != {bytes} or set(map(type, expiry)) != {int}
+    if has_other_replies or -2 in expiry:
         pairs = zip(dumps, expiry, strict=True)
         exists = [type(dump) is bytes and type(at) is int and at != -2 for dump, at in pairs]
         values = values.only(exists)
@@ -275,7 +276,7 @@ class Scan:
         self.batch_sizes: dict[int, BatchSize] = {}
         # A worker holds this lock while it uses the cursor, and from a big value until its batch is done.
         self._turn = asyncio.Lock()
-        self._big_reader: KeyReader | None = None
+        self._big_reader: KeyReader | None = None  # that of the worker that holds it for a big value
 
     async def run(self, session: Session, handle: BatchHandler, max_keys: int) -> None:
         """Call `handle` for each batch of about `max_keys` keys or fewer. Several workers do so at a time."""
@@ -289,7 +290,8 @@ class Scan:
                 await reader.connect()
                 while True:
                     async with self._turn:
-                        if cursors.get(database) == b"0" or not self.slots:
+                        is_finished = cursors.get(database) == b"0"  # SCAN both starts and ends with 0
+                        if is_finished or not self.slots:
                             return
                         source = await reader.connect()
                         cursor = cursors.get(database) or b"0"
@@ -299,7 +301,7 @@ class Scan:
                         cursors[database] = next_cursor
                     batch = Batch(scan=self, reader=reader, keys=keys, slots=slots_of(keys))
                     await self._handle_batch(batch, handle)
-                    if self._big_reader is reader:
+                    if self._big_reader is reader:  # `_wait_for_turn` has taken the lock
                         self._big_reader = None
                         self._turn.release()
                     self._note_progress(session)
@@ -311,7 +313,8 @@ class Scan:
 
     async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
         """Send SCAN, and return the next cursor and the keys."""
-        return expect_strings(source, await source.ask("SCAN", command, 1))
+        replies = await source.ask("SCAN", command, count=1)
+        return expect_strings(source, replies)
 
     async def _handle_batch(self, batch: Batch, handle: BatchHandler) -> None:
         if len(self.slots) == SLOT_COUNT or self.slots.issuperset(batch.slots):
@@ -329,7 +332,7 @@ class Scan:
     async def ask(self, batch: Batch, *names: str) -> list[RawReply]:
         """Send these commands for each key in turn, and return all replies."""
         with self.origin.rewording_errors():
-            replies = await batch.reader.ask(batch.keys, names, self._wait_for_turn)
+            replies = await batch.reader.ask(batch.keys, names, before_big_value=self._wait_for_turn)
             if any_rejected(replies):
                 self._handle_rejections(batch, replies)
         return replies

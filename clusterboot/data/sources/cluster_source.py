@@ -51,7 +51,7 @@ class ClusterSource:
         with session.rewording_errors():
             if still_open:
                 seconds = min(_MOVE_SECONDS, session.deadline.remaining() / 2)
-                await poll_while(recheck_open_slots, seconds)
+                await poll_while(recheck_open_slots, seconds)  # this updates `still_open` and `views`
             if still_open:
                 raise_problems([_open_slots_refusal(still_open, views)])
             origins = []
@@ -72,7 +72,8 @@ class ClusterSource:
             unread_before = unread
             stable = unread - _open_slots(views)
             for view in slot_owners(views):
-                if slots := view.me.slots & stable & unread:
+                slots = view.me.slots & stable & unread  # `unread` shrinks with each scan
+                if slots:
                     scan = await self._scan(view, slots, read_keys, handle, max_keys)
                     unread = unread - Slots.from_numbers(scan.slots)
                     keys += scan.keys
@@ -102,12 +103,12 @@ class ClusterSource:
                 # only for slots that the node still owns afterward.
                 view = await session.with_info(view)
                 [nodes] = await session.fleet.ask(view.name, CLUSTER_NODES)
-                view = with_peers(session.fleet, view, "", nodes)
+                view = with_peers(session.fleet, view, cluster="", nodes=nodes)
             origin = session.origin(view, slots & stable_slots(view))
             scan = NodeScan(origin, read_keys)
             await session.read(scan, handle, max_keys)
         except NodeFailed as failed:
-            if not failed.problems[0].source:
+            if not failed.problems[0].source:  # the target has failed
                 raise
             # The failure is harmless if the node has handed over these slots. It may have been stopped or
             # restarted right afterward.
@@ -141,12 +142,14 @@ class ClusterSource:
         raise_problems(problem for problem in away.values() if problem.cause is Cause.CLUSTER_DISABLED)
         with_slots = {line.id for line in views.lines if line.slots}
         # Skip unreachable replicas. Each attempt takes seconds, and nothing is read from them.
-        skipped = views.name_by_id.keys() | (self._unreached - with_slots)
+        unreached_replicas = self._unreached - with_slots
+        skipped = views.name_by_id.keys() | unreached_replicas
         first = next(node for node in session.topology.all_nodes if node.name in views)
-        known = [views[first.name], *views.values()]
+        known = [views[first.name], *views.values()]  # `reach_members` gets the host of the first view
         reached, failures = await reach_members(session.fleet, first.host, known, skipped)
         self._unreached |= failures.keys()
-        unlisted = (reached.keys() | failures.keys()) - away.keys()
+        tried = reached.keys() | failures.keys()
+        unlisted = tried - away.keys()
         if unlisted:
             self._session.lists_all_members = False
         views = views.with_views({view.name: view for _, view in reached.values()})

@@ -84,10 +84,12 @@ def aof_directory_refusal(directory: Path) -> Problem | None:
 
 def aof_base_refusal(path: Path, head: bytes) -> Problem | None:
     """Return a refusal if an RDB file is the base of an AOF that has later writes."""
-    if _is_aof_base(path, head) and _last_write(path.parent, "*.incr.aof*") is not None:
-        message = f"{path} is only the base of an AOF, and lacks all writes since the last rewrite."
-        return with_aof_hint(refusal("backup-incomplete", message), path.parent)
-    return None
+    if not _is_aof_base(path, head):
+        return None
+    if _last_write(path.parent, "*.incr.aof*") is None:
+        return None
+    message = f"{path} is only the base of an AOF, and lacks all writes since the last rewrite."
+    return with_aof_hint(refusal("backup-incomplete", message), path.parent)
 
 
 def aof_warnings(path: Path, head: bytes) -> Iterator[Problem]:
@@ -101,8 +103,8 @@ def aof_warnings(path: Path, head: bytes) -> Iterator[Problem]:
         return
     files_by_aof = {_DEFAULT_AOF_DIRECTORY: f"{_DEFAULT_AOF_DIRECTORY}/*", _DEFAULT_AOF: _DEFAULT_AOF}
     for name, pattern in files_by_aof.items():
-        written = _last_write(path.parent, pattern) or 0
-        if int(written) > saved_at:
+        written = _last_write(path.parent, pattern)
+        if written is not None and int(written) > saved_at:  # the header has only whole seconds
             message = f"the AOF next to {path} may have later writes."
             yield with_aof_hint(warning("aof-is-newer", message), path.parent / name)
 

@@ -75,16 +75,17 @@ class LiveSession(Session):
 
     def reword(self, problem: Problem) -> Problem:
         """Return the problem, reworded to name the source and with advice that applies to it."""
-        if problem.source:
+        if problem.source:  # it has already been reworded
             return problem
         needs_status = problem.kind is Kind.FOR_STATUS or problem.cause is Cause.CLUSTER_DOWN
         if problem.advice and not needs_status:
             problem = self._with_source_hint(problem)
-        stopped = with_status_first_hint(problem, self.views)
-        if stopped != problem:
-            problem = stopped
+        with_status_first = with_status_first_hint(problem, self.views)
+        if with_status_first != problem:  # the node is stopped, and starting it could lose keys
+            problem = with_status_first
             needs_status = True
-        if needs_status and self._has_file and not self.lists_all_members:
+        file_lacks_members = self._has_file and not self.lists_all_members
+        if needs_status and file_lacks_members:
             # `status` would treat the other members as unlisted nodes, and might suggest retiring them.
             step = f"add the other members to 'nodes' in {self.name}, at the addresses that clients use"
             problem = problem._replace(server_steps=join_steps(step, problem.server_steps or ""))
@@ -112,7 +113,7 @@ class LiveSession(Session):
             )
         # If the very first connection is closed or gets an invalid reply, the port may require TLS.
         is_new_address = not self._has_file and not self._first_views
-        if is_new_address and problem.cause in Cause.NOT_REDIS | Cause.HUNG_UP:
+        if is_new_address and problem.cause in (Cause.NOT_REDIS | Cause.HUNG_UP):
             tls = "tls: {ca: ca.pem}  # add 'cert' and 'key' if it requires a client certificate"
             hint = "check the port; if it uses TLS, put these lines in old.yaml, "
             hint += "and pass that file as the source:"
@@ -189,8 +190,10 @@ class LiveSession(Session):
         name = after.name
         before = self._first_views[name]
         is_cluster_node = bool(before.peers)
-        if is_cluster_node and (scan.slots != set(before.me.slots) or _counts_other_slots(before)):
-            return
+        if is_cluster_node:
+            has_read_all_slots = scan.slots == set(before.me.slots)
+            if not has_read_all_slots or _counts_other_slots(before):
+                return  # the two counts are for different slots
         flushes = await count_flushes(self.fleet, [after])
         flushed = flushes[name] > self._flushes[name]
         had = sum(self.selection.databases(before).values())
@@ -218,19 +221,21 @@ class LiveSession(Session):
         for origin in origins:
             name = origin.view.name
             needed += [(name, (command,)) for command in ("SCAN", "DUMP", origin.expiry_command)]
-            if others := [database for database in self.selection.databases(origin.view) if database]:
-                selects += [(name, ("SELECT", str(database))) for database in (*others, 0)]
-        raise_problems(await missing_permissions(self.fleet, needed, selects))
+            others = [database for database in self.selection.databases(origin.view) if database != 0]
+            if others:
+                selects += [(name, ("SELECT", str(database))) for database in others]
+                selects.append((name, ("SELECT", "0")))  # these really run, so go back afterward
+        raise_problems(await missing_permissions(self.fleet, needed, extra_probes=selects))
 
 
 class WatchedSession(LiveSession):
     """The session for either `side` of a comparison or a migration, which notice missing keys themselves."""
 
     def _with_source_hint(self, problem: Problem) -> Problem:
-        by_address = [
-            side for side in self.run.sources if isinstance(side, LiveSession) and not side._has_file
-        ]
-        if self._login and len(by_address) > 1 and problem.cause is Cause.WRONG_LOGIN:
+        sides = [side for side in self.run.sources if isinstance(side, LiveSession)]
+        by_address = [side for side in sides if not side._has_file]
+        shares_login = bool(self._login) and len(by_address) > 1
+        if shares_login and problem.cause is Cause.WRONG_LOGIN:
             return problem.with_hint(
                 "the login applies to both addresses; if theirs differ, name a topology file for one"
             )

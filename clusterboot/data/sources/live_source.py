@@ -74,7 +74,7 @@ class ServerSource:
             try:
                 [reply] = await ask_or_raise(session.fleet, name, ("INFO",))
             except NodeFailed as failed:
-                if not views:
+                if name == server:
                     raise NodeFailed(*map(session.reword, failed.problems)) from failed
                 problems += failed.problems
                 continue
@@ -85,10 +85,11 @@ class ServerSource:
                 problems.append(node_problem("replica-behind", f"{name} is not in sync with {server}.", name))
                 continue
             views = views.with_views({name: view})
-            for address in _replica_addresses(parse_fields(reply), session.topology.nodes[0].host):
+            host = session.topology.nodes[0].host
+            for address in _replica_addresses(parse_fields(reply), host):
                 replica = str(address)
                 session.fleet.add(Node(replica, *address))
-                if replica in names:
+                if replica in names:  # two nodes have the same address, so one cannot be reached
                     problems.append(unreached_member_problem(replica))
                 else:
                     names.append(replica)
@@ -132,5 +133,6 @@ def _replica_addresses(info: Mapping[str, str], host: str) -> Iterator[Endpoint]
             continue
         if match := re.match(r"ip=([^,]+),port=([1-9]\d{0,4}),", value):
             ip, port = match.groups()
+            # A loopback address means the server's own machine, which may not be this one.
             is_on_host = is_loopback_address(ip) and not is_loopback(host)
             yield Endpoint(host if is_on_host else ip, int(port))

@@ -39,7 +39,7 @@ def big_key_refusal(key: bytes, dump_size: int) -> Problem | None:
 
 
 def _refusal(subject: str, needed: float, available: int) -> Problem | None:
-    if 0 < available < needed:
+    if 0 < available < needed:  # 0 means that it is unknown
         message = f"reading {subject} needs at least {megabytes(needed)} of memory on this machine, "
         message += f"but only {megabytes(available)} is free."
         return refusal("too-little-memory", message, hint="run the command on a machine with more memory")

@@ -67,15 +67,16 @@ class NodeScan(Scan):
 
     async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
         # Send both commands in one packet, so that a slot cannot leave and come back between them.
-        replies = await source.ask("SCAN", command + _CLUSTER_NODES, 2)
+        replies = await source.ask("SCAN", command + _CLUSTER_NODES, count=2)
         *listed, nodes = expect_strings(source, replies)
         line = _own_line(nodes)
         state = line.split(b" ", _FIELDS_BEFORE_EPOCH)[-1]  # without the ping times, which keep changing
         if state != self._own_state:
             self._own_state = state
             origin = self.origin
-            view = with_peers(origin.fleet, origin.view, "", line.decode(errors="replace"))
-            self.slots.difference_update(origin.slots - stable_slots(view))
+            view = with_peers(origin.fleet, origin.view, cluster="", nodes=line.decode(errors="replace"))
+            moving_or_gone = origin.slots - stable_slots(view)
+            self.slots.difference_update(moving_or_gone)
         return listed
 
     async def _handle_batch(self, batch: Batch, handle: BatchHandler) -> None:
@@ -87,7 +88,8 @@ class NodeScan(Scan):
             done.slots.extend(wanted.slots)
             done.hashes.extend(map(hash, wanted.keys))
 
-        if read := self._read_keys.hashes:
+        read = self._read_keys.hashes
+        if read:  # slots have moved, so leave out the keys that an earlier scan has read
             database = batch.database
             pairs = zip(batch.keys, batch.slots, strict=True)
             unread = [hash(key) not in read.get((database, slot), ()) for key, slot in pairs]
@@ -107,6 +109,7 @@ class NodeScan(Scan):
             replies = await batch.reader.connection.ask("MEMORY USAGE", commands, len(batch.keys))
         limit = self.origin.batch_bytes
         sizes = (size if isinstance(size, int) else limit // _UNMEASURED_KEYS for size in replies)
+        # A new part begins whenever the running total passes a multiple of the limit.
         part_of_each_key = [total // limit for total in accumulate(sizes)]
         parts = []
         for number in sorted(set(part_of_each_key)):

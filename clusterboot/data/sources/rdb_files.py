@@ -191,7 +191,7 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
     packed = isinstance(stream, gzip.GzipFile)
     if version is None:
         raise_problems([file_formats.other_format_problem(path, head, gzipped=packed)])
-    if shard and not packed and status.st_size != shard.bytes:
+    if shard and not packed and status.st_size != shard.bytes:  # the manifest has the unpacked size
         reason = f"it is {status.st_size:,} bytes, but the manifest says {shard.bytes:,}"
         raise Refused(damage_refusal(path, reason))
     if version is None:
@@ -210,7 +210,7 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
         gzipped=packed,
     )
     raise_problems([file_formats.aof_base_refusal(path, head)])
-    if not (shard or packed):
+    if not (shard or packed):  # `read_verified` checks the other files
         _check_ending(file, tail)
     return file
 
@@ -238,7 +238,7 @@ def read_verified(file: RdbFile) -> Iterator[bytes]:
                 sha256.update(chunk)
             else:
                 _refuse_joined_files(file.path, tail + chunk)
-            tail = tail[-_TAIL_BYTES:] + chunk[-_TAIL_BYTES:]
+            tail = tail[-_TAIL_BYTES:] + chunk[-_TAIL_BYTES:]  # the last chunk may be shorter than an ending
             yield chunk
     if file.shard is None:
         _check_ending(file, tail)
@@ -285,7 +285,7 @@ def damage_refusal(path: Path, reason: str) -> Problem:
 @contextmanager
 def _open_unpacked(path: Path) -> Iterator[BinaryIO | gzip.GzipFile]:
     with _open_regular_file(path) as stream:
-        signature = os.pread(stream.fileno(), len(manifest.GZIP_MAGIC), 0)
+        signature = os.pread(stream.fileno(), len(manifest.GZIP_MAGIC), 0)  # without moving the stream
         gzipped = signature == manifest.GZIP_MAGIC
         try:
             yield gzip.GzipFile(fileobj=stream) if gzipped else stream

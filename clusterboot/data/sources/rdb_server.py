@@ -136,14 +136,16 @@ class RdbServer:
         await self._prepare_directory()
         socket_path = self._start(stack)
         node = Node(name=self.name, host=socket_path, port=0)
+        topology = Topology(nodes=(node,))
         # The server needs no user or password.
-        fleet = Fleet(Topology((node,)), lambda node: (None, None), on_exchange=on_exchange)
+        fleet = Fleet(topology, credential=lambda node: (None, None), on_exchange=on_exchange)
         self._fleet = fleet
         fields: dict[str, str] = {}
         samples = []
         while fields.get("loading") != "0":
             await asyncio.sleep(_POLL_SECONDS)
-            if not await self._is_running():
+            is_running = await self._is_running()
+            if not is_running:
                 raise self.exit_error()
             with suppress(NodeFailed):  # it is not listening yet, or is busy with a big key
                 [reply] = await fleet.ask(self.name, ("INFO",))
@@ -173,7 +175,7 @@ class RdbServer:
     async def _prepare_directory(self) -> None:
         settings = "".join(f"{name} {value}\n" for name, value in self._settings.items())
         with _explain_tmpdir_errors():
-            self._directory.mkdir(0o700)
+            self._directory.mkdir(mode=0o700)
             (self._directory / CONFIG).write_text(_CONFIGURATION + settings)
             if not self._file.gzipped:
                 # Resolve the path, because /dev/stdin means another file to the server.
@@ -191,6 +193,7 @@ class RdbServer:
         path = self._directory / _SOCKET
         if len(os.fsencode(path)) <= _MAX_PATH_BYTES:
             return str(path)
+        # The path is too long, so reach the directory through a descriptor.
         descriptor = os.open(self._directory, os.O_RDONLY | os.O_DIRECTORY)
         stack.callback(os.close, descriptor)
         return f"/proc/self/fd/{descriptor}/{_SOCKET}"
@@ -268,7 +271,8 @@ class RdbServers:
         budget = _MEMORY_SHARE * spare_memory() - len(files) * _PROCESS_BYTES
         # A file that does not say how much memory it needs may need any amount.
         expected = sum(memory_when_saved(file) or inf for file in files)
-        if expected > budget or len(files) < 2 or len(files) > _MAX_SERVERS:
+        is_suitable_number = 2 <= len(files) <= _MAX_SERVERS
+        if expected > budget or not is_suitable_number:
             return
         distinct_files = dict.fromkeys(files)  # a file may have been named twice
         waiting = iter(distinct_files)  # shared, so that each file goes to one worker
@@ -288,7 +292,7 @@ class RdbServers:
         if server and server.loaded:
             return server.loaded
         await self.stop()
-        return await self._load(file, inf)
+        return await self._load(file, budget=inf)
 
     async def _load(self, file: RdbFile, budget: float) -> LoadedFile:
         self._started += 1

@@ -69,7 +69,7 @@ class FileSource:
             self.used_slots.update(batch.slots)
             await handle(batch)
 
-        handler = handle if self.file.shard else record_and_handle
+        handler = handle if self.file.shard else record_and_handle  # a manifest already names the slots
         await scan.run(self._session, handler, max_keys)
         if self._session.selection.is_partial:  # the server does not say which keys had expired
             return KeyTotals(keys=scan.keys, outdated=scan.skipped)
@@ -95,12 +95,13 @@ def _incomplete_file_warnings(file: RdbFile, keys: int) -> Iterator[Problem]:
 def empty_slot_warnings(sources: Sequence[Source]) -> Iterator[Problem]:
     """Yield a warning if files without a manifest, which have all been read, seem to leave out a shard."""
     files = [source for source in sources if isinstance(source, FileSource)]
-    if len(files) != len(sources):
+    if len(files) != len(sources):  # a live source may have the other keys
         return
     loose = [source for source in files if not source.file.shard]
     used = union(Slots.from_numbers(source.used_slots) for source in loose)
     in_manifests = union(source.file.slots for source in files if source.file.shard)
-    if gaps := unlikely_gaps(ALL_SLOTS - used - in_manifests, len(used)):
+    empty = ALL_SLOTS - used - in_manifests
+    if gaps := unlikely_gaps(empty, used_count=len(used)):
         names = [source.name for source in loose]
         message = f"{with_verb(names, 'has')} no keys in {gaps.phrase}."
         hint = "to restore a whole cluster, pass one file per shard"

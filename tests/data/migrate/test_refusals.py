@@ -88,8 +88,9 @@ def test_keys_on_the_target_need_discard_and_a_source_that_is_not_empty(source, 
     ],
 )
 def test_both_sides_must_have_as_many_keys_without_a_ttl(later, target, unserved, differs):
-    source = [node(db0="keys=15,expires=5")], [node(db0=f"keys={later},expires=0")]
-    assert bool(migration.count_problem(source, [node(db0=target)], unserved)) is differs
+    before = [node(db0="keys=15,expires=5")]
+    after = [node(db0=f"keys={later},expires=0")]
+    assert bool(migration.count_problem(before, after, [node(db0=target)], unserved)) is differs
 
 
 def test_the_fence_is_told_from_a_real_quorum():
