@@ -57,8 +57,9 @@ def sources_slowed_by_job_log(moves: Sequence[PlannedMove], views: Views) -> lis
     for move in moves:
         if move.method == "atomic":
             keys[move.step.node] += move.keys
-    sources = keys.keys() - {move.step.peer for move in moves}
-    return sorted(name for name in sources if keys[name] > _MANY_KEYS and JOB_LOG in views[name].config)
+    targets = {move.step.peer for move in moves}
+    big_sources = [name for name in keys.keys() - targets if keys[name] > _MANY_KEYS]
+    return sorted(name for name in big_sources if JOB_LOG in views[name].config)
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,10 +136,10 @@ class JobMover:
                 read_libraries(self.fleet, source), read_libraries(self.fleet, target)
             )
             raise_problems(library_refusals(source, incoming, target, present))
-        counted = await count_keys(self.fleet, source, slots)
-        keys = sum(counted.values())
+        key_counts = await count_keys(self.fleet, source, slots)
+        keys = sum(key_counts.values())
         state.expected_keys = max(state.expected_keys, keys)
-        trial = self.pace.trial_slots(target.id, slots, counted)
+        trial = self.pace.trial_slots(target.id, slots, key_counts)
         if trial:
             await migrate_parts(trial, slots - trial)
             return
@@ -155,7 +156,8 @@ class JobMover:
         if should_copy:
             sizes = await measure_copy(self.fleet, source, target, slots)
         if should_copy and not sizes.refusals:
-            await self._copy(source, target, slots, state, CopyPace(sizes.key_bytes, counted))
+            pace = CopyPace(sizes.key_bytes, key_counts)
+            await self._copy(source, target, slots, state, pace)
         elif divisible:
             # Fewer slots get fewer writes, so a smaller job is more likely to find a break in the writes.
             self.pace.record_starvation(len(slots))
@@ -171,7 +173,7 @@ class JobMover:
             start = now()
             job = await window.run()
             if job.moved:
-                self.pace.learn(len(window.slots), keys, job.paused, now() - start)
+                self.pace.learn(slots=len(window.slots), keys=keys, paused=job.paused, seconds=now() - start)
             if job.moved or window.starved:
                 break
             problem = await job_login_problem(self.fleet, window.source, window.target, job.message)
@@ -200,8 +202,9 @@ class JobMover:
     ) -> None:
         """Copy slots that no job can move."""
         state.resumable = False  # copying opens slots, which have to be closed before the next job can start
-        while slots:
-            batch, slots = slots.take(_MAX_COPIED_SLOTS)
+        remaining = slots
+        while remaining:
+            batch, remaining = remaining.take(_MAX_COPIED_SLOTS)
             async with self.reserve_target():  # a job cannot start on a node with open slots
                 copying = CopyMover(
                     fleet=self.fleet,

@@ -49,15 +49,17 @@ async def clear_stale_flags(
     are open. Raises NodeFailed if `target` does not hear from `source`.
     """
     others = {view.id: view for view in views.values() if view.id not in (source.id, target.id)}
-    peers = await read_peers(fleet, source, source, *others.values())
-    primaries = [peer for peer in peers if peer.id in others and peer.healthy and not peer.is_replica]
-    if primaries:
-        third = others[primaries[0].id]
-        async with keep_idle(third.name):
-            await _reclaim_one_slot(fleet, source, target, third)
+    peers = await read_peers(fleet, source, *others.values())
+    for peer in peers:
+        is_healthy_primary = peer.healthy and not peer.is_replica
+        if is_healthy_primary and peer.id in others:
+            third = others[peer.id]
+            async with keep_idle(third.name):
+                await _reclaim_one_slot(fleet, source, target, third)
+            return
 
 
-async def _reclaim_one_slot(fleet: Asker, source: View, target: View, other: View) -> None:
+async def _reclaim_one_slot(fleet: Asker, source: View, target: View, third: View) -> None:
     common = await _common_slots(fleet, source, target)
     if not common:
         return
@@ -65,20 +67,20 @@ async def _reclaim_one_slot(fleet: Asker, source: View, target: View, other: Vie
     # First make sure that the source knows the third primary's current epoch. If the target knew a newer one,
     # it would tell the source that the third primary owns the slot. The source would then give up the slot
     # and delete its keys (CLUSTERMSG_TYPE_UPDATE in clusterProcessPacket).
-    [other_line] = await read_peers(fleet, other, other)
+    [third_line] = await read_peers(fleet, third)
 
     async def epoch_known() -> bool:
-        seen = await read_peers(fleet, source, source, other)
-        return any(peer.id == other.id and peer.epoch >= other_line.epoch for peer in seen)
+        seen = await read_peers(fleet, source, third)
+        return any(peer.id == third.id and peer.epoch >= third_line.epoch for peer in seen)
 
     async def slot_returned() -> bool:
         return slot in await _common_slots(fleet, source, target)
 
-    await _send_claims(fleet, [other], source, epoch_known)
-    await send_setslot(fleet, target, [slot], "NODE", other.id)
+    await _send_claims(fleet, senders=[third], receiver=source, heard=epoch_known)
+    await send_setslot(fleet, target, [slot], "NODE", third.id)
     try:
         # The third primary does not claim the slot, so the source gets it back regardless of their epochs.
-        await _send_claims(fleet, [other, source], target, slot_returned)
+        await _send_claims(fleet, senders=[third, source], receiver=target, heard=slot_returned)
     except NodeFailed:
         await send_setslot(fleet, target, [slot], "NODE", source.id)
         raise
@@ -107,7 +109,7 @@ async def _send_claims(
 
 async def send_meet(fleet: Asker, sender: View, receiver: View) -> None:
     """Have `sender` send a MEET to `receiver`. The MEET carries the sender's slot claims."""
-    peers = await read_peers(fleet, sender, sender, receiver)
+    peers = await read_peers(fleet, sender, receiver)
     for peer in peers:
         if peer.id == receiver.id:
             # A node may list an announced hostname instead of the IP address, but MEET accepts only IPs.
@@ -120,7 +122,7 @@ async def send_meet(fleet: Asker, sender: View, receiver: View) -> None:
 
 async def _common_slots(fleet: Asker, source: View, target: View) -> Slots:
     """Return the slots of `source` that `target` also lists under `source` and is not importing."""
-    peers = await read_peers(fleet, target, target, source)
+    peers = await read_peers(fleet, target, source)
     lines = {peer.id: peer for peer in peers}
     if source.id not in lines:
         return Slots()

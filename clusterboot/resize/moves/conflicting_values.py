@@ -45,14 +45,15 @@ async def outdated_keys(
     had no write, the values on `target` are newer. Keys in `copies` are left out: their MIGRATE got no reply,
     so the target may have received them late, while the source still served them.
     """
+    database = 0
     outdated: defaultdict[int, list[str]] = defaultdict(list)
     if await _is_unwritten_since_promotion(fleet, source):
-        counts = await node_keys.ask_in_db(fleet, source, 0, *node_keys.count_commands(slots))
+        counts = await node_keys.ask_in_db(fleet, source, database, *node_keys.count_commands(slots))
         sizes = {slot: keys for slot, keys in zip(slots, counts, strict=True) if isinstance(keys, int)}
-        async for keys in node_keys.iter_keys(fleet, source, 0, slots, sizes):
-            at_target = await node_keys.ask_per_key(fleet, target, 0, "EXISTS", keys)
+        async for keys in node_keys.iter_keys(fleet, source, database, slots, sizes):
+            at_target = await node_keys.ask_per_key(fleet, target, database, "EXISTS", keys)
             for key, moved in zip(keys, at_target, strict=True):
-                if moved == 1 and (0, key) not in copies:
+                if moved == 1 and (database, key) not in copies:
                     outdated[slot_of(key)].append(key)
     return outdated
 
@@ -60,7 +61,8 @@ async def outdated_keys(
 async def _is_unwritten_since_promotion(fleet: Asker, name: str) -> bool:
     fields = await read_replication(fleet, name)
     promoted_at = to_int(fields.get("second_repl_offset", ""))
-    written = to_int(fields.get("master_repl_offset", "")) + 1 - promoted_at
+    next_offset = to_int(fields.get("master_repl_offset", "")) + 1
+    written = next_offset - promoted_at
     return promoted_at > 0 and written in _PING_BYTES
 
 
@@ -78,8 +80,9 @@ class ConflictingValues:
         keys_by_slot = await outdated_keys(self._fleet, source.name, target.name, slots)
         for keys in keys_by_slot.values():
             for key in keys:
-                if not await has_same_value(self._fleet, source, target, 0, key):
-                    await self.save_and_remove(source, target, 0, key)
+                is_same = await has_same_value(self._fleet, source, target, database=0, key=key)
+                if not is_same:
+                    await self.save_and_remove(source, owner=target, database=0, key=key)
 
     async def save_and_remove(self, view: View, owner: View, database: int, key: str) -> None:
         """Save `view`'s value of `key` to the file, and delete the key from that node.
@@ -106,7 +109,7 @@ class ConflictingValues:
                 "database": database,
                 "key": key,
                 "slot": slot_of(key),
-                "ttl": ttl if isinstance(ttl, int) and ttl > 0 else 0,
+                "ttl": ttl if isinstance(ttl, int) and ttl > 0 else 0,  # as for RESTORE, 0 means no TTL
                 "node": view.name,
             }
             try:
@@ -114,7 +117,8 @@ class ConflictingValues:
                     raise Refused  # there is no file, which is handled like one that cannot be written
                 file = self._save_value(value)
             except ClusterbootError as failed:
-                problem = _save_refusal(view, owner, database, key, str(failed), _STATE_DIRECTORY_HINT)
+                reason = str(failed)
+                problem = _save_refusal(view, owner, database, key, reason, hint_prefix=_STATE_DIRECTORY_HINT)
                 raise Refused(problem) from failed
             if not self._warned:
                 self._warned = True
@@ -135,21 +139,24 @@ def _values_saved_warning(view: View, file: str) -> Problem:
     message = "some keys had two values, or were on a node that does not own their slot. The values that "
     message += f"clients could not see were saved to {file}, one per line."
     restore = f"{view.kind}-cli -c -h {view.ip} -p {peer_port(view, tls=False)} -x RESTORE NEW-KEY 0"
+    # The dump is the first field of a line, so it is the fourth piece between double quotes.
     line = f"sed -n 1p {quote(file)} | cut -d'\"' -f4 | base64 -d | {restore}"
     hint = f"to restore the value on line 1 as NEW-KEY, run: {line}"
     return warning("values-kept", message, hint=hint, kind=Kind.KEYS_AT_RISK)
 
 
-def _save_refusal(view: View, owner: View, database: int, key: str, reason: str, prefix: str = "") -> Problem:
+def _save_refusal(
+    view: View, owner: View, database: int, key: str, reason: str, hint_prefix: str = ""
+) -> Problem:
     slot = slot_of(key)
     shown = key if len(key) <= _MAX_KEY_CHARS else key[:_MAX_KEY_CHARS] + "…"
     location = f" in database {database}" if database else ""
     select = f"'SELECT {database}', " if database else ""
     message = f'{view.name} has a value for the key "{shown}"{location} that clients cannot see and that '
     message += f"cannot be saved to a file: {reason.removesuffix('.')}. Slot {slot} was left as it is."
-    hint = f"{prefix}if you do not need this value, open one {view.kind}-cli session to {view.name} and run "
-    hint += f"{select}'CLUSTER SETSLOT {slot} IMPORTING {owner.id}', 'ASKING' and 'DEL {_quote_key(key)}'; "
-    hint += "then rerun the same command"
+    hint = f"{hint_prefix}if you do not need this value, open one {view.kind}-cli session to {view.name} "
+    hint += f"and run {select}'CLUSTER SETSLOT {slot} IMPORTING {owner.id}', 'ASKING' and "
+    hint += f"'DEL {_quote_key(key)}'; then rerun the same command"
     return refusal("key-differs", message, view.name, owner.name, hint)
 
 

@@ -112,7 +112,8 @@ class CopyPace:
         allowed_by_work = self._FLIGHT_WORK / call_work
         allowed_by_timeout = timeout // self._MIN_TIMEOUT_SECONDS
         allowed = max(2, min(allowed_by_work, allowed_by_timeout))
-        nearby_depth = 2 if 2 * call_work <= self._CALL_WORK else 1
+        are_calls_small = 2 * call_work <= self._CALL_WORK
+        nearby_depth = 2 if are_calls_small else 1
         calls_per_round_trip = self.round_trip / self._CALL_WORK
         return round(min(nearby_depth + calls_per_round_trip, allowed))
 

@@ -73,7 +73,8 @@ class WindowCopy:
         await self._check_open_slots()
         await self._start_import()
         await self._move_keys()
-        if done := self._slots - Slots.from_numbers(self._state.stuck):
+        done = self._slots - Slots.from_numbers(self._state.stuck)
+        if done:
             await self._handover.finish(done)
         if problem := self._losses.memory_problem:
             raise NodeFailed(problem)
@@ -82,7 +83,8 @@ class WindowCopy:
         """Measure the keys of slots that were already open, and add slots with too big a key to `stuck`."""
         source = self._source
         target = self._target
-        if opened := self._slots & (source.me.open_slots | target.me.open_slots):
+        opened = self._slots & (source.me.open_slots | target.me.open_slots)
+        if opened:
             keys = await count_keys(self._fleet, source, opened)
             timeout = min(source.node_timeout, target.node_timeout)
             for slot in keys:
@@ -120,17 +122,20 @@ class WindowCopy:
         slots = self._slots
         rounds = 0
         # From here on, the source redirects clients to the target for keys that it does not have.
-        queries = self._listings([0])
+        queries = self._listings(databases=[0])
         replies = await send_setslot(self._fleet, source, slots, "MIGRATING", self._target.id, then=queries)
         listed = self._parse_listings(queries, replies)
         databases = {0, *source.databases}
         while True:
             for database, keys in listed.items():
                 await self._sender.send(database, keys)
-            if not any(self._is_truncated(keys) for keys in listed.values()):
+            was_listing_complete = not any(self._is_truncated(keys) for keys in listed.values())
+            if was_listing_complete:
                 rounds += 1
             queries = self._listings(databases)
-            from_source, from_target = await self._handover.look([KEYSPACE, *queries], [STATS])
+            from_source, from_target = await self._handover.look(
+                on_source=[KEYSPACE, *queries], on_target=[STATS]
+            )
             keyspace, *replies = from_source
             [stats] = from_target
             self._losses.update(stats)
@@ -207,7 +212,7 @@ class CopyMover:
             state=state,
             conflicts=self.conflicts,
         )
-        if not self.pace.round_trip:
+        if not self.pace.round_trip:  # not measured yet
             self.pace.round_trip = await round_trip_seconds(self.fleet, source.name)
 
         async def moved_keys() -> int:

@@ -82,7 +82,7 @@ async def settle_slots(
     waited = await wait_for_jobs(fleet, views, mover.warn)
     if unserved_keys is None and not needs_settling(views):
         unserved_keys = await count_unserved_keys(fleet, views.values())
-    if not (needs_settling(views) or unserved_keys):
+    if not needs_settling(views) and not unserved_keys:
         return waited
     views = await _watch_for_moves(fleet, names)
     unserved_keys = await count_unserved_keys(fleet, views.values())
@@ -100,7 +100,8 @@ async def finish_slots(
     todo = plan_settlement(views, keys, mover.merge.nodes)
     raise_problems(todo.problems)
     with_keys = Slots.from_numbers(slot for counts in keys.values() for slot in counts)
-    raise_problems([ownerless_slots_problem(todo.add_slots, served - with_keys)])
+    served_without_keys = served - with_keys
+    raise_problems([ownerless_slots_problem(todo.add_slots, served_without_keys)])
     for give in todo.add_slots:
         await _assign_slots(fleet, views, views[give.node], give.slots)
         mover.report(StepDone(give))
@@ -185,7 +186,8 @@ async def _watch_for_moves(fleet: Asker, names: Collection[str]) -> Views:
         changed = move_state(views) != move_state(before)
         keeps_changing = changed and now() > gossip_deadline
         if sent or was_slot_opened(before, views) or keeps_changing:
-            change = f"{(moving | open_slots(views)).phrase} changed within {duration(WATCH_SECONDS)}"
+            affected = moving | open_slots(views)
+            change = f"{affected.phrase} changed within {duration(WATCH_SECONDS)}"
             message = f"another tool or operator is moving slots: {change}."
             hint = "wait for the other move to finish, then rerun the same command"
             raise Refused.of("slots-moving", message, hint=hint)
@@ -270,29 +272,33 @@ async def _drop_keys(
 ) -> dict[int, Problem]:
     """Delete the keys of `slots` in one database, after `mover` has merged or saved those that differ.
 
-    Returns the slots in which a key has to stay, with the reason. RediSearch indexes are kept.
+    Without a `mover`, no key is compared or saved. Returns the slots in which a key has to stay, with the
+    reason. RediSearch indexes are kept.
     """
     stuck: dict[int, Problem] = {}
     remaining = list(slots)
     while remaining:
         replies = await ask_in_db(fleet, node.name, database, *getkeys_commands(remaining, _BATCH_KEYS))
-        lists = zip(remaining, replies, strict=True)
-        slots_by_key = {key: slot for slot, reply in lists for key in as_strings(reply)}
+        slots_by_key: dict[str, int] = {}
+        for slot, reply in zip(remaining, replies, strict=True):
+            for key in as_strings(reply):
+                slots_by_key[key] = slot
         kinds = await ask_per_key(fleet, node.name, database, "TYPE", list(slots_by_key))
         keys = [key for key, kind in zip(slots_by_key, kinds, strict=True) if kind not in _INDEX_TYPES]
         if mover is not None:
+            owner = valid_on[0]
             differing = await _differing_keys(fleet, node, valid_on, database, keys)
-            merged = await mover.merge.add(node, valid_on[0], database, differing)
+            merged = await mover.merge.add(node, owner, database, differing)
             for key in differing:
                 if key in merged or slots_by_key[key] in stuck:
                     continue
                 try:
-                    await mover.conflicts.save_and_remove(node, valid_on[0], database, key)
+                    await mover.conflicts.save_and_remove(node, owner, database, key)
                 except Refused as refused:
                     stuck[slots_by_key[key]] = refused.problems[0]
         keys = [key for key in keys if slots_by_key[key] not in stuck]
         deleted = await ask_per_key(fleet, node.name, database, "DEL", keys)
-        if 1 in deleted:
+        if 1 in deleted:  # DEL replies 1 for a key that existed
             note_progress()
         # Only a slot that has filled its batch can have more keys.
         batch_sizes = Counter(slots_by_key[key] for key in keys)

@@ -15,6 +15,7 @@ from clusterboot.core.nodes.parsing import parse_nodes
 from clusterboot.core.nodes.views import View, to_int
 from clusterboot.core.observe.running_jobs import Job
 from clusterboot.errors import Kind, NodeFailed, Problem, node_problem
+from clusterboot.resize.moves.slot_owners import lists_as_owner
 from clusterboot.wire.ask import CLUSTER_NODES, Asker, as_text, now, poll_while
 from clusterboot.wire.replies import Command, Reply, raise_errors
 
@@ -60,7 +61,7 @@ class JobPace(ABC):
 
         `served` is the number of slots that the target owns so far. Only key-by-key moves use it.
         """
-        return leading_slots(remaining[: self.slots], keys, self.keys)
+        return leading_slots(remaining[: self.slots], keys, limit=self.keys)
 
     @abstractmethod
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
@@ -145,26 +146,23 @@ class Window(ABC):
 
     async def ask_all(self, node: View, *commands: Command) -> list[Reply]:
         """Like `ask`, but send several commands in one request."""
-        replies: list[Reply] = []
+        answer: list[Reply] | NodeFailed = []
 
-        async def try_ask() -> NodeFailed | None:
+        async def is_silent() -> bool:
+            nonlocal answer  # `poll_while` returns only whether to keep waiting
             answer = await self.ask_once(node, *commands)
-            if isinstance(answer, NodeFailed):
-                return answer
-            replies.extend(answer)
-            return None
+            return isinstance(answer, NodeFailed)
 
-        failed = await poll_while(try_ask, MAX_SILENT_SECONDS, _RETRY_SECONDS)
-        if failed:
-            raise failed
-        raise_errors(node.name, *replies)
-        return replies
+        await poll_while(is_silent, MAX_SILENT_SECONDS, _RETRY_SECONDS)
+        if isinstance(answer, NodeFailed):
+            raise answer
+        raise_errors(node.name, *answer)
+        return answer
 
     async def infer_outcome(self) -> Job:
         """Infer the outcome of a job that is no longer listed, by checking which node owns its slots now."""
         reply = await self.ask(self.target, CLUSTER_NODES)
-        target_lines = [peer for peer in parse_nodes(as_text(reply)) if peer.id == self.target.id]
-        moved = any(not (self.slots - line.slots) for line in target_lines)
+        moved = lists_as_owner(parse_nodes(as_text(reply)), self.target, self.slots)
         return Job(
             id="",
             node="",

@@ -147,7 +147,7 @@ class KeySender:
             calls = [keys for keys, _ in todo]
             start = now()
             replies = await self._send_calls(database, calls, depth)
-            answers = zip(replies, calls, strict=False)
+            answers = zip(replies, calls, strict=False)  # calls that were not sent have no reply
             failed = [(reply, keys) for reply, keys in answers if isinstance(reply, Rejected)]
             done = todo[: len(replies)]
             todo = todo[len(replies) :]
@@ -188,13 +188,15 @@ class KeySender:
 
     async def _send_calls(self, database: int, calls: Sequence[Sequence[str]], depth: int) -> list[Reply]:
         """Send a MIGRATE for the first few or all of `calls`, with `depth` in flight. Return the replies."""
-        if database:
+        if database != 0:
             # With pacing, an error would stop the sending, and leave the shared connection in this database.
             calls = calls[:depth]
             pacing = None
         else:
             # Space the calls out, because the source serves no clients between those that arrive together.
-            interval = self.pace.round_trip / depth / 2 if depth > 2 else 0.0
+            interval = 0.0
+            if depth > 2:
+                interval = self.pace.round_trip / depth / 2
             pacing = Pacing(commands=1, depth=depth, interval=interval)
         # Every call in flight may time out, so each gets only a share of the timeout. A retry gets it all.
         seconds = self._migrate_timeout / max(2, depth)
@@ -245,7 +247,7 @@ class KeySender:
                 if gave_up:
                     return
             start = now()
-            command = self._migrate_command(database, [key], self._migrate_timeout, replaces)
+            command = self._migrate_command(database, [key], self._migrate_timeout, replaces=replaces)
             [reply] = await self._ask(database, command)
             if not isinstance(reply, Rejected):
                 # The other possible reply is NOKEY: the source no longer has the key. In that case the key
@@ -285,7 +287,8 @@ class KeySender:
         else:
             [limit] = await self.fleet.ask(self.target.name, ("CONFIG", "GET", "proto-max-bulk-len"))
             max_bytes = to_int(parse_config(limit).get("proto-max-bulk-len", ""))
-            if not max_bytes or cost.size <= max_bytes:
+            is_limit_unknown = max_bytes == 0
+            if is_limit_unknown or cost.size <= max_bytes:
                 return False
             problem = bulk_limit_refusal(self.source, self.target, cost, max_bytes)
         self.state.stuck[slot_of(key)] = problem
@@ -334,6 +337,7 @@ class KeySender:
         options = ["REPLACE"] if replaces else []
         login = Login(self.target.name)
         milliseconds = str(max(1, int(seconds * 1000)))
+        # The empty argument stands for the key, because the keys follow KEYS instead.
         return ("MIGRATE", host, str(port), "", str(database), milliseconds, *options, login, "KEYS", *keys)
 
     async def _ask(self, database: int, *commands: Command, pacing: Pacing | None = None) -> list[Reply]:

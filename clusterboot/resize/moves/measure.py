@@ -86,26 +86,29 @@ async def measure_moves(
     copy_reasons: dict[tuple[str, str], str] = {}
     for source, target in pairs:
         copy_reasons[source.name, target.name] = await _copy_reason(fleet, source, target, views)
-    moves = [(source, target, _method(copy_reasons[source.name, target.name])) for source, target in pairs]
     problems: list[Problem] = []
     probes: list[tuple[str, Command]] = []
-    for source, target, method in moves:
+    atomic_pairs = []
+    for source, target in pairs:
+        method = _method(copy_reasons[source.name, target.name])
+        if method == "atomic":
+            atomic_pairs.append((source, target))
         if problem := move_version_refusal(source, target, method):
             problems.append(problem)
         probes += _probes_for(source, target, method)
     denied: list[Problem] = []
     try:
         denied += await missing_permissions(fleet, probes)
-        for source, target, method in moves:
-            if method == "atomic":
-                login_problem = await job_login_problem(fleet, source, target)
-                if login_problem:
-                    denied.append(login_problem)
+        for source, target in atomic_pairs:
+            login_problem = await job_login_problem(fleet, source, target)
+            if login_problem:
+                denied.append(login_problem)
         problems += await _database_refusals(fleet, pairs, views)
-        outgoing = {name: union(step.slots for step in steps if step.node == name) for name, _ in pair_names}
+        outgoing = {name: _outgoing_slots(steps, name) for name, _ in pair_names}
         # A source may still be a replica, which takes over before the slots move.
         owners = {name: views.primary_of(views[name]) for name in outgoing}
-        counts = await asyncio.gather(*(count_keys(fleet, owners[name], outgoing[name]) for name in outgoing))
+        counting = [count_keys(fleet, owners[name], outgoing[name]) for name in outgoing]
+        counts = await asyncio.gather(*counting)
         keys = dict(zip(outgoing, counts, strict=True))
         measured = [
             _planned_move(step, keys[step.node], copy_reasons[step.node, step.peer], contents)
@@ -133,6 +136,10 @@ async def measure_moves(
     if problems or denied:
         raise error_from((*problems, *denied))
     return tuple(move._replace(key_bytes=key_bytes) for move in measured)
+
+
+def _outgoing_slots(steps: Sequence[MoveSlots], source: str) -> Slots:
+    return union(step.slots for step in steps if step.node == source)
 
 
 def _planned_move(
@@ -175,7 +182,8 @@ async def _missing_command_reason(fleet: Asker, source: View, target: View) -> s
     [listed] = await fleet.ask(source.name, ("ACL", "CAT", "write"))
     if not as_strings(listed):
         return f"{source.name} does not list its write commands, and atomic slot migration needs all of them"
-    names = sorted({"select", *as_strings(listed)} - _NOT_STREAMED)
+    streamed = {"select", *as_strings(listed)} - _NOT_STREAMED
+    names = sorted(streamed)
     for view in (source, target):
         [reply] = await fleet.ask(view.name, ("COMMAND", "INFO", *names))
         # Each entry starts with the command's original name, or is nil if there is no such command.
@@ -231,7 +239,10 @@ async def _database_refusals(fleet: Asker, pairs: Sequence[tuple[View, View]], v
     by_last_database = sorted(pairs, key=lambda pair: pair[0].highest_database)
     # For each target, check only the source that uses the highest database. A target that has this database
     # has all lower ones too.
-    sources = {target.name: source for source, target in by_last_database if source.highest_database}
+    sources: dict[str, View] = {}
+    for source, target in by_last_database:
+        if source.highest_database > 0:
+            sources[target.name] = source  # replaces any source with a lower database
     needed = databases_needed(views.values())
     checks = (_databases(fleet, source, views[name], needed) for name, source in sources.items())
     refusals_by_target = await asyncio.gather(*checks)

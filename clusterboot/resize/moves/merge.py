@@ -53,7 +53,9 @@ async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -
         # With nodes.conf, it loads keys that have moved since its file was written. Before Redis 8.4, it
         # keeps them, and sets their slots to importing. A move's target has received keys since it started.
         has_loaded_keys = read_file or disk.has_aof
-        if not has_loaded_keys or disk.may_have_received_keys or gave_up:
+        if not has_loaded_keys:
+            return False
+        if disk.may_have_received_keys or gave_up:
             return False
         return bool(view.me.importing) or view.version.major >= 7
 
@@ -61,7 +63,8 @@ async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -
     for view in views.primaries:
         if not view.key_count or was_promoted(view):
             continue
-        if view.name in unserved or view.me.importing or not view.me.slots:
+        may_have_unserved_keys = view.name in unserved or view.me.importing or not view.me.slots
+        if may_have_unserved_keys:
             candidates.append(view)
     answers = await asyncio.gather(*map(has_keys_from_disk, candidates))
     return frozenset(view.name for view, from_disk in zip(candidates, answers, strict=True) if from_disk)
@@ -84,7 +87,8 @@ def _split_by_size(sizes: Mapping[str, int]) -> list[list[str]]:
     total = 0
     for key, size in sizes.items():
         total += size
-        requests.setdefault(total // _REQUEST_BYTES, []).append(key)
+        request_number = total // _REQUEST_BYTES
+        requests.setdefault(request_number, []).append(key)
     return list(requests.values())
 
 
@@ -119,7 +123,9 @@ class Merge:
             sizes = await ask_per_key(fleet, view.name, database, "MEMORY USAGE", batch)
             missing: dict[str, int] = {}
             for key, exists, size in zip(batch, exist, sizes, strict=True):
-                if exists != 1 and isinstance(size, int) and size <= max_dump_bytes(owner):
+                if exists == 1:
+                    continue
+                if isinstance(size, int) and size <= max_dump_bytes(owner):
                     missing[key] = size
             self._record_keys(view, database, missing)
             self._before_move(view, owner)
@@ -147,7 +153,9 @@ class Merge:
 
     def report(self, views: Iterable[View], warn: Callable[[Problem], None]) -> None:
         """Warn about the keys that this run, or a killed one, has added from these nodes."""
-        for view in filter(self.includes, views):
+        for view in views:
+            if not self.includes(view):
+                continue
             keys = self._added.pop(view.name, 0)
             file = self._record_added(view.id, ())  # adds nothing, and returns the file if there is one
             if keys or file:

@@ -102,7 +102,7 @@ class Mover:
         self._stopping = False
         self._unconfirmed.clear()  # the caller has looked at the nodes since
         self._members = Successors(self._fleet, views, self.report)
-        self._start = now() - self.seconds
+        self._start = now() - self.seconds  # so that the time includes earlier calls
         self._all_slots = len(self._moved) + sum(len(move.step.slots) for move in moves)
         self._all_keys = self.keys + sum(move.keys for move in moves)
         by_source = group_pairs((move.step.node, move) for move in moves)
@@ -149,7 +149,8 @@ class Mover:
             return view.name not in busy and not self._schedule.is_exporting(view.name)
 
         async def is_busy() -> bool:
-            return not is_idle(first) or not any(is_idle(view) for view in others)
+            are_both_idle = is_idle(first) and any(is_idle(view) for view in others)
+            return not are_both_idle
 
         await poll_while(is_busy, pause=FAST_POLL_SECONDS)
         other = next(view for view in others if is_idle(view))
@@ -188,7 +189,8 @@ class Mover:
 
     async def _run_source(self, moves: Sequence[PlannedMove]) -> None:
         """Move one source's slots, one target at a time."""
-        job_pace = pace_for(self._members.current(moves[0].step.node))
+        source = self._members.current(moves[0].step.node)
+        job_pace = pace_for(source)
         for move in moves:
             mover = self._window_mover(move, job_pace)
             finished = await self._run_move(move, mover)
@@ -252,7 +254,7 @@ class Mover:
         async with self._first_window_locks[step.peer]:
             if may_lose_slots(target) and step.peer not in self.joined:
                 await self._retry_after_failovers(clear_flags, target)
-            if remaining and not self._slot_count(target):
+            if remaining and self._slot_count(target) == 0:
                 await move_window()
         while remaining and not self._stopping:
             await move_window()
@@ -300,7 +302,7 @@ class Mover:
                 self.failed_over = True
                 if new_target.name != target.name:
                     target_lost = failed
-                must_wait = await mover.must_wait(source, target, new_target)
+                must_wait = await mover.must_wait(source, old_target=target, target=new_target)
                 if must_wait:
                     raise
                 source = new_source
@@ -308,12 +310,12 @@ class Mover:
                 remaining -= target.me.slots
         await warn_of_resurrected(self._fleet, source, target, state, self.warn)
         self.stuck |= state.stuck
-        slots -= self._stuck_slots
-        self._moved.update(slots)
+        moved = slots - self._stuck_slots
+        self._moved.update(moved)
         del self._unconfirmed[step.node, step.peer]
-        self._received[target.id] += len(slots)
+        self._received[target.id] += len(moved)
         self.keys += state.keys
-        confirm = partial(mover.confirm_move, members, source, target, slots)
+        confirm = partial(mover.confirm_move, members, source, target, moved)
         await self._retry_after_failovers(confirm, target)
         self.seconds = now() - self._start
         self._report_moved()
@@ -351,7 +353,7 @@ class Mover:
             while True:
                 await asyncio.sleep(_PROGRESS_SECONDS)
                 with suppress(NodeFailed):
-                    self._report_moved(await keys())
+                    self._report_moved(arriving=await keys())
 
         reporting = asyncio.ensure_future(report())
         try:

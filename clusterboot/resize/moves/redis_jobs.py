@@ -58,7 +58,8 @@ async def cancel(fleet: Asker, jobs: Iterable[Job]) -> None:
     target_first = sorted(jobs, key=lambda job: job.exports)
     for job in target_first:
         is_target = not job.exports
-        if is_target or canceled_tasks == 1 or job.state == TASK_FAILED:
+        was_canceled_on_target = canceled_tasks == 1
+        if is_target or was_canceled_on_target or job.state == TASK_FAILED:
             [canceled_tasks] = await fleet.ask(job.node, (*_MIGRATION, "CANCEL", "ID", job.id))
 
 
@@ -117,7 +118,7 @@ class TaskWindow(Window):
             if task.ended or now() > end:
                 return task
             if task.state != TASK_NOT_STARTED:
-                start_deadline = inf
+                start_deadline = inf  # it has started, so there is no limit from now on
             elif now() > start_deadline:
                 raise NodeFailed(self.failure_problem(task._replace(message=_NOT_STARTED_REASON)))
             # Give up only between attempts. After a failover, an attempt runs against the promoted replica.
@@ -163,6 +164,7 @@ class TaskWindow(Window):
         """
         selector = ("ID", self._id) if self._id else ("ALL",)
         reply, info = await self.ask_all(view, (*_MIGRATION, "STATUS", *selector), STATS_AND_MEMORY)
+        # With an ID, the node lists only that task.
         matching = (task for task in parse_tasks(view.name, reply) if self._id or self._is_ours(task))
         task = next(matching, None)
         if view is self.target:
@@ -192,7 +194,9 @@ class TaskWindow(Window):
         with suppress(NodeFailed):  # the source may have died in the meantime
             await poll_while(is_running_on_source, MAX_SILENT_SECONDS, FAST_POLL_SECONDS)
             task = task._replace(paused=at_source.paused if at_source else 0.0)
-        if at_source is not None and not at_source.moved and task.source == self.source.id:
+        if at_source is None or at_source.moved:
+            return task
+        if task.source == self.source.id:
             raise NodeFailed(self.lost_writes_problem(at_source))
         return task
 
@@ -223,7 +227,8 @@ class RedisPace(JobPace):
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
         """Adjust the pace after a task that took `seconds` and blocked its source for `paused` seconds."""
         ideal_seconds = self.ideal_seconds(paused)
-        if keys > self.keys // 2 or seconds > ideal_seconds:
+        was_near_limit = keys > self.keys // 2
+        if was_near_limit or seconds > ideal_seconds:
             ideal_factor = ideal_seconds / max(seconds, 0.001)
             factor = min(8.0, max(0.25, ideal_factor))
             self.keys = max(self._MIN_KEYS, int(self.keys * factor))
@@ -234,6 +239,9 @@ class RedisPace(JobPace):
         if not total or target in self._targets:
             return NO_SLOTS
         self._targets.add(target)
-        if len(keys) == 1 or not self._TRIAL_KEYS < total < self._CANCELABLE_KEYS:
+        if len(keys) == 1:
+            return NO_SLOTS  # a slot cannot be split
+        if total <= self._TRIAL_KEYS or total >= self._CANCELABLE_KEYS:
             return NO_SLOTS
-        return Slots.from_numbers(leading_slots(sorted(keys), keys, self._TRIAL_KEYS))
+        trial = leading_slots(sorted(keys), keys, limit=self._TRIAL_KEYS)
+        return Slots.from_numbers(trial)

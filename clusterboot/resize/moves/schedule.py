@@ -37,7 +37,9 @@ class Schedule:
         def can_start() -> bool:
             if self._exports[source] or self._imports[source] or self._exports[target]:
                 return False
-            return not (exclusive and self._imports[target])
+            if exclusive:
+                return self._imports[target] == 0
+            return True
 
         async with self._changed:
             await self._changed.wait_for(can_start)

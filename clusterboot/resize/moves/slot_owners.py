@@ -69,6 +69,7 @@ async def wait_for_agreement(
     """
     disagreeing = list(names)
     start = now()
+    # With -inf, members are told immediately. If SETSLOT waits for the replicas, gossip is faster.
     last_told = start if replicates_setslot(target) else -inf
 
     async def agrees(name: str) -> bool:
@@ -80,18 +81,19 @@ async def wait_for_agreement(
             peers = parse_nodes("\n".join(lines), fleet.peer_cache)
         except ValueError:
             return False
-        return any(not (slots - peer.slots) for peer in peers if peer.id == target.id)
+        return lists_as_owner(peers, target, slots)
 
     async def ask_again() -> list[str]:
         nonlocal disagreeing, last_told
         answers = await asyncio.gather(*map(agrees, disagreeing))
         disagreeing = [name for name, agreed in zip(disagreeing, answers, strict=True) if not agreed]
+        is_resend_due = now() - last_told > _RESEND_SECONDS
         if target.name in disagreeing:
             if now() - start > _RESEND_SECONDS:
                 message = f"{target.name} received {slots.phrase} but is no longer the owner: another node "
                 message += "has taken over."
                 raise NodeFailed.of("slots-disagree", message, node=target.name, hint=RESUME_HINT)
-        elif disagreeing and tell is not None and now() - last_told > _RESEND_SECONDS:
+        elif disagreeing and tell is not None and is_resend_due:
             last_told = now()
             # Gossip would tell them anyway, since the target has a new epoch, but that takes longer.
             await asyncio.gather(*map(tell, disagreeing))
@@ -101,6 +103,16 @@ async def wait_for_agreement(
     timed_out = await poll_while(ask_again, _AGREE_SECONDS, FAST_POLL_SECONDS)
     if timed_out:
         raise NodeFailed(_disagreement_problem(disagreeing[0], target, slots))
+
+
+def lists_as_owner(peers: Iterable[Peer], owner: View, slots: Slots) -> bool:
+    """Return whether these lines of CLUSTER NODES show that `owner` has all of `slots`."""
+    for peer in peers:
+        if peer.id == owner.id:
+            missing = slots - peer.slots
+            if not missing:
+                return True
+    return False
 
 
 def _disagreement_problem(name: str, target: View, slots: Slots) -> Problem:
@@ -149,8 +161,8 @@ async def send_setslot(
     node does not yet know that another node is a primary. With `retry_all`, retries after any rejection.
     """
     commands = setslot_commands(slots, *args)
-    blocks = replicates_setslot(node) and node.info.get("connected_slaves") != "0"
-    spread = blocks and len(commands) >= _MIN_PARALLEL_SETSLOTS
+    waits_for_replicas = replicates_setslot(node) and node.info.get("connected_slaves") != "0"
+    parallel = waits_for_replicas and len(commands) >= _MIN_PARALLEL_SETSLOTS
     answers: list[Reply] = []
     note_progress = progress_counter("setslot", node.name, *args)
 
@@ -159,8 +171,8 @@ async def send_setslot(
             while commands:
                 batch = commands[:_MAX_SETSLOTS]
                 is_last_batch = len(batch) == len(commands)
-                queries = then if is_last_batch and not spread else ()
-                send = fleet.ask_parallel if spread else fleet.ask
+                queries = then if is_last_batch and not parallel else ()
+                send = fleet.ask_parallel if parallel else fleet.ask
                 replies = await send(node.name, *batch, *queries, timeout=_SETSLOT_SECONDS)
                 raise_errors(node.name, *replies[: len(batch)])
                 answers.extend(replies[len(batch) :])
@@ -168,7 +180,8 @@ async def send_setslot(
                 note_progress()
         except NodeFailed as failed:
             refusals = (problem for problem in failed.problems if problem.cause is Cause.REFUSED)
-            if not any(retry_all or problem.transient for problem in refusals):
+            can_retry = any(retry_all or problem.transient for problem in refusals)
+            if not can_retry:
                 raise
             return failed
         return None
@@ -243,7 +256,7 @@ class Handover:
             # A source with no slots left may already have become the target's replica, which is fine. It then
             # rejects SETSLOT, or in the case of Valkey 8, disconnects.
             if failed.problems[0].kind is not Kind.SETSLOT_AT_REPLICA:
-                [sender] = await read_peers(fleet, source, source)
+                [sender] = await read_peers(fleet, source)
                 if sender.primary_id != target.id:
                     raise
 
@@ -252,12 +265,14 @@ class Handover:
         source = self._source
         target = self._target
         migrating = {(slot, target.id) for slot in slots}
-        [sender] = parse_peers(self._source_nodes, source, source)
-        if sender.is_replica or not migrating <= set(sender.migrating):
+        [sender] = _parse_lines(self._source_nodes, source)
+        if sender.is_replica or not migrating.issubset(sender.migrating):
             raise node_changed_error(source, "it is no longer migrating these slots")
-        seen = {peer.id: peer for peer in parse_peers(self._target_nodes, target, target, source)}
+        seen = {peer.id: peer for peer in _parse_lines(self._target_nodes, target, source)}
         source_line = seen.get(source.id)
-        if source_line is None or source_line.is_replica or source_line.flags & UNHEALTHY_FLAGS:
+        if source_line is None:
+            return True
+        if source_line.is_replica or source_line.flags & UNHEALTHY_FLAGS:
             return True
         # If two nodes claim a slot, the higher epoch wins. The target's new epoch is based on the highest one
         # that it knows of, so it must know the source's. If the two have the same epoch, wait as well,
@@ -291,7 +306,13 @@ def _claim_commands(target: View, slots: Slots) -> list[Command]:
     return commands
 
 
-async def read_peers(fleet: Asker, view: View, *nodes: View) -> list[Peer]:
-    """Run CLUSTER NODES on `view`, and return the lines for `nodes`, which must include `view`."""
+async def read_peers(fleet: Asker, view: View, *others: View) -> list[Peer]:
+    """Run CLUSTER NODES on `view`, and return its own line and the lines for `others`."""
     [reply] = await fleet.ask(view.name, ask.CLUSTER_NODES)
-    return parse_peers(reply, view, *nodes)
+    return _parse_lines(reply, view, *others)
+
+
+def _parse_lines(reply: Reply, view: View, *others: View) -> list[Peer]:
+    """Return the own line and the lines for `others` in the reply of `view` to CLUSTER NODES."""
+    wanted = (view, *others)
+    return parse_peers(reply, view, *wanted)

@@ -74,7 +74,7 @@ class Successors:
         async def own_line(view: View) -> View | None:
             with suppress(NodeFailed, TimeoutError):
                 async with asyncio.timeout(_LOOK_SECONDS):
-                    peers = await slot_owners.read_peers(self._fleet, view, view)
+                    peers = await slot_owners.read_peers(self._fleet, view)
                     return replace(view, peers=tuple(peers))
             return None
 
@@ -147,14 +147,15 @@ class Successors:
 
     async def awaits_former_primary(self, primary: View) -> bool:
         """Return whether a node may have replaced a primary that has not come back as a replica yet."""
-        listed = {peer.id for peer in primary.peers if not (peer.myself or peer.is_replica or peer.handshake)}
+        other_primaries = (peer for peer in primary.peers if not peer.myself and not peer.is_replica)
+        listed = {peer.id for peer in other_primaries if not peer.handshake}
         if listed - self._member_ids:  # a dead primary under `retire` that could not be forgotten first
             return True
         former = [view for view in self._shards[primary.id] if view.id in listed]
         if not former:
             return False
-        latest = await slot_owners.read_peers(self._fleet, primary, primary, *former)
-        return any(not (peer.myself or peer.is_replica) for peer in latest)
+        latest = await slot_owners.read_peers(self._fleet, primary, *former)
+        return any(not peer.is_replica for peer in latest if not peer.myself)
 
     def in_same_shard(self, name: str, other: str) -> bool:
         """Return whether two members were in the same shard at the start."""
@@ -234,21 +235,25 @@ class Successors:
         name = view.name
         pause = [_CLIENT_PAUSE] if setslots else []
         while True:
-            with suppress(NodeFailed):  # it may come back
+            try:
                 replies = await self._fleet.ask(name, *pause, _MYID, INFO_REPLICATION)
-                *pause_replies, node_id, replication = replies
-                has_told_id = isinstance(node_id, str) and not isinstance(node_id, Rejected)
-                if has_told_id and node_id != view.id:
-                    break
-                if parse_fields(replication).get("role") == "master":
+            except NodeFailed:  # it may come back
+                await asyncio.sleep(FAST_POLL_SECONDS)
+                continue
+            *pause_replies, node_id, replication = replies
+            has_told_id = isinstance(node_id, str) and not isinstance(node_id, Rejected)
+            if has_told_id and node_id != view.id:
+                raise node_changed_error(view, "another node answers at its address")
+            if parse_fields(replication).get("role") == "master":
+                with suppress(NodeFailed):  # it may come back
                     if setslots:
                         await self._fleet.ask(name, *setslots)
-                        if outdated is not None and pause_replies == ["OK"]:
+                        is_paused = pause_replies == ["OK"]
+                        if outdated is not None and is_paused:
                             await self._delete_outdated(name, outdated)
                         await self._fleet.ask(name, _CLIENT_UNPAUSE)
                     return name
             await asyncio.sleep(FAST_POLL_SECONDS)
-        raise node_changed_error(view, "another node answers at its address")
 
     async def _delete_outdated(self, name: str, outdated: FindOutdated) -> None:
         with suppress(NodeFailed):  # the target may have died too

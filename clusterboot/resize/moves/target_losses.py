@@ -46,7 +46,8 @@ class TargetLosses:
         self._rejected += delta[_ERRORS]
         self._evicted += delta[_EVICTED]
         used = to_int(fields["used_memory"]) - to_int(fields["mem_not_counted_for_evict"])
-        if 0 < to_int(fields["maxmemory"]) < used:
+        limit = to_int(fields["maxmemory"])  # 0 means no limit
+        if limit > 0 and used > limit:
             self._full = True
 
     @property
@@ -57,7 +58,8 @@ class TargetLosses:
         also evicted keys, the cluster is used as a cache in which eviction is normal, and this is None.
         """
         is_cache = to_int(self._source.info.get(_EVICTED, "")) > 0
-        if not (self._full or self._evicted) or is_cache:
+        has_filled_up = self._full or self._evicted > 0
+        if not has_filled_up or is_cache:
             return None
         source = self._source.name
         target = self._target.name

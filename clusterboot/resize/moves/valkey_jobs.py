@@ -89,11 +89,13 @@ class JobWindow(Window):
                     explains_reply = job.moved if done else not job.ended
                     if explains_reply:
                         return None
-            if "manually" in reply or (running and was_running):
+            other_job_runs = running and was_running
+            if "manually" in reply or other_job_runs:
                 raise Refused(slots_moving_refusal(self.source.name, reply))
             was_running = running  # the job may have finished since this reply; the next reply will show
             failed = NodeFailed(explain_reply(reply, self.source.name))
-            if not running and not reply.transient and "Unknown node name" not in reply:
+            can_retry = running or reply.transient or "Unknown node name" in reply
+            if not can_retry:
                 raise failed
             return failed
 
@@ -118,6 +120,7 @@ class JobWindow(Window):
             clients = await self.ask(self.source, _INFO_CLIENTS)
             paused = _PAUSED in as_text(clients)
             if paused:
+                was_paused = True
                 # An idle target does not claim the slots until its next tick, up to 100 ms later, and writes
                 # stay paused until then. Any request wakes it up.
                 with suppress(NodeFailed):
@@ -125,7 +128,6 @@ class JobWindow(Window):
             else:
                 longest_pause = max(longest_pause, now() - unpaused_at)
                 unpaused_at = now()
-            was_paused |= paused
             has_resumed = was_paused and not paused
             if has_resumed or now() >= next_poll:
                 polled_at = now()
@@ -200,7 +202,9 @@ def _join_messages(source: str, target: str) -> str:
     """Join the source's and the target's messages, omitting any that only point to the other node."""
     messages: list[str] = []
     for text in (source, target):
-        if text and "GETSLOTMIGRATIONS on" not in text and text not in messages:
+        if not text or "GETSLOTMIGRATIONS on" in text:
+            continue
+        if text not in messages:
             messages.append(text)
     if messages:
         return "; ".join(messages)
@@ -284,7 +288,9 @@ class ValkeyPace(JobPace):
             self._had_small_job = True
         unavoidable = self._min_pause if self._had_small_job else 0.0
         factor = self.ideal_seconds(unavoidable) / max(seconds, 0.001)
-        if keys > self.keys // 4 or factor < 1:  # a job far below the key limit says little about that limit
+        was_near_limit = keys > self.keys // 4  # a job far below the key limit says little about that limit
+        took_too_long = factor < 1
+        if was_near_limit or took_too_long:
             allowed_pause = max(self._ideal_pause, 1.5 * unavoidable)
             factor = min(factor, allowed_pause / max(paused, 0.001))
             half_a_slot = keys / slots / 2  # `next_window` rounds down to whole slots
