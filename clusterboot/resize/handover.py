@@ -50,7 +50,8 @@ async def check_users(
     for source, target, user, fault in faults:
         # After a failover, the source itself is a client of the target.
         follows = views[target].me.primary_id == views[source].id
-        if user in in_use[source] or (follows and user == views[source].config.get("masteruser")):
+        is_used_by_source = follows and user == views[source].config.get("masteruser")
+        if user in in_use[source] or is_used_by_source:
             refusals.setdefault((target, user), missing_user_refusal(target, source, user, fault))
     problems = list(refusals.values())
     if acted:
@@ -70,7 +71,9 @@ async def users_in_use(
         lists = {name: as_text(reply) for name, reply in replies.items() if not isinstance(reply, Rejected)}
         for name, clients in lists.items():
             in_use[name] = active_users(clients).intersection(wanted[name])
-        return bool(lists) and not any(in_use.values())
+        if not lists:
+            return False  # no node shows its clients, so more samples would not help
+        return not any(in_use.values())
 
     await poll_while(none_seen, seconds)
     return in_use
@@ -87,8 +90,9 @@ async def index_warnings(fleet: Asker, views: Views, steps: Iterable[object]) ->
     sources_by_target = group_pairs((target, source) for source, target in pairs)
     for target, sources in sources_by_target.items():
         needed = {index for source in sources for index in as_strings(replies[source])}
-        missing = sorted(needed.difference(as_strings(replies.get(target))))
-        if missing and not isinstance(replies.get(target), Rejected):
+        target_reply = replies.get(target)  # None if the target has no search module
+        missing = sorted(needed.difference(as_strings(target_reply)))
+        if missing and not isinstance(target_reply, Rejected):
             noun = "indexes" if len(missing) > 1 else "index"
             indexes = f"{noun} {join_few(missing)}"
             message = f"{target} lacks the search {indexes}, so searches may miss the keys that move to it."

@@ -77,13 +77,14 @@ async def wait_until_unused(
             if latest == counts:
                 return False
     report(Note(f"waiting up to {duration(max_seconds)} for clients to leave {join_few(names)}"))
-    since = start
-    while now() < min(since + quiet_seconds, start + max_seconds):
+    quiet_since = start
+    end = start + max_seconds
+    while now() < min(quiet_since + quiet_seconds, end):
         await asyncio.sleep(POLL_SECONDS)
         latest = await redirections()
         if latest != counts:
             counts = latest
-            since = now()
+            quiet_since = now()
     return True
 
 
@@ -104,7 +105,8 @@ async def _may_have_clients(fleet: Asker, name: str) -> bool:
     reply = await _ask_or_none(fleet, name, ("CLIENT", "LIST"))
     if reply is None or isinstance(reply, Rejected):
         return True
-    return any(map(is_from_application, as_text(reply).splitlines()))
+    clients = as_text(reply).splitlines()
+    return any(map(is_from_application, clients))
 
 
 async def _ask_or_none(fleet: Asker, name: str, command: Command) -> Reply:

@@ -108,8 +108,11 @@ def _start_command(argv: Sequence[str], descriptors: Sequence[int]) -> subproces
     for signum in signums:
         old_handlers[signum] = signal.signal(signum, signal.SIG_IGN)
     try:
+        stderr_descriptor = 2
         wrapper = (sys.executable, "-I", "-S", "-c", _WRAPPER_SCRIPT)
-        return subprocess.Popen([*wrapper, *argv], stdin=subprocess.DEVNULL, stdout=2, pass_fds=descriptors)
+        return subprocess.Popen(
+            [*wrapper, *argv], stdin=subprocess.DEVNULL, stdout=stderr_descriptor, pass_fds=descriptors
+        )
     finally:
         for signum, handler in old_handlers.items():
             signal.signal(signum, handler)

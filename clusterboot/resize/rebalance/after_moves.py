@@ -75,7 +75,8 @@ class DiskUpdate:
 
     async def _stale_drained_nodes(self, views: Views) -> list[Persistence]:
         """Return the nodes without slots whose dump.rdb still has the keys that they gave up."""
-        drained = await self._read(view for view in views.values() if not views.primary_of(view).me.slots)
+        without_slots = [view for view in views.values() if not views.primary_of(view).me.slots]
+        drained = await self._read(without_slots)
         senders = {disk.view.name for disk in drained if disk.may_have_sent_keys}
 
         def is_stale(disk: Persistence) -> bool:
@@ -85,7 +86,8 @@ class DiskUpdate:
                 return True
             # No field shows that a SAVE came after an atomic move, but a rerun must not save again and again.
             unsaved = disk.has_unsaved_writes or "cmdstat_save" not in disk.info
-            return views.primary_of(disk.view).name in senders and disk.has_stale_rdb and unsaved
+            shard_may_have_sent = views.primary_of(disk.view).name in senders
+            return shard_may_have_sent and disk.has_stale_rdb and unsaved
 
         return [disk for disk in drained if is_stale(disk)]
 
@@ -96,7 +98,10 @@ class DiskUpdate:
         sources = self._saves.sources
         disks = await self._read(view for view in views.primaries if view.name not in sources)
         targets = (disk.view for disk in disks if disk.may_have_received_keys and disk.has_unsaved_writes)
-        return {name for view in targets for name in views.shard_of(view)} & serving_nodes(views)
+        names: set[str] = set()
+        for view in targets:
+            names |= views.shard_of(view)
+        return names & serving_nodes(views)
 
     async def _rewrite_wrong_aofs(self, views: Views) -> None:
         """Rewrite the AOFs that may have wrong copies of moved keys.
@@ -123,4 +128,6 @@ async def _has_wrong_aof(fleet: Asker, disk: Persistence) -> bool:
     if disk.config.get(AOF_PREAMBLE) == "yes" or not disk.has_executed("cluster|syncslots"):
         return False
     [jobs] = await fleet.ask(disk.view.name, LIST_JOBS)
-    return isinstance(jobs, Rejected) or any(job["operation"] == "IMPORT" for job in job_fields(jobs))
+    if isinstance(jobs, Rejected):
+        return True  # an import cannot be ruled out
+    return any(job["operation"] == "IMPORT" for job in job_fields(jobs))

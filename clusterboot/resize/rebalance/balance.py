@@ -139,9 +139,10 @@ async def _oversized_warnings(run: Run, goal: Goal, contents: SlotUsage) -> list
         if owner is None:
             continue  # the owner has just failed
         key = await describe_top_key(run.fleet, owner, slot, contents, read_only=run.dry_run)
-        part = 100 * contents.sizes[slot] / sum(contents.sizes.values())
+        slot_percent = 100 * contents.sizes[slot] / sum(contents.sizes.values())
         key_remark = f"; {key}" if key else ""
-        message = f"slot {slot} on {owner.name} alone accounts for {part:.0f}% of {_LABELS[contents.by]}, "
+        measure = _LABELS[contents.by]
+        message = f"slot {slot} on {owner.name} alone accounts for {slot_percent:.0f}% of {measure}, "
         message += f"but a primary's share is {share:.0f}%, so moving slots cannot help{key_remark}."
         hint = "split this key, rename the keys in this slot, or spread them over several hash tags"
         warnings.append(warning("slot-too-big", message, owner.name, hint=hint))

@@ -53,6 +53,7 @@ async def detach(
             if failures:
                 raise NodeFailed(*failures)
             await _check_spare(fleet, step)
+        # Zero seconds allow only one attempt, which directly follows the check.
         await send_or_fail(actor, [step], views, seconds=0.0, then=commands_after_reset(disk))
         warn(await persist(fleet, disk, disk.commands_after_reset))
 
@@ -63,8 +64,10 @@ def was_interrupted(step: Detach, views: Views) -> bool:
     Those members would reject the replica for a minute.
     """
     replica = views[step.node]
-    members = (views[views.name_by_id[peer.id]] for peer in replica.peers if peer.id in views.name_by_id)
-    return step.changes_id and any(member.line_for(replica.id) is None for member in members)
+    if not step.changes_id:
+        return False
+    members = [views.name_by_id[peer.id] for peer in replica.peers if peer.id in views.name_by_id]
+    return any(views[name].line_for(replica.id) is None for name in members)
 
 
 async def _check_spare(fleet: Asker, step: Detach) -> None:

@@ -48,7 +48,7 @@ class FrozenTargets:
         views = self._run.views
         for name, replica in views.items():
             if replica.me.primary_id == target.id and name not in self._watchers:
-                self._candidates[name] = Candidate(replica, target)
+                self._candidates[name] = Candidate(replica, primary=target)
                 self._watchers[name] = asyncio.create_task(self._protect_if_elected(replica, target, views))
 
     def check(self, views: Views) -> None:
@@ -57,10 +57,9 @@ class FrozenTargets:
         raise_problems(lost_writes_problem(candidate, views) for candidate in self._candidates.values())
         # Equal epochs may not be resolved yet, so a target stays suspect until it has stepped down.
         primaries = {view.name for view in views.primaries}
-        candidates = self._candidates.items()
-        self._candidates = {
-            name: candidate for name, candidate in candidates if candidate.primary.name in primaries
-        }
+        for name, candidate in list(self._candidates.items()):
+            if candidate.primary.name not in primaries:
+                del self._candidates[name]
 
     def _stop_watching(self) -> None:
         for task in self._watchers.values():
@@ -73,7 +72,7 @@ class FrozenTargets:
 
         await asyncio.sleep(_WATCH_SECONDS)
         await poll_while(is_waiting, pause=_WATCH_SECONDS)
-        self._candidates[replica.name] = Candidate(replica, target, elected=True)
+        self._candidates[replica.name] = Candidate(replica, primary=target, elected=True)
         with suppress(TimeoutError):
             async with asyncio.timeout(_PROTECT_SECONDS):
                 protected = await self._protect(replica, target, views)
@@ -102,15 +101,21 @@ class FrozenTargets:
 
     async def _raise_epoch_twice(self, elected: View, other: View) -> bool:
         """Raise the epoch of `other`, and then that of `elected`. Returns whether that has worked."""
-        for ahead, behind in ((elected, other), (other, elected)):
-            epoch = await self._read_epoch(ahead, "cluster_my_epoch")
-            tell_epoch = partial(self._tell_epoch, ahead, behind, epoch)
-            unheard = await poll_while(tell_epoch, GOSSIP_SECONDS)
-            if unheard:
-                return False
-            if not await self._is_primary(behind):
-                return False
-            await ask_or_raise(self._run.fleet, behind.name, ("CLUSTER", "BUMPEPOCH"))
+        raised = await self._raise_epoch(other, above=elected)
+        if not raised:
+            return False
+        return await self._raise_epoch(elected, above=other)
+
+    async def _raise_epoch(self, view: View, *, above: View) -> bool:
+        """Give a primary a higher epoch than that of `above`. Returns whether that has worked."""
+        epoch = await self._read_epoch(above, "cluster_my_epoch")
+        tell_epoch = partial(self._tell_epoch, sender=above, receiver=view, epoch=epoch)
+        unheard = await poll_while(tell_epoch, GOSSIP_SECONDS)
+        if unheard:
+            return False
+        if not await self._is_primary(view):
+            return False
+        await ask_or_raise(self._run.fleet, view.name, ("CLUSTER", "BUMPEPOCH"))
         return True
 
     async def _tell_epoch(self, sender: View, receiver: View, epoch: int) -> bool:

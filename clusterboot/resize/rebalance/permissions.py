@@ -63,17 +63,22 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
     """Yield (node, probe) for each command needed. `unserved` means that clients cannot reach some keys."""
     stages = goal.stages
     views = goal.views
-    kinds = {type(step) for stage in stages for step in stage}
-    detaches = [step for stage in stages for step in stage if isinstance(step, Detach)]
+    steps = [step for stage in stages for step in stage]
+    kinds = {type(step) for step in steps}
+    detaches = [step for step in steps if isinstance(step, Detach)]
     measured = balances_by_contents(run.topology, views)
     # Keys in open slots and unreachable keys are always copied, even if the servers can migrate atomically.
     copies = needs_settling(views) or unserved
     # If replicas change primaries in the last stage, slots may have to move afterward.
-    replicates_last = bool(stages) and isinstance(stages[-1][0], Replicate)
+    replicates_last = False
+    if stages:
+        last_stage = stages[-1]
+        replicates_last = isinstance(last_stage[0], Replicate)
     moves = measured or copies or replicates_last or MoveSlots in kinds
     # Redis needs no job permissions: if the user may not start migration tasks, slots are copied instead.
     valkeys = (view for view in views.values() if view.kind == "valkey")
-    job_nodes = {view.name for view in valkeys if not non_atomic_reason(view, view)}
+    # A node supports jobs if it could use them with a node like itself.
+    job_nodes = {view.name for view in valkeys if not non_atomic_reason(source=view, target=view)}
     common: list[Command] = []
     if any(view.me.is_replica for view in views.values()):
         common.append(("INFO",))
@@ -83,15 +88,17 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
         common += _FAILOVER
     if run.members.leaving.leavers or any(step.changes_id for step in detaches):
         common += _LEAVE
-    if not all(step.stays_member for step in detaches):
+    if any(not step.stays_member for step in detaches):
         common += _JOIN
     if moves:
         common += _COPY_FUNCTIONS
     if measured:
         common += _MEASURE_SLOTS
-    if copies or (moves and job_nodes != views.keys()):
+    moves_without_jobs = moves and job_nodes != views.keys()
+    if copies or moves_without_jobs:
         common += _COPY_KEYS
-    if any(view.databases.keys() - {0} for view in views.values()):
+    uses_other_databases = any(view.databases.keys() - {0} for view in views.values())
+    if uses_other_databases:
         common.append(("SELECT", "x"))
     by_load = measured and run.topology.balance == "load"
     for name, view in views.items():

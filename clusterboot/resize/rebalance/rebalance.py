@@ -183,7 +183,7 @@ class Rebalance(NoRebalance):
         if not self._begun and self.has_work(goal):
             loaded = open_slots.lone_nodes_with_keys(goal.views)
             self._mover.merge.nodes |= loaded
-            if not (loaded or needs_sync_first(goal)):
+            if not loaded and not needs_sync_first(goal):
                 return self.begin
         # Forming turns drained primaries into replicas, and their syncs overwrite their files.
         return self._saves.work_before(goal.plan.steps, goal.views)
@@ -195,7 +195,8 @@ class Rebalance(NoRebalance):
         counts in the background instead.
         """
         adding = any(isinstance(step, AddSlots) for step in goal.plan.steps)
-        if self._run.dry_run or adding or not goal.plan.meets:
+        can_count_later = goal.plan.meets and not adding
+        if self._run.dry_run or not can_count_later:
             loaded = (view for view in goal.views.primaries if not view.copy_of)
             self._unserved = await count_unserved_keys(self._run.fleet, loaded)
         return self._unserved or {}
@@ -207,7 +208,7 @@ class Rebalance(NoRebalance):
         """
         run = self._run
         views = goal.views
-        if not (run.dry_run and self.has_work(goal)):
+        if not run.dry_run or not self.has_work(goal):
             return []
         jobs = await running_jobs(run.fleet, views)
         return foreign_job_refusals(jobs, views) if jobs else []
@@ -231,7 +232,7 @@ class Rebalance(NoRebalance):
                 goal = await measure_slots(run, goal)
             else:
                 # This run balances by slot count, even if clients start writing.
-                self.contents = SlotUsage(run.topology.balance, {})
+                self.contents = SlotUsage(by=run.topology.balance, keys={})
         moves = _move_steps(chain(*goal.stages))
         if moves:
             receiving = _receiving_nodes(moves, goal, run.topology.leaving)
@@ -264,10 +265,14 @@ class Rebalance(NoRebalance):
         successors = (view for view in views.primaries if view.me.importing and was_promoted(view))
         if any(claims_abandoned_imports(view) for view in successors):
             return  # the former target may be among the unreachable members
-        if one_cluster and is_open and not preflight.node_refusals(reachable, views, ids.values()):
-            with suppress(ClusterbootError):  # the run should report the unreachable members instead
-                await run.acquire_lock(views)
-                await settle_slots(run.fleet, views, views, self._mover)
+        if not one_cluster or not is_open:
+            return
+        if preflight.node_refusals(reachable, views, ids.values()):
+            return
+        with suppress(ClusterbootError):  # the run should report the unreachable members instead
+            await run.acquire_lock(views)
+            reachable_names = views.keys()
+            await settle_slots(run.fleet, reachable_names, views, self._mover)
 
     async def begin(self, goal: Goal) -> Goal:
         """Lock out other rebalances, finish what a killed run left behind, and return the updated goal.
@@ -287,7 +292,8 @@ class Rebalance(NoRebalance):
         if unserved_keys is None:
             self._unserved_task = asyncio.ensure_future(self._count_unserved_later(goal.views))
             run.exit_stack.callback(self._unserved_task.cancel)
-        goal = await self._settle(goal, unserved_keys or {})
+            unserved_keys = {}  # with None, `_settle` would count them right now
+        goal = await self._settle(goal, unserved_keys)
         self._mover.joined = frozenset(name for name, view in goal.views.items() if len(view.peers) == 1)
         return goal
 
@@ -326,18 +332,22 @@ class Rebalance(NoRebalance):
         be removed.
         """
         stuck = self._mover.stuck
-        first = goal.stages[0] if goal.stages else ()
-        if stuck and all(self._moves_only_stuck_slots(step) for step in first):
-            raise error_from(dict.fromkeys(stuck.values()))  # without duplicates
+        stage = goal.stages[0] if goal.stages else ()
+        if stuck:
+            other_work = [step for step in stage if not self._moves_only_stuck_slots(step)]
+            if not other_work:  # also after the last stage
+                raise error_from(dict.fromkeys(stuck.values()))  # without duplicates
         self._saves.check_targets(goal.views)
         if not _move_steps(chain(*goal.stages)):
             if work := self._saves.work_after_moves(goal.views):
                 return work
             if self._disk_update.due:
                 return self._disk_update
-        if goal.stages:
-            return self._saves.work_before(first, goal.views) or self._run_stage
-        return self._retired_servers.next_work()
+        if not goal.stages:
+            return self._retired_servers.next_work()
+        if work := self._saves.work_before(stage, goal.views):
+            return work
+        return self._run_stage
 
     def _moves_only_stuck_slots(self, step: Step) -> bool:
         return isinstance(step, MoveSlots) and set(step.slots) <= self._mover.stuck.keys()
@@ -365,7 +375,8 @@ class Rebalance(NoRebalance):
             unserved_keys = None
             with suppress(NodeFailed):  # `settle_slots` asks again
                 unserved_keys = await task
-            if unserved_keys != {}:
+            has_count_failed = unserved_keys is None
+            if has_count_failed or unserved_keys:
                 return await self._settle(goal, unserved_keys)
         if isinstance(stage[0], Forget | Reset):
             run.report(Phase("retire", describe_stage(stage)))
@@ -379,7 +390,9 @@ class Rebalance(NoRebalance):
             finally:
                 moved = self._mover.moved.slots - moved_before
                 self.unfinished = unfinished_problem(goal.stages, moved)
-                self.all_moved = len(goal.stages) == 1 and moved > 0 and moved == slot_count(stage)
+                is_last_stage = len(goal.stages) == 1
+                has_moved_its_slots = moved > 0 and moved == slot_count(stage)
+                self.all_moved = is_last_stage and has_moved_its_slots
         except Refused as refused:
             raise error_from(await self._refusal_causes(refused, goal.views)) from refused
         except NodeFailed as failed:
@@ -392,14 +405,16 @@ class Rebalance(NoRebalance):
             jobs = await running_jobs(run.fleet, views)
             changed = jobs or _identities(views) != identities or setslot_rejected
             if not changed or self._failed_stages > _MAX_FAILED_STAGES:
-                raise failed from failed.__cause__
+                raise failed from failed.__cause__  # with its original cause
             goal = accept_goal(run, goal_for(run, views))
             return await self._settle(goal)
         goal = await poll_goal(run)
         self.unfinished = None
         # A failover may have left keys on a node that does not own their slots.
         unsettled = self._mover.failed_over or open_slots.slotless_nodes_with_keys(goal.views)
-        return await self._settle(goal) if unsettled else goal
+        if unsettled:
+            return await self._settle(goal)
+        return goal
 
     async def _refusal_causes(self, refused: Refused, views: Views) -> Sequence[Problem]:
         """Return the problems that best explain why a stage was refused."""
@@ -419,8 +434,9 @@ class Rebalance(NoRebalance):
         if isinstance(first, Failover):
             await fail_over(run.fleet, run.actor, first, views, self._report_waiting)
         elif isinstance(first, Detach):
-            self.new_ids |= {step.node for step in _detach_steps(stage) if step.changes_id}
-            await detach(run.fleet, run.actor, _detach_steps(stage), views, run.warn, run.report)
+            detaches = _detach_steps(stage)
+            self.new_ids |= {step.node for step in detaches if step.changes_id}
+            await detach(run.fleet, run.actor, detaches, views, warn=run.warn, report=run.report)
         elif isinstance(first, Replicate):
             steps = _replicate_steps(stage)
             for step in steps:
@@ -486,8 +502,12 @@ def _receiving_nodes(moves: Iterable[MoveSlots], goal: Goal, leaving: Container[
     """Return the targets of `moves`, and the replicas that they have in the end."""
     targets = {step.peer for step in moves}
     places = apply_steps(goal.target.places, chain(*goal.stages))
-    names = (name for name, place in places.items() if (place.primary or name) in targets)
-    return [goal.views[name] for name in names if name not in leaving]
+    receiving = []
+    for name, place in places.items():
+        shard_primary = place.primary or name
+        if shard_primary in targets and name not in leaving:
+            receiving.append(goal.views[name])
+    return receiving
 
 
 def _takeover_steps(goal: Goal) -> list[TakeOver]:

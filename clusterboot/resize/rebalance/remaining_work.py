@@ -13,7 +13,12 @@ from clusterboot.errors import Problem
 def describe_stage(stage: Sequence[Step], moved: int = 0) -> str:
     """Describe what a stage has left to do. `moved` is the number of its slots that have already moved."""
     first = stage[0]
-    nodes = (step.peer if isinstance(step, Forget | MoveSlots) else step.node for step in stage)
+    nodes = []
+    for step in stage:
+        if isinstance(step, Forget | MoveSlots):
+            nodes.append(step.peer)  # the node that is forgotten, or that gets the slots
+        else:
+            nodes.append(step.node)
     distinct_nodes = list(dict.fromkeys(nodes))
     names = join_few(distinct_nodes)
     if isinstance(first, MoveSlots):

@@ -66,6 +66,7 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
     look = await _look_and_check(fleet, staying, leavers)
     names = {leaver.id: leaver.name for leaver in leavers}
     running = _running_leavers(leavers)
+    # `names` has every ID to forget. `ids` has the current ID of each server that this run resets.
     ids = {leaver.name: leaver.id for leaver in running if look.views[leaver.name].id == leaver.id}
     waited = await _wait_until_idle(run, ids, look.views)
     if waited:
@@ -101,8 +102,9 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
                 raise NodeFailed.of("not-gone", message, hint=hint)
             views = look.views
             await _forget(actor, views, staying, ids, names)
-            members = {name: ids[name] for name in ids if name in views and not _is_alone(views[name])}
-            new_ids = await _reset(fleet, actor, members, views, disks)
+            answering = [name for name in ids if name in views]
+            to_reset = {name: ids[name] for name in answering if not _is_alone(views[name])}
+            new_ids = await _reset(fleet, actor, to_reset, views, disks)
             ids |= new_ids
             names |= {new_id: name for name, new_id in new_ids.items()}
             quiet_since = now()
@@ -142,7 +144,8 @@ async def _look_and_check(fleet: Asker, staying: Sequence[str], leavers: Sequenc
     # A replica that has just come from another cluster may have the last copy of that cluster's keys.
     own = look.views.only(staying)
     loaded = [view for view in look.views.values() if view.me.is_replica and view.key_count]
-    unsynced = look.views.only({view.name for view in loaded if not view.in_sync} - own.keys())
+    unsynced_names = {view.name for view in loaded if not view.in_sync}
+    unsynced = look.views.only(unsynced_names - own.keys())
     if unsynced:
         losing = await nodes_losing_keys(fleet, own, unsynced)
         problems = list(merged_cluster_problems(own, unsynced, losing))
@@ -222,7 +225,9 @@ async def _forget(
         view = views[name]
         for node_id, peer in names.items():
             # A node cannot forget itself or its own primary. If its primary is retiring, so is the node.
-            if view.line_for(node_id) is not None and node_id not in (view.id, view.me.primary_id):
+            if node_id in (view.id, view.me.primary_id):
+                continue
+            if view.line_for(node_id) is not None:
                 steps.append(Forget(node=name, peer=peer, id=node_id))
     await actor.send(steps, views)
     failures = [actor.unreachable[name] for name in staying if name in actor.unreachable]
@@ -254,9 +259,10 @@ async def _reset(
         # with old functions to a cluster. If the user may not run these commands, the functions stay, and
         # clients have to notice the reset on their own.
         await _ask_or_none(fleet, name, _KILL_CLIENTS, write_disks.FLUSH_FUNCTIONS)
-        await actor.send([Reset(name, ids[name])], views, then=write_disks.commands_after_reset(first_disk))
+        step = Reset(node=name, id=ids[name])
+        await actor.send([step], views, then=write_disks.commands_after_reset(first_disk))
         new_id = await _ask_or_none(fleet, name, _MYID)
-        if new_id not in (None, ids[name]):
+        if new_id is not None and new_id != ids[name]:
             new_ids[name] = str(new_id)
 
     replicas = [name for name in ids if views[name].me.primary_id in ids.values()]

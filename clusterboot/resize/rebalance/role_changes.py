@@ -210,7 +210,9 @@ async def _disagreement(fleet: Asker, views: Views, step: Failover) -> str | Non
     for name, view in look.views.items():
         new = view.line_for(new_id)
         old = view.line_for(old_id)
-        if new is None or old is None or new.is_replica or old.primary_id != new_id or old.slots:
+        knows_new_primary = new is not None and not new.is_replica
+        knows_new_replica = old is not None and old.primary_id == new_id and not old.slots
+        if not knows_new_primary or not knows_new_replica:
             return f"{name} does not yet know that {step.node} took over from {step.peer}"
     if not look.views[step.peer].in_sync:
         return f"{step.peer} is not in sync with {step.node}, its new primary"
@@ -249,7 +251,8 @@ async def move_replicas(
         await boost.borrow([*names, *followers], elections=True, stale_reads=True)
         # Several replicas need the delay to share one snapshot.
         is_alone = len(names) + len(followers) == 1
-        if skip_delay and is_alone and views[primary].config.get(SYNC_DELAY) == DEFAULTS[SYNC_DELAY]:
+        has_default_delay = views[primary].config.get(SYNC_DELAY) == DEFAULTS[SYNC_DELAY]
+        if skip_delay and is_alone and has_default_delay:
             # The second setting keeps the mark valid if the user changes the delay to put syncs on hold.
             await boost.borrow([primary], sync_delay=True, migration=True)
         await send_or_fail(actor, group, views)
@@ -274,14 +277,19 @@ def _possible_migrants(steps: Sequence[Replicate], views: Views) -> list[str]:
     for primary_id, names in replicas.items():
         if len(names) > 1 or primary_id in target_ids:
             migrants.update(names)
+    # `config` is empty on a node that denies CONFIG, where nothing can be borrowed.
     return [name for name, view in views.items() if view.config and name in migrants]
 
 
 def needs_sync_first(goal: Goal) -> bool:
     """Whether a move cannot be checked yet, because one of its nodes is a replica that answers MASTERDOWN."""
-    moves = (step for stage in goal.stages for step in stage if isinstance(step, MoveSlots))
-    views = (goal.views[name] for step in moves for name in (step.node, step.peer))
-    return any(rejects_reads(view) for view in views) and not needs_settling(goal.views)
+    views = goal.views
+    for stage in goal.stages:
+        moves = [step for step in stage if isinstance(step, MoveSlots)]
+        for step in moves:
+            if rejects_reads(views[step.node]) or rejects_reads(views[step.peer]):
+                return not needs_settling(views)
+    return False
 
 
 async def send_or_fail(
@@ -295,14 +303,15 @@ async def send_or_fail(
 
     For `then`, see `Actor.send`.
     """
-    refused = set(steps)
+    pending = set(steps)
 
-    async def send() -> set[CommandStep]:
-        nonlocal refused
-        refused = await actor.send([step for step in steps if step in refused], views, then=then)
-        return refused
+    async def send_pending() -> set[CommandStep]:
+        """Send the steps that no node has accepted yet, and return those that were refused."""
+        nonlocal pending
+        pending = await actor.send([step for step in steps if step in pending], views, then=then)
+        return pending
 
-    await poll_while(send, seconds)
+    refused = await poll_while(send_pending, seconds)
     problems = [actor.rejections[step] for step in refused]
     problems += [actor.unreachable[step.node] for step in steps if step.node in actor.unreachable]
     if problems:
@@ -339,11 +348,11 @@ async def wait_for_resync(fleet: Asker, replica: View, views: Views, helper: Hel
     loss. If the primary changes or the sync stalls, this returns, so that the next look finds out why.
     The replica rejects reads while this waits, because it may have restarted empty or from an old file.
     """
-    primary_name = views.name_by_id.get(replica.me.primary_id or "", "")
-    primary = views.get(primary_name)
-    if primary is None or not replica.key_count:
+    primary_name = views.name_by_id.get(replica.me.primary_id or "")
+    if primary_name is None or not replica.key_count:
         return
-    step = Replicate(replica.name, primary.name)
+    primary = views[primary_name]
+    step = Replicate(node=replica.name, primary=primary.name)
     delay = min(to_int(primary.config.get(SYNC_DELAY, "5")), _STALL_SECONDS)
     deadline = Deadline(delay + _RECONNECT_SECONDS, bounded=False)
 
@@ -352,10 +361,12 @@ async def wait_for_resync(fleet: Asker, replica: View, views: Views, helper: Hel
         deadline.note_progress(*counters, key=stage)
         fields = await read_replication(fleet, primary.name)
         same_history = fields.get("master_replid") == primary.info.get("master_replid")
-        unchanged = stage != "elsewhere" and same_history
-        return reason is not None and unchanged and not deadline.expired
+        if stage == "elsewhere" or not same_history:
+            return False
+        return reason is not None and not deadline.expired
 
     async def same_error(error: BaseException) -> BaseException:
+        """Leave the error as it is, because there is no result to add to it."""
         return error
 
     boost = Boost(fleet, [replica.name], helper)

@@ -157,7 +157,7 @@ async def _hottest_key(fleet: Asker, name: str, slot: int) -> str:
         [hottest] = await fleet.ask(name, _HOTKEYS)
     finally:
         await fleet.ask(name, ("HOTKEYS", "STOP"), ("HOTKEYS", "RESET"))
-    match hottest:
+    match hottest:  # the last field of the only result lists the keys by CPU time, highest first
         case [[*_, "by-cpu-time-us", [str() as key, *_]]]:
             return key
     return ""
@@ -183,9 +183,11 @@ class _NodeSizes:
 
     def is_inaccurate(self, overhead: int) -> bool:
         """Return whether the sample has missed a big key or is not representative."""
-        difference = abs(self.used - self.sizes.total() - overhead * self._key_count)
+        if not self.used:
+            return False  # there is no total to compare with
+        estimate = self.sizes.total() + overhead * self._key_count
         tolerance = _TOLERATED_SHARE * self.used + _TOLERATED_KEY_BYTES * self._key_count
-        return bool(self.used) and difference > tolerance
+        return abs(self.used - estimate) > tolerance
 
     @property
     def _key_count(self) -> int:
@@ -229,16 +231,16 @@ async def _estimate_sizes(fleet: Asker, name: str, database: int, keys: Mapping[
     note_progress = progress_counter("sample", name, database)
     for slots in batches(list(keys), _MAX_SLOTS):
         commands = getkeys_commands(slots, _SAMPLE_KEYS)
-        lists = await ask_in_db(fleet, name, database, *commands, pacing=Pacing(_PIPELINE_DEPTH))
+        lists = await ask_in_db(fleet, name, database, *commands, pacing=Pacing(commands=_PIPELINE_DEPTH))
         listed: list[tuple[int, str]] = []
         for slot, reply in zip(slots, lists, strict=True):
             listed += [(slot, key) for key in as_strings(reply)]
         for batch in batches(listed, _PIPELINE_DEPTH):
             key_names = (key for _, key in batch)
             sizes = await ask_per_key(fleet, name, database, "MEMORY USAGE", key_names, asking=False)
-            sized = zip(batch, sizes, strict=True)
-            # None means that the key has just been deleted.
-            samples += [(slot, size) for (slot, _), size in sized if isinstance(size, int)]
+            for (slot, _), size in zip(batch, sizes, strict=True):
+                if isinstance(size, int):  # None means that the key has just been deleted
+                    samples.append((slot, size))
             note_progress()
     return {slot: _extrapolate(sizes, keys[slot]) for slot, sizes in group_pairs(samples).items()}
 

@@ -52,7 +52,8 @@ class RetiredServers:
 
     def report(self) -> StopReport:
         """Return which servers were stopped, which still run, and for which the command is due."""
-        labels = {name: name for name in self._run.members.leaving.empty} | self._handled
+        labels = {name: name for name in self._run.members.leaving.empty}
+        labels.update(self._handled)
         running = tuple(label for name, label in labels.items() if name not in self._stopped)
         due = {}
         if self._command is not None:
@@ -142,12 +143,16 @@ class RetiredServers:
         if any(unwritten):
             return [problem for problem in unwritten if problem]
         look = await look_at(run.fleet, names)
-        in_use = [name for name in names if name in look.away or not look.views.only([name]).fresh]
+        in_use = []
+        for name in names:
+            answers_as_fresh = name not in look.away and look.views.only([name]).fresh
+            if not answers_as_fresh:
+                in_use.append(name)
         if in_use:
             return [_in_use_problem(name) for name in in_use]
         run.report(Note(f"running the stop command for {join_few(names)}"))
         run.deadline.note_progress()
-        seconds = end_of_waiting(inf, run.deadline.end) - now()
+        seconds = end_of_waiting(wait=inf, until=run.deadline.end) - now()  # nearly all the time left
         argv = command.argv(self._nodes[names[0]])
         status = await command.run(argv, seconds)
         run.deadline.note_progress()
@@ -188,8 +193,8 @@ async def _empty_disk(fleet: Asker, name: str, disk: Persistence | None) -> Prob
 
 async def _why_not_stopped(fleet: Asker, before: View, until: float) -> str | None:
     """Wait for a server to exit by `until` and to stay down. Return its state if it does not."""
-    down_since = inf
-    while now() - down_since < _DOWN_SECONDS:
+    down_since: float | None = None
+    while down_since is None or now() - down_since < _DOWN_SECONDS:
         try:
             replies = await fleet.ask(before.name, ("INFO", "server"))
             fields = parse_fields(*replies)
@@ -200,7 +205,10 @@ async def _why_not_stopped(fleet: Asker, before: View, until: float) -> str | No
             down = failed.problems[0].cause in Cause.UNREACHABLE
         if not down and now() >= until:
             return "is still running"
-        down_since = min(down_since, now()) if down else inf
+        if not down:
+            down_since = None
+        elif down_since is None:
+            down_since = now()
         await asyncio.sleep(POLL_SECONDS)
     return None
 
@@ -215,7 +223,8 @@ def _stop_problem(name: str, state: str | None, status: int | None, seconds: flo
     else:
         outcome = "succeeded"
         fix = "make the command stop its service or container"
-    link = "and" if state and status != 0 else "but"
+    have_both_failed = state is not None and status != 0
+    link = "and" if have_both_failed else "but"
     server_state = state or "has stopped"
     message = f"the stop command for {name} {outcome}, {link} the server {server_state}."
     hint = f"stop the server now, because its clients get CLUSTERDOWN. Or {fix}, and rerun"

@@ -61,7 +61,7 @@ class TakeoverStage:
         self._topology = run.members.listed
         self._names = [node.name for node in self._topology.all_nodes]
         self._gone: dict[str, str] = {}  # names by ID
-        self._last_look = Look(Views(), {})
+        self._last_look = Look(views=Views(), away={})
 
     async def goal(self) -> Goal | None:
         """Return a goal in which replicas replace the lost primaries, or None if no takeover is needed.
@@ -190,11 +190,13 @@ class TakeoverStage:
         if nodes and not matching:
             # The node's address has changed, and the members still list the old one.
             ids = away_node_ids(self._topology, views, self._last_look.away, run.fleet.ip)
-            matching = [node_id for node_id in addresses if node_id == ids.get(nodes[0].name)]
+            old_id = ids.get(nodes[0].name)
+            if old_id in addresses:
+                matching.append(old_id)
         gone = [node_id for node_id in matching if node_id not in views.name_by_id]
         name = nodes[0].name if nodes else given
         if gone:
-            return dict.fromkeys(gone, name)
+            return dict.fromkeys(gone, name)  # several IDs may have had this address
         return {node_id: name for node_id in matching if node_id in member_ids}
 
     async def _remaining_steps(self) -> list[TakeOver]:
@@ -218,7 +220,8 @@ class TakeoverStage:
             )
             steps.append(step)
         others = [_address_or_id(lost) for lost in self._lost_primaries() if lost.id not in self._gone]
-        if others and not all(step.votes for step in steps):
+        lacks_majority = any(not step.votes for step in steps)
+        if others and lacks_majority:
             raise _others_missing_error(others)
         return steps
 
@@ -239,8 +242,10 @@ class TakeoverStage:
             away = self._last_look.away.get(name)
             # If members list the node without an address, another server has taken its address.
             moved = any("noaddr" in line.flags for line in lines.values())
-            if away is not None and away.cause not in Cause.MAYBE_DEAD and not moved:
-                raise Refused(_alive_refusal(name, "is still running"), away._replace(exit=Exit.REFUSED))
+            if away is not None and not moved:
+                is_running = away.cause not in Cause.MAYBE_DEAD
+                if is_running:
+                    raise Refused(_alive_refusal(name, "is still running"), away._replace(exit=Exit.REFUSED))
             witnesses = [witness for witness, line in lines.items() if line.healthy]
             if witnesses:
                 self._run.report(Note(f"waiting until {name} is no longer seen by {join_few(witnesses)}"))
@@ -286,13 +291,14 @@ class TakeoverStage:
         sent = {done.step.node for done in run.actor.done}
         members = self._members()
         for step in planned:
-            if step.node not in sent and step.node in members and not members[step.node].me.is_replica:
+            is_primary = step.node in members and not members[step.node].me.is_replica
+            if is_primary and step.node not in sent:
                 run.actor.done.append(StepDone(step))
         back = self._move_back_steps(empty_replicas)
         await move_replicas(run.fleet, run.actor, run.boost, back, members, run.deadline.note_progress)
         await run.boost.revert_borrowed({*empty_replicas, *members})
         await self._look()  # also confirms that the original settings are back
-        self._publish_goal()
+        self._publish_goal()  # `result_so_far` reads it from the run
         run.rebalance.taken_over = result_so_far(run)
         run.set_goal(None)
         run.record_look(self._last_look.views, self._last_look.away)
@@ -366,7 +372,7 @@ class TakeoverStage:
         """Return whether a member flags each lost node that it knows as failed, or as having no address."""
         for node_id in self._gone:
             line = view.line_for(node_id)
-            if line and "fail" not in line.flags and "noaddr" not in line.flags:
+            if line and line.flags.isdisjoint({"fail", "noaddr"}):
                 return False
         return True
 
@@ -433,7 +439,8 @@ class TakeoverStage:
         ids = own_views.id_by_name | away_node_ids(self._topology, views, away, run.fleet.ip)
         judge = Judge(target, ids, mesh_only=True)
         verdict = judge.verdict(own_views, away)
-        served = served_slots(own_views, verdict.nodes, {ids[name]: True for name in away})
+        unresponsive = {ids[name]: True for name in away}
+        served = served_slots(own_views, verdict.nodes, away=unresponsive)
         goal = Goal(views=own_views, target=target, judge=judge, plan=Plan(steps=tuple(steps), groups=1))
         run.record_look(own_views, away, verdict._replace(served=served))
         run.set_goal(goal)

@@ -42,7 +42,8 @@ def lost_writes_problem(candidate: Candidate, views: Views) -> Problem | None:
 def _has_won_election(before: View, after: View) -> bool:
     """Return whether most primaries have voted for a replica between two views of it."""
     votes = to_int(after.cluster.get(VOTES, "")) - to_int(before.cluster.get(VOTES, ""))
-    return votes > to_int(before.cluster.get("cluster_size", "")) // 2
+    voters = to_int(before.cluster.get("cluster_size", ""))
+    return votes > voters // 2
 
 
 def low_epoch_warning(elected: str, former: str) -> Problem:

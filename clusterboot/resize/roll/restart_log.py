@@ -33,9 +33,8 @@ class RestartLog:
         """Return the setup of a node that is about to restart."""
         setup = await self._read(view)
         # Clients that only read from this replica show up nowhere else once it has restarted.
-        in_use = await users_in_use(
-            self._fleet, {view.name: setup.users}, warn=lambda notes: None, seconds=0.0
-        )
+        wanted = {view.name: setup.users}
+        in_use = await users_in_use(self._fleet, wanted, warn=lambda notes: None, seconds=0.0)  # one sample
         self._own_users = in_use[view.name]
         if view.me.is_replica:  # after a failover, its primary will log in to it as this user
             self._own_users.add(view.config.get("masteruser", ""))
@@ -61,7 +60,8 @@ class RestartLog:
         all_in_use = self._own_users.union(*in_use.values())
         needed = sorted(user for user in lost if user in all_in_use)
         unused = [user for user in lost if user not in needed]
-        self._losses = restarts.loss_warnings(before, after, unused) | self._losses
+        new_losses = restarts.loss_warnings(before, after, unused)
+        self._losses = new_losses | self._losses  # an earlier warning about the same loss wins
         self.warnings.add(self._losses.values())
         raise_problems(restarts.lost_user_problem(before.view.name, user, lost[user]) for user in needed)
 

@@ -40,7 +40,8 @@ def restarted_nodes(
     newest = max(versions.values())
     upgraded = frozenset(name for name, version in versions.items() if version == newest)
     if since is not None:
-        return frozenset(name for name in upgraded if 0 <= views[name].uptime <= now - since)
+        max_uptime = now - since
+        return frozenset(name for name in upgraded if 0 <= views[name].uptime <= max_uptime)
     if named or len(upgraded) == len(versions):
         return frozenset()
     return upgraded
@@ -79,7 +80,9 @@ def plan_restarts(topology: Topology, views: Views, done: Collection[str]) -> tu
     def order(primary: str) -> tuple[bool, bool, int]:
         replicas = shards[primary]
         position = min(positions[name] for name in (primary, *replicas))
-        return primary not in done, bool(replicas), position
+        needs_restart = primary not in done
+        has_replicas = bool(replicas)
+        return needs_restart, has_replicas, position  # False sorts first
 
     steps: list[Step] = []
     for primary in sorted(shards, key=order):
@@ -95,7 +98,8 @@ def _shard_steps(
         return
     has_slots = bool(views[primary].me.slots)
     if has_slots and replicas:
-        yield Failover(_successor(replicas, views, done, barred), primary)
+        successor = _successor(replicas, views, done, barred)
+        yield Failover(node=successor, peer=primary)
     yield Restart(primary, emptied=has_slots and not replicas)
 
 
@@ -112,7 +116,7 @@ def _successor(replicas: list[str], views: Views, done: Collection[str], barred:
         is_valkey, version = _version(views[name]) if name in done else newest
         major_and_minor = version[:2]
         has_bar = name in barred or is_barred(views[name])
-        return is_valkey, major_and_minor, has_bar, version
+        return is_valkey, major_and_minor, has_bar, version  # the lowest wins, compared in this order
 
     return min(replicas, key=rank)
 
@@ -120,7 +124,9 @@ def _successor(replicas: list[str], views: Views, done: Collection[str], barred:
 def barred_warnings(steps: Iterable[Step], views: Views) -> Iterator[Problem]:
     """Yield a warning for each barred replica that replaces a primary that is not barred."""
     for step in steps:
-        if isinstance(step, Failover) and is_barred(views[step.node]) and not is_barred(views[step.peer]):
+        if not isinstance(step, Failover):
+            continue
+        if is_barred(views[step.node]) and not is_barred(views[step.peer]):
             commands = (call_line([step.peer], "CLUSTER FAILOVER"),)
             hint = "to hand the slots back once 'roll' has finished, run:"
             yield barred_promotion_warning(step.node).with_hint(hint, commands=commands)
@@ -159,7 +165,7 @@ def with_emptied_primary(topology: Topology, views: Views, name: str | None) -> 
 def with_current_slots(topology: Topology, views: Views) -> Topology:
     """Return a topology with the current roles and slots."""
     nodes = []
-    for node in with_emptied_primary(topology, views, None).nodes:
+    for node in with_emptied_primary(topology, views, name=None).nodes:
         if node.role == "replica":
             nodes.append(node)
         else:
@@ -179,7 +185,11 @@ def restart_refusals(
     replicas = Counter(view.me.primary_id for view in views.values() if view.me.is_replica)
     shards = {primary_ids[step.node] for step in steps}
     affected = {name: least for name, least in needed.items() if primary_ids[name] in shards}
-    blocked = [name for name, least in affected.items() if 0 < replicas[primary_ids[name]] <= least]
+    blocked = []
+    for name, least in affected.items():
+        replica_count = replicas[primary_ids[name]]
+        if replica_count > 0 and replica_count - 1 < least:  # one replica is down while it restarts
+            blocked.append(name)
     if blocked:
         yield _writes_refusal(blocked, views)
     after_failover = {step.peer: step.node for step in steps if isinstance(step, Failover)}

@@ -27,10 +27,9 @@ _SERVER_STEPS = {
 
 async def failed_command_problem(fleet: Asker, before: View, status: int) -> Problem:
     """Return the problem for a command that failed, with the state in which it left the server."""
-    away = await _why_not_back(fleet, before)
-    if away and away[0].cause is Cause.HUNG_UP:  # that may have been the connection to the old process
-        away = await _why_not_back(fleet, before)
-    problem = away[0] if away else None
+    problem, _ = await _why_not_back(fleet, before)
+    if problem and problem.cause is Cause.HUNG_UP:  # that may have been the connection to the old process
+        problem, _ = await _why_not_back(fleet, before)
     step = None
     hint = "fix the command (see its output), and finish its work on this node by hand"
     if problem is None or problem.cause is Cause.LOADING:
@@ -73,10 +72,9 @@ async def wait_until_back(fleet: Asker, before: View, seconds: float, report: Re
     deadline = Deadline(seconds, bounded=False)
     reported: set[str] = set()
     while True:
-        away = await _why_not_back(fleet, before)
-        if away is None:
+        problem, loaded = await _why_not_back(fleet, before)
+        if problem is None:
             return
-        problem, loaded = away
         if problem.cause is Cause.LOADING:
             waits_for = "has loaded its data"
         elif problem.kind is Kind.NOT_RESTARTED:
@@ -95,8 +93,8 @@ async def wait_until_back(fleet: Asker, before: View, seconds: float, report: Re
         await asyncio.sleep(_POLL_SECONDS)
 
 
-async def _why_not_back(fleet: Asker, before: View) -> tuple[Problem, int] | None:
-    """Return why a server is not back yet and how many bytes it has loaded, or None once it is back."""
+async def _why_not_back(fleet: Asker, before: View) -> tuple[Problem | None, int]:
+    """Return why a server is not back yet (None once it is), and its bytes so far if it is loading."""
     name = before.name
     try:
         replies = await fleet.ask(name, ("INFO", "server"), INFO_PERSISTENCE)
@@ -112,4 +110,4 @@ async def _why_not_back(fleet: Asker, before: View) -> tuple[Problem, int] | Non
         return node_problem("not-restarted", message, name, hint=hint, kind=Kind.NOT_RESTARTED), 0
     if fields.get("loading") == "1":
         return loading_problem(name), to_int(fields.get("loading_loaded_bytes", ""))
-    return None
+    return None, 0

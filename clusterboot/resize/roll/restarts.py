@@ -24,7 +24,7 @@ _ALIASES = {
 }
 _ROLE_SETTINGS = ("replicaof", "slaveof")
 _WIDEST_RULES = {"+": "+@all", "~": "~*", "%": "~*", "&": "&*"}
-_ACL_LIST = call_line((), "ACL LIST")
+_ACL_LIST = call_line(names=(), command="ACL LIST")
 
 
 class Setup(NamedTuple):
@@ -68,13 +68,19 @@ def _user_changes(before: Setup, after: Setup) -> Iterator[str]:
             yield f"user {name}: rules may differ"
 
 
+def _usual_name(setting: str) -> str:
+    any_alias = "|".join(_ALIASES)
+    return re.sub(any_alias, lambda match: _ALIASES[match.group()], setting)
+
+
 def _setting_changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[str]:
     # A setting that only one of two versions has is no change.
     changed = {name for name in before.keys() & after.keys() if before[name] != after[name]}
     for name in sorted(changed.difference(_ROLE_SETTINGS)):
-        usual_name = re.sub("|".join(_ALIASES), lambda match: _ALIASES[match[0]], name)
-        if usual_name != name and usual_name in before and usual_name in after:
-            continue
+        usual_name = _usual_name(name)
+        is_alias = usual_name != name
+        if is_alias and usual_name in before and usual_name in after:
+            continue  # it is reported under its usual name
         # A name with a dot belongs to a module, which may keep any kind of secret there.
         if may_be_secret(name) or re.search(r"\.|secret|token|seed", name):
             yield f"{name}: changed"
@@ -104,7 +110,8 @@ def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
     for name in sorted(remaining):
         old = before.users[name]
         new = after.users[name]
-        if old.enabled and old.passwords - new.passwords:
+        lost_passwords = old.passwords - new.passwords
+        if old.enabled and lost_passwords:
             yield f"a password of the user {name}"
         kept = new.grants(signs)
         dropped = old.grants(signs) - kept
@@ -123,7 +130,8 @@ def loss_warnings(before: Setup, after: Setup, users: Sequence[str]) -> dict[str
         losses[f"the login of {name_users(users)}"] = "ACL SETUSER"
     old = persistence_of(before.settings)
     new = persistence_of(after.settings)
-    if old and after.settings and new not in (old, "appendonly"):
+    is_as_durable = new in (old, "appendonly")
+    if old and after.settings and not is_as_durable:  # the settings are empty if the node does not show them
         loss = "its AOF (appendonly)" if old == "appendonly" else "its save points (save)"
         losses[loss] = "CONFIG SET"
     warnings = {}

@@ -109,8 +109,9 @@ async def roll(request: RollRequest) -> RollResult:
         result = result._replace(steps=(*result.steps, step))
 
     def add_outcome(error: errors.ClusterbootError) -> None:
-        unfinished = error.partial_result
-        so_far = _with_up_result(result, unfinished) if isinstance(unfinished, UpResult) else result
+        so_far = result
+        if isinstance(error.partial_result, UpResult):
+            so_far = _with_up_result(result, error.partial_result)
         error.partial_result = finish(so_far)
 
     with on_early_exit(add_outcome):
@@ -126,7 +127,8 @@ async def roll(request: RollRequest) -> RollResult:
             skipped |= {name for name in names if name not in request.nodes}
         result = result._replace(left=tuple(name for name in names if name in skipped))
         steps = restart_order.plan_restarts(request.topology, views, skipped)
-        usage = await read_usage(request.fleet, (view.name for view in views.primaries if view.me.slots))
+        owners = [view.name for view in views.primaries if view.me.slots]
+        usage = await read_usage(request.fleet, owners)
         await _check_steps(request, steps, views, log)
         result = await _save_unserved(request, result, views, dry_run=True)
         if request.dry_run:
@@ -150,8 +152,8 @@ async def roll(request: RollRequest) -> RollResult:
                     usage = await _fail_over(request, step, views, log, usage)
                     record(step)
                 else:
-                    drained, views = await _drain(request, step, views, usage)
-                    up_result = await _run_restart(drained, step, views, finished, log, record)
+                    restart_request, views = await _drain(request, step, views, usage)
+                    up_result = await _run_restart(restart_request, step, views, finished, log, record)
                     result = _with_up_result(result, up_result)
                     finished |= {step.node}
                 await log.check_losses(names)
@@ -171,7 +173,7 @@ async def _first_look(request: RollRequest, log: RestartLog) -> UpResult:
 
 async def _move_slots_back(request: RollRequest, views: Views) -> UpResult:
     request.report(Phase("move", "move slots back to match the topology"))
-    topology = restart_order.with_emptied_primary(request.topology, views, None)
+    topology = restart_order.with_emptied_primary(request.topology, views, name=None)
     return await _up(request, topology, rebalance=True)
 
 
@@ -227,7 +229,10 @@ def _can_roll(verdict: Verdict) -> bool:
 
     Restarting such a node does no harm, and the restart may be meant to give it more memory.
     """
-    return verdict.ready or {reason.kind for reason in verdict.reasons} == {Kind.MEMORY_FULL}
+    if verdict.ready:
+        return True
+    kinds = {reason.kind for reason in verdict.reasons}
+    return kinds == {Kind.MEMORY_FULL}
 
 
 async def _check_steps(
@@ -269,8 +274,8 @@ async def _fail_over(
         usage = {**usage, **new_usage}
     await check_users(request.fleet, request.topology, views, [step], log.warnings.add, acted=True)
     log.warnings.add(restart_order.barred_warnings([step], views))
-    actor = Actor(request.fleet, lambda event: None)
-    await fail_over(request.fleet, actor, step, views, lambda why: request.report(Note(why)))
+    actor = Actor(request.fleet, report=lambda event: None)
+    await fail_over(request.fleet, actor, step, views, report_waiting=lambda why: request.report(Note(why)))
     return usage
 
 
