@@ -105,7 +105,8 @@ def free_ports(count: int, taken: Collection[int] = ()) -> list[int]:
     free: list[int] = []
     for port in random.sample(PORTS, len(PORTS)):
         pair = {port, port + BUS_OFFSET}
-        if used.isdisjoint(pair) and not any(bind_error(HOST, number) for number in pair):
+        is_free = used.isdisjoint(pair) and not any(bind_error(HOST, number) for number in pair)
+        if is_free:
             free.append(port)
             used |= pair
         if len(free) == count:
@@ -139,9 +140,10 @@ def server_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) -
         problems.extend(usage_error(message, hint).problems)
 
     for name, value in settings:
+        sets_default_user = name == "user" and _user_name(value) == "default"
         if name in RESERVED_SETTINGS:
             refuse(f"{name} is set by clusterboot, because {RESERVED_SETTINGS[name]}.")
-        elif name in _AUTH_SETTINGS or (name == "user" and _user_name(value) == "default"):
+        elif name in _AUTH_SETTINGS or sets_default_user:
             what = "the user default" if name == "user" else name
             hint = (
                 "remove it; the auth option sets a random password, and the setting 'user' adds other users"
@@ -184,7 +186,7 @@ class ThrowawayCluster:
             with ExitStack() as on_error:
                 on_error.callback(self.guardian.close)
                 self._start_servers(ports)
-                on_error.pop_all()
+                on_error.pop_all()  # there was no error, so the guardian stays open
         except OSError as error:
             message = f"the servers' directory cannot be used: {os_error_text(error)}."
             hint = "set TMPDIR to a writable directory that has free space"
@@ -256,6 +258,7 @@ class ThrowawayCluster:
         retries = _MAX_RETRIES * len(self._servers) if self.first_port is None else 0
 
         def check(server: Server) -> Server | None:
+            """Return None once the server answers. Otherwise return it, or the server that replaces it."""
             nonlocal retries
             self.guardian.poll()
             index = self._servers.index(server)
@@ -293,7 +296,8 @@ class ThrowawayCluster:
         from clusterboot.wire.client import Fleet
 
         topology = self._write_topology()
-        fleet = Fleet(topology, lambda node: (None, self.password), on_exchange=on_exchange)
+        credential = (None, self.password)  # no username, so the default user logs in
+        fleet = Fleet(topology, lambda node: credential, on_exchange=on_exchange)
         try:
             # `up` needs no helper process to revert lowered settings. If this process is killed, the
             # guardian stops the servers anyway.
@@ -319,7 +323,7 @@ class ThrowawayCluster:
             # CI artifact names cannot contain ":". Using "+" is safe, because no node name contains it.
             name = node.name.replace(":", "+") if named else directory_name(server.host, server.port)
             if (server.directory / LOG).exists():
-                (directory / f"{name}.log").write_text(read_log(server, 0), encoding="utf-8")
+                (directory / f"{name}.log").write_text(read_log(server, offset=0), encoding="utf-8")
 
     def _write_topology(self) -> Topology:
         """Write the cluster's topology file, and return its topology."""
@@ -347,7 +351,8 @@ class ThrowawayCluster:
         first = self.first_port
         if first is None:
             return free_ports(count)
-        if first not in _FIRST_PORTS or first + count - 1 not in _FIRST_PORTS:
+        last = first + count - 1
+        if first not in _FIRST_PORTS or last not in _FIRST_PORTS:
             message = f"{count_of(count, 'node')} cannot start at port {first}: each also needs the port "
             message += f"{BUS_OFFSET} higher, for the cluster bus."
             raise usage_error(message, f"use a first port from 1 to {_FIRST_PORTS.stop - count}")

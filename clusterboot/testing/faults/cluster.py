@@ -74,7 +74,8 @@ class LocalCluster:
         for name in self.servers.keys() - views.keys():
             if saved_line := self.saved_line(name):
                 lines[name] = saved_line
-        claims = [line for line in (*views.lines, *lines.values()) if slot in line.slots]
+        all_lines = (*views.lines, *lines.values())
+        claims = [line for line in all_lines if slot in line.slots]
         owner = max(claims, key=lambda line: line.epoch, default=None)
         for name, line in lines.items():
             if owner and line.id == owner.id:
@@ -137,7 +138,7 @@ class LocalCluster:
         A node omits a replica whose offset was 0 in its last ping, as it is during a full sync.
         """
 
-        async def find_omission() -> str | None:
+        async def find_omission(views: Views) -> str | None:
             replies, _ = await ask_all(views, lambda name: self.fleet.ask(name, ("CLUSTER", "SLOTS")))
             omitted = []
             for name, [reply] in replies.items():
@@ -155,7 +156,7 @@ class LocalCluster:
 
         while True:
             views = await self.settle()
-            reason = await find_omission()
+            reason = await find_omission(views)
             if reason is None:
                 return views
             self.waiting_for = reason
@@ -169,7 +170,10 @@ class LocalCluster:
             line = lister.line_for(subject.id)
             pair = (lister.name, subject.name)
             # If their link is down, they exchange pings as soon as it is back.
-            if line and line.healthy and now() >= self._met_at.get(pair, -inf) + _MEET_SECONDS:
+            if line is None or not line.healthy:
+                continue
+            last_met = self._met_at.get(pair, -inf)
+            if now() >= last_met + _MEET_SECONDS:
                 self._met_at[pair] = now()
                 with suppress(NodeFailed):  # the next look shows it
                     await send_meet(self.fleet, subject, lister)
@@ -183,6 +187,7 @@ class LocalCluster:
             await ask_all(self.names_in("running"), lambda name: boost.borrow([name], sync_delay=True))
 
         async def same_error(error: BaseException) -> BaseException:
+            """Leave the error as it is, because there is no result to add to it."""
             return error
 
         async with revert_on_failure(boost, same_error):

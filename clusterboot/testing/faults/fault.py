@@ -79,7 +79,7 @@ async def _heal(cluster: LocalCluster, _: Fault, deadline: Deadline) -> None:
             topology=cluster.topology,
             fleet=fleet,
             report=lambda _: None,
-            deadline=Deadline(deadline.remaining() - 1),
+            deadline=Deadline(deadline.remaining() - 1),  # so that `up` ends first, and reports its reasons
         )
         result = await up(request)
         raise_problems(result.verdict.reasons)
@@ -121,13 +121,13 @@ async def apply_fault(
     """
     cluster = LocalCluster(topology, fleet, own_servers(file, topology, credentials))
 
-    async def is_locked() -> str | None:
+    async def try_lock(lock: FaultLock) -> str | None:
         acquired = lock.try_acquire()
         return None if acquired else "another fault is still being applied"
 
     with _explain_errors(cluster, fault, deadline), closing(FaultLock(cluster.servers)) as lock:
         async with deadline.enforced():
-            await cluster.wait(is_locked)
+            await cluster.wait(lambda: try_lock(lock))
             # The last fault may have restarted a server.
             cluster.servers = own_servers(file, topology, credentials)
             name = await FAULTS[fault.verb](cluster, fault, deadline)
@@ -154,7 +154,7 @@ def _explain_errors(cluster: LocalCluster, fault: Fault, deadline: Deadline) -> 
             message = f"the servers' directory cannot be used: {os_error_text(error)}."
             raise UsageError.of("state-folder", message, hint="free up space, then retry") from None
     except ClusterbootError as error:
-        error.partial_result = _result(cluster, fault, None, deadline)
+        error.partial_result = _result(cluster, fault, name=None, deadline=deadline)
         raise
 
 

@@ -121,7 +121,8 @@ async def _save_keys(cluster: LocalCluster, server: OwnServer) -> Problem | None
         history = view.info.get("master_replid", "0")
         offset = to_int(view.info.get("master_repl_offset", "0"))
         server.note_saved(Saved(history, offset))
-    if server.saved_offset is not None or has_copy or not view.key_count or server.server.keeps_data:
+    is_on_disk = server.saved_offset is not None or server.server.keeps_data
+    if is_on_disk or has_copy or not view.key_count:
         return None
     hint = f"free up space in {server.directory}, or allow SAVE; to lose the keys, kill the process yourself"
     return unsaved_problem(name, "saving failed and no replica has them, so it was not killed", hint)
@@ -136,7 +137,8 @@ async def resume(cluster: LocalCluster, server: OwnServer) -> None:
     if server.state == "stopped":
         raise impossible(f"{server.name} is stopped, so it cannot be resumed.", "restart it instead")
     if server.saved_offset is not None:
-        _check_shard(cluster, server, (await cluster.look()).views)
+        look = await cluster.look()
+        _check_shard(cluster, server, look.views)
     await revive(cluster, paused=[server])
 
 
@@ -146,8 +148,9 @@ async def restart(cluster: LocalCluster, server: OwnServer) -> None:
         await kill(cluster, server)
     if server.state == "stopped":
         server.check_ports()
-    _check_shard(cluster, server, (await cluster.look()).views)
-    await kill(cluster, server)
+    look = await cluster.look()
+    _check_shard(cluster, server, look.views)
+    await kill(cluster, server)  # a paused server is killed only now that it is known to be able to start
     await revive(cluster, stopped=[server])
 
 
@@ -162,9 +165,11 @@ def _check_shard(cluster: LocalCluster, server: OwnServer, views: Views) -> None
         if line is None or other is server:
             continue
         has_keys = other.state == "paused" or other.has_keys_on_disk
-        if line.primary_id == own.id and has_keys and server.saved_offset is None:
+        is_replica_with_keys = line.primary_id == own.id and has_keys
+        if is_replica_with_keys and server.saved_offset is None:
             message = f"{server.name} stopped without saving, and its replica {name}, which is "
-            raise impossible(f"{message}{other.state}, would lose its keys by copying it.")
+            message += f"{other.state}, would lose its keys by copying it."
+            raise impossible(message)
         # Without a running node to tell it of its successor, it would serve its old keys.
         if shards.replaces(line, own) and not shards.knows_claim(views, line):
             raise impossible(
@@ -185,7 +190,8 @@ async def revive(
             lines = {server.name: cluster.saved_line(server.name) for server in stopped}
             unsaved = {server.name for server in stopped if server.saved_offset is None}
             for names in shards.start_order(lines, unsaved):
-                await _start(cluster, [cluster.servers[name] for name in names], include_new_servers)
+                servers = [cluster.servers[name] for name in names]
+                await _start(cluster, servers, then=include_new_servers)
             await cluster.settle_for_clients()
     finally:
         # Only now, because a server may answer and then exit, for example on a full disk.
@@ -211,7 +217,8 @@ async def _resume(cluster: LocalCluster, servers: Sequence[OwnServer]) -> list[O
     async def kill_if_hung(problem: Problem) -> None:
         # Its writes are still paused, so its saved keys are current.
         server = cluster.servers[problem.node or ""]
-        if problem.cause is Cause.SILENT and server in servers and server.saved_offset is not None:
+        is_hung = problem.cause is Cause.SILENT and server in servers
+        if is_hung and server.saved_offset is not None:
             server.signal(signal.SIGKILL)
             await _wait_for_exit(cluster, server)
             killed.append(server)
@@ -250,7 +257,8 @@ def _is_outdated(cluster: LocalCluster, server: OwnServer, views: Views) -> bool
         offset = cluster.servers[name].saved_offset
         if line is None or offset is None or shards.was_replaced(views, line):
             continue
-        if shards.replaces(line, own) or (line.id == own.primary_id and offset > saved.offset):
+        is_primary_ahead = line.id == own.primary_id and offset > saved.offset
+        if shards.replaces(line, own) or is_primary_ahead:
             return True
     return False
 

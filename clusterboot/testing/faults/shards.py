@@ -29,7 +29,8 @@ def stale_lines(views: Views) -> Iterator[Stale]:
             subject = views[views.name_by_id[line.id]]
             # A replica lists its primary's epoch for itself.
             same_epoch = line.is_replica or line.epoch == subject.me.epoch
-            if not (line.healthy and line.assignment == subject.me.assignment and same_epoch):
+            is_current = line.healthy and line.assignment == subject.me.assignment and same_epoch
+            if not is_current:
                 yield Stale(lister, subject)
 
 
@@ -41,7 +42,10 @@ def corrections(views: Views) -> Iterator[tuple[str, tuple[str, ...]]]:
         for slot, _ in view.me.importing:
             for owner in owners.values():
                 line = view.line_for(owner.id)
-                if slot in owner.me.slots and line and not line.is_replica and slot not in line.slots:
+                if line is None or line.is_replica:
+                    continue  # the node has yet to learn that the owner is a primary
+                has_missed_claim = slot in owner.me.slots and slot not in line.slots
+                if has_missed_claim:
                     yield view.name, ("CLUSTER", "SETSLOT", str(slot), "NODE", owner.id)
         # A replica may keep following its primary after that has become a replica itself.
         followed = views.primary_of(view)
@@ -100,7 +104,8 @@ def was_replaced(views: Views, primary: Peer) -> bool:
 
 def knows_claim(views: Views, primary: Peer) -> bool:
     """Return whether a running node knows the latest epoch of a primary that is down."""
-    return any(line.id == primary.id and line.slots and line.epoch >= primary.epoch for line in views.lines)
+    claims = (line for line in views.lines if line.id == primary.id and line.slots)
+    return any(line.epoch >= primary.epoch for line in claims)
 
 
 def start_order(lines: Mapping[str, Peer | None], unsaved: Container[str]) -> list[list[str]]:
@@ -112,9 +117,10 @@ def start_order(lines: Mapping[str, Peer | None], unsaved: Container[str]) -> li
     """
 
     def rank(name: str) -> tuple[bool, int]:
+        """Return whether it is an unsaved primary, and its number of successors. Lower ranks start first."""
         own = lines[name]
         if own is None or not own.slots:
-            return False, 0
+            return False, 0  # not a primary, so neither applies
         successors = [line for line in lines.values() if line and replaces(line, own)]
         return name in unsaved, len(successors)
 

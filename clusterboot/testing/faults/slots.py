@@ -108,4 +108,4 @@ def _new_mover(cluster: LocalCluster) -> Mover:
         if isinstance(event, Warned):
             cluster.warnings.append(event.problem)
 
-    return Mover(cluster.fleet, report, KeptValues().save)
+    return Mover(cluster.fleet, report, save_value=KeptValues().save)
