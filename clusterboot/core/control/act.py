@@ -38,7 +38,7 @@ def command_for(step: steps.CommandStep, views: Mapping[str, View]) -> Command:
         case steps.Replicate(primary=primary):
             words = ["REPLICATE", views[primary].id]
         case steps.Detach(by=by):
-            words = by.split()
+            words = by.split()  # `by` is the subcommand with its arguments
         case steps.TakeOver():
             # FORCE needs a majority vote, so it cannot split the cluster in two.
             words = ["FAILOVER", "FORCE" if step.votes else "TAKEOVER"]

@@ -117,19 +117,20 @@ class Boost:
         self.high_timeout_ms = timeouts.high_timeout(linked)
         timeout = int(self._low_values[NODE_TIMEOUT])
         start = now()
-        durations: list[float] = []
 
-        async def lower_node(view: View) -> float:
+        async def lower_node(view: View) -> tuple[float, float]:
             node_timeout = await self._lower(view, self._lowered, timeout)
-            durations.append(now() - start)
-            return node_timeout
+            duration = now() - start
+            return node_timeout, duration
 
-        in_effect = await asyncio.gather(*(lower_node(view) for view in views.values()))
+        outcomes = await asyncio.gather(*(lower_node(view) for view in views.values()))
+        in_effect = [node_timeout for node_timeout, _ in outcomes]
+        durations = [duration for _, duration in outcomes]
         # Raise the timeout now. Once nodes flag each other as failing, raising it only prolongs the flags.
         answer_seconds = timeouts.expected_answer_seconds(linked, median(durations))
         await self.adapt_timeouts(answer_seconds, away=())
         if not any(DISKLESS_LOAD in original for original in self._lowered.values()):
-            del self._low_values[DISKLESS_LOAD]
+            del self._low_values[DISKLESS_LOAD]  # the report lists only what was changed
         return max(*in_effect, self.high_timeout_ms / 1000)
 
     async def lower_again(self, views: Iterable[View]) -> None:
@@ -146,6 +147,7 @@ class Boost:
             original = borrowed.original_timers(view, current)
             wanted = borrowed.lowered_values(original, max_timeout, self.high_timeout_ms)
             if wanted is None:
+                # Either a value is too large for the mark, or the node does not show its timeout.
                 key = borrowed.oversized_setting(original) or NODE_TIMEOUT
                 value = original.get(key, "hidden")
                 self._reason = f"{view.name} has {key} {value}, which a run cannot restore"
@@ -223,7 +225,7 @@ class Boost:
             if to_int(original[NODE_TIMEOUT]) > current_ms:
                 low.append(name)
         in_effect = await self._set_timeouts(low, timeout)
-        if not any(in_effect):
+        if not any(in_effect):  # no node took the new timeout
             return None
         self._low_values[NODE_TIMEOUT] = str(timeout)
         return max(in_effect) / 1000
@@ -263,10 +265,11 @@ class Boost:
             return "cluster_state:ok" not in as_text(reply)
 
         with suppress(NodeFailed):
-            await poll_while(is_down, _REJOIN_WAIT_SECONDS, FAST_POLL_SECONDS)
+            await poll_while(is_down, seconds=_REJOIN_WAIT_SECONDS, pause=FAST_POLL_SECONDS)
         reverted_ms = await self._set_timeout(name, original_ms)
         # Without a reply (None), the low timeout may well have been set.
-        return reverted_ms == original_ms and lowered_ms != 0
+        was_rejected = lowered_ms == 0
+        return reverted_ms == original_ms and not was_rejected
 
     async def _set_timeout(self, name: str, timeout: int) -> int | None:
         """Set a new timeout and return it: 0 if it was rejected or left unchanged, None if there is no reply.
@@ -354,10 +357,11 @@ class Boost:
         elif wanted is None:
             refused = f"it has {BARRIER} {original[BARRIER]}, which is too high to save and restore"
         else:
-            before = self._borrowed.get(name)
+            earlier_original = self._borrowed.get(name)
             refused = await self._override(self._borrowed, name, original, wanted)
-            if refused is not None and before is not None and name in self._borrowed:
-                self._borrowed[name] = before  # the earlier pins are still the ones to revert
+            refused_while_pinned = refused is not None and name in self._borrowed
+            if refused_while_pinned and earlier_original is not None:
+                self._borrowed[name] = earlier_original  # the earlier pins are still the ones to revert
         if refused is not None and not options["sync_delay"]:  # the delay only costs time
             self.warnings.append(not_borrowed_warning(name, refused, slot_stats, options))
 
@@ -432,7 +436,8 @@ class Boost:
     def report(self) -> BoostReport:
         """Return a report of what has been lowered and reverted so far."""
         lowered = {**self._once_lowered, **self._lowered}
-        nodes = set(lowered or self._left_lowered)
+        # A run that has lowered nothing reports on the nodes that another run left lowered.
+        nodes = set(lowered) if lowered else set(self._left_lowered)
         settings = {}
         marks = {borrowed.encode_mark(original) for original in lowered.values()}
         marks.discard(None)

@@ -63,7 +63,8 @@ def parse_clients(reply: str) -> tuple[Client, ...]:
     """Return the connections in a CLIENT LIST reply that belong to clusterboot runs."""
     clients = []
     for line in reply.splitlines():
-        fields = dict(field.split("=", 1) for field in line.split(" ") if "=" in field)
+        assignments = [word for word in line.split(" ") if "=" in word]
+        fields = dict(assignment.split("=", maxsplit=1) for assignment in assignments)
         run_name = re.fullmatch(rf"{_PREFIX}:(wants|moves):(.*)", fields.get("name", ""))
         if run_name is None:
             continue
@@ -88,7 +89,7 @@ def clients_with_priority(clients: Sequence[Client], token: str, state: State) -
     connected first, and never yield to each other in the same check.
     """
     own_ids = [client.id for client in clients if client.token == token]
-    own_first_id = min(own_ids, default=0)
+    own_first_id = min(own_ids, default=0)  # if this run is not listed, no client counts as earlier
     rivals = []
     for client in clients:
         if client.token == token:
@@ -171,8 +172,9 @@ class Lock:
                     return False
                 rivals = clients_with_priority(clients, self.token, state)
                 if not rivals:
-                    break
-                if state == "moves" or attempt == _ATTEMPTS - 1:
+                    break  # on to the next state
+                is_last_attempt = attempt == _ATTEMPTS - 1
+                if state == "moves" or is_last_attempt:
                     problem = await self._rival_refusal(node, rivals[0])
                     raise Refused(problem)
                 self.waited = True
@@ -231,14 +233,14 @@ async def cluster_lock(
 async def _keep_alive(lock: Lock) -> AsyncIterator[None]:
     """Keep the name on all nodes while the block runs, and cancel the block if another run takes over."""
     block = asyncio.current_task()
-    lost: list[Refused] = []
+    lost: list[Refused] = []  # the refusals of the tasks that have noticed another run
     assert block is not None, "this is part of a task"
 
     async def keep_alive(node: str) -> None:
         try:
             await lock.keep_alive(node)
         except Refused as refused:
-            if not lost:
+            if not lost:  # only the first task cancels the block
                 block.cancel()
             lost.append(refused)
 
@@ -266,7 +268,7 @@ async def find_other_run(fleet: Asker, views: Views, own: Lock | None = None) ->
     cleaned up as if a killed run had left them.
     """
     own_token = "" if own is None else own.token
-    return await _find_active_run(fleet, _arbiters(views), own_token)
+    return await _find_active_run(fleet, _arbiters(views), token=own_token)
 
 
 async def _find_active_run(fleet: Asker, nodes: Sequence[str], token: str) -> Problem | None:

@@ -105,14 +105,16 @@ class Saver:
         self._report(Note(""))  # clears the last note about a save
         if rejected:
             self._warn([unsaved_keys.rejected_save_warning(rejected, self._fleet.tls)])
-        problems = [problem for failure in failures for problem in failure]
+        problems: list[Problem] = []
+        for failure in failures:
+            problems += failure
         self.failed = {problem.node for problem in problems if problem.commands}
         raise_problems(problems)
 
     async def _catch_up(self, view: View, views: Views) -> None:
         primary = views.primary_of(view)
         if primary.name == view.name:
-            return
+            return  # it has no primary to catch up with
         try:
             await wait_for_replicas(self._fleet, primary, Views({view.name: view}))
         except NodeFailed as failed:
@@ -132,7 +134,7 @@ class Saver:
             if isinstance(reply, Rejected):
                 if reply.denied_or_unknown:
                     return False
-                await self._check_node(disk)
+                await self._check_node(disk)  # raises if a restart or a full sync explains the rejection
                 is_busy = "in progress" in reply or "Another child" in reply
                 if not is_busy:
                     raise NodeFailed(unsaved_keys.failed_save_problem(disk))  # it could not fork
@@ -155,7 +157,7 @@ class Saver:
             return parse_fields(*replies).get("aof_buffer_length", "0") != "0"
 
         await wait_for_aof(self._fleet, disk.view, self._report)
-        await poll_while(holds_writes_back, _AOF_BUFFER_SECONDS)
+        await poll_while(holds_writes_back, seconds=_AOF_BUFFER_SECONDS)
         fields = await self._check_node(disk)
         if fields.get("aof_last_write_status") == "err":
             raise NodeFailed(unsaved_keys.failed_aof_problem(disk.view.name))
@@ -165,7 +167,8 @@ class Saver:
         [reply] = await self._fleet.ask(disk.view.name, ("INFO",))
         raise_errors(disk.view.name, reply)
         fields = parse_fields(reply)
-        raise_problems([unsaved_keys.interruption_problem(disk.view, fields)])
+        interruption = unsaved_keys.interruption_problem(disk.view, fields)
+        raise_problems([interruption])  # does nothing for None
         return fields
 
 

@@ -35,6 +35,7 @@ def beside_other_run(warnings: Iterable[Problem]) -> Iterator[Problem]:
     """Yield the warnings that are true while another run is active, without hints that compete with it."""
     dropped = _MISLEADING | {"rebalance-running"}
     for warning in warnings:
+        # For a set of codes, `is_hidden` tells whether the warning has one of them.
         if is_hidden(dropped, warning):
             continue
         if is_hidden(_UNFINISHED, warning):
@@ -64,5 +65,5 @@ async def other_run_warning(
         async with asyncio.timeout_at(min(until, now() + _QUERY_SECONDS)):
             refusal = await find_other_run(fleet, views)
             if refusal:
-                return refusal.with_hint(hint)._replace(exit=Exit.DONE)
+                return refusal.with_hint(hint)._replace(exit=Exit.DONE)  # as a warning
     return None

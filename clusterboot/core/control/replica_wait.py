@@ -49,7 +49,7 @@ async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
     primary = replace(target, info=fields)
     waits = [_wait_for_replica(fleet, primary, replica, _STALL_SECONDS) for replica in replicas]
     caught_up = await asyncio.gather(*waits)
-    if not any(caught_up):
+    if not any(caught_up):  # all of them have left the shard
         raise role_changed_error(replicas[0].name, f"a replica of {target.name}")
     return now() - start
 
@@ -74,7 +74,7 @@ async def _wait_for_replica(fleet: Asker, primary: View, replica: View, stall_se
         offset = await _replica_offset(fleet, replica.name, primary.info)
         if offset >= written:
             return True
-        if offset < 0:
+        if offset < 0:  # it is not connected to this primary
             has_left = await _follows_another(fleet, replica, primary)
             if has_left:
                 return False
@@ -101,7 +101,9 @@ async def _follows_another(fleet: Asker, replica: View, primary: View) -> bool:
     if isinstance(reply, Rejected):  # it is loading a full sync
         return False
     [own_line] = parse_peers(reply, replica, replica)  # the replica's line about itself
-    return own_line.primary_id not in (None, primary.id)
+    if own_line.primary_id is None:
+        return False  # it has no primary at all
+    return own_line.primary_id != primary.id
 
 
 def role_changed_error(name: str, role: str) -> NodeFailed:
@@ -113,7 +115,7 @@ def role_changed_error(name: str, role: str) -> NodeFailed:
 def _lag_problem(name: str, primary: str) -> Problem:
     message = f"{name} has made no progress replicating its primary {primary} for {duration(_STALL_SECONDS)}."
     hint = f"check the replication link and load of {name}, then rerun the same command"
-    return node_problem("replica-lags", message, name, primary, hint)
+    return node_problem("replica-lags", message, node=name, peer=primary, hint=hint)
 
 
 def parse_peers(reply: Reply, view: View, *nodes: View) -> list[Peer]:

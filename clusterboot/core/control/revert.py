@@ -64,7 +64,7 @@ class Configurator:
         extra_replies = replies[:gets_start] + replies[gets_end:]
         if not is_old and _is_arity_error(get_replies[0]):
             self._old_servers.add(name)
-            return await self.read(name, *more)
+            return await self.read(name, *more)  # without `ahead`, which has been sent already
         return _parse_settings(get_replies), extra_replies
 
     async def write(self, name: str, settings: Mapping[str, str]) -> tuple[dict[str, str], str | None]:
@@ -78,7 +78,9 @@ class Configurator:
             before, _ = await self.read(name)
             sets = _set_commands(settings)
         else:
-            words = [word for pair in settings.items() for word in pair]
+            words = []
+            for key, value in settings.items():
+                words += [key, value]
             sets = [("CONFIG", "SET", *words)]
         current, replies = await self.read(name, ahead=sets)
         wrong = next((key for key, value in settings.items() if current.get(key) != value), None)
@@ -221,10 +223,7 @@ class Reverter:
         """
         start = now()
         await self._poll(self.names)
-        while self._pending() and not self._is_stable() and now() - start < stable_wait:
-            self.waited = True
-            await asyncio.sleep(self._pause)
-            await self._poll(self.names)
+        await self._wait_until_stable(start, max_seconds=stable_wait)
         dead_at = None  # when a primary that is still failing counts as dead
         pause = self._pause
         while self._pending() or self._unreachable:
@@ -235,7 +234,8 @@ class Reverter:
             if self._pending():
                 await self._poll(self.names, with_peers=not self._is_stable())
             safe = self.names if now() >= dead_at else self._safe_nodes()
-            receiving = self._receiving_nodes() if now() < start + _MAX_SYNC_SECONDS else set()
+            waits_for_syncs = now() < start + _MAX_SYNC_SECONDS
+            receiving = self._receiving_nodes() if waits_for_syncs else set()
             due = [name for name in safe if name not in receiving]
             await self._revert(due, borrowed.values_to_revert)
             if now() >= dead_at and not receiving:
@@ -255,12 +255,24 @@ class Reverter:
             await asyncio.sleep(pause)
             await self._poll(to_poll)
 
+    async def _wait_until_stable(self, start: float, max_seconds: float) -> None:
+        """Poll until the cluster is stable or nothing is left to revert, up to `max_seconds` from `start`."""
+        while self._pending() and not self._is_stable():
+            if now() - start >= max_seconds:
+                return
+            self.waited = True
+            await asyncio.sleep(self._pause)
+            await self._poll(self.names)
+
     def _pending(self) -> list[str]:
         """The nodes that answer and still have something to revert."""
         lowered = self._lowered.keys() - set(self.reverted)
-        return [
-            name for name, state in self._states.items() if state.saved_values is not None or name in lowered
-        ]
+        pending = []
+        for name, state in self._states.items():
+            has_mark = state.saved_values is not None
+            if has_mark or name in lowered:
+                pending.append(name)
+        return pending
 
     def _longest_timeout(self) -> float:
         """The longest original timeout of any marked node, in seconds."""
@@ -296,11 +308,11 @@ class Reverter:
         """The nodes that are pinned until they have their shard's data, and do not have it yet."""
         if not self._after_sync:
             return set()
-        return {
-            name
-            for name, state in self._states.items()
-            if not state.synced and borrowed.is_pinned_until_synced(state.settings)
-        }
+        unsynced = set()
+        for name, state in self._states.items():
+            if not state.synced and borrowed.is_pinned_until_synced(state.settings):
+                unsynced.add(name)
+        return unsynced
 
     def _receiving_nodes(self) -> set[str]:
         return {name for name in self._unsynced_nodes() if self._states[name].receiving}
@@ -375,7 +387,7 @@ def _parse_state(settings: Settings, replication: Reply, cluster: Reply, nodes: 
     fields = parse_fields(replication, cluster)
     synced = fields.get("master_link_status", "up") == "up"
     receiving = fields.get("master_sync_in_progress") == "1"
-    failing = any(fields.get(f"cluster_slots_{what}", "0") != "0" for what in ("pfail", "fail"))
+    failing = fields.get("cluster_slots_pfail", "0") != "0" or fields.get("cluster_slots_fail", "0") != "0"
     stable = "cluster_state" in fields and not failing
     try:
         peers = parse_nodes(as_text(nodes))

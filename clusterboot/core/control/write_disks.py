@@ -125,6 +125,7 @@ async def persist(
     rejected: dict[str, Rejected] = {}  # the error replies of the last try, by command
 
     async def must_retry() -> bool:
+        """Send the commands and update `rejected`. Return whether another save got in their way."""
         await wait_for_saves(fleet, view, report)
         to_send = [(name,) for name in commands]
         replies = await fleet.ask(view.name, *to_send)
