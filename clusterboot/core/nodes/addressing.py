@@ -51,7 +51,7 @@ def meet_address(node: Node, view: View | None) -> tuple[str, int, int | None]:
     if view is not None:
         host = _reported_host(view)
         port = view.me.port or port
-        bus_port = bus_port or view.me.bus_port
+        bus_port = bus_port or view.me.bus_port  # here the topology's value comes first
     if node.announce is not None:
         host = node.announce.host
         port = node.announce.port or port
@@ -77,10 +77,10 @@ def _reported_host(view: View) -> str:
 
 def possible_addresses(node: Node, ip: str | None) -> tuple[tuple[str, int], ...]:
     """Return the addresses at which others may list a node that does not answer; `ip` is its IP, if known."""
-    hosts = [(node.host, node.port), (ip or node.host, node.port)]
+    addresses = [(node.host, node.port), (ip or node.host, node.port)]
     if node.announce is not None:
-        hosts.append((node.announce.host, node.announce.port or node.port))
-    return tuple(hosts)
+        addresses.append((node.announce.host, node.announce.port or node.port))
+    return tuple(addresses)
 
 
 def address_contradictions(topology: Topology, views: Views) -> Iterator[Problem]:
@@ -91,7 +91,10 @@ def address_contradictions(topology: Topology, views: Views) -> Iterator[Problem
             continue
         if node.announce is not None:
             yield from _announce_refusals(node, node.announce, view)
-        elif node.bus_port and view.me.bus_port and node.bus_port != view.me.bus_port:
+            continue
+        if not node.bus_port or not view.me.bus_port:
+            continue  # there is nothing to compare
+        if node.bus_port != view.me.bus_port:
             yield _bus_port_refusal(node, node.bus_port, view)
 
 
@@ -145,8 +148,10 @@ def _announced_port(view: View, setting: str, listed_port: int) -> str | None:
 def setting_name(setting: str, view: View) -> str:
     """Return the name of `setting` on a node: the TLS client port has a separate setting."""
     tls_clients = view.config.get("tls-port", "0") != "0" and view.me.port == peer_port(view, tls=True)
-    tls = tls_clients or bus_has_tls(view)
-    return "cluster-announce-tls-port" if tls and setting == ANNOUNCE_PORT else setting
+    uses_tls = tls_clients or bus_has_tls(view)
+    if uses_tls and setting == ANNOUNCE_PORT:
+        return "cluster-announce-tls-port"
+    return setting
 
 
 def _may_be_equal(value: str, other: str) -> bool:
@@ -163,7 +168,7 @@ def _may_be_equal(value: str, other: str) -> bool:
 
 
 def _bus_port_refusal(node: Node, wanted: int, view: View) -> Problem:
-    # cluster-port was added in Redis 7.0; Valkey has always had it.
+    # cluster-port was added in Redis 7.0; Valkey has always had it. Version 0 means unknown.
     if view.kind == "redis" and 0 < view.version.major < 7:
         default = node.port + BUS_OFFSET
         instead = f". Before Redis 7.0, the bus port is always port + 10000, in this case {default}"
@@ -181,7 +186,7 @@ class _Address(NamedTuple):
 
     If the node announces no address, `hosts` has two candidates: the host that clusterboot reached, and the
     host in the node's own line. Neither is enough alone. Behind NAT, nodes may share the first, and after a
-    change of address, the second is outdated.
+    change of address, the second is outdated. If the host is certain, both are the same.
     """
 
     setting: str
@@ -263,21 +268,21 @@ def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Pr
     for sharers, addresses in shared_addresses.items():
         names = [node.name for node in sharers]
         settings = [address.setting for address in addresses]
-        address = addresses[0]
-        what = "bus address" if address.setting == ANNOUNCE_BUS_PORT else "address"
+        first = addresses[0]
+        what = "bus address" if first.setting == ANNOUNCE_BUS_PORT else "address"
         yield refusal(
             "announce-unusable",
             f"{join_few(names)} announce the same {what}, "
-            f"{Endpoint(address.hosts[0], address.port)}, but only one of them can be reached there.",
-            names[0],
-            names[1],
+            f"{Endpoint(first.hosts[0], first.port)}, but only one of them can be reached there.",
+            node=names[0],
+            peer=names[1],
             **_unique_address_remedy(sharers, settings, views),
         )
 
 
 def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views: Views) -> Remedy:
     """Return the problem fields (hint, commands) that give each of `nodes` its own address."""
-    view = views[nodes[-1].name]
+    view = views[nodes[-1].name]  # one node stands for all, because they announce the same address
     ips = {node.name: {ANNOUNCE_IP: views[node.name].ip} for node in nodes}
     if settings[0] == ANNOUNCE_HOSTNAME:
         hint = f"give each node its own {ANNOUNCE_HOSTNAME}, or redirect clients to IP addresses, "
@@ -327,4 +332,6 @@ def _lacks_port(view: View) -> bool:
 
     Its own line still shows 0 if tls-cluster is turned on later.
     """
-    return not view.me.port and not bus_has_tls(view) and announced_values(view)[ANNOUNCE_PORT] is None
+    if view.me.port or bus_has_tls(view):
+        return False
+    return announced_values(view)[ANNOUNCE_PORT] is None

@@ -48,7 +48,8 @@ class AwayNode(NamedTuple):
 
     def advised(self, remedy: Remedy) -> Problem:
         """Return its problem with `remedy` as the advice."""
-        return self.problem.with_hint(**remedy).with_remarks(*self.problem.remarks)
+        advised = self.problem.with_hint(**remedy)
+        return advised.with_remarks(*self.problem.remarks)  # `with_hint` has dropped them
 
     def unserved_slots(self, views: Views) -> Slots:
         """Return its slots that no other node has taken over."""
@@ -67,13 +68,16 @@ class AwayNode(NamedTuple):
         if any(line.is_replica for line in self.lines):
             return False
         has_unserved_slots = any(line.slots - views.served_slots for line in self.lines)
-        return is_lost_to_all(self.lines) and not has_unserved_slots and bool(views.served_slots)
+        if has_unserved_slots or not views.served_slots:
+            return False
+        return is_lost_to_all(self.lines)
 
     def replicas_at_risk(self, views: Views) -> list[View]:
         """Return the replicas with keys that would sync from any server started at this node's address."""
         at_risk = []
         for view in views.values():
-            if not view.key_count or view.in_sync:
+            is_waiting_with_keys = view.key_count > 0 and not view.in_sync
+            if not is_waiting_with_keys:
                 continue
             if view.me.primary_id == self.id or any(may_dial(view, line) for line in self.lines):
                 at_risk.append(view)
@@ -96,12 +100,15 @@ class AwayNode(NamedTuple):
 
     def is_outdated(self, views: Views) -> bool:
         """Whether it is a replica that was in sync when it stopped, and its primary has kept running."""
+        # The name is None if a line shows no primary, or one that has no view.
         primaries = {views.name_by_id.get(line.primary_id or "") for line in self.lines}
         if len(primaries) != 1:
-            return False
+            return False  # the other nodes do not know it, or disagree
         [name] = primaries
         if name is None or not views[name].me.slots:
             return False
         primary = views[name]
         delay = to_int(primary.config.get(SYNC_DELAY, ""))
-        return primary.last_heard.get(self.id, 0) > delay + _MAX_SYNC_SECONDS
+        # It must have outlived the primary's start by long enough to get a sync.
+        uptime_at_last_contact = primary.last_heard.get(self.id, 0)
+        return uptime_at_last_contact > delay + _MAX_SYNC_SECONDS

@@ -251,6 +251,7 @@ def original_timers(view: View, config: Settings) -> dict[str, str]:
         switches.append(DISKLESS_LOAD)
     to_lower = [BARRIER, SYNC_DELAY, NODE_TIMEOUT]
     for setting in switches:
+        # For a switch, the mark can store only the default.
         if reverted.get(setting) in _LOWERED_MARK[setting]:
             to_lower.append(setting)
     return {setting: reverted[setting] for setting in to_lower if setting in reverted}
@@ -306,7 +307,7 @@ def with_cpu_stats(stats: str, cpu_value: str) -> str:
 
     `cpu_value` is this server's value for CPU statistics alone.
     """
-    return _WITH_CPU_STATS.get(stats) or cpu_value
+    return _WITH_CPU_STATS.get(stats) or cpu_value  # the table has "" if there is nothing else to keep
 
 
 def pinned_values(original: Settings, config: Settings, cpu_value: str) -> dict[str, str] | None:
@@ -343,7 +344,8 @@ def timeout_to_revert(config: Settings) -> dict[str, str]:
     marked = decode_mark(config) or {}
     original = marked.get(NODE_TIMEOUT)
     current = config.get(NODE_TIMEOUT, "")
-    if original is None or not is_boost_timeout(current) or current == original:
+    is_still_lowered = is_boost_timeout(current) and current != original
+    if original is None or not is_still_lowered:
         return {}
     if config.get(NO_FAILOVER) == "yes":
         return {NODE_TIMEOUT: original}
@@ -358,6 +360,7 @@ def values_to_revert(config: Settings) -> dict[str, str]:
     been reverted, because another run may be lowering it.
     """
     original = decode_mark(config) or {}
+    # The barrier holds the mark, so it is always reverted.
     to_revert = {setting for setting in original if setting == BARRIER or _is_borrowed(setting, config)}
     if NODE_TIMEOUT in original and config.get(NODE_TIMEOUT) == original[NODE_TIMEOUT]:
         to_revert.add(NODE_TIMEOUT)
@@ -382,6 +385,7 @@ def mark_repair_values(original: Settings, config: Settings) -> dict[str, str]:
     to_revert = {setting: original[setting] for setting in borrowed if config[setting] != original[setting]}
     if config.get(BARRIER) == encode_mark(original):
         to_revert[BARRIER] = original[BARRIER]
+    # A lowered node's mark needs all timers. Any other mark stores only what is still pinned.
     to_store = original if NODE_TIMEOUT in original else to_revert
     mark = encode_mark({**to_store, BARRIER: config.get(BARRIER, "")})
     needing_mark = to_revert.keys() - {BARRIER, SYNC_DELAY, DISKLESS_LOAD}
@@ -426,7 +430,7 @@ def mark_from_record(view: View, record: Settings) -> dict[str, str] | None:
     """
     if BARRIER not in view.config:
         return None
-    restarted = record.get("run_id", view.run_id) != view.run_id
+    restarted = "run_id" in record and record["run_id"] != view.run_id
     if restarted and not is_boost_timeout(view.config.get(NODE_TIMEOUT, "")):
         return {}
     recorded_config = {**view.config, **record, BARRIER: view.config[BARRIER]}

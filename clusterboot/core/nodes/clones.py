@@ -33,8 +33,12 @@ def stable_link_ids(links: Iterable[object], server: Mapping[str, str]) -> froze
     if not now_ms:
         return None
     cutoff = now_ms - _STABLE_LINK_MS
-    stable = (link for link in parse_links(links, "to") if to_int(link.get("create-time", "")) <= cutoff)
-    return frozenset(link.get("node", "") for link in stable)
+    stable_ids = set()
+    for link in parse_links(links, direction="to"):
+        created_ms = to_int(link.get("create-time", ""))
+        if created_ms <= cutoff:
+            stable_ids.add(link.get("node", ""))
+    return frozenset(stable_ids)
 
 
 def has_overflowed_links(view: View) -> bool:
@@ -83,10 +87,10 @@ def same_id_refusal(
         "same-id",
         f"{join_words(servers)} have the same node ID {node.id}, so other nodes and clients switch back and "
         "forth between them. This can happen when nodes.conf or a whole data directory is copied.",
-        node.name,
-        copies[0],
-        f"save and stop the copy, because clients may have written to both. {replacement}To inspect the keys "
-        "that only the copy has, start it on another port with '--cluster-enabled no'",
+        node=node.name,
+        peer=copies[0],
+        hint=f"save and stop the copy, because clients may have written to both. {replacement}To inspect the "
+        "keys that only the copy has, start it on another port with '--cluster-enabled no'",
         server_steps="make sure that the command below stops the copy (usually the server that started "
         "later), and that no service unit restarts it",
         commands=(stop,),

@@ -59,6 +59,7 @@ def _rejected_owners(line: Peer, former: View, primaries: Iterable[View]) -> Ite
         owner_line = former.line_for(owner.id)
         if owner_line is None:
             continue
+        # Both the owner and the former owner must agree on the move.
         slots = given_up & owner.me.slots & owner_line.slots
         if slots:
             yield owner, slots

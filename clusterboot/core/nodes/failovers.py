@@ -33,6 +33,7 @@ def last_copy_reason(former: Collection[str], views: Views) -> str | None:
     for view in views.values():
         # A replica counts too: it may have been the new primary, and have passed on what a restart left it.
         if view.id in candidates or view.me.primary_id in latest:
+            # A peer without an entry gets the limit itself, so it does not count as silent since the start.
             heard = [view.last_heard.get(node_id, _AT_START_SECONDS) for node_id in former]
             if min(heard) < _AT_START_SECONDS:
                 return f"{view.name} has restarted since it last heard from it"
@@ -41,9 +42,10 @@ def last_copy_reason(former: Collection[str], views: Views) -> str | None:
     reassigned = any("given_slots" in view.info for view in candidate_views)
     too_few = len(successors) < len(former)
     have_data = all(took_over_with_data(view, views) for view in successors)
-    if reassigned or too_few or _is_suspiciously_empty(successors, views) or not have_data:
-        return "no running node is known to have taken over its data"
-    return None
+    is_doubtful = reassigned or too_few or _is_suspiciously_empty(successors, views)
+    if have_data and not is_doubtful:
+        return None
+    return "no running node is known to have taken over its data"
 
 
 def _is_suspiciously_empty(successors: Sequence[View], views: Views) -> bool:
@@ -60,12 +62,14 @@ def _is_suspiciously_empty(successors: Sequence[View], views: Views) -> bool:
     # With few keys, other shards are empty as well.
     is_sparse = any(not view.key_count for view in other_owners)
     all_elected = all(was_elected(view) for view in successors)
-    return not (is_sparse and all_elected)
+    is_explained = is_sparse and all_elected
+    return not is_explained
 
 
 def took_over_with_data(primary: View, views: Views) -> bool:
     """Whether a primary took over with data from its own shard. If it has no keys, see `was_elected`."""
     histories = {view.info.get("master_replid") for view in views.primaries}
+    # If its earlier history continues on another primary, it was a replica in that primary's shard.
     own_shard = primary.info.get("master_replid2") not in histories
     return took_over(primary) and own_shard and not _has_empty_slots(primary, views)
 
@@ -77,6 +81,7 @@ def was_elected(primary: View) -> bool:
     """
     voted = VOTES in primary.cluster
     automatic = "told_to_fail_over" not in primary.info and "stats_reset" not in primary.info
+    # With a factor of 0, a replica may be elected however old its data is.
     checked = primary.config.get("cluster-replica-validity-factor", "0") != "0"
     synced = primary.version.major >= 7 or to_int(primary.info.get("second_repl_offset", "")) > 1
     return voted and automatic and checked and synced

@@ -70,14 +70,14 @@ def successor_of(node_id: str, views: Views) -> View | None:
     replicas = [view for view in views.values() if view.me.primary_id == node_id]
     candidates = [view for view in replicas if view.shard_keys]
     if not candidates:
-        candidates = [
-            view for view in replicas if view.repl_offset and not view.key_count and not view.in_sync
-        ]
+        empty = [view for view in replicas if not view.key_count]
+        candidates = [view for view in empty if view.repl_offset and not view.in_sync]
     if not candidates:
         return None
     heard_last = min(candidates, key=_silence_seconds)
     replid = heard_last.info.get("master_replid")
     comparable = (view for view in candidates if view.info.get("master_replid") == replid)
+    # Prefer the highest offset, then the most keys, then a replica that the user has not barred.
     return max(comparable, key=lambda view: (view.repl_offset, view.shard_keys, not is_barred(view)))
 
 
@@ -95,8 +95,14 @@ def link_down_seconds(view: View) -> int | None:
 
 def members_unaware_of(replica: View, views: Views) -> list[View]:
     """Return the members that know a replica's primary but not the replica, and so ignore it."""
-    members = (view for view in views.values() if view.line_for(replica.me.primary_id or ""))
-    return [view for view in members if replica.line_for(view.id) and not view.line_for(replica.id)]
+    primary_id = replica.me.primary_id or ""
+    unaware = []
+    for view in views.values():
+        if not view.line_for(primary_id):
+            continue
+        if replica.line_for(view.id) and not view.line_for(replica.id):
+            unaware.append(view)
+    return unaware
 
 
 def is_electable(view: View, views: Views) -> bool:
@@ -119,7 +125,11 @@ def has_majority(views: Views, gone: int) -> bool:
 
 def _voter_ids(views: Views) -> set[str]:
     """Return the IDs of the primaries with slots that either answer or are seen by a member."""
-    seen = {peer.id for peer in views.lines if peer.slots and peer.healthy and not peer.is_replica}
+    seen = set()
+    for line in views.lines:
+        is_owner = line.slots and not line.is_replica
+        if is_owner and line.healthy:
+            seen.add(line.id)
     seen_only = seen - views.name_by_id.keys()
     answering = {view.id for view in views.primaries if view.me.slots}
     return seen_only | answering
@@ -139,6 +149,7 @@ def takeover_order(views: Views, dead: Collection[str]) -> Iterator[tuple[LostPr
     missing = len(lost)
     for primary in lost:
         if primary.id in dead and primary.successor is not None:
-            yield primary, voters > missing
+            can_be_elected = voters > missing
+            yield primary, can_be_elected
             voters += 1
             missing -= 1

@@ -19,6 +19,7 @@ _Pairs = Mapping[str, str]  # by node name, the node that it syncs from, now or 
 # password was typed, is in the topology itself, or belongs to another user. The name is not PASSWORD, because
 # the topology may use that for clusterboot's own login.
 _AUTH_VARIABLE = "MASTERAUTH"
+# In the shell, "${NAME:?text}" stops with that text if the variable is not set.
 _FROM_VARIABLE = f'"${{{_AUTH_VARIABLE}:?set it to the password}}"'
 
 
@@ -45,7 +46,7 @@ def _missing_auth_remedy(pairs: _Pairs, views: Views, nodes: Iterable[Node]) -> 
     # A primary without a password rejects a replica that sends one.
     partners = _partners(pairs, views)
     lacking = {name: partner for name, partner in partners.items() if _lacks_auth(name, partner, views)}
-    return _login_remedy(lacking, views, nodes, _replication_user(views))
+    return _login_remedy(lacking, views, nodes, user=_replication_user(views))
 
 
 def _replication_user(views: Views) -> str | None:
@@ -59,7 +60,8 @@ def _replication_user(views: Views) -> str | None:
 
 def masterauth_remedy(views: Views, nodes: Iterable[Node]) -> dict[str, Any]:
     """Return the problem fields (hint, commands) that give all nodes their primary's password."""
-    return _login_remedy(_partners({}, views), views, nodes, user=None)
+    partners = _partners(pairs={}, views=views)
+    return _login_remedy(partners, views, nodes, user=None)
 
 
 def _login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: str | None) -> dict[str, Any]:
@@ -72,11 +74,11 @@ def _login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: s
     unnamed = {logins[name] for name, password in passwords.items() if password is None}
     if len({auth.password for auth in unnamed}) > 1:  # one variable cannot hold several passwords
         return {"hint": "set masterauth on each node to the password of the other nodes in its shard"}
-    first = ""
+    preparation = ""
     if unnamed:
         has_named_user = bool(user) or any(auth.username for auth in unnamed)
         whose = f" of the user {username}" if has_named_user else ""
-        first = f"set the environment variable {_AUTH_VARIABLE} to the password{whose}, "
+        preparation = f"set the environment variable {_AUTH_VARIABLE} to the password{whose}, "
     settings = []
     if user:
         for name in partners:
@@ -86,7 +88,7 @@ def _login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: s
     # If a node requires a password and answered without `auth` in the topology, the password was typed.
     typed = any(name not in auths and views[name].config.get("requirepass") == "set" for name in partners)
     which = "all" if len(partners) == len(views) else "these"
-    hint = f"{first}run this, and make the same change in the config files of {which} nodes:"
+    hint = f"{preparation}run this, and make the same change in the config files of {which} nodes:"
     commands = []
     for setting, names in group_pairs(settings).items():
         recipients = [] if len(names) == len(views) else names  # no names means all nodes
@@ -113,6 +115,7 @@ def masterauth_refusals(primary_of: _Pairs, views: Views, nodes: Iterable[Node])
 
 def masterauth_warnings(primary_of: _Pairs, views: Views, nodes: Iterable[Node]) -> Iterator[Problem]:
     """Yield a warning about primaries that could not replicate their replicas after a failover."""
+    # After a failover, the roles are swapped.
     pairs = {primary: name for name, primary in primary_of.items() if _lacks_auth(primary, name, views)}
     if pairs:
         primaries = list(pairs)

@@ -68,7 +68,8 @@ def is_full(view: View) -> bool:
         return False
     # Once a rejected client disconnects and its buffers are freed, the node is just below its limit.
     margin = write_margin(view) if "errorstat_OOM" in view.info else 0
-    if used <= limit - margin or not view.me.slots:
+    has_room = used <= limit - margin
+    if has_room or not view.me.slots:
         return False
     # After slots have moved away, Redis deletes their keys in the background, in one of two ways.
     pending_frees = to_int(view.info.get("lazyfree_pending_objects", ""))
@@ -77,7 +78,7 @@ def is_full(view: View) -> bool:
         return False
     policy = view.info.get("maxmemory_policy", "")
     if policy.startswith("volatile-"):
-        # A database line looks like "keys=3,expires=0,avg_ttl=0".
+        # Only keys with a TTL can be evicted. A database line looks like "keys=3,expires=0,avg_ttl=0".
         databases = [line for name, line in view.info.items() if name.startswith("db")]
         return all(",expires=0," in line for line in databases)
     if policy.startswith("allkeys-"):
@@ -117,9 +118,10 @@ def percent_full(used: float, limit: int) -> int:
 def uneven_memory_warnings(topology: Topology, views: Views) -> Iterator[Problem]:
     """Yield a warning if a primary is nearly full, but would not be if memory were balanced by weight."""
     serving = [view for view in views.primaries if view.me.slots]
-    # Retiring members give up their slots anyway.
-    if topology.slots == "none" or topology.leaving or len(serving) < 2:
+    if topology.slots == "none" or len(serving) < 2:
         return
+    if topology.leaving:
+        return  # retiring members give up their slots anyway
     total_used = 0
     limits = {}
     percent = {}
@@ -133,10 +135,13 @@ def uneven_memory_warnings(topology: Topology, views: Views) -> Iterator[Problem
     weights = {node.name: node.weight for node in topology.nodes if node.name in limits}
     used_per_weight = total_used / sum(weights.values())
     if_balanced = max(percent_full(used_per_weight * weights[name], limits[name]) for name in weights)
-    *_, runner_up, fullest = sorted(percent, key=lambda name: percent[name])
-    # A primary that already rejects writes is reported as not Ready instead, with the same hint.
-    if percent[fullest] < NEARLY_FULL_PERCENT or if_balanced > SAFE_PERCENT or is_full(views[fullest]):
+    emptiest_first = sorted(percent, key=lambda name: percent[name])
+    fullest = emptiest_first[-1]
+    runner_up = emptiest_first[-2]
+    if percent[fullest] < NEARLY_FULL_PERCENT or if_balanced > SAFE_PERCENT:
         return
+    if is_full(views[fullest]):
+        return  # a primary that already rejects writes is reported as not Ready instead, with the same hint
     hint = f"run '{REBALANCE}' to balance memory use"
     if topology.balance != "memory":
         explicit_slots = any(node.slots is not None for node in topology.nodes)

@@ -135,7 +135,7 @@ def with_unlinked(peers: tuple[Peer, ...], links: Iterable[object]) -> tuple[Pee
 def link_states(links: Iterable[object]) -> Iterator[tuple[str, bool]]:
     """Yield the peer ID of each of a node's links, and whether the link is established."""
     for link in parse_links(links, "to"):
-        # A link that is still connecting is not waiting for any event.
+        # An established link waits to read ("r"). One that is still connecting waits for no event.
         yield link.get("node", ""), "r" in link.get("events", "")
 
 
@@ -168,6 +168,7 @@ def silent_ids(reply: str) -> set[str]:
     `reply` is a reply to CLUSTER NODES.
     """
     overdue = _server_time(reply) - _MAX_PONG_MS
+    # The time of the ping is 0 once it has been answered.
     return {id_ for id_, sent, _ in _PING_PONG.findall(reply) if 0 < int(sent) < overdue}
 
 
@@ -198,7 +199,7 @@ def last_pong_times(reply: str, view: View) -> dict[str, float]:
     """
     lost = {peer.id for peer in view.peers if not peer.healthy}
     clock = to_int(view.info.get("server_time_usec", "")) / 10**6
-    if not (lost and clock):
+    if not lost or not clock:
         return {}
     started = int(clock) - view.uptime
     pong_times = {}
@@ -212,7 +213,8 @@ def with_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[P
     """Return `peers`, flagged as disconnected if their ID is in `lost`."""
     flagged = []
     for peer in peers:
-        if peer.connected and peer.id in lost and not peer.myself:
+        is_newly_lost = peer.connected and peer.id in lost
+        if is_newly_lost and not peer.myself:
             flagged.append(peer._replace(connected=False))
         else:
             flagged.append(peer)

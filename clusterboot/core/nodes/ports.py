@@ -103,9 +103,11 @@ def password_in_shell(auth: Auth) -> str | None:
 def is_dialing(replica: View, node: View) -> bool:
     """Whether a replica looks for its primary at the address of `node`, regardless of that node's ID."""
     host, port = replica.sync_source
-    if not replica.me.is_replica or host not in (node.ip, node.me.ip):
+    is_same_host = host in (node.ip, node.me.ip)
+    if not replica.me.is_replica or not is_same_host:
         return False
-    if port in (0, dialed_port(replica, node, "replication")):
+    is_port_unknown = port == 0
+    if is_port_unknown or port == dialed_port(replica, node, "replication"):
         return True
     # These are fallbacks for when CONFIG is refused.
     return port in (node.me.port, _listening_port(node, tls=False))
@@ -117,7 +119,9 @@ def may_dial(replica: View, line: Peer) -> bool:
     If clients use a different port than replicas, `line` shows the clients' port, so only hosts are compared.
     """
     host, port = replica.sync_source
-    has_separate_ports = replica.me.port != dialed_port(replica, replica, "replication")
+    # The other node does not answer, so the replica's own ports stand in for that node's.
+    own_replication_port = dialed_port(caller=replica, node=replica, link="replication")
+    has_separate_ports = replica.me.port != own_replication_port
     return host == line.ip and (port == line.port or has_separate_ports)
 
 
@@ -131,11 +135,18 @@ def dials_old_address(replica: View, primary: View) -> bool:
     host, port = replica.sync_source
     if replica.kind == "valkey" and replica.version.major >= 8:
         return False
-    if not host or replica.in_sync or replica.info.get("master_sync_in_progress") == "1":
+    is_connected = replica.in_sync or replica.info.get("master_sync_in_progress") == "1"
+    if not host or is_connected:
         return False
     line = replica.line_for(primary.id)
-    if line is None or not line.healthy or replica.me.primary_id != primary.id:
+    if line is None or not line.healthy:
         return False
-    # A replica that uses TLS dials port 0 if it started before its primary had a tls-port.
-    portless = replica.info.get("master_port") == "0" and to_int(primary.config.get("tls-port", "")) > 0
-    return portless or line.ip != host or port not in (0, dialed_port(replica, primary, "replication"))
+    if replica.me.primary_id != primary.id:
+        return False
+    if line.ip != host:
+        return True
+    if port == 0:
+        # The port may be unknown. But a replica that uses TLS really dials port 0 if it started before its
+        # primary had a tls-port.
+        return replica.info.get("master_port") == "0" and to_int(primary.config.get("tls-port", "")) > 0
+    return port != dialed_port(replica, primary, "replication")

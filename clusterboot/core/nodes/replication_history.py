@@ -28,7 +28,8 @@ def was_promoted(view: View) -> bool:
     if view.info.get("role") != "master" or not has_second_id:
         return False
     if view.kind == "redis" and "ran_slot_task" in view.info:
-        return has_replicated(view) and (VOTES in view.cluster or "promoted_by_command" in view.info)
+        has_trace = VOTES in view.cluster or "promoted_by_command" in view.info
+        return has_replicated(view) and has_trace
     return has_replicated(view)
 
 
@@ -64,7 +65,8 @@ def started_without_aof(view: View) -> bool:
     Without the RDB preamble, aof_base_size is also 0 for an AOF that was created or rewritten empty, however
     much has been added since. Then only an empty AOF is suspect, and only on a node that has save points.
     """
-    if view.info.get("aof_base_size") != "0" or view.version.major < 7 or "stats_reset" in view.info:
+    has_new_aof = view.info.get("aof_base_size") == "0" and view.version.major >= 7
+    if not has_new_aof or "stats_reset" in view.info:
         return False
     if view.config.get(AOF_PREAMBLE) == "no":
         written = view.info.get("aof_current_size") != "0" or has_replicated(view)
@@ -99,6 +101,7 @@ def bytes_ahead(replica: View, primary: View) -> float:
     info = primary.info
     # For each replication ID of the primary, the last offset that it has under that ID.
     last_offsets = {
+        # second_repl_offset is the first offset after the switch to the current ID.
         info.get("master_replid2"): to_int(info.get("second_repl_offset", "")) - 1,
         info.get("master_replid"): to_int(info.get("master_repl_offset", "")),
     }

@@ -134,7 +134,8 @@ def mixed_formats(views: Views) -> dict[str, RdbFormat]:
 
 def bus_incompatibility(reader: View, sender: View) -> str:
     """Return a verb phrase for how `reader` mishandles bus messages from `sender`, or "" if it does not."""
-    if sender.kind != "redis" or not reader.version.major:
+    is_reader_unknown = reader.version.major == 0
+    if sender.kind != "redis" or is_reader_unknown:
         return ""
     if reader.kind == "redis":
         extended = any(first <= sender.version <= last for first, last in _SENDS_EXTENSIONS)
@@ -170,9 +171,9 @@ def bus_version_problems(views: Views, *, members: bool = False) -> Iterator[Pro
             reason = f"{reader_version} {fault} bus messages from {sender_version}"
             message = f"{reader.name} and {sender} cannot be in the same cluster: {reason}."
             if members:
-                yield warning("versions-cannot-meet", message, reader.name, sender, _HINT_MEMBERS)
+                yield warning("versions-cannot-meet", message, reader.name, sender, hint=_HINT_MEMBERS)
             else:
-                yield refusal("versions-cannot-meet", message, reader.name, sender, _HINT_NOT_MET)
+                yield refusal("versions-cannot-meet", message, reader.name, sender, hint=_HINT_NOT_MET)
             return
 
 
@@ -187,15 +188,17 @@ def replica_version_refusals(primary_of: Mapping[str, str], views: Views) -> Ite
         replica = views[name]
         if can_replicate(views[primary], replica):
             continue
+        never_connected = replica.info.get("master_link_down_since_seconds") == "-1"
         if replica.me.primary_id != views[primary].id:
             planned.append((name, primary))
-        elif not replica.in_sync and replica.info.get("master_link_down_since_seconds") == "-1":
+        elif not replica.in_sync and never_connected:
             running.append((name, primary))
     for group in _group_by_versions(planned, views):
         yield _replica_version_refusal(group, views, _HINT_PLANNED)
     for group in _group_by_versions(running, views):
         replicas = [replica for replica, _ in group]
-        yield _replica_version_refusal(group, views, _HINT_RUNNING.format(join_words(replicas)))
+        hint = _HINT_RUNNING.format(join_words(replicas))
+        yield _replica_version_refusal(group, views, hint)
 
 
 def _replica_version_refusal(pairs: Sequence[_Pair], views: Views, hint: str) -> Problem:
@@ -209,7 +212,7 @@ def _replica_version_refusal(pairs: Sequence[_Pair], views: Views, hint: str) ->
         pairings = [f"{replica} with primary {source}" for replica, source in pairs]
         details = f" ({join_few(pairings)})"
     message = f"{what}: {_incompatibility(views[primary], views[name])}{details}."
-    return refusal("versions-cannot-replicate", message, name, primary, hint, kind=Kind.CANNOT_SYNC)
+    return refusal("versions-cannot-replicate", message, name, primary, hint=hint, kind=Kind.CANNOT_SYNC)
 
 
 def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[Problem]:
@@ -225,24 +228,26 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
         if not can_replicate(primary, replica):
             if _shard_id(replica) == _shard_id(primary) and replica.in_sync:
                 older.append((name, source))
-        elif not can_replicate(replica, primary):
+        elif not can_replicate(primary=replica, replica=primary):  # the roles after a failover
             newer.append((name, source))
     for group in _group_by_versions(newer, views):
         name, source = group[0]
         sources = list(dict.fromkeys(source for _, source in group))  # without repeats, in order
         successors = name if len(group) == 1 else "the newer replicas"
         what = f"{join_few(sources)} cannot replicate {successors}"
-        message = f"after a failover {what}: {_incompatibility(views[name], views[source])}."
+        reason = _incompatibility(sender=views[name], reader=views[source])
+        message = f"after a failover {what}: {reason}."
         hint = "finish the upgrade soon: run CLUSTER FAILOVER on the newer node, then upgrade the older one"
-        yield warning("failover-not-followed", message, source, name, hint)
+        yield warning("failover-not-followed", message, node=source, peer=name, hint=hint)
     for group in _group_by_versions(older, views):
         name, source = group[0]
         names = [replica for replica, _ in group]
         primaries = source if len(group) == 1 else "their newer primaries"
         what = f"{with_verb(names, 'replicates')} {primaries}"
-        message = f"{what} only until the next full sync: {_incompatibility(views[source], views[name])}."
+        reason = _incompatibility(sender=views[source], reader=views[name])
+        message = f"{what} only until the next full sync: {reason}."
         hint = f"upgrade {join_words(names)} soon, or replace {it_or_them(names)} with newer nodes"
-        yield warning("failover-not-followed", message, name, source, hint)
+        yield warning("failover-not-followed", message, node=name, peer=source, hint=hint)
 
 
 def _shard_id(view: View) -> str:
@@ -260,7 +265,7 @@ def version_problem(replica: View, primary: View | None) -> Problem | None:
     peer = primary.name
     hint = _HINT_RUNNING.format(name)
     message = f"{name} is not in sync with {peer}: {_incompatibility(primary, replica)}."
-    return not_ready("versions-cannot-replicate", message, name, peer, hint, lasting=Lasting.UNTIL_FIXED)
+    return not_ready("versions-cannot-replicate", message, name, peer, hint=hint, lasting=Lasting.UNTIL_FIXED)
 
 
 def missing_modules(view: View | None, others: Iterable[View]) -> str:
@@ -296,7 +301,8 @@ def non_atomic_reason(source: View, target: View, members: Iterable[View] = ()) 
         involved.extend(members)
     for view in involved:
         if view.version[:2] < _ATOMIC_SINCE[view.kind]:
-            if view not in (source, target):
+            is_bystander = view not in (source, target)
+            if is_bystander:
                 return f"{view.name} runs {_release(view)}, and atomic moves need Redis 8.4 on all members"
             subject = _release(view) if view.version.major else view.name
             return f"{subject} cannot move slots atomically"
@@ -313,7 +319,7 @@ def move_version_refusal(source: View, target: View, method: MoveMethod) -> Prob
         return None
     message = f"slots cannot move from {source.name} to {target.name}: {_format_mismatch(source, target)}."
     hint = f"upgrade {target.name} first, or leave the slots on {source.name}"
-    return refusal("versions-cannot-move", message, source.name, target.name, hint)
+    return refusal("versions-cannot-move", message, node=source.name, peer=target.name, hint=hint)
 
 
 def _group_by_versions(pairs: Sequence[_Pair], views: Views) -> Iterable[list[_Pair]]:

@@ -192,7 +192,9 @@ class View:
         """
         if self.me.is_replica:
             return not self.misconf.startswith("MISCONF")
-        return not (self.misconf and self.me.slots)
+        if not self.me.slots:
+            return True
+        return not self.misconf
 
     @property
     def replica_quorum(self) -> tuple[int, int]:
@@ -299,7 +301,9 @@ class View:
         It reports a link as connected as soon as it dials (cluster_legacy.c, clusterNodeCron), and takes 1.5
         times its cluster-node-timeout to notice that nothing answers.
         """
-        return len(self.peers) > 1 and 0 <= self.uptime < 2 * self.node_timeout
+        if len(self.peers) <= 1:
+            return False
+        return 0 <= self.uptime < 2 * self.node_timeout  # an unknown uptime is negative
 
     @property
     def uptime(self) -> int:
@@ -339,7 +343,12 @@ class Views(dict[str, View]):
     @cached_property
     def fresh(self) -> bool:
         """Whether no node knows another one or has slots or keys, so there is nothing to keep."""
-        return all(len(view.peers) == 1 and not (view.me.slots or view.key_count) for view in self.values())
+        for view in self.values():
+            if len(view.peers) != 1:
+                return False
+            if view.me.slots or view.key_count:
+                return False
+        return True
 
     @cached_property
     def mixed_versions(self) -> bool:
@@ -349,6 +358,7 @@ class Views(dict[str, View]):
     @cached_property
     def lines(self) -> Collection[Peer]:
         """Every distinct line from all nodes; equal lines share one `Peer` (see `parsing.parse_nodes`)."""
+        # Keyed by identity, which is cheaper than hashing all fields of N² lines.
         by_identity = {id(peer): peer for view in self.values() for peer in view.peers}
         return by_identity.values()
 
@@ -416,4 +426,6 @@ def group_pairs(pairs: Iterable[tuple[Key, Item]]) -> dict[Key, list[Item]]:
 
 def to_int(text: str) -> int:
     """Return `text` as a number, or 0 if it is not a non-negative integer."""
-    return int(text) if text.isascii() and text.isdigit() and len(text) < 20 else 0
+    # `isdigit` alone also accepts digits such as "²". No counter of a server has 20 digits.
+    is_number = text.isascii() and text.isdigit() and len(text) < 20
+    return int(text) if is_number else 0

@@ -59,6 +59,7 @@ def _sync_source_name(replica: View, views: Views) -> str | None:
 def kept_running(primary: View, replica: View) -> bool:
     """Return whether a primary has kept its data since its replica lost contact with it."""
     link_down = link_down_seconds(replica)
+    # These times are whole seconds, so a difference of one proves nothing.
     if link_down is None:  # the replica has restarted, so its replication ID may be new
         return primary.uptime > replica.uptime + 1
     return history.shares_history(replica, primary) and primary.uptime > link_down + 1
@@ -73,11 +74,15 @@ def is_superseded(replica: View, primary: View) -> bool:
     """
     # The uptimes are whole seconds, and a rolling restart can do both nodes within one.
     restarted_later = link_down_seconds(replica) is None and primary.uptime >= replica.uptime - 1
-    follows = replica.me.primary_id == primary.id and not (replica.shard_keys or replica.reassigned_keys)
+    has_extra_keys = bool(replica.shard_keys or replica.reassigned_keys)
+    follows = replica.me.primary_id == primary.id and not has_extra_keys
     elected = history.VOTES in primary.cluster
     by_operator = "told_to_fail_over" in primary.info or not elected
-    protected = has_hold_delay(primary) and by_operator and replica.info.get("sync_full") != "0"
-    return follows and restarted_later and history.took_over(primary) and not protected
+    has_served_syncs = replica.info.get("sync_full") != "0"  # as a primary, since its restart
+    protected = has_hold_delay(primary) and by_operator and has_served_syncs
+    if protected:
+        return False
+    return follows and restarted_later and history.took_over(primary)
 
 
 def is_unchanged_since_load(view: View) -> bool:
@@ -87,9 +92,10 @@ def is_unchanged_since_load(view: View) -> bool:
     """
     clock = to_int(view.info.get("server_time_usec", "")) // 10**6
     started = clock - view.uptime
-    # Until the first save, this field has the time of the start.
-    unsaved = to_int(view.info.get("rdb_last_save_time", "")) <= started + 2
-    return unsaved and view.info.get("rdb_changes_since_last_save") == "0" and not history.was_promoted(view)
+    # Until the first save, this field has the time of the start. Allow two seconds for rounding.
+    never_saved = to_int(view.info.get("rdb_last_save_time", "")) <= started + 2
+    no_writes = view.info.get("rdb_changes_since_last_save") == "0"
+    return never_saved and no_writes and not history.was_promoted(view)
 
 
 def is_contained_in(replica: View, source: View) -> bool:
@@ -102,8 +108,10 @@ def is_contained_in(replica: View, source: View) -> bool:
     replica_offset = to_int(replica.info.get("second_repl_offset", ""))
     source_offset = to_int(source.info.get("second_repl_offset", ""))
     same_origin = replica.info.get("master_replid2") == source.info.get("master_replid2")
-    older_file = same_origin and 0 < replica_offset <= source_offset and not history.has_replicated(replica)
-    return older_file and is_unchanged_since_load(replica)
+    loaded_older_file = same_origin and 0 < replica_offset <= source_offset
+    if not loaded_older_file or history.has_replicated(replica):
+        return False
+    return is_unchanged_since_load(replica)
 
 
 def may_be_newer(replica: View, source: View) -> bool:
@@ -119,7 +127,8 @@ def may_be_newer(replica: View, source: View) -> bool:
     if source.info.get("aof_enabled") == "0" and not kept_running(source, replica):
         return True  # the source has restarted without an AOF
     common_history = bytes_ahead(replica, source) < inf
-    return common_history and replica.uptime < 2 * replica.node_timeout
+    started_recently = replica.uptime < 2 * replica.node_timeout
+    return common_history and started_recently
 
 
 def is_newer_than(replica: View, primary: View) -> bool:
@@ -143,7 +152,8 @@ def is_sync_lossless(replica: View, source: View) -> bool:
     difference = replica.difference
     if difference is None or not difference.harmless:
         return False
-    return not (difference.source_only and is_newer_than(replica, source))
+    undoes_deletions = bool(difference.source_only) and is_newer_than(replica, source)
+    return not undoes_deletions
 
 
 def newest_replica(replicas: list[View]) -> View:
