@@ -20,7 +20,7 @@ from collections.abc import Container, Iterable, Mapping
 
 from clusterboot.core.diagnosis.verdict import NodeHealth, Verdict
 from clusterboot.core.nodes.addressing import meet_address
-from clusterboot.core.nodes.views import Peer, Views
+from clusterboot.core.nodes.views import Peer, View, Views
 from clusterboot.core.plan.steps import Meet
 from clusterboot.topology import Node, Topology
 
@@ -43,7 +43,8 @@ def joining_nodes(views: Views) -> frozenset[str]:
     if not peer_counts:
         return frozenset()
     minimum = max(2, min(peer_counts))  # a node that knows only itself is always joining
-    return frozenset(name for name, view in views.items() if len(view.peers) < minimum and not view.me.slots)
+    slotless = (name for name, view in views.items() if not view.me.slots)
+    return frozenset(name for name in slotless if len(views[name].peers) < minimum)
 
 
 def backoff_seconds(seconds: float, count: int) -> float:
@@ -77,19 +78,24 @@ def newcomer_meets(
     the (sender, receiver) pairs to skip because they had a MEET too recently.
     """
     attaching = attaching or {}
+    # A node whose own state does not match the plan is among its own stale nodes.
     differing = {name for name, health in verdict.nodes.items() if name in health.stale}
     meets: list[Meet] = []
     for name in joining:
         pairs = []
         for peer, pair in _outdated_pairs(name, verdict, differing).items():
             if name in attaching and peer != attaching[name]:
-                continue
+                continue  # this newcomer meets only its primary
             if pair not in delayed:
                 pairs.append(pair)
         for sender, receiver in pairs[:MAX_MEETS_PER_ROUND]:
-            address = meet_address(nodes[receiver], views[receiver])
-            meets.append(Meet(sender, receiver, *address))
+            meets.append(_meet(sender, nodes[receiver], views[receiver]))
     return tuple(meets)
+
+
+def _meet(sender: str, receiver: Node, receiver_view: View) -> Meet:
+    host, port, bus_port = meet_address(receiver, receiver_view)
+    return Meet(node=sender, peer=receiver.name, host=host, port=port, bus_port=bus_port)
 
 
 def _outdated_pairs(newcomer: str, verdict: Verdict, differing: Container[str]) -> dict[str, Pair]:
@@ -102,7 +108,8 @@ def _outdated_pairs(newcomer: str, verdict: Verdict, differing: Container[str]) 
     for peer, health in verdict.nodes.items():
         if peer == newcomer:
             continue
-        if newcomer in health.unseen or (matches_plan and newcomer in health.stale):
+        has_old_state = matches_plan and newcomer in health.stale
+        if newcomer in health.unseen or has_old_state:
             pairs[peer] = (newcomer, peer)
     own_health = verdict.nodes.get(newcomer, NodeHealth())
     stale_peers = [peer for peer in own_health.stale if peer not in differing]
@@ -127,9 +134,11 @@ def new_address_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ..
     for (name, other), peer in lost.items():
         host, port, bus_port = addresses[other]
         announced = views[other].config.get("cluster-announce-ip")  # a hostname is resolved for each link
-        lists_old_address = peer.port != port or peer.ip not in (host, announced)
+        lists_current_address = peer.port == port and peer.ip in (host, announced)
+        if lists_current_address:
+            continue
         reverse = (other, name)
-        needed = lists_old_address and reverse in lost and reverse not in meets
+        needed = reverse in lost and reverse not in meets  # one MEET repairs both directions
         if needed and sent_by[name] < MAX_MEETS_PER_ROUND:
             meets[name, other] = Meet(node=name, peer=other, host=host, port=port, bus_port=bus_port)
             sent_by[name] += 1
@@ -143,10 +152,9 @@ def one_sided_meets(topology: Topology, views: Views, unlisted: Iterable[Pair]) 
     """
     nodes = {node.name: node for node in topology.nodes}
     senders: dict[str, str] = {}
-    for node, peer in unlisted:
-        senders.setdefault(node, peer)
+    for receiver, sender in unlisted:
+        senders.setdefault(receiver, sender)
     meets = []
     for receiver, sender in senders.items():
-        address = meet_address(nodes[receiver], views[receiver])
-        meets.append(Meet(sender, receiver, *address))
+        meets.append(_meet(sender, nodes[receiver], views[receiver]))
     return tuple(meets)

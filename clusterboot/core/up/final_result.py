@@ -61,12 +61,13 @@ def preview(run: Run, goal: Goal) -> UpResult:
     open_slots = len(half_moved_slots(goal.views)) if run.rebalance.has_stages else 0
     balanced = None
     contents = run.rebalance.contents
-    if contents and contents.keys:
+    if contents is not None and contents.keys:
         owned = {view.name: view.me.slots for view in goal.views.primaries}
         balanced = balance_totals(owned, forecast.steps, contents)
     joined = None
     if run.mesh_only:
-        joined = sum(node.name in forecast.before for node in nodes)
+        already_members = [node for node in nodes if node.name in forecast.before]
+        joined = len(already_members)
     return result._replace(
         topology=result.topology._replace(nodes=nodes),
         target=goal.target._replace(places=places),
@@ -199,7 +200,8 @@ async def _deadline_error(run: Run) -> OutOfTime:
             return OutOfTime(headline_problem(run), *away_problems)
         return OutOfTime(headline_problem(run), unfinished, *away_problems)
     await _refresh_verdict(run)
-    if run.verdict.ready and run.goal is not None and not run.goal.stages:
+    has_no_stages = run.goal is not None and not run.goal.stages
+    if run.verdict.ready and has_no_stages:
         message = f"the cluster became Ready, but only after the {duration(run.deadline.seconds)} timeout."
         return OutOfTime.of("out-of-time", message, hint="allow more time with --timeout")
     grace_left = run.deadline.end + GRACE_SECONDS - now()
@@ -215,7 +217,8 @@ async def _refresh_verdict(run: Run) -> None:
     look = await look_at(run.fleet, run.names, until=now() + _LOOK_SECONDS)
     views = run.views.with_views(look.views)
     away = {name: problem for name, problem in look.away.items() if name not in views}
-    run.record_look(views, away, run.goal.judge.verdict(views, away))
+    verdict = run.goal.judge.verdict(views, away)
+    run.record_look(views, away, verdict)
 
 
 async def set_marks(fleet: Asker, recorded: Mapping[str, Settings]) -> list[str]:
@@ -235,7 +238,7 @@ async def set_marks(fleet: Asker, recorded: Mapping[str, Settings]) -> list[str]
             return
         with suppress(NodeFailed):  # the next run tries again
             await configurator.read(name)  # detects whether the server accepts several settings per command
-            if change:
+            if change:  # if it is empty, nothing is lowered anymore
                 _, refused = await configurator.write(name, change)
                 if refused is not None:
                     return

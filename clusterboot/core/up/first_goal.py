@@ -128,7 +128,9 @@ async def _rejoin(run: Run, views: Views) -> None:
     present = listed._replace(nodes=tuple(nodes.values()))
     missing = set(listed.names) - views.keys()
     ids = away_node_ids(listed, views, missing, run.fleet.ip)
-    if not know_only_members(views, ids) or preflight.node_refusals(present, views, views.outside_lines):
+    if not know_only_members(views, ids):
+        return
+    if preflight.node_refusals(present, views, views.outside_lines):
         return
     if not new_address_meets(nodes, views):
         return

@@ -77,7 +77,8 @@ async def follow_plan(
             return "changed"
         acted = False
         for hook in hooks:
-            acted |= await hook.after_look(watch)
+            hook_acted = await hook.after_look(watch)
+            acted = acted or hook_acted
         # Each number must grow with progress, so the count of pending steps is negated.
         progress = (watch.verdict.links, watch.verdict.ready_count, -len(attacher.pending), watch.known_total)
         deadline.seconds = run.boost.handshake_seconds(max_idle)
@@ -107,7 +108,8 @@ def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) 
                 run.dialed[name] |= handshake_addresses(watch.views[name].peers)
     else:
         # Not every node has been read in full yet, but each has reported how many nodes it knows.
-        links = max(links, watch.known_total - len(watch.views))
+        reported_links = watch.known_total - len(watch.views)  # each node also counts itself
+        links = max(links, reported_links)
     shown_verdict = verdict._replace(links=min(links, verdict.total_links))
     run.report(Looked(verdict=shown_verdict, away=tuple(watch.away)))
     phase: PhaseName
@@ -126,8 +128,14 @@ def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) 
 
 def _is_replica_by_node(watch: Watch) -> dict[str, bool]:
     """Map each live node that matches the plan to whether it is a replica."""
-    matching = (watch.views[name] for name, health in watch.verdict.nodes.items() if name not in health.stale)
-    return {view.name: view.me.is_replica for view in matching if view.state_ok}
+    is_replica = {}
+    for name, health in watch.verdict.nodes.items():
+        if name in health.stale:
+            continue  # its own state does not match the plan
+        view = watch.views[name]
+        if view.state_ok:
+            is_replica[name] = view.me.is_replica
+    return is_replica
 
 
 def _has_role_changed(was_replica: Mapping[str, bool], watch: Watch) -> bool:
@@ -142,7 +150,7 @@ def _has_role_changed(was_replica: Mapping[str, bool], watch: Watch) -> bool:
     for name, had_primary in was_replica.items():
         health = verdict.nodes.get(name)
         if health is None or name not in health.stale:
-            continue
+            continue  # it is not judged, or still matches the plan
         if views[name].me.is_replica != had_primary:
             claimed_slots = sum(len(view.me.slots) for view in views.values())
             return claimed_slots == len(verdict.covered)  # no slot is claimed twice
@@ -180,7 +188,8 @@ class ReplicaAttacher:
         ready = [step for step in self.pending if self._knows_primary(step, watch)]
         ready.sort(key=lambda step: step.node)
         refused = await actor.send(ready, watch.views)
-        attached = {step for step in ready if step not in refused and step.node not in actor.unreachable}
+        answered = {step for step in ready if step.node not in actor.unreachable}
+        attached = answered - refused
         if attached:
             self.pending -= attached
             watch.reset_completed()
@@ -257,17 +266,27 @@ class ExtraMeets:
         if not self._connected:
             self._connected = len(connected_groups(views)) == 1
             # The planned MEETs are still forming links, and extra MEETs would abort their handshakes.
-            self._sent.delay_extra((peer, name) for name in self._joining for peer in views if peer != name)
+            pairs = []
+            for name in self._joining:
+                pairs += [(peer, name) for peer in views if peer != name]
+            self._sent.delay_extra(pairs)
         # On Redis, start before the planned MEETs are done, so that newcomers learn the slots sooner.
         # Valkey is fast enough without that, and would drop links.
-        if self._connected or all(view.kind == "redis" for view in views.values()):
-            delayed = self._sent.delayed_pairs()
-            attaching = {step.node: step.primary for step in self._attacher.pending}
-            for meet in newcomer_meets(self._nodes, self._joining, verdict, views, attaching, delayed):
+        may_start = self._connected or all(view.kind == "redis" for view in views.values())
+        if not may_start:
+            return
+        delayed = self._sent.delayed_pairs()
+        attaching = {step.node: step.primary for step in self._attacher.pending}
+        meets = newcomer_meets(
+            self._nodes, self._joining, verdict, views, attaching=attaching, delayed=delayed
+        )
+        for meet in meets:
+            if not watch.is_small:
                 # In a large cluster, a peer's view may be stale, but its count of known nodes is current.
-                lacks_peers = views[meet.peer].known_nodes < len(self._nodes)
-                if watch.is_small or lacks_peers or meet.node not in verdict.nodes[meet.peer].unseen:
-                    yield meet
+                knows_all = views[meet.peer].known_nodes >= len(self._nodes)
+                if knows_all and meet.node in verdict.nodes[meet.peer].unseen:
+                    continue
+            yield meet
 
 
 class SlowSyncs:
@@ -282,7 +301,9 @@ class SlowSyncs:
     async def after_look(self, watch: Watch) -> bool:
         """Report how far the syncs of waiting replicas have got. Returns False: nothing is changed."""
         deadline = self._run.deadline
-        if deadline.bounded or deadline.idle_seconds < _IDLE_FRACTION * deadline.seconds:
+        if deadline.bounded:
+            return False  # progress would not extend it
+        if deadline.idle_seconds < _IDLE_FRACTION * deadline.seconds:
             return False
         for primary, replicas in waiting_replicas(watch.views).items():
             # A sync may first wait for another save, and then counts from zero again.

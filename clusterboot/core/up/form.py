@@ -42,8 +42,9 @@ async def form(run: Run, goal: Goal) -> Goal:
     members = [name for name, view in goal.views.items() if len(view.peers) > 1]
     new_primaries = NewPrimaries(run, goal)
     listing = ReplicaListing(run, goal)
+    run_hooks = (new_primaries, listing)
     await new_primaries.lower_timers()
-    again = False
+    again = False  # whether the steps are being resent
     stuck = True  # so that the first plan's MEETs are all due
     standstill = Standstill(run, handshake)
     while True:
@@ -53,13 +54,14 @@ async def form(run: Run, goal: Goal) -> Goal:
             await _pin_new_replicas(run, goal)
         local_steps = [step for step in goal.plan.steps if not isinstance(step, Meet | Replicate | MoveSlots)]
         await run.actor.send(local_steps, views)
+        # Unless the run is stuck, the handshakes of earlier MEETs may still be under way.
         min_age = 0.0 if stuck else boost.handshake_seconds(handshake)
         meets = run.meets.take_due_planned(goal.plan.meets, min_age)
         if meets:
             run.report(Phase("meet", _describe(meets)))
             await run.actor.send(meets, views, again=again)
         # Sends REPLICATE to each replica as soon as it knows its primary.
-        stop_reason = await follow_plan(run, goal, handshake, (new_primaries, listing), standstill)
+        stop_reason = await follow_plan(run, goal, handshake, run_hooks, standstill)
         if members and stop_reason != "changed":
             await _check_clones(run, members, views)
         if stop_reason == "ready":
@@ -126,7 +128,8 @@ async def _check_owners(run: Run, goal: Goal) -> Goal:
         # Nodes are not read at the same moment, so a slot may only have been on its way to another owner.
         await asyncio.sleep(RETRY_SECONDS)
         goal = await poll_goal(run)
-        raise_problems([ownerless_slots_problem(goal.plan.steps, run.served)])
+        problem = ownerless_slots_problem(goal.plan.steps, run.served)
+        raise_problems([problem])  # does nothing for None
     return goal
 
 

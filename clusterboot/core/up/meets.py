@@ -31,7 +31,7 @@ class SentMeets:
         time = now()
         due = []
         for meet in meets:
-            sent_at = self._planned.get((meet.node, meet.peer), -inf)
+            sent_at = self._planned.get((meet.node, meet.peer), -inf)  # never sent, so always due
             if time - sent_at >= seconds:
                 due.append(meet)
         pairs: list[Pair] = []
@@ -60,7 +60,7 @@ class SentMeets:
         """Delay the extra MEETs of `pairs`, because planned MEETs are already linking them."""
         time = now()
         for pair in pairs:
-            self._extra[pair] = (time, 0)
+            self._extra[pair] = (time, 0)  # the count of extra MEETs starts over
 
     def due_extra(self, meets: Iterable[steps.Meet], seconds: float = BACKOFF_SECONDS) -> list[steps.Meet]:
         """Return the extra MEETs of pairs whose pause is over."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.nodes.borrowed import REJOIN_SECONDS
-from clusterboot.core.nodes.views import View
+from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.watch import Watch
 from clusterboot.core.up.run import Run
 from clusterboot.wire.ask import now
@@ -47,26 +47,45 @@ class NewPrimaries:
     async def lower_timers(self) -> None:
         """Lower all timers on the new primaries except the timeout, so that their replicas sync sooner."""
         lowered = await self._boost.lower_new_primaries(self._primaries)
-        self._waiting_since = dict.fromkeys(lowered, now())
+        self._waiting_since = dict.fromkeys(lowered, now())  # the same time for each node
 
     async def after_look(self, watch: Watch) -> bool:
         """Make one new primary serve clients now, if any has waited long enough; return whether one had."""
         if not self._waiting_since:
             return False
         views = watch.views
-        stable = not any(peer.flags & {"fail", "fail?"} for view in views.values() for peer in view.peers)
-        for name, since in tuple(self._waiting_since.items()):
+        stable = not _any_node_failing(views)
+        for name, since in tuple(self._waiting_since.items()):  # a copy, because the loop deletes entries
             if views[name].state_ok:
                 del self._waiting_since[name]
-            elif not any(peer.healthy and peer.slots for peer in views[name].peers):
+                continue
+            knows_slots = any(peer.healthy and peer.slots for peer in views[name].peers)
+            if not knows_slots:
                 # Its wait has not begun, because it has not learned any primary's slots yet.
                 self._waiting_since[name] = watch.started_at
-            elif now() - since > REJOIN_SECONDS and stable and not watch.verdict.nodes[name].unseen:
-                is_reverted = await self._boost.end_rejoin_delay(name)
-                if not is_reverted:
-                    # This node may still have the low timeout. Two such nodes could fail over a slow primary.
-                    self._waiting_since.clear()
-                elif name in self._waiting_since:
-                    self._waiting_since[name] = now()
+                continue
+            is_due = now() - since > REJOIN_SECONDS
+            if not is_due or not stable:
+                continue
+            sees_all_nodes = not watch.verdict.nodes[name].unseen
+            if sees_all_nodes:
+                await self._end_wait(name)
                 return True
         return False
+
+    async def _end_wait(self, name: str) -> None:
+        is_reverted = await self._boost.end_rejoin_delay(name)
+        if not is_reverted:
+            # This node may still have the low timeout. Two such nodes could fail over a slow primary.
+            self._waiting_since.clear()
+        elif name in self._waiting_since:
+            self._waiting_since[name] = now()  # if it still does not serve clients, try again later
+
+
+def _any_node_failing(views: Views) -> bool:
+    """Whether any node flags another as failing."""
+    for view in views.values():
+        for peer in view.peers:
+            if "fail" in peer.flags or "fail?" in peer.flags:
+                return True
+    return False

@@ -53,7 +53,9 @@ class Nudges:
         usual = min(self._answer_seconds)
         self._note_growth(watch)
         is_busy = watch.answer_seconds > usual + _BUSY_SECONDS
-        if self._is_linking(watch) or watch.away or is_busy:
+        if self._is_linking(watch):
+            return False
+        if watch.away or is_busy:
             return False
         pings_per_node = len(watch.views)
         batch_size = max(1, round(self._pings / pings_per_node))
@@ -61,13 +63,15 @@ class Nudges:
         seconds = await self._boost.nudge(batch)
         if seconds is None:
             return False
-        self._nudged_at |= dict.fromkeys(batch, now())
+        nudged_at = now()
+        for name in batch:
+            self._nudged_at[name] = nudged_at
         # A nudge ends with two round trips.
         allowed = NUDGE_SECONDS + _BUSY_SECONDS + 2 * min(usual, _BUSY_SECONDS)
         # A small batch that was fast says nothing about how many pings the nodes can take.
         was_large = len(batch) * pings_per_node >= self._pings / 2
         if seconds > allowed or was_large:
-            self._pings *= allowed / seconds
+            self._pings *= allowed / seconds  # so that the next batch takes about the allowed time
         return True
 
     def _note_growth(self, watch: Watch) -> None:
@@ -89,4 +93,5 @@ class Nudges:
         behind = [name for name, health in watch.verdict.nodes.items() if not health.ready]
         nudged_at = {name: self._nudged_at.get(name, -inf) for name in behind}
         due = [name for name in behind if now() - nudged_at[name] >= _COOLDOWN_SECONDS]
+        # False sorts first, so replicas do.
         return sorted(due, key=lambda name: (nudged_at[name], not watch.views[name].me.is_replica))

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Collection, Sequence
-from contextlib import suppress
 from functools import partial
 
 from clusterboot.base.wording import join_few
@@ -58,6 +57,7 @@ class PendingSaves:
         views = self._run.views
         self._moves.add((source.name, target.name))
         for name in views.shard_of(views[target.name]):
+            # An unsaved target keeps its earlier view, so that a restart since then is noticed.
             is_unsaved_target = name in self._targets and name not in self._saver.done
             if source.key_count and not is_unsaved_target:
                 self._targets[name] = views[name]
@@ -94,13 +94,14 @@ class PendingSaves:
     def _unsaved(self, names: Collection[str], views: Views) -> list[View]:
         """Return those of the nodes that stay in the cluster, have their shard's keys, and have not saved."""
         skipped = self._saver.done | self._run.topology.leaving
-        return [view for name, view in views.only(names).items() if view.in_sync and name not in skipped]
+        candidates = views.only(names)
+        return [view for name, view in candidates.items() if view.in_sync and name not in skipped]
 
     async def _save_and_look(self, names: Collection[str], goal: Goal) -> Goal:
         """Save the nodes. If one is lost, wait for it, and leave the rest to the next call."""
         self.check_targets(goal.views)
         try:
-            waited = await self._save(names, goal.views)
+            needs_new_look = await self._save(names, goal.views)
         except NodeFailed as failed:
             self._retries += 1
             lasting = [problem for problem in failed.problems if problem.lasting is Lasting.UNTIL_FIXED]
@@ -109,8 +110,8 @@ class PendingSaves:
                 raise NodeFailed(*advised) from failed
             if self._retries > _MAX_RETRIES:
                 raise
-            waited = True
-        if not waited:
+            needs_new_look = True
+        if not needs_new_look:
             return goal
         return await poll_goal(self._run)
 
@@ -157,16 +158,19 @@ class PendingSaves:
 
     async def warn_of_unsaved(self) -> None:
         """Warn about the targets that have not saved when the run stops early."""
-        unsaved: list[str] = []
-
-        async def check(view: View) -> None:
-            with suppress(NodeFailed, TimeoutError):  # the run's error names a node that does not answer
-                async with asyncio.timeout(_LAST_LOOK_SECONDS):
-                    disk = await read_persistence(self._run.fleet, view)
-                if disk.needs_bgsave and disk.view.key_count and view.name not in self._saver.failed:
-                    unsaved.append(view.name)
-
-        targets = self._unsaved(self._targets.keys(), Views(self._targets))
-        await asyncio.gather(*(check(view) for view in targets))
+        target_views = Views(self._targets)
+        targets = self._unsaved(names=target_views.keys(), views=target_views)
+        answers = await asyncio.gather(*(self._needs_warning(view) for view in targets))
+        unsaved = [view.name for view, needs_warning in zip(targets, answers, strict=True) if needs_warning]
         if unsaved:
             self._run.warn([stopped_early_warning(sorted(unsaved))])
+
+    async def _needs_warning(self, target: View) -> bool:
+        """Return whether a target has keys to save, and the run's error does not already name it."""
+        try:
+            async with asyncio.timeout(_LAST_LOOK_SECONDS):
+                disk = await read_persistence(self._run.fleet, target)
+        except (NodeFailed, TimeoutError):
+            return False  # the run's error names a node that does not answer
+        has_keys_to_save = disk.needs_bgsave and disk.view.key_count > 0
+        return has_keys_to_save and target.name not in self._saver.failed

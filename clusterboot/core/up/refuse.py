@@ -53,7 +53,7 @@ def _one_warning_per_user(lacking: Iterable[Problem]) -> list[Problem]:
     """
     by_advice: dict[str, Problem] = {}
     for problem in lacking:
-        first = by_advice.pop(problem.advice, problem)
+        first = by_advice.pop(problem.advice, problem)  # adding it again moves it to the end
         by_advice[problem.advice] = first
     return [problem._replace(exit=Exit.DONE) for problem in by_advice.values()]
 
@@ -79,4 +79,4 @@ async def warn_of_other_run(run: Run, problems: Collection[Problem]) -> None:
     other_run = await other_run_warning(run.fleet, run.views, problems, until=run.deadline.end)
     if other_run:
         run.warn((other_run,))
-        run.warnings.revise = beside_other_run
+        run.warnings.revise = beside_other_run  # filters all later warnings

@@ -45,7 +45,7 @@ class ReplicaListing:
         self._run = run
         self._planned = {step.primary for step in goal.plan.steps if isinstance(step, Replicate)}
         self._sent: set[tuple[str, bool]] = set()  # each primary, and whether it had a replica then
-        self._done = run.mesh_only
+        self._done = run.mesh_only  # such a run attaches no replicas
 
     async def after_look(self, watch: Watch) -> bool:
         """Advance the offsets that are still 0."""
@@ -75,11 +75,13 @@ class ReplicaListing:
         views = run.views
         owners = {view.id for view in views.primaries if view.me.slots}
         replicas = {view.id for view in views.values() if view.me.primary_id in owners}
-        seconds = self._max_seconds(boosted=boosted)
+        wait_seconds = self._wait_seconds(boosted=boosted)
+        should_wait = wait_seconds is not None and bool(replicas)
         behind = list(views)
         failed = False
 
         async def is_pending() -> bool:
+            """Ask the nodes that are `behind` again. Sets `failed`, which must outlast a timeout."""
             nonlocal behind, failed
             replies, away = await ask_all(behind, lambda name: run.fleet.ask(name, _CLUSTER_SLOTS))
             behind = [name for name, [reply] in replies.items() if _omits_any(reply, replicas)]
@@ -87,16 +89,16 @@ class ReplicaListing:
             return bool(behind) and not failed
 
         # Even if there is no wait, advancing the offsets needs some time.
-        wanted_seconds = seconds or _BOOSTED_SECONDS
+        wanted_seconds = _BOOSTED_SECONDS if wait_seconds is None else wait_seconds
         # Leave time for the rest of the run.
         limit = min(wanted_seconds, run.deadline.remaining() / 2)
         with suppress(TimeoutError):
             async with asyncio.timeout(limit):
                 await self._advance(views.values())
-                if replicas and seconds and not self._done:
+                if should_wait and not self._done:
                     await poll_while(is_pending, pause=_POLL_SECONDS)
-                    # These primaries got their WAIT before they had a replica.
-                    early = [views[name] for name in self._planned if (name, False) in self._sent]
+                    sent_without_replica = {name for name, had_replica in self._sent if not had_replica}
+                    early = [views[name] for name in self._planned if name in sent_without_replica]
                     await asyncio.gather(*(self._wait_for_stream(primary) for primary in early))
         self._done = True
         return not failed
@@ -121,12 +123,13 @@ class ReplicaListing:
 
             await poll_while(is_behind, pause=_POLL_SECONDS)
 
-    def _max_seconds(self, *, boosted: bool) -> float:
+    def _wait_seconds(self, *, boosted: bool) -> float | None:
+        """Return how long to wait for the nodes' pings at most, or None if they would take too long."""
         count = len(self._run.views)
         if self._run.request.local and not high_timeout(count):  # with a high timeout, pings take minutes
             return _LOCAL_SECONDS
         if not boosted or count > _FEW_NODES:
-            return 0.0
+            return None
         is_old = any(view.version < (7, 2) for view in self._run.views.primaries)
         return _OLD_REDIS_SECONDS if is_old else _BOOSTED_SECONDS
 
@@ -136,9 +139,12 @@ def _has_replica(view: View) -> bool:
 
 
 def _needs_offset(view: View) -> bool:
+    if view.version.major < 7 or view.me.is_replica:
+        return False
     # A promoted replica's unchanged offset proves that it has had no writes (`moves/conflicting_values`).
-    eligible = view.version.major >= 7 and not view.me.is_replica and not was_promoted(view)
-    return eligible and view.info.get("master_repl_offset") == "0"
+    if was_promoted(view):
+        return False
+    return view.info.get("master_repl_offset") == "0"
 
 
 def _omits_any(reply: Reply, replicas: set[str]) -> bool:

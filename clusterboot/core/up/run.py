@@ -181,7 +181,7 @@ class Run:
             self.last_event = event
         match event:
             case events.StepDone(resent=False, extra=False):
-                self.deadline.note_progress(1, key=event.step)
+                self.deadline.note_progress(1, key=event.step)  # each step counts only once
             case events.MoveProgress():
                 self.deadline.note_progress(event.slots, event.keys, key="moves")
             case events.Looked():
@@ -350,6 +350,7 @@ def result_so_far(run: Run, plan: Plan | None = None) -> UpResult:
     assert goal is not None, "there is no outcome before the first look"
     assert run.verdict is not None, "the first look ends with a verdict"
     warnings = dict.fromkeys((*run.given_up, *run.warnings))  # without repeats, in order
+    has_boost_news = boost.used or bool(boost.reason)
     return UpResult(
         topology=run.topology,
         target=goal.target,
@@ -357,7 +358,7 @@ def result_so_far(run: Run, plan: Plan | None = None) -> UpResult:
         verdict=run.verdict,
         nodes=node_rows(run.topology, goal.views, run.verdict, goal.judge.ids),
         steps=tuple(run.actor.done),
-        boost=boost if boost.used or boost.reason else None,
+        boost=boost if has_boost_news else None,
         seconds=run.deadline.elapsed,
         dry_run=run.dry_run,
         mesh_only=run.mesh_only,

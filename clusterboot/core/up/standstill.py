@@ -57,8 +57,12 @@ def out_of_time_error(run: Run, problems: Sequence[Problem]) -> OutOfTime:
     away = [problem for problem in problems if problem.exit is Exit.NODE and problem.node in ids]
     away_names = {problem.node for problem in away}
     answering = run.views.only(run.views.keys() - away_names)
-    unresponsive = {ids[problem.node]: problem.cause in UNRESPONSIVE for problem in away if problem.node}
-    served_text = served_suffix(served_slots(answering, run.verdict.nodes, unresponsive))
+    is_unresponsive = {}  # by node ID
+    for problem in away:
+        if problem.node:
+            is_unresponsive[ids[problem.node]] = problem.cause in UNRESPONSIVE
+    served = served_slots(answering, run.verdict.nodes, away=is_unresponsive)
+    served_text = served_suffix(served)
     all_problems = [*step_failures(run), *problems]
     reasons = list(dict.fromkeys(all_problems))  # without repeats, in order
     permanent = seconds_to_confirm_all(reasons) < inf
@@ -81,16 +85,17 @@ def headline_problem(run: Run, served_text: str = "", *, permanent: bool = False
     limit = duration(run.deadline.seconds)
     elapsed = duration(run.deadline.elapsed)
     served = "" if run.mesh_only else served_text
-    message = f"no progress for {limit}: not {goal}{served}."
+    message = f"no progress for {limit}: not {goal}{served}."  # unless a case below applies
     if permanent and not run.deadline.expired:
         message = f"not {goal} after {elapsed}{served}. This will not clear on its own."
     elif run.deadline.bounded:
         message = f"not {goal} within {limit}{served}."
-    hint = "rerun the same command to resume; use --timeout to allow more time"
-    if permanent and run.request.wait:  # as in `roll`, which always waits and has no --wait
+    if not permanent:
+        hint = "rerun the same command to resume; use --timeout to allow more time"
+    elif run.request.wait:  # as in `roll`, which always waits and has no --wait
         hint = "fix the cause, then rerun the same command"
-    elif permanent:  # the remedy of the cause comes first
-        return not_ready("out-of-time", message)
+    else:
+        hint = None  # the remedy of the cause comes first
     return not_ready("out-of-time", message, hint=hint)
 
 
@@ -130,7 +135,9 @@ class Standstill:
         idle = self._deadline.idle_seconds
         if idle < _IDLE_SECONDS:
             self._min_idle = _IDLE_SECONDS
-        if self._run.request.wait or idle < self._min_idle or now() < self._next_check_at:
+        if self._run.request.wait:
+            return
+        if idle < self._min_idle or now() < self._next_check_at:
             return
         problems = await not_ready_reasons(self._run)
         handshake = self._run.boost.handshake_seconds(self._handshake)
