@@ -139,9 +139,9 @@ async def ask_all(
         except NodeFailed as error:
             return error.problems[0]
 
-    names = tuple(names)
-    outcomes = await asyncio.gather(*map(attempt, names))
-    outcome_by_name = dict(zip(names, outcomes, strict=True))
+    asked = tuple(names)
+    outcomes = await asyncio.gather(*map(attempt, asked))
+    outcome_by_name = dict(zip(asked, outcomes, strict=True))
     results: dict[str, T] = {}
     problems: dict[str, Problem] = {}
     for name, outcome in outcome_by_name.items():
@@ -158,7 +158,7 @@ async def ask_each(fleet: Asker, names: Iterable[str], command: Command) -> dict
     replies, away = await ask_all(unique_names, lambda name: fleet.ask(name, command))
     if away:
         raise NodeFailed(*away.values())
-    return {name: reply for name, [reply] in replies.items()}
+    return {name: reply for name, [reply] in replies.items()}  # one command has one reply
 
 
 async def poll_while(
@@ -190,11 +190,12 @@ async def finish_tasks(tasks: Iterable[asyncio.Task[None]], seconds: float) -> a
         running = [task for task in tasks if not task.done()]
         if not running:
             return cancelled
-        timeout: float | None = None
+        timeout: float | None
         seconds_left = end - now()
         if seconds_left > 0:
             timeout = seconds_left
         else:
+            timeout = None  # wait until the canceled tasks have ended
             for task in running:
                 task.cancel()
         try:

@@ -149,8 +149,8 @@ class Fleet:
 
     def descriptors(self) -> list[int]:
         """Return the file descriptors of the open connections."""
-        links = self._links.values()
-        return [link.connection.descriptor for link in links if link.connection and link.connected]
+        connections = [link.connection for link in self._links.values() if link.connection]
+        return [connection.descriptor for connection in connections if not connection.closed]
 
     def ip(self, name: str) -> str:
         """Return the numeric address at which the node answered, or "" if it has not answered yet."""
@@ -204,7 +204,8 @@ class Fleet:
         acknowledged the replica's previous reply. So all connections are written to in one go.
         """
         if name not in self._pools:
-            raise_nofile_limit(len(self._links) + _POOL_SIZE * (len(self._pools) + 1))
+            pool_count = len(self._pools) + 1
+            raise_nofile_limit(len(self._links) + pool_count * _POOL_SIZE)
             self._pools[name] = [self._links[name].sibling() for _ in range(_POOL_SIZE)]
         # Deal the commands out to the links in turn, like cards.
         link_count = min(_POOL_SIZE, len(commands))
@@ -215,6 +216,7 @@ class Fleet:
             if not all_connected:  # no extra connections available
                 return await self.ask(name, *commands, timeout=timeout)
             pairs = list(zip(links, parts, strict=True))
+            # Encode everything first, so that nothing delays the writes.
             writes = [link.connection.prepare_write(part) for link, part in pairs if link.connection]
             for write in writes:
                 write()
@@ -243,6 +245,7 @@ class Fleet:
         *,
         sent: bool = False,
     ) -> list[Reply]:
+        """Run commands over one link. With `sent`, the caller has already written them to its connection."""
         name = link.node.name
         recorder = None
         if self._on_exchange is not None:
@@ -260,7 +263,7 @@ class Fleet:
             secrets = {link.password}
             words = chain.from_iterable(commands)
             has_login = Login in map(type, words)  # no Python code per word, since there may be millions
-            if has_login:
+            if has_login:  # the passwords that are filled in are also added to `secrets`
                 commands = tuple(self._fill_in_login(command, secrets) for command in commands)
             try:
                 async with timeout_without_pauses(timeout, self._deadline_of(link)) as limit:
@@ -269,7 +272,14 @@ class Fleet:
                         limit.reschedule(now() + timeout)
 
                     replies = await exchange(
-                        connection, name, commands, secrets, pacing, extend_timeout, recorder, sent=sent
+                        connection,
+                        node=name,
+                        commands=commands,
+                        secrets=secrets,
+                        pacing=pacing,
+                        on_progress=extend_timeout,
+                        recorder=recorder,
+                        sent=sent,
                     )
             except TimeoutError as timed_out:
                 raise NodeFailed(failures.no_reply_problem(link.node, timeout)) from timed_out
@@ -315,8 +325,8 @@ class Fleet:
         if recorder is not None:
             recorder.on_connect(*self._connect_log_words(node, username, password))
         addresses = await self._addresses_of(link)
-        seconds = self._cap_timeout(CONNECT_SECONDS, link)
-        seconds_left = seconds
+        total_seconds = self._cap_timeout(CONNECT_SECONDS, link)
+        seconds_left = total_seconds
         if link.answered:
             addresses = sorted(addresses, key=lambda ip: ip != link.ip)  # False sorts first
         problems: dict[str, Problem] = {}
@@ -330,7 +340,7 @@ class Fleet:
             try:
                 async with self._drop_on_failure(link):
                     link.connection = connection
-                    await self._open(connection, link, share, seconds)
+                    await self._open(connection, link, share, total_seconds)
                 if recorder is not None:
                     recorder.on_reply(ip)
                 return connection
@@ -363,8 +373,8 @@ class Fleet:
         except TimeoutError as timed_out:
             raise NodeFailed(failures.dns_timeout_problem(node)) from timed_out
 
-    async def _open(self, connection: Connection, link: _Link, share: float, seconds: float) -> None:
-        """Connect within `share` seconds. A failure reports `seconds`, the total for all addresses."""
+    async def _open(self, connection: Connection, link: _Link, share: float, total_seconds: float) -> None:
+        """Connect within `share` seconds. A failure reports `total_seconds`, the time for all addresses."""
         node = link.node
         try:
             async with timeout_without_pauses(share, self._deadline_of(link)):
@@ -372,10 +382,10 @@ class Fleet:
         except TimeoutError as timed_out:
             # Even a suspended server seems to accept connections, because the kernel accepts them.
             if connection.accepted:
-                raise NodeFailed(failures.no_reply_problem(node, seconds)) from timed_out
+                raise NodeFailed(failures.no_reply_problem(node, total_seconds)) from timed_out
             if connection.handshake_begun:
                 raise NodeFailed(failures.tls_timeout_problem(node, link.ip)) from timed_out
-            raise NodeFailed(failures.connect_timeout_problem(node, link.ip, seconds)) from timed_out
+            raise NodeFailed(failures.connect_timeout_problem(node, link.ip, total_seconds)) from timed_out
         except ResponseError as error:
             # Do not chain the exception, because a server without AUTH echoes the password in its error.
             text = hide_secrets([link.password], str(error))
@@ -386,12 +396,13 @@ class Fleet:
         """Return a command with its `Login` filled in, and add the password to `secrets`."""
         for index, word in enumerate(command):
             if isinstance(word, Login):
-                username, password = self._credential(self._links[word].node)
+                target = self._links[word].node  # the text of a Login is a node's name
+                username, password = self._credential(target)
                 login: Command = ()
                 if password:
                     secrets.add(password)
                     login = ("AUTH2", username, password) if username else ("AUTH", password)
-                return (*command[:index], *login, *command[index + 1 :])
+                return command[:index] + login + command[index + 1 :]
         return command
 
     def _tls_arguments(self, node: Node) -> dict[str, Any]:
@@ -407,7 +418,9 @@ class Fleet:
         port_state = await probe_port(link.ip, link.node.port, _PROBE_SECONDS)
         if port_state == "refused":
             return failures.server_died_problem(link.node, link.ip)
-        if self.tls and not link.answered and link.connection and link.connection.accepted:
+        was_accepted = link.connection is not None and link.connection.accepted
+        closed_before_first_reply = was_accepted and not link.answered
+        if self.tls and closed_before_first_reply:
             # A TLS 1.3 server checks the client's certificate after the client has completed the handshake.
             return failures.client_cert_problem(link.node, self.tls.cert, "it closed the connection")
         return failures.hung_up_problem(link.node, link.ip, answered=link.answered)
@@ -442,7 +455,8 @@ async def _drop_if_closed(link: _Link) -> None:
         # A busy event loop needs two iterations to notice that the connection is closed.
         await asyncio.sleep(0)
         await asyncio.sleep(0)
-    if link.connection is None or not link.connection.closed:
+    closed_by_server = link.connection is not None and link.connection.closed
+    if not closed_by_server:
         return
     port_state = await probe_port(link.ip, link.node.port, _PROBE_SECONDS)
     if port_state == "open":

@@ -164,7 +164,8 @@ class Connection(AbstractConnection):
         """Close the connection immediately, without waiting for a node that may be gone."""
         if self._writer is not None:
             self._writer.transport.abort()
-            self._writer = self._reader = None
+            self._writer = None
+            self._reader = None
 
     async def disconnect(self, *_: Any, **__: Any) -> None:
         """Same as `abort`. redis-py calls this after errors, and its own implementation would wait."""
@@ -210,6 +211,7 @@ async def exchange(
     replies: list[Reply] = []
     sent_count = 0
     next_packet_at = 0.0  # loop time
+    # Each round either sends a packet or reads replies.
     while packets or len(replies) < sent_count:
         unanswered = sent_count - len(replies)
         if packets and unanswered <= max_unanswered:
@@ -223,7 +225,7 @@ async def exchange(
                 await connection.send(packet, on_progress, user_data=user_data)
             sent_count += len(packet)
             continue
-        command = commands[len(replies)]
+        command = commands[len(replies)]  # the oldest one without a reply
         line_filter = command.line_filter if isinstance(command, FilteredCommand) else ""
         try:
             received = await connection.receive(unanswered, line_filter)
@@ -243,10 +245,14 @@ async def exchange(
 
 
 def _returns_user_data(commands: Sequence[Command]) -> bool:
-    # A filtered reply has no size limit, so it must not extend its timeout.
-    first_two_words = {command[:2] for command in commands if type(command) is not FilteredCommand}
-    names = map(command_name, first_two_words)
-    return not _USER_DATA_COMMANDS.isdisjoint(names)
+    """Return whether any of the commands is in `_USER_DATA_COMMANDS`."""
+    # A name has at most two words, so thousands of commands that start alike need only one lookup.
+    # Leave out filtered commands: such a reply has no size limit, so it must not extend its timeout.
+    distinct_starts = {command[:2] for command in commands if type(command) is not FilteredCommand}
+    for start in distinct_starts:  # noqa: SIM110 - a generator would add a call for each key
+        if command_name(start) in _USER_DATA_COMMANDS:
+            return True
+    return False
 
 
 def _explain(error: Exception, node: str, command: Command, replies: list[Reply]) -> Problem | None:

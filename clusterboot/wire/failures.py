@@ -84,9 +84,10 @@ def _network_problem(exception: BaseException, node: Node, ip: str, tls: Tls | N
 def _not_listening_problem(node: Node, ip: str, tls: Tls | None) -> Problem:
     hint = f"start the server, or fix its host and port. If it ever held cluster data, run '{STATUS}' first"
     text = "cannot be reached: nothing is listening at that address."
-    # --spawn starts servers on this machine, without TLS.
-    kind = Kind.SPAWNABLE if tls is None and is_loopback(node.host) else Kind.OTHER
-    return _problem("connection-refused", text, node, hint, ip)._replace(kind=kind)
+    problem = _problem("connection-refused", text, node, hint, ip)
+    if tls is None and is_loopback(node.host):  # --spawn starts servers on this machine, without TLS
+        return problem._replace(kind=Kind.SPAWNABLE)
+    return problem
 
 
 def _handshake_problem(error: ssl.SSLError, node: Node, tls: Tls | None) -> Problem:
@@ -98,8 +99,10 @@ def _handshake_problem(error: ssl.SSLError, node: Node, tls: Tls | None) -> Prob
     if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"):
         hint = "remove 'tls' from the topology, or use the server's tls-port"
         return _problem("tls-not-spoken", "does not use TLS.", node, hint, ip="")
-    if "PROTOCOL" in reason and ("VERSION" in reason or "UNSUPPORTED" in reason or "AVAILABLE" in reason):
-        least = f" (tls.min_version is {tls.min_version})" if tls and tls.min_version else ""
+    if _is_version_mismatch(reason):
+        least = ""
+        if tls and tls.min_version:
+            least = f" (tls.min_version is {tls.min_version})"
         hint = "lower tls.min_version, or allow more versions in the server's tls-protocols"
         return _problem("tls-version", f"and clusterboot have no TLS version in common{least}.", node, hint)
     # Before TLS 1.3, there is no separate alert for a missing client certificate.
@@ -111,6 +114,13 @@ def _handshake_problem(error: ssl.SSLError, node: Node, tls: Tls | None) -> Prob
     hint = "compare 'tls' in the topology with the server's tls- settings, and check the server's log"
     text = f"and clusterboot cannot negotiate TLS: {ssl_reason(error) or error}."
     return _problem("tls-failed", text, node, hint)
+
+
+def _is_version_mismatch(reason: str) -> bool:
+    """Recognize reasons such as TLSV1_ALERT_PROTOCOL_VERSION and NO_PROTOCOLS_AVAILABLE."""
+    if "PROTOCOL" not in reason:
+        return False
+    return any(word in reason for word in ("VERSION", "UNSUPPORTED", "AVAILABLE"))
 
 
 def client_cert_problem(node: Node, cert: Path | None, reason: str = "") -> Problem:
@@ -222,8 +232,10 @@ def all_addresses_problem(node: Node, problems: Mapping[str, Problem]) -> Proble
 
     If any address answered, return the problem for that address. Otherwise summarize all of them.
     """
+    has_one_address = len(problems) == 1
     for problem in problems.values():
-        if len(problems) == 1 or problem.cause not in _NO_CONNECTION_TEXTS:
+        has_answered = problem.cause not in _NO_CONNECTION_TEXTS
+        if has_answered or has_one_address:
             return problem
     tried = ", ".join(f"{ip} ({_NO_CONNECTION_TEXTS[problem.cause]})" for ip, problem in problems.items())
     hint = "start the server, or check the name, firewalls and the routes to these addresses"
@@ -265,12 +277,14 @@ def login_problem(reply: Rejected, node: Node, password: str) -> Problem:
     return problem._replace(message=message).with_hint(hint)
 
 
-def _flaws_in(password: str) -> list[str]:
-    text = password.removeprefix("\ufeff")
+def _flaws_in(credential: str) -> list[str]:
+    """Return what looks like a slip in a username or a password."""
+    # Peel off one layer at a time. A layer that was there is a flaw.
+    text = credential.removeprefix("\ufeff")
     line = text.rstrip("\r\n")
     word = line.strip()
     flaws = {
-        "a leading byte-order mark": text != password,
+        "a leading byte-order mark": text != credential,
         "an extra trailing line break": line != text,  # a file's final line break is already stripped
         "several lines": "\n" in line,
         "a leading space": line != line.lstrip(),
@@ -278,7 +292,7 @@ def _flaws_in(password: str) -> list[str]:
         "quotes around it": re.fullmatch("['\"‘’“”„«»].*['\"‘’“”«»]", word, re.DOTALL),
         "the form of an unexpanded variable": re.fullmatch(r"\$\{?\w+\}?|\{\{.*\}\}", word),
     }
-    return [flaw for flaw, has in flaws.items() if has]
+    return [flaw for flaw, is_present in flaws.items() if is_present]
 
 
 def _with_timeout_hint(hint: str, seconds: float | None) -> str:
@@ -291,7 +305,9 @@ def _format_seconds(seconds: float) -> str:
 
 
 def _format_address(node: Node, ip: str) -> str:
-    return node.address if ip in ("", node.host) else f"{node.address} ({ip})"
+    if ip and ip != node.host:
+        return f"{node.address} ({ip})"
+    return node.address
 
 
 def _problem(code: str, text: str, node: Node, hint: str, ip: str | None = None) -> Problem:
@@ -302,5 +318,6 @@ def _problem(code: str, text: str, node: Node, hint: str, ip: str | None = None)
     subject = node.name
     if ip is not None:
         where = _format_address(node, ip)
-        subject = where if node.name == node.address else f"{node.name} at {where}"
+        has_own_name = node.name != node.address
+        subject = f"{node.name} at {where}" if has_own_name else where
     return node_problem(code, f"{subject} {text}", node.name, hint=hint)

@@ -33,7 +33,7 @@ def parse_values(data: bytes) -> tuple[list[Nested], list[int], int]:
     ends: list[int] = []
     position = 0
     try:
-        while True:
+        while True:  # until the data runs out
             items, position = _read_items(data, position, count=1, depth=0)
             values += items
             ends.append(position)

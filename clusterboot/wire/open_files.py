@@ -19,6 +19,7 @@ def raise_nofile_limit(connections: int) -> None:
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (needed, hard))
     except (ValueError, OSError) as error:
+        # A system may refuse even without a hard limit. Only the soft limit is known then.
         limit = soft if hard == resource.RLIM_INFINITY else hard
         message = f"{connections} nodes need {needed} open files, but this process is limited to {limit}."
         hint = f"raise the limit first, with 'ulimit -n {needed}' or, for a service, LimitNOFILE="

@@ -42,7 +42,9 @@ async def timeout_without_pauses(seconds: float, latest: float = inf) -> AsyncIt
 
     def extend(paused: float) -> None:
         end = limit.when()  # `limit` is set below, before any timer can fire
-        if end is not None and end < latest and not limit.expired():
+        if end is None or limit.expired():
+            return
+        if end < latest:
             limit.reschedule(min(end + paused, latest))
 
     with call_after_pauses(extend):

@@ -20,21 +20,23 @@ async def missing_permissions(
     `extra_probes` has additional commands that test permissions. These are harmless, so they are run as they
     are, and it is not an error if a node does not support them. Raises NodeFailed.
     """
-    probes: dict[str, dict[Command, bool]] = defaultdict(dict)  # True if the node must support the command
+    # By node and probe: whether the node must support that command.
+    probes: dict[str, dict[Command, bool]] = defaultdict(dict)
     for node, extra_probe in extra_probes:
         probes[node][extra_probe] = False
     for node, planned in commands:
         probe = acl_probe(command_name(planned))
         probes[node][probe] = True
-    requests = [fleet.ask(node, *needed) for node, needed in probes.items()]
+    requests = [fleet.ask(node, *node_probes.keys()) for node, node_probes in probes.items()]
     answers = await asyncio.gather(*requests)
     unsupported: list[Problem] = []
     denied: defaultdict[str, list[Rejected]] = defaultdict(list)
     # Collect each user's missing ACL rules across all nodes, so that every hint lists them all. In a later
     # run, a node may need the permissions that only another node needs now.
     rules_by_user: defaultdict[str, list[str]] = defaultdict(list)
-    for (node, needed), replies in zip(probes.items(), answers, strict=True):
-        for must_exist, reply in zip(needed.values(), replies, strict=True):
+    for node, replies in zip(probes, answers, strict=True):
+        for probe, reply in zip(probes[node], replies, strict=True):
+            must_exist = probes[node][probe]
             if not isinstance(reply, Rejected):
                 continue
             if reply.denied:

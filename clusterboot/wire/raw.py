@@ -89,7 +89,7 @@ def pipeline(commands: Sequence[bytes | Pieces]) -> Pieces:
     with suppress(TypeError):  # joining fails if a command is in pieces, but such big values are rare
         return (b"".join(cast("Sequence[bytes]", commands)),)
     pieces: list[bytes | memoryview] = []
-    for kind, group in groupby(commands, type):
+    for kind, group in groupby(commands, key=type):  # runs of whole commands, and of commands in pieces
         if kind is bytes:
             pieces.append(b"".join(cast("Iterable[bytes]", group)))
         else:
@@ -198,7 +198,7 @@ class RawConnection:
                 if ends:
                     rest = rest[ends[-1] :]
         self._log(label, len(request), count, replies, start)
-        if not any_rejected(replies):
+        if not any_rejected(replies):  # quicker than the loop below
             return replies
         for index, reply in enumerate(replies):
             if isinstance(reply, Rejected):
@@ -236,7 +236,7 @@ class RawConnection:
                 on_progress()
             timer = loop.call_later(_SEND_POLL_SECONDS, poll, unsent)
 
-        timer = loop.call_later(_SEND_POLL_SECONDS, poll, 0)
+        timer = loop.call_later(_SEND_POLL_SECONDS, poll, 0)  # the queue starts out empty
         try:
             yield
         finally:
@@ -245,10 +245,11 @@ class RawConnection:
     def _unsent_bytes(self) -> int:
         if self._writer.is_closing():
             return 0
+        buffered = self._writer.transport.get_write_buffer_size()
         queued = bytes(4)  # a C int that is 0
         with suppress(OSError, ValueError):  # only Linux reports the kernel's queue
             queued = fcntl.ioctl(self._writer.get_extra_info("socket"), termios.TIOCOUTQ, queued)
-        return self._writer.transport.get_write_buffer_size() + int.from_bytes(queued, sys.byteorder)
+        return buffered + int.from_bytes(queued, sys.byteorder)
 
     async def select(self, database: int) -> None:
         """Select a database on a new connection."""
@@ -270,32 +271,35 @@ class RawConnection:
         missing = 1  # the least number of bytes that the next reply lacks
         expected = count
         while len(replies) < expected:
-            if not 0 < missing <= max_bytes:
+            # `missing` is not positive if a string runs past its declared length.
+            if missing <= 0 or missing > max_bytes:
                 raise ValueError("reply is too long")
             if missing > _CHUNK_BYTES:
-                _header, _, start = rest.partition(b"\r\n")
+                # Only a string can be this long, and `rest` has its header and its beginning.
+                _header, _, beginning = rest.partition(b"\r\n")
                 if on_big_reply:
-                    size = len(start) + missing - 2  # without the final \r\n
+                    size = len(beginning) + missing - 2  # without the final \r\n
                     await on_big_reply(len(replies), size)
-                replies.append(await self._read_big_string(start, missing, on_progress))
+                replies.append(await self._read_big_string(beginning, missing, on_progress))
                 max_bytes -= missing
                 rest = b""
                 missing = 1
                 continue
             data = await self._read_more(rest, missing, on_progress)
-            max_bytes -= len(data) - len(rest)
+            received_size = len(data) - len(rest)
+            max_bytes -= received_size
             rest, missing, extra_replies = self._parse(name, data, replies)
             expected += extra_replies
-        if len(replies) != expected or len(replies) < count:
+        if len(replies) != expected or len(replies) < count:  # empty lists can lower `expected`
             raise ValueError("number of replies does not match number of commands")
         return replies
 
     async def _read_big_string(
-        self, start: bytes, missing: int, on_progress: Callable[[int], object]
+        self, beginning: bytes, missing: int, on_progress: Callable[[int], object]
     ) -> bytes:
         """Return a string whose `missing` bytes include the line end. BytesIO avoids copying it."""
         value = BytesIO()
-        value.write(start)
+        value.write(beginning)
         while missing:
             chunk = await self._reader.read(min(missing, _CHUNK_BYTES))
             size = value.write(chunk)
@@ -354,7 +358,7 @@ class RawConnection:
                 string_lines = lines if value is None else chain((value,), lines)
                 pieces = _bulk_pieces(size, string_lines)
                 value = b"\r\n".join(pieces)
-                if not pieces or len(value) < size:
+                if not pieces or len(value) < size:  # incomplete; even an empty string has one line
                     rest = b"\r\n".join([line, *pieces, last])
                     full_size = len(line) + 2 + size + 2  # the header and the string, each with its \r\n
                     return rest, full_size - len(rest), extra_replies
@@ -427,7 +431,8 @@ class RawConnection:
 
     def _expect(self, prefix: bytes, line: bytes) -> None:
         if line.startswith(b"-"):
-            raise_errors(self.node, self._line_reply("PSYNC", line))
+            rejected = self._line_reply("PSYNC", line)
+            raise_errors(self.node, rejected)
         if not line.startswith(prefix):
             raise ValueError("not a reply to PSYNC")
 

@@ -26,6 +26,7 @@ ENABLE_CLUSTER = (
     "set {} in its config file, and change nothing else in that file. Stop it with 'SHUTDOWN SAVE', which "
     "keeps its keys, and start it again. 'clusterboot status HOST:PORT' shows what else it needs"
 )
+# By problem code: the message for a user who has given options instead of a topology file.
 _OPTION_MESSAGES = {"auth-required": "{node} requires a password, but none was given."}
 # For each problem code: the pattern at the start of the reply, the message and the hint. The first match
 # wins. If the reply suggests SCRIPT KILL or FUNCTION KILL, `or_kill` adds that command to the hint.
@@ -102,7 +103,8 @@ _KNOWN_ERRORS = {
 }
 _KILL_HINT = ", or run '{}' on it, which works if the script has not written anything"
 # Shown below the hint, but not offered to scripts as a command, since it would overwrite any masterauth.
-_EXTRA_LINES = {"auth-required": (call_line((), 'CONFIG SET masterauth "${REDIS_PASSWORD:?}"'),)}
+_SET_MASTERAUTH = call_line(names=(), command='CONFIG SET masterauth "${REDIS_PASSWORD:?}"')
+_EXTRA_LINES = {"auth-required": (_SET_MASTERAUTH,)}
 # Matches NOPERM, including the form that EXEC uses: "EXECABORT Transaction discarded because of: NOPERM …".
 _DENIED = re.compile(r"(EXECABORT .*: )?NOPERM\b")
 # The parts of an error reply that must not be shown. "Unknown command" echoes the arguments, which may
@@ -209,7 +211,8 @@ class Rejected(str):
     @property
     def denied_or_unknown(self) -> bool:
         """Whether the user is not allowed to run the command, or the server does not have it."""
-        return explain_reply(self, "").cause in Cause.FORBIDDEN
+        problem = explain_reply(self, node="")
+        return problem.cause in Cause.FORBIDDEN
 
     @property
     def denied_data(self) -> str:
@@ -259,7 +262,8 @@ def explain_reply(reply: Rejected, node: str) -> Problem:
             hint = hint_template.format(or_kill=or_kill)
             problem = node_problem(code, message, node, hint=hint, extra_lines=_EXTRA_LINES.get(code, ()))
             if code in _OPTION_MESSAGES:
-                return problem._replace(option_message=_OPTION_MESSAGES[code].format(node=node))
+                option_message = _OPTION_MESSAGES[code].format(node=node)
+                return problem._replace(option_message=option_message)
             return problem
     if reply.command != "CLUSTER SETSLOT":
         kind = Kind.OTHER
@@ -278,8 +282,9 @@ def raise_errors(node: str, *replies: object, ignore: str = "") -> None:
     for reply in replies:
         if not isinstance(reply, Rejected):
             continue
-        if not ignore or not re.search(ignore, reply):
-            raise NodeFailed(explain_reply(reply, node))
+        if ignore and re.search(ignore, reply):
+            continue
+        raise NodeFailed(explain_reply(reply, node))
 
 
 def sanitize_error(text: str) -> str:

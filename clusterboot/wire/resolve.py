@@ -68,8 +68,12 @@ async def resolve_announced(
         host, reached_ip = hosts[node.name]
         if is_ip_address(host):
             return node
-        announce = node.announce or Announce(host)
-        end = until if node.announce else asyncio.get_running_loop().time() + _LOOKUP_SECONDS
+        if node.announce:  # the name comes from the topology
+            announce = node.announce
+            end = until
+        else:
+            announce = Announce(host)
+            end = asyncio.get_running_loop().time() + _LOOKUP_SECONDS
         try:
             async with asyncio.timeout_at(end):
                 addresses = await resolve(host, node.port)
@@ -84,10 +88,12 @@ async def resolve_announced(
                 return node_problem("name-not-resolved", message, node.name, hint=hint)
             addresses = ()
         ip = _ip_for_other_nodes(addresses, reached_ip)
-        return node._replace(announce=announce._replace(host=ip))
+        numeric_announce = announce._replace(host=ip)
+        return node._replace(announce=numeric_announce)
 
     results = await asyncio.gather(*map(resolve_node, topology.nodes))
-    if problems := [result for result in results if isinstance(result, Problem)]:
+    problems = [result for result in results if isinstance(result, Problem)]
+    if problems:
         raise NodeFailed(*problems)
     nodes = tuple(result for result in results if isinstance(result, Node))
     return topology._replace(nodes=nodes)

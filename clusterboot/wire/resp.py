@@ -53,8 +53,9 @@ def encode(commands: Sequence[Command]) -> bytes:
 
 
 @lru_cache(maxsize=256)
-def _template(words: int) -> str:
-    return f"*{words}\r\n" + "$%d\r\n%s\r\n" * words
+def _template(word_count: int) -> str:
+    """Return the format string of a command, with a placeholder for each word's length and for the word."""
+    return f"*{word_count}\r\n" + "$%d\r\n%s\r\n" * word_count
 
 
 class ReplyReader:
@@ -117,6 +118,7 @@ class ReplyReader:
             raise ReplyTooLong(f"more than {self._factor * MAX_ELEMENTS:,} elements")
         elements: list[Reply] = []
         while len(elements) < length:
+            # Take what the two quick readers can parse, and then one element in the slow way.
             elements += self._read_ascii_strings(length - len(elements))
             elements += self.read_buffered(length - len(elements))
             if len(elements) < length:
@@ -128,10 +130,11 @@ class ReplyReader:
         match = _ASCII_STRINGS.match(self._data, self._offset)
         if not match:
             return []
-        # Each string has two lines: a header with its length, and its text.
+        # Each string has two lines: a header with its length, and its text. `tail` is beyond the limit.
         *lines, tail = match[0].split("\r\n", 2 * limit)
         headers = lines[::2]
         strings = lines[1::2]
+        # Check all lengths in one comparison, such as "$3$12$5".
         header_template = "$%d" * len(strings)
         expected_headers = header_template % tuple(map(len, strings))
         if "".join(headers) != expected_headers:
@@ -151,7 +154,8 @@ class ReplyReader:
         while len(replies) < limit:
             match = _NUMBERS.match(data, offset) or _STATUSES.match(data, offset)
             if match:
-                *lines, tail = match[0].split("\r\n", limit - len(replies))
+                wanted = limit - len(replies)
+                *lines, tail = match[0].split("\r\n", wanted)  # `tail` is beyond the limit, and stays unread
                 if match.re is _NUMBERS:
                     numbers = "".join(lines)  # such as ":1:0:25"
                     replies += map(int, numbers[1:].split(":"))
@@ -183,7 +187,7 @@ class ReplyReader:
             await self._receive()
             end = self._data.find("\r\n", self._offset)
         line = self._consume(end + 2 - self._offset)  # with its \r\n
-        return line[:-2]
+        return line[:-2]  # without it
 
     async def _read_lines_with(self, line_filter: str, length: int) -> str:
         """Return the lines of a bulk reply that contain `line_filter`. Only those count toward MAX_BYTES."""
@@ -197,7 +201,7 @@ class ReplyReader:
                 if line_filter in line:
                     matches.append(line)
                 else:
-                    self._bytes_left += len(line) + 1
+                    self._bytes_left += len(line) + 1  # refund the dropped line and its \n
         await self._read_exactly(2)  # skip the final \r\n
         return _decode("\n".join([*matches, tail]))
 
@@ -205,7 +209,7 @@ class ReplyReader:
         if length > self._bytes_left:
             raise self._size_error()
         buffered = len(self._data) - self._offset
-        await self._receive(length - buffered)
+        await self._receive(missing=length - buffered)  # does nothing if enough is buffered
         return self._consume(length)
 
     async def _receive(self, missing: int = 1) -> None:

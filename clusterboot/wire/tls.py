@@ -33,18 +33,18 @@ def tls_context(tls: Tls) -> ssl.SSLContext:
     if tls.ca is None:
         context.load_default_certs()
     else:
-        _check_pem_file(tls.ca, "ca", _PEM_CERTIFICATE, "certificate")
-        _load(lambda: context.load_verify_locations(cafile=tls.ca), "ca", tls.ca)
+        _check_pem_file(tls.ca, setting="ca", pem_label=_PEM_CERTIFICATE, content="certificate")
+        _load(lambda: context.load_verify_locations(cafile=tls.ca), setting="ca", path=tls.ca)
     if tls.cert is not None and tls.key is not None:
         cert = tls.cert
         key = tls.key
-        _check_pem_file(cert, "cert", _PEM_CERTIFICATE, "certificate")
-        _check_pem_file(key, "key", _PEM_KEY, "private key")
+        _check_pem_file(cert, setting="cert", pem_label=_PEM_CERTIFICATE, content="certificate")
+        _check_pem_file(key, setting="key", pem_label=_PEM_KEY, content="private key")
 
         def refuse_to_ask() -> str:  # otherwise OpenSSL would prompt for the passphrase and wait
             raise _file_error("key", key, "it is encrypted, and passphrases are not supported")
 
-        _load(lambda: context.load_cert_chain(cert, key, password=refuse_to_ask), "key", key)
+        _load(lambda: context.load_cert_chain(cert, key, password=refuse_to_ask), setting="key", path=key)
     return context
 
 
@@ -63,6 +63,7 @@ def _check_pem_file(path: Path, setting: str, pem_label: bytes, content: str) ->
 
 
 def _load(load: Callable[[], None], setting: str, path: Path) -> None:
+    """Call `load`, and turn its errors into a UsageError about the file at `path`."""
     try:
         load()
     except ssl.SSLError as error:
@@ -83,6 +84,7 @@ def ssl_reason(error: ssl.SSLError) -> str:
 
 
 def _file_error(setting: str, path: Path, reason: str, option_reason: str = "") -> UsageError:
+    """Return the error for an unusable file. `option_reason` is needed only if `reason` names a key."""
     hint = f"correct tls.{setting} in the topology; paths are relative to the topology file's directory"
     message = f"tls.{setting} ({path}) cannot be used: {reason}."
     for_options = f"--tls-{setting} ({path}) cannot be used: {option_reason or reason}."
@@ -117,7 +119,8 @@ def peer_certificates(writer: asyncio.StreamWriter) -> list[Certificate]:
         return _parse_chain(session.get_verified_chain())
     # Older versions have the same method only on the object that `session` wraps.
     chain = session._sslobj.get_verified_chain() or ()
-    return _parse_chain(ssl.PEM_cert_to_DER_cert(certificate.public_bytes()) for certificate in chain)
+    pem_texts = (certificate.public_bytes() for certificate in chain)
+    return _parse_chain(ssl.PEM_cert_to_DER_cert(pem) for pem in pem_texts)
 
 
 def certificates_in_file(path: Path) -> list[Certificate]:

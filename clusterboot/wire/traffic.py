@@ -52,7 +52,7 @@ class Recorder:
         self._node = node
         self._commands = iter(commands)
         self._clock = clock
-        self._pending: deque[tuple[Command, float]] = deque()
+        self._pending: deque[tuple[Command, float]] = deque()  # unanswered commands, and when they were sent
 
     def on_connect(self, *where: str) -> None:
         """Record that a connection is being opened. It is logged as CONNECT, and its reply is the address."""
@@ -62,7 +62,8 @@ class Recorder:
     def on_send(self, count: int) -> None:
         """Note that the next `count` commands are being sent."""
         now = self._clock()
-        self._pending.extend((command, now) for command in islice(self._commands, count))
+        next_commands = islice(self._commands, count)
+        self._pending.extend((command, now) for command in next_commands)
 
     def on_replies(self, replies: Iterable[Reply]) -> None:
         """Record the next replies."""
@@ -91,7 +92,8 @@ def redact_command(command: Command) -> str:
     """Return a command in redacted form."""
     name = command_name(command)
     if name == "CONFIG SET":
-        return f"{name} {_redact_settings(command[2:])}"
+        arguments = command[2:]  # after the two words of the name
+        return f"{name} {_redact_settings(arguments)}"
     visible_count = _visible_word_count(command)
     visible = command[:visible_count]
     hidden = command[visible_count:]
@@ -120,7 +122,7 @@ def _visible_word_count(command: Command) -> int:
         plain_words = [word.upper() for word in before_keys if not isinstance(word, Login)]
         has_password = "AUTH" in plain_words or "AUTH2" in plain_words
         if not has_password:
-            return len(before_keys) + 1
+            return len(before_keys) + 1  # up to and including the word KEYS
     return name.count(" ") + 1  # only the name
 
 
@@ -147,7 +149,8 @@ def redact_reply(command: Command, reply: Reply) -> str:
 def _redact_error(command: Command, text: str) -> str:
     # A server that does not know CONFIG echoes the values of CONFIG SET.
     echoes_values = command_name(command) == "CONFIG SET" and "with args" in text
-    if _visible_word_count(command) == len(command) and not echoes_values:
+    is_fully_visible = _visible_word_count(command) == len(command)
+    if is_fully_visible and not echoes_values:
         return text
     safe_prefix = _SAFE_ERROR_PREFIX.match(text)
     assert safe_prefix is not None, "the pattern also matches an empty prefix"
@@ -164,7 +167,7 @@ def _format_reply(reply: Reply) -> str:
 def _redact_settings(words: Sequence[str]) -> str:
     """Format settings and their values: "cluster-node-timeout 15000 masterauth (hidden)"."""
     shown = []
-    for setting, value in zip(words[::2], words[1::2], strict=False):
+    for setting, value in zip(words[::2], words[1::2], strict=False):  # names and values alternate
         if not value:
             shown.append(f"{setting} {_EMPTY}")
         elif _PUBLIC_SETTINGS.fullmatch(setting):
@@ -176,9 +179,11 @@ def _redact_settings(words: Sequence[str]) -> str:
 
 def _size_placeholder(data: str | Sequence[Reply], noun: str = "item") -> str:
     """Return the placeholder for hidden data: "(64 keys)", "(1,234 bytes)"."""
-    length = len(data)
     if isinstance(data, str):
         length = len(data.encode(errors="surrogateescape"))
-        noun = "byte"
+        unit = "byte"
+    else:
+        length = len(data)
+        unit = noun
     ending = "" if length == 1 else "s"
-    return f"({length:,} {noun}{ending})"
+    return f"({length:,} {unit}{ending})"
