@@ -81,14 +81,16 @@ class AddressPattern:
     @property
     def count(self) -> int:
         """The number of addresses, computed without generating them."""
-        return prod(len(numbers) for numbers, _ in self.host_ranges) * len(self.ports)
+        host_count = prod(len(host_range) for host_range, _digits in self.host_ranges)
+        return host_count * len(self.ports)
 
     def addresses(self) -> Iterator[tuple[str, int, int | None]]:
         """Yield host, port and bus port (or None), host by host. Raises AddressError at an invalid host."""
         padded = []
         for host_range, digits in self.host_ranges:
             padded.append([str(number).zfill(digits) for number in host_range])
-        bus_ports = self.bus_ports or [None] * len(self.ports)
+        no_bus_ports = [None] * len(self.ports)
+        bus_ports = self.bus_ports or no_bus_ports
         for numbers in product(*padded):
             host = check_host(self.host.format(*numbers))
             for port, bus_port in zip(self.ports, bus_ports, strict=True):
@@ -122,7 +124,8 @@ def _split_bus_port(text: str) -> tuple[str, str]:
     if "@" not in text:
         return text, ""
     address, _, bus = text.rpartition("@")
-    if may_have_password(address) or ":" not in address or not _PORTS.fullmatch(bus):
+    looks_like_address = ":" in address and not may_have_password(address)
+    if not looks_like_address or not _PORTS.fullmatch(bus):
         # Do not quote the text before the @, because it may be a password.
         raise LoginInAddressError("only a bus port may follow '@', as in 10.0.0.1:7001@17001")
     return address, bus
@@ -138,7 +141,7 @@ def _parse_host(host: str) -> tuple[str, tuple[tuple[range, int], ...]]:
     host_ranges = tuple(_parse_range(piece) for piece in pieces[1::2])
     for end in (0, -1):  # an invalid host is usually at one end of a range
         numbers = [str(host_range[end]).zfill(digits) for host_range, digits in host_ranges]
-        check_host(template.format(*numbers))
+        check_host(template.format(*numbers))  # raises if it is invalid
     return template, host_ranges
 
 
@@ -185,7 +188,9 @@ def _without_hostnames(text: str) -> str:
 
     def short_form(column: re.Match[str]) -> str:
         host, ports = column.groups()
-        return f"[{host}]:{ports}" if ":" in host and _parse_ipv6(host) else f"{host}:{ports}"
+        if ":" in host and _parse_ipv6(host):
+            return f"[{host}]:{ports}"
+        return f"{host}:{ports}"
 
     return _ADDRESS_COLUMN.sub(short_form, text)
 
@@ -209,12 +214,13 @@ def _split_host_port(address: str) -> tuple[str, str]:
     """Split host:port or [host]:port into host and port, dropping the brackets."""
     if address.startswith("["):
         host, closed, rest = address[1:].partition("]")
-        if not closed or not rest.startswith(":"):
+        has_port = closed and rest.startswith(":")
+        if not has_port:
             raise AddressError(f"{excerpt(address)} has no port; an IPv6 address looks like [::1]:7001")
         if ":" not in host:
             rule = "only an IPv6 address goes in brackets, as in [::1]:7001"
             raise AddressError(f"{rule}, not {excerpt(host)}")
-        return host, rest[1:]
+        return host, rest.removeprefix(":")
     host, colon, port = address.rpartition(":")
     if not colon:
         is_host = re.fullmatch(r"(\d+\.){3}\d+|[A-Za-z][\w.-]{,60}", address)
@@ -235,7 +241,7 @@ def _parse_ports(text: str, noun: str) -> range:
             rule = "a port range must look like 7001-7006 or {7001..7006}"
         raise AddressError(f"{rule}, not {excerpt(text)}")
     low = int(match[1])
-    high = int(match[2] or match[1])
+    high = int(match[2]) if match[2] else low
     for digits in match.groups():
         if digits is None:  # a single port has no second number
             continue
@@ -257,6 +263,7 @@ def _port_count_message(ports: range, bus_ports: range) -> str:
 
 
 def _parse_range(piece: str) -> tuple[range, int]:
+    """Return the numbers of a range such as 00..11, and the width to pad them to, or 0 for no padding."""
     match = _NUMBER_RANGE.fullmatch(piece)
     if match is None:
         wanted = "a range of numbers such as {0..5} or {00..11}"
@@ -280,7 +287,8 @@ def check_host(host: str) -> str:
         return _check_ipv4(host)
     host_range = _HOST_RANGE.fullmatch(host)
     labels = host.removesuffix(".").split(".")
-    if not host_range and len(host) <= 253 and all(map(_DNS_LABEL.fullmatch, labels)):
+    is_hostname = len(host) <= 253 and all(map(_DNS_LABEL.fullmatch, labels))
+    if is_hostname and not host_range:  # a range such as 10.0.0.1-6 also has valid labels
         return host
     if re.search("[@＠﹫]", host):
         raise LoginInAddressError("a host cannot contain '@'")
@@ -301,7 +309,8 @@ def check_host(host: str) -> str:
 
 def _check_ipv4(host: str) -> str:
     if host.isdecimal():
-        example = f"127.0.0.1:{host}" if len(host) < 6 else EXAMPLES
+        may_be_port = len(host) <= len(str(MAX_PORT))
+        example = f"127.0.0.1:{host}" if may_be_port else EXAMPLES
         raise AddressError(f"{excerpt(host)} is not a valid host; use host:port, as in {example}")
     octets = host.split(".")
     if len(octets) != 4 or not all(octets):
@@ -322,7 +331,8 @@ def _check_ipv4(host: str) -> str:
 
 def _check_ipv6(host: str) -> str:
     head, _, tail = host.rpartition(":")
-    if tail.isdecimal() and ":" not in head and head.isprintable():
+    is_host_and_port = ":" not in head and tail.isdecimal()
+    if is_host_and_port and head.isprintable():
         raise AddressError(f"the host {excerpt(host)} must not include a port")
     if "%" in host:
         message = "has a scope after '%', which CLUSTER MEET rejects; use an address without one"

@@ -37,13 +37,15 @@ def bracket_typo(text: str, place: Span) -> Typo | None:
     if re.search(_AUTH_KEYWORD, _last_key_line(above)) and not is_about_nodes:
         return None  # this may be a password on the line below its key
     # Ignore a comment, and anything that may be a password.
-    line = re.split(rf"{_AUTH_KEYWORD}|\s#", line[:MAX_LENGTH])[0]
-    values = [value for value in re.finditer(_VALUE, line) if value.end() >= place.column]
-    if not values or values[0].start() >= place.column:
+    safe_part, *_ignored = re.split(rf"{_AUTH_KEYWORD}|\s#", line[:MAX_LENGTH])
+    values = [value for value in re.finditer(_VALUE, safe_part) if value.end() >= place.column]
+    if not values:
         return None
     first = values[0]
+    if first.start() >= place.column:
+        return None  # the parser failed before this value, not inside it
     replacement_hint = _replacement_hint(values)
-    before_first = re.sub(_ONE_LINE_MAPPING, "", line[: first.start()])
+    before_first = re.sub(_ONE_LINE_MAPPING, "", safe_part[: first.start()])
     keys = re.findall(r"(\w+): ", before_first)
     if replacement_hint:
         hint = replacement_hint
@@ -80,12 +82,13 @@ def _replacement_hint(values: list[re.Match[str]]) -> str | None:
             conditions.append(condition)
     if not changes:
         return None
-    return f"{''.join(conditions)}replace {join_words(changes)}"
+    assumptions = "".join(conditions)  # each is empty, or such as "if the port is 6379, "
+    return f"{assumptions}replace {join_words(changes)}"
 
 
 def _replacement(value: re.Match[str]) -> tuple[str, str] | None:
     """Return "OLD with NEW" and its condition. For a range in `host` or `port`, OLD is the whole node."""
-    line = value.string
+    line = value.string  # the text that was searched
     before = line[: value.start()].rstrip()
     old = value.group()
     meant: object = old
@@ -119,6 +122,6 @@ def _read_mapping(text: str) -> object:
     """Return the values of a mapping as if its ranges had quotes, or nothing if that fails."""
     with_quotes = re.sub(_VALUE, r'"\g<0>"', text)
     with suppress(TopologyError):
-        values, _span = read_yaml(with_quotes, Problems(""))
+        values, _span = read_yaml(with_quotes, Problems(file=""))
         return values
     return {}

@@ -55,13 +55,13 @@ _Value = tuple[Any, Span]
 def decode(data: bytes, problems: Problems) -> str:
     """Decode a file as UTF-8, or according to its byte-order mark. Raises TopologyError if that fails."""
     if len(data) > MAX_BYTES:
-        problems.fail("topology-too-large", "the topology file is larger than the limit of 1 MiB", None)
+        problems.fail("topology-too-large", "the topology file is larger than the limit of 1 MiB", span=None)
     encoding = _declared_encoding(data)
     hint = "save the file as UTF-8"
     # In UTF-16, one of the two bytes of an ASCII character is zero.
     if encoding == "utf-8" and data[:2].count(0) == 1:
         message = "this file is UTF-16 or UTF-32 without a byte-order mark"
-        problems.fail("topology-encoding", message, None, hint)
+        problems.fail("topology-encoding", message, span=None, hint=hint)
     try:
         return data.decode(encoding).removeprefix("\ufeff")
     except UnicodeDecodeError as error:
@@ -71,7 +71,8 @@ def decode(data: bytes, problems: Problems) -> str:
             message += "the encoding of topology files"
         else:
             message += "which its byte-order mark declares"
-        problems.fail("topology-encoding", message, span_of_index(valid, len(valid)), hint)
+        end_of_valid = span_of_index(valid, len(valid))
+        problems.fail("topology-encoding", message, end_of_valid, hint)
 
 
 def _declared_encoding(data: bytes) -> str:
@@ -98,9 +99,10 @@ def read_yaml(text: str, problems: Problems) -> _Value:
         problems.is_yaml = False
         reason, span, fix = explain_error(error, text)
         problems.fail("topology-syntax", reason, span, hint=fix)
-    if document is None or document[0] is EMPTY:
+    if document is None or document[0] is EMPTY:  # no document, or one without a value
         hint = "start with the two lines 'version: 1' and 'nodes:'"
-        problems.fail("topology-empty", "the file is empty; it needs 'version' and 'nodes'", None, hint)
+        message = "the file is empty; it needs 'version' and 'nodes'"
+        problems.fail("topology-empty", message, span=None, hint=hint)
     return document
 
 
@@ -132,7 +134,7 @@ class _Parser:
         if isinstance(event, yaml.AliasEvent):
             return self._resolve_alias(event.anchor or "", span)
         if event.anchor:
-            self._anchors[event.anchor] = (INVALID, span, 0)
+            self._anchors[event.anchor] = (INVALID, span, 0)  # a placeholder until the value is read
         span.source = self._text[event.start_mark.index : event.end_mark.index]
         if isinstance(event, yaml.ScalarEvent):
             span.text = event.value
@@ -151,9 +153,10 @@ class _Parser:
                 value = self._read_list(span, depth + 1)
             else:
                 value = self._read_mapping(span, depth + 1)
-        self._add_to_count(1, span)
+        self._add_to_count(size=1, span=span)
         if event.anchor:
-            self._anchors[event.anchor] = (value, span, self._value_count - count_before)
+            size = self._value_count - count_before
+            self._anchors[event.anchor] = (value, span, size)
         return value, span
 
     def _read_list(self, span: Span, depth: int) -> list[Any]:
@@ -162,7 +165,8 @@ class _Parser:
             if isinstance(event, yaml.SequenceEndEvent):
                 break
             value, value_span = self._read_value(event, depth)
-            span.items[len(values)] = value_span
+            index = len(values)
+            span.items[index] = value_span
             values.append(value)
         return values
 
@@ -214,7 +218,7 @@ class _Parser:
     def _resolve_alias(self, name: str, span: Span) -> _Value:
         value, value_span, size = self._anchors.get(name, (INVALID, span, 0))
         self._add_to_count(size + 1, span)
-        if size:
+        if size:  # it is 0 if the anchor is unknown, or if its value is still being read
             return value, value_span
         # Do not show the name, because it may be a password that starts with *.
         message = "'*' starts a YAML alias, but no anchor ('&') with that name comes before it"

@@ -42,7 +42,7 @@ class Span:
 
 def span_of_mark(mark: Any) -> Span:
     """Return the position of a YAML parser mark."""
-    return Span(mark.line + 1, mark.column + 1)
+    return Span(line=mark.line + 1, column=mark.column + 1)  # the parser counts from 0
 
 
 def span_of_index(text: str, index: int, start: Span | None = None) -> Span:
@@ -52,7 +52,7 @@ def span_of_index(text: str, index: int, start: Span | None = None) -> Span:
     if start is None:
         start = Span(line=1, column=1)
     column = len(lines[-1])
-    if len(lines) == 1:
+    if len(lines) == 1:  # only the first line of `text` may begin in the middle of a line
         column += start.column - 1
     return Span(line=start.line + len(lines) - 1, column=column)
 
@@ -64,7 +64,9 @@ def may_have_password(text: str) -> bool:
 
 def is_showable(text: str) -> bool:
     """Return whether `text` is safe to print as is, with no password and no unprintable characters."""
-    return text.isprintable() and not may_have_password(text) and not PASSWORD_AFTER_KEYWORD.search(text)
+    if not text.isprintable() or may_have_password(text):
+        return False
+    return PASSWORD_AFTER_KEYWORD.search(text) is None
 
 
 def excerpt(text: str) -> str:

@@ -46,14 +46,20 @@ class Problems:
         If there is a typo at that position, the typo is reported instead. `secret` means that the text at
         that position may be a password.
         """
-        typo = typo_in_value(span, message, secret) if span else None
-        if typo:
-            if span and option_message:
-                option_typo = typo_in_value(span, option_message, secret)
-                option_message = option_typo.message if option_typo else None
-            message, span, hint = typo
-        position = (span.line, span.column) if span else ()
-        if (position, message) in self._problems or self.is_full():
+        position: _Position = ()
+        if span:
+            typo = typo_in_value(span, message, secret)
+            if typo:
+                if option_message:  # it must mention the typo too
+                    option_typo = typo_in_value(span, option_message, secret)
+                    option_message = option_typo.message if option_typo else None
+                message = typo.message
+                span = typo.span
+                hint = typo.hint
+            position = (span.line, span.column)
+        if (position, message) in self._problems:
+            return
+        if self.is_full():
             return
         location = Location(self._file, *position)
         problem = Problem(code, message, node=node, peer=peer, hint=hint, exit=Exit.USAGE, location=location)

@@ -80,7 +80,7 @@ class NodeDraft:
     weight: float = 1.0
     announce: Announce | None = None
     auth: Auth | None = None
-    span: Span = field(default_factory=lambda: Span(1, 1))
+    span: Span = field(default_factory=lambda: Span(line=1, column=1))
     endpoint: Endpoint = field(init=False)
 
 
@@ -139,14 +139,15 @@ def _parse_member(text: str) -> AddressPattern | str:
 def _parse_slots(given: str | int | list[str | int]) -> Slots:
     """Return a node's slots, or the empty set for `none`."""
     parts = given if isinstance(given, list) else [given]
-    if "none" not in parts:
-        slots = Slots.parse(",".join(map(str, parts)))
-        if not slots:
-            raise ValueError
-        return slots
-    if len(parts) > 1:
-        raise ValueError("'none' cannot be combined with other slots")
-    return Slots()
+    if "none" in parts:
+        if len(parts) > 1:
+            raise ValueError("'none' cannot be combined with other slots")
+        return Slots()
+    text = ",".join(map(str, parts))
+    slots = Slots.parse(text)
+    if not slots:
+        raise ValueError
+    return slots
 
 
 def _check_slot_range(given: str | int) -> str | int:
@@ -372,11 +373,12 @@ SECTIONS = {
 
 def json_schema() -> Schema:
     """Return the JSON Schema (draft 2020-12) of a topology file; `make schema` writes it to schema.json."""
-    file, *sections = SECTIONS.values()
+    top_level, *sections = SECTIONS.values()
+    sections.sort(key=lambda section: section.title)
     return {
         "$schema": "https://json-schema.org/draft/2020-12/schema",
-        "$defs": {section.title: _section_schema(section) for section in sorted(sections)},
-        **_section_schema(file),
+        "$defs": {section.title: _section_schema(section) for section in sections},
+        **_section_schema(top_level),
     }
 
 

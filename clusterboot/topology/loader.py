@@ -31,19 +31,22 @@ def load(data: bytes | str, file: str) -> Topology:
 
         locations = [problem.location for problem in error.problems if problem.location]
         lines = [location.line for location in locations if location.line]
-        if foreign := syntax.find_foreign_format(text, lines, parsed=problems.is_yaml):
+        foreign = syntax.find_foreign_format(text, lines, parsed=problems.is_yaml)
+        if foreign:
             # Report only the line from another format, not all the problems that it caused.
-            Problems(file).fail("topology-syntax", *foreign)
+            Problems(file).fail("topology-syntax", foreign.message, foreign.span, foreign.hint)
         if problems.is_yaml:
             raise
         repaired = syntax.add_missing_colons(text)
         if repaired != text:
-            return load(repaired, file)
+            return load(repaired, file)  # as valid YAML, the same mistake gets a better explanation
         failed_at = error.problems[-1].location
-        if failed_at and failed_at.line and failed_at.column:
+        if failed_at is None:
+            raise
+        if failed_at.line and failed_at.column:
             typo = brackets.bracket_typo(text, Span(failed_at.line, failed_at.column))
             if typo:
-                Problems(file).fail("topology-syntax", *typo)
+                Problems(file).fail("topology-syntax", typo.message, typo.span, typo.hint)
         raise
 
 

@@ -21,13 +21,16 @@ def expand(key: str, entries: Entries, span: Span, problems: Problems) -> list[N
     """Return a draft for each node under `key`. Raises TopologyError up front if there are too many."""
     if not entries:
         return []
-    total = sum(entry.count if isinstance(entry, AddressPattern) else 1 for entry in entries)
+    total = 0
+    for entry in entries:
+        total += entry.count if isinstance(entry, AddressPattern) else 1
     if total > MAX_NODES:
         number = f"{total:,}" if total < 10**12 else "more than 10^12"
         message = f"'{key}' expands to {number} nodes, but a topology can have at most {MAX_NODES:,}"
         problems.fail("topology-too-many-nodes", message, span.at(key))
     drafts: list[NodeDraft] = []
-    places = span.items[key].items.values()
+    list_span = span.items[key]
+    places = list_span.items.values()
     for entry, place in zip(entries, places, strict=True):
         if isinstance(entry, AddressPattern):
             try:
@@ -136,18 +139,19 @@ def _check_announced(drafts: list[NodeDraft], problems: Problems) -> None:
     """Find nodes that announce the same address or bus address as another node."""
     seen: dict[tuple[str, Endpoint], NodeDraft] = {}
     for draft in drafts:
-        public = draft.announce or draft
+        public_host = draft.announce.host if draft.announce else draft.host
         addresses = []  # for each: its name in a message, its port, and the key that sets it
         if draft.announce:
-            addresses.append(("announced address", public.port or draft.port, "announce"))
-        if bus_port := public.bus_port or draft.bus_port:
-            key = "announce" if draft.announce and public.bus_port else "bus_port"
-            addresses.append(("bus address", bus_port, key))
+            addresses.append(("announced address", draft.announce.port or draft.port, "announce"))
+        if draft.announce and draft.announce.bus_port:
+            addresses.append(("bus address", draft.announce.bus_port, "announce"))
+        elif draft.bus_port:
+            addresses.append(("bus address", draft.bus_port, "bus_port"))
         for noun, port, key in addresses:
-            endpoint = endpoint_of(public.host, port)
+            endpoint = endpoint_of(public_host, port)
             first = seen.setdefault((noun, endpoint), draft)
-            if first.endpoint != draft.endpoint:
-                address = excerpt(str(Endpoint(public.host, port)))
+            if first.endpoint != draft.endpoint:  # a node that is listed twice is reported elsewhere
+                address = excerpt(str(Endpoint(public_host, port)))
                 place = draft.span.at(key)
                 message = f"{excerpt(first.name)} already has the {noun} {address}; each node needs its own"
                 problems.add("topology-duplicate-address", message, place, node=draft.name, peer=first.name)
@@ -196,7 +200,8 @@ def expand_retired(entries: Entries, topology: Topology, span: Span, problems: P
 def _check_member_entry(member: NodeDraft, problems: Problems) -> bool:
     """Return whether an entry identifies a member by host and port, by ID, or both."""
     place = member.span
-    if bool(member.host) != bool(member.port):
+    has_half_address = bool(member.host) != bool(member.port)
+    if has_half_address:
         given, missing = ("host", "port") if member.host else ("port", "host")
         message = f"this member has '{given}' without '{missing}'; an address needs both"
         problems.add("topology-missing-key", message, place.keys[given])
@@ -223,7 +228,7 @@ def _check_retiring(retiring: list[NodeDraft], drafts: list[NodeDraft], problems
             message = f"the ID {member.id} is listed twice, first on line {first.span.line}"
             problems.add("topology-retire", message, member.span.at("id"), node=member.name, hint=once)
     with_address = [member for member in retiring if member.host]
-    _check_listed_once(with_address, "topology-retire", once, problems)
+    _check_listed_once(with_address, "topology-retire", once, problems)  # the index is not needed here
     staying: dict[Endpoint, NodeDraft] = {}
     for node in drafts:
         if node.announce:
@@ -231,8 +236,11 @@ def _check_retiring(retiring: list[NodeDraft], drafts: list[NodeDraft], problems
             staying[announced] = node
     for node in drafts:  # a listed address takes precedence over an announced one
         staying[node.endpoint] = node
-    both = [(member, staying[member.endpoint]) for member in with_address if member.endpoint in staying]
-    for member, draft, subject in _group_by_entry(both):
+    conflicts = []
+    for member in with_address:
+        if member.endpoint in staying:
+            conflicts.append((member, staying[member.endpoint]))
+    for member, draft, subject in _group_by_entry(conflicts):
         where = "listed under 'nodes'" if draft.endpoint == member.endpoint else "announced by the node"
         message = f"{subject} also {where} on line {draft.span.line}"
         hint = "list it only under 'nodes' to keep it, or only under 'retire' to remove it"
@@ -247,14 +255,14 @@ def _check_names(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: P
     for member in retiring:
         draft = find_draft(member.name, staying)
         first = seen.setdefault(member.name, member)
-        # A member with the same address or ID has already been reported.
+        # `first` may be this member itself. Another one with the same address or ID is already reported.
         same_address = bool(member.host) and member.endpoint == first.endpoint
         same_id = bool(member.id) and member.id == first.id
         if draft is not None and draft.endpoint != member.endpoint:
             where = f"already used under 'nodes', on line {draft.span.line}"
-        elif not same_address and not same_id:
-            where = f"used twice, first on line {first.span.line}"
-        else:
+        elif same_address or same_id:
             continue
+        else:
+            where = f"used twice, first on line {first.span.line}"
         message = f"the name {excerpt(member.name)} is {where}"
         problems.add("topology-duplicate-name", message, member.span.at("name"), node=member.name)

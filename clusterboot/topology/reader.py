@@ -76,7 +76,8 @@ class _Reader:
         reason = ""
         option_reason = None
         # Reject a list with more than MAX_NODES entries without reading them.
-        too_many_nodes = isinstance(value, list) and len(value) > MAX_NODES and spec in (NODES, MEMBERS)
+        is_long_list = isinstance(value, list) and len(value) > MAX_NODES
+        too_many_nodes = is_long_list and spec in (NODES, MEMBERS)
         if _has_type(value, spec.schema) and not too_many_nodes:
             inner = self._read_entries(spec, value, span, path)
             if inner is INVALID:
@@ -89,12 +90,15 @@ class _Reader:
                     option_reason = error.option_message
             else:
                 if _is_within_limits(value, spec.schema):
-                    return self._directory / parsed if isinstance(parsed, Path) else parsed
+                    if isinstance(parsed, Path):
+                        return self._directory / parsed
+                    return parsed
         self.violations.append(Violation(path, span, value, spec, reason, option_reason))
         return INVALID
 
     def _read_section(self, spec: Spec, values: dict[str, Any], span: Span, path: KeyPath) -> Any:
-        section = SECTIONS[spec.section or ""]
+        assert spec.section is not None, "`read` has checked it"
+        section = SECTIONS[spec.section]
         parsed = {}
         for name, key in section.keys.items():
             if name in values:
@@ -126,7 +130,9 @@ def _has_type(value: Any, schema: Schema) -> bool:
         return any(_has_type(value, option) for option in options)
     allowed = schema.get("type")
     actual = _JSON_TYPES.get(type(value), "")
-    return actual == allowed or (actual == "integer" and allowed == "number")
+    if allowed == "number":
+        return actual in ("number", "integer")
+    return actual == allowed
 
 
 def _is_within_limits(value: Any, schema: Schema) -> bool:

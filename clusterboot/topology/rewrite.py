@@ -29,10 +29,17 @@ _FOREIGN_KEYS = {
     "role": "type kind",
     "replica_of": "replicaof slaveof slave_of master master_host primary",
 }
+# The same table, reversed.
 _KEY_BY_FOREIGN_KEY = {other: key for key, others in _FOREIGN_KEYS.items() for other in others.split()}
 _ROLES = {
-    **dict.fromkeys(("primary", "primaries", "master", "masters"), "primary"),
-    **dict.fromkeys(("replica", "replicas", "slave", "slaves"), "replica"),
+    "primary": "primary",
+    "primaries": "primary",
+    "master": "primary",
+    "masters": "primary",
+    "replica": "replica",
+    "replicas": "replica",
+    "slave": "replica",
+    "slaves": "replica",
 }
 
 _OPEN_BRACKET = r"[\[{(]"
@@ -70,7 +77,8 @@ def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
     value = values
     if path and path[0] not in values:
         # The nodes may be listed under another key, such as 'servers', which is never a list in our format.
-        lists = {key: nodes for key, nodes in values.items() if isinstance(nodes, list) and key != "retire"}
+        lists = {key: nodes for key, nodes in values.items() if isinstance(nodes, list)}
+        lists.pop("retire", None)  # these members are not nodes
         is_by_role = all(key in _ROLES for key in lists)
         value = lists if is_by_role else list(lists.values())
     else:
@@ -81,12 +89,13 @@ def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
     nodes, condition = rewrite_nodes(value)
     if not nodes:
         return None
-    if len(path) < 2:
+    if len(path) < 2:  # the whole file, or a whole list
         head = f"use this instead:\n{path[0]}:" if path else "use this instead:\nversion: 1\nnodes:"
         return condition + head + "".join(f"\n  - {node}" for node in nodes)
     # In a mapping, the problem points at one value, but the text replaces all keys.
     head = "replace the whole entry with:" if isinstance(value, dict) else "use this instead:"
-    is_in_brackets = span.at(*path[:-1]).source == "["
+    list_span = span.at(*path[:-1])
+    is_in_brackets = list_span.source == "["
     if is_in_brackets or len(nodes) == 1:
         return f"{condition}{head} {', '.join(nodes)}"
     return condition + head + "".join(f"\n- {node}" for node in nodes)
@@ -99,18 +108,27 @@ def rewrite_nodes(value: Any) -> tuple[list[str], str]:
     """
     if isinstance(value, list) and len(value) == 1:
         value = value[0]  # YAML reads [7001:7006] as a list
-    if isinstance(value, dict) and value and all(item is EMPTY for item in value.values()):
+    if _has_only_keys(value):
         value = ",".join(value)  # YAML reads {7001..7006} and {7001,7002} as mappings
     if isinstance(value, str) and len(value) <= MAX_LENGTH:
         if re.fullmatch(_ONLY_PORTS, value):
-            return _valid_nodes(_short_form("127.0.0.1", [value])), "if these are ports on this machine, "
+            address = _short_form("127.0.0.1", port=[value])  # in a list, 7001:7006 is read as a range
+            return _valid_nodes(address), "if these are ports on this machine, "
         if re.fullmatch(_ONLY_HOSTS, value):
             return _valid_nodes(f"{value}:6379"), "if the port is 6379, "
     return _valid_nodes(value), ""
 
 
+def _has_only_keys(value: Any) -> bool:
+    """Return whether `value` is a mapping that has keys, but no values."""
+    if not isinstance(value, dict) or not value:
+        return False
+    return all(item is EMPTY for item in value.values())
+
+
 def _valid_nodes(value: Any) -> list[str]:
     try:
+        # Take one more than the limit, to see whether there are too many.
         nodes = list(islice(_format_nodes(value), _MAX_LINES + 1))
     except AddressError:
         return []
@@ -121,7 +139,7 @@ def _valid_nodes(value: Any) -> list[str]:
 
 def _is_node_list(entries: str) -> bool:
     """Return whether `entries`, placed between brackets, is a structurally valid node list."""
-    problems = Problems("")
+    problems = Problems(file="")
     values, span = read_yaml(f"version: 1\nnodes: [{entries}]", problems)
     _, violations = read_values(values, span)
     return not problems and not violations
@@ -231,7 +249,7 @@ def _nodes_by_key(keys: dict[str, Any]) -> Iterator[Entry]:
 def _nodes_in_item(key: str, value: Any, keys: dict[str, Any]) -> Iterator[Entry]:
     """Yield the nodes of `key: value`, where the key is an address, a host or a name."""
     if isinstance(value, dict):
-        inner_keys = dict(translate_node_key(name, "") for name in value)
+        inner_keys = dict(translate_node_key(name, value="") for name in value)  # only the keys matter
         if "host" in inner_keys:
             yield from _nodes_in_mapping({"name": key, **value, **keys})
         else:
@@ -241,7 +259,7 @@ def _nodes_in_item(key: str, value: Any, keys: dict[str, Any]) -> Iterator[Entry
         yield from _nodes_in_mapping({"host": address, inner_key: value, **keys})
     elif value is EMPTY:
         yield from _nodes_in_mapping({"host": key, **keys})
-    elif isinstance(value, list) or re.fullmatch(r"[\d\s,-]+", str(value)):
+    elif isinstance(value, list) or re.fullmatch(r"[\d\s,-]+", str(value)):  # - 10.0.0.1: 7001-7006
         yield from _nodes_in_mapping({"host": key, "port": value, **keys})
     else:
         yield from _nodes_in_mapping({"name": key, "host": value, **keys})

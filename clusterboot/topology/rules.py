@@ -88,24 +88,25 @@ def _check_roles(drafts: list[NodeDraft], find: FindNode, problems: Problems) ->
             draft.role = "replica"
         elif draft.slots is not None and draft.role is None:
             draft.role = "primary"
-    primaries = _find_primaries(drafts, find, problems)
+    primary_of = _find_primaries(drafts, find, problems)
     cyclic: set[NodeDraft] = set()
-    for draft, primary in primaries.items():
+    for draft, primary in primary_of.items():
         if draft in cyclic:
             continue
         draft.replica_of = primary.name
         place = draft.span.at("replica_of")
         hint = None
-        if cycle := _cycle_from(draft, primaries):
+        cycle = _cycle_from(draft, primary_of)
+        if cycle:
             cyclic |= cycle.keys()
             names = join_few([excerpt(node.name) for node in cycle])
             message = f"{names} are replicas of each other; one of them must be a primary"
         elif primary.role == "replica":
-            upstream = primaries.get(primary)
+            upstream = primary_of.get(primary)
             of_upstream = f" of {excerpt(upstream.name)}" if upstream else ""
             name = excerpt(primary.name)
             message = f"{name} is itself a replica{of_upstream}, but replica_of must name a primary"
-            if upstream and upstream not in primaries:
+            if upstream and upstream not in primary_of:  # it has no primary of its own
                 hint = f"set replica_of: {upstream.name}"
         else:
             primary.role = "primary"
@@ -113,13 +114,13 @@ def _check_roles(drafts: list[NodeDraft], find: FindNode, problems: Problems) ->
         problems.add("topology-replica-of", message, place, node=draft.name, peer=primary.name, hint=hint)
 
 
-def _cycle_from(draft: NodeDraft, primaries: dict[NodeDraft, NodeDraft]) -> dict[NodeDraft, None]:
+def _cycle_from(draft: NodeDraft, primary_of: dict[NodeDraft, NodeDraft]) -> dict[NodeDraft, None]:
     """Follow the chain of primaries from `draft`, and return its nodes if it leads back to `draft`."""
     cycle: dict[NodeDraft, None] = {}  # a set that keeps its order
     node = draft
-    while node in primaries and node not in cycle:
+    while node in primary_of and node not in cycle:
         cycle[node] = None
-        node = primaries[node]
+        node = primary_of[node]
     return cycle if node is draft else {}
 
 
@@ -127,7 +128,7 @@ def _find_primaries(
     drafts: list[NodeDraft], find: FindNode, problems: Problems
 ) -> dict[NodeDraft, NodeDraft]:
     """Map each replica to the node that its `replica_of` names."""
-    primaries: dict[NodeDraft, NodeDraft] = {}
+    primary_of: dict[NodeDraft, NodeDraft] = {}
     for draft in drafts:
         if draft.replica_of is None:
             continue
@@ -137,13 +138,17 @@ def _find_primaries(
             message = f"{excerpt(draft.name)} cannot be a replica of itself"
             problems.add("topology-replica-of", message, place, node=draft.name)
         elif primary and draft.role == "replica":  # a conflict with role: primary has already been reported
-            primaries[draft] = primary
-    return primaries
+            primary_of[draft] = primary
+    return primary_of
 
 
 def _check_unused_keys(drafts: list[NodeDraft], topology: Topology, problems: Problems) -> None:
     """Find slots and weights that have no effect."""
-    given = [(draft, key) for draft in drafts for key in ("slots", "weight") if key in draft.span.keys]
+    given = []
+    for draft in drafts:
+        for key in ("slots", "weight"):
+            if key in draft.span.keys:
+                given.append((draft, key))
     for draft, key in given:
         code = "topology-no-effect"
         hint = None
@@ -171,7 +176,7 @@ def _check_hub(topology: Topology, span: Span, find: FindNode, problems: Problem
     if topology.strategy == "chain":
         message = "a chain has no hub, so 'hub' has no effect"
         problems.add("topology-no-effect", message, place, hint="remove 'hub', or set strategy: star")
-    hub = find(topology.hub, place, None)
+    hub = find(topology.hub, place, None)  # the reference is not inside a node
     return hub.name if hub else None
 
 
@@ -210,7 +215,7 @@ def _check_counts(drafts: list[NodeDraft], topology: Topology, span: Span, probl
     if message:
         problems.add("topology-replicas", message, span.at("replicas"), hint=total_hint or hint)
     elif total_hint:
-        problems.warn("topology-replicas", rule, span.at("replicas"), None, total_hint)
+        problems.warn("topology-replicas", rule, span.at("replicas"), node=None, hint=total_hint)
     return primaries
 
 
@@ -221,7 +226,8 @@ def _per_primary_hint(replicas: int, nodes: int) -> str | None:
     no primary, or a single primary with more replicas than requested.
     """
     shard_size = 1 + replicas
-    if replicas < 2 or nodes == shard_size or nodes >= 2 * shard_size:
+    fits_as_given = nodes == shard_size or nodes >= 2 * shard_size  # exactly one shard, or at least two
+    if replicas < 2 or fits_as_given:
         return None
     if replicas < nodes:  # the user counted all replicas
         primaries = nodes - replicas
@@ -235,7 +241,8 @@ def _check_primaries(
     drafts: list[NodeDraft], topology: Topology, span: Span, problems: Problems, *, retires: bool
 ) -> int:
     """Check `primaries` against the roles and nodes, and return it plus the primaries with slots: none."""
-    wanted = topology.primaries or 0
+    assert topology.primaries is not None, "the caller has checked it"
+    wanted = topology.primaries
     place = span.at("primaries")
     if topology.slots == "none":
         message = "'primaries' has no effect with slots: none, which assigns no slots"
@@ -268,9 +275,9 @@ def _check_primaries(
         verb = "is" if left == 1 else "are"
         message += f"so {count_of(left, 'node')} {verb} left for replicas"
         hint = f"add {count_of(needed - len(drafts), 'node')}, or set replicas: {left // wanted}"
-        if left == topology.replicas and left >= wanted:
+        if left == topology.replicas and left >= wanted:  # the user probably counted all replicas
             hint = f"'replicas' is per primary; did you mean {left // wanted}?"
-        problems.warn("topology-replicas", message, span.at("replicas"), None, hint)
+        problems.warn("topology-replicas", message, span.at("replicas"), node=None, hint=hint)
     return wanted + empty
 
 
@@ -294,7 +301,7 @@ def _check_overlaps(drafts: list[NodeDraft], problems: Problems) -> None:
             claims.append((low, high, number))
     top = -1  # the highest slot claimed so far
     owner = -1  # the number of the node that claims it
-    for low, high, number in sorted(claims):
+    for low, high, number in sorted(claims):  # by their first slot
         if low <= top and number != owner:
             first = drafts[min(number, owner)]
             second = drafts[max(number, owner)]
@@ -315,7 +322,7 @@ def _check_coverage(drafts: list[NodeDraft], primaries: int, problems: Problems)
     if not given:
         return
     free = _free_slots(drafts)
-    takers = primaries - len(given)
+    takers = primaries - len(given)  # the primaries that share the free slots
     place = given[-1].span.at("slots")
     if free and not takers:
         message = f"no primary is left for slots {free.summary}, because every primary has its own 'slots'"
@@ -338,7 +345,8 @@ def _slot_range_hint(draft: NodeDraft) -> str | None:
     """Return a hint if a list of two slots, such as [0, 5460], looks like it was meant as a range."""
     entries = draft.span.at("slots").items.values()
     ends = [entry.text or "" for entry in entries]
-    if len(ends) != 2 or not all(end.isdecimal() for end in ends):
+    is_two_numbers = len(ends) == 2 and all(end.isdecimal() for end in ends)
+    if not is_two_numbers:
         return None
     low, high = ends
     if int(high) - int(low) < 2:  # no slot lies between them
@@ -353,7 +361,7 @@ def _warn_of_slot_pairs(drafts: list[NodeDraft], problems: Problems) -> None:
             continue
         if hint := _slot_range_hint(draft):
             message = f"{excerpt(draft.name)} gets only the two slots {draft.slots}"
-            problems.warn("topology-slots", message, draft.span.at("slots"), draft.name, hint)
+            problems.warn("topology-slots", message, draft.span.at("slots"), node=draft.name, hint=hint)
 
 
 def _check_weights(drafts: list[NodeDraft], primaries: int, topology: Topology, problems: Problems) -> None:
@@ -380,7 +388,8 @@ def _check_weights(drafts: list[NodeDraft], primaries: int, topology: Topology, 
 
 
 def _free_slots(drafts: list[NodeDraft]) -> Slots:
-    return union(draft.slots for draft in drafts if draft.slots is not None).complement()
+    assigned = union(draft.slots for draft in drafts if draft.slots is not None)
+    return assigned.complement()
 
 
 def _warn_of_loopback(drafts: list[NodeDraft], problems: Problems) -> None:
@@ -395,7 +404,7 @@ def _warn_of_loopback(drafts: list[NodeDraft], problems: Problems) -> None:
         only = f"{excerpt(name)} has a loopback address, but other nodes do not"
         message = f"{only}; nodes on other hosts cannot reach it"
         hint = "use the host's network address, or announce it"
-        problems.warn("topology-loopback-mixed", message, local[0].span.at("host"), name, hint)
+        problems.warn("topology-loopback-mixed", message, local[0].span.at("host"), node=name, hint=hint)
 
 
 def _warn_of_zones(drafts: list[NodeDraft], problems: Problems) -> None:
@@ -413,7 +422,7 @@ def _warn_of_zones(drafts: list[NodeDraft], problems: Problems) -> None:
             zones = f"the zones {excerpt(first)} and {excerpt(zone)}"
             message = f"{zones} look alike, but count as different zones"
             hint = "if they are the same zone, spell it the same way everywhere"
-            problems.warn("topology-zones-alike", message, draft.span.at("zone"), draft.name, hint)
+            problems.warn("topology-zones-alike", message, draft.span.at("zone"), node=draft.name, hint=hint)
 
 
 def check_auth_tls_servers(span: Span, drafts: Iterable[NodeDraft], problems: Problems) -> None:
@@ -441,12 +450,13 @@ def _check_auth(span: Span, problems: Problems) -> None:
         last = max(places, key=lambda place: (place.line, place.column))
         problems.add("topology-auth", f"'auth' has {join_words(given)}; only one of them is allowed", last)
     place = span.at("password")
-    if variable := re.fullmatch(r"\$(?:\{(\w+)[^{}]*\}|[A-Z_]+)", place.text or ""):
+    variable = re.fullmatch(r"\$(?:\{(\w+)[^{}]*\}|[A-Z_]+)", place.text or "")  # ${NAME} or $NAME
+    if variable:
         message = "'password' looks like a variable, but variables are not expanded in a topology file"
         # Do not show $NAME, because it may be a password.
-        name = variable[1]
+        name = variable[1]  # set only for ${NAME}
         hint = f"use password_env: {name}" if name else "set password_env to the variable's name"
-        problems.warn("topology-variable", message, place, None, hint)
+        problems.warn("topology-variable", message, place, node=None, hint=hint)
 
 
 def _check_tls(span: Span, problems: Problems) -> None:
@@ -465,7 +475,11 @@ def _check_servers(span: Span, problems: Problems) -> None:
         if setting in RESERVED_SETTINGS:
             message = f"{excerpt(name)} is set by clusterboot, because {RESERVED_SETTINGS[setting]}"
             problems.add("topology-setting", message, place, hint="remove this setting")
-        elif not name or not _SETTING_CHARACTERS.issuperset(name):
+        elif not _is_setting_name(name):
             message = f"the name of a server setting must consist of a-z, 0-9 and '-'{found_clause(name)}"
-            hint = f"use {setting}" if setting and _SETTING_CHARACTERS.issuperset(setting) else None
+            hint = f"use {setting}" if _is_setting_name(setting) else None
             problems.add("topology-setting", message, place, hint=hint)
+
+
+def _is_setting_name(text: str) -> bool:
+    return text != "" and _SETTING_CHARACTERS.issuperset(text)

@@ -121,10 +121,15 @@ def explain_error(error: yaml.YAMLError | ValueError, text: str) -> _Reason:
     mark = error.problem_mark
     opened = error.context_mark
     problem = error.problem or ""
-    at_end = mark.line >= len(text.splitlines()) or "stream end" in problem or "end of stream" in problem
+    is_past_last_line = mark.line >= len(text.splitlines())
+    mentions_end = "stream end" in problem or "end of stream" in problem
+    at_end = is_past_last_line or mentions_end
     if at_end and opened is not None:
         return _explain_unclosed(text, opened, error.context or "")
-    return typo_in_lines(text, mark.line + 1) or _explain_line(text, mark, opened, problem)
+    typo = typo_in_lines(text, mark.line + 1)  # marks count from 0
+    if typo:
+        return typo
+    return _explain_line(text, mark, opened, problem)
 
 
 def _explain_unclosed(text: str, opened: yaml.Mark, context: str) -> _Reason:
@@ -142,7 +147,7 @@ def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem:
     line = lines[mark.line] if mark.line < len(lines) else ""
     before_mark = line[: mark.column]
     from_mark = line[mark.column :]
-    if re.match(r" *\t|.*\t$", line[: mark.column + 1]):
+    if re.match(r" *\t|.*\t$", line[: mark.column + 1]):  # a tab in the indentation, or at the mark
         return "found a tab, but YAML can only be indented with spaces", place, "replace the tab with spaces"
     if "mapping values" in problem:
         typo = _overindent_typo(text, mark.line, mark.column)
@@ -151,7 +156,8 @@ def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem:
     keys_in_line = re.fullmatch(_KEYS_IN_LINE, line)
     if keys_in_line and is_showable(line):
         dash, keys = keys_in_line.groups()
-        return "several keys on one line must be inside braces", place, f"change it to {dash}{{{keys}}}"
+        in_braces = "{" + keys + "}"
+        return "several keys on one line must be inside braces", place, f"change it to {dash}{in_braces}"
     if "expected ':'" in problem and opened:
         node = re.fullmatch(_BARE_ADDRESS, lines[opened.line])
         if node:
@@ -177,8 +183,10 @@ def _overindent_typo(text: str, line: int, column: int) -> Typo | None:
     rows_with_content = [earlier for earlier in rows if has_content(earlier)]
     above = rows_with_content[-1] if rows_with_content else ""
     key_above = re.match(rf"{LINE_START}({ANY_KEY}):", above)
-    if key is None or key_above is None or key.end() != column:
+    if key is None or key_above is None:
         return None
+    if key.end() != column:
+        return None  # the parser failed elsewhere than at this key's colon
     indentation = len(row) - len(row.lstrip())
     place = Span(line=line + 1, column=indentation + 1)
     hint = f"align it with '{key_above[1]}'"
@@ -213,8 +221,8 @@ def find_foreign_format(text: str, lines: Iterable[int], *, parsed: bool) -> Typ
     suspects = set(lines)
     if not parsed:
         # The parser may read a line as the start of multi-line text, and fail on the next line.
-        for line in tuple(suspects):
-            suspects.add(_nonblank_line_above(rows, line))
+        lines_above = {_nonblank_line_above(rows, line) for line in suspects}
+        suspects |= lines_above
     suspect_rows = [row for number, row in enumerate(rows, 1) if number in suspects]
     for pattern, (message, hint) in _FOREIGN_FORMATS.items():
         if not any(re.match(pattern, row) for row in suspect_rows):

@@ -15,7 +15,7 @@ from clusterboot.topology.keys import SECTIONS
 
 # Lookalikes that cannot be derived from Unicode properties. The last row is Cyrillic.
 _ASCII_BY_CHAR = {
-    **dict.fromkeys("−•·⁃", "-"),
+    **dict.fromkeys("−•·⁃", "-"),  # each of these characters looks like "-"
     **dict.fromkeys("‘’‚‛′", "'"),
     **dict.fromkeys("“”„‟″«»", '"'),
     **dict(zip("∶。、【】", ":.,[]", strict=True)),  # paired by position, as in the last row
@@ -91,7 +91,8 @@ def typo_in_value(span: Span, message: str, secret: bool) -> Typo | None:
     If `secret` is set, the text may be a password, so none of its characters are shown.
     """
     text = span.source
-    if typo := _space_typo(re.match(_NO_SPACE, text), span):
+    key_without_space = re.match(_NO_SPACE, text)
+    if typo := _space_typo(key_without_space, span):
         return typo
     as_ascii = to_ascii(text)
     has_login = "@" in as_ascii and not re.fullmatch(_BUS_PORT, as_ascii)
@@ -109,17 +110,18 @@ def typo_in_lines(text: str, line: int) -> Typo | None:
     The parser reads a line with such a typo as the start of multi-line text, and fails on a later line.
     """
     lines = text.splitlines()[:line]
-    first = None
+    topmost = None
+    # Go upward, until a line has content but no typo.
     for number in range(len(lines), 0, -1):
         row = lines[number - 1]
         # Check the opening quote only on the failing line. On earlier lines, the parser has accepted it.
         structure = _STRUCTURE_AND_QUOTE if number == line else _STRUCTURE
         typo = _typo_in_structure(row, structure, Span(line=number, column=1))
         if typo:
-            first = typo
+            topmost = typo
         elif number < line and has_content(row):
             break
-    return first
+    return topmost
 
 
 def has_content(row: str) -> bool:
@@ -130,10 +132,12 @@ def has_content(row: str) -> bool:
 
 def _typo_in_structure(row: str, structure: str, start: Span) -> Typo | None:
     """Return the typo in one line. Lookalikes count only in the parts that match the pattern `structure`."""
-    if typo := _space_typo(re.match(_NO_SPACE_IN_LINE, row), start):
+    key_without_space = re.match(_NO_SPACE_IN_LINE, row)
+    if typo := _space_typo(key_without_space, start):
         return typo
     for part in re.finditer(structure, _to_ascii_in_place(row)):
-        if typo := _lookalike_typo(row, range(part.start(), part.end()), start):
+        indexes = range(part.start(), part.end())
+        if typo := _lookalike_typo(row, indexes, start):
             return typo
     return _colon_typo(row, start)
 
@@ -189,7 +193,8 @@ def _lookalike_typo(text: str, indexes: Iterable[int], start: Span | None = None
         if not meant:
             return Typo(f"{wrong}, which is invisible", place, "delete it")
         what = _describe(meant)
-        occurrences = sum(text.count(letter) for letter in set(text) if ascii_of(letter) == meant)
+        lookalikes = [other for other in set(text) if ascii_of(other) == meant]
+        occurrences = sum(text.count(lookalike) for lookalike in lookalikes)
         which = "each occurrence" if occurrences > 1 else "it"
         hint = f"replace {which} with {what}"
         return Typo(f"{wrong} instead of {what}", place, hint)
@@ -209,9 +214,10 @@ def closest_match(word: str, names: Iterable[str]) -> str | None:
     """Return the entry of `names` that was most likely meant by `word`, or None."""
     from difflib import get_close_matches
 
-    normalized = {_normalize(name): name for name in names}
-    close = get_close_matches(_normalize(word[:_MAX_COMPARED_LENGTH]), normalized, n=1, cutoff=0.65)
-    return normalized[close[0]] if close else None
+    name_by_normalized = {_normalize(name): name for name in names}
+    wanted = _normalize(word[:_MAX_COMPARED_LENGTH])
+    close = get_close_matches(wanted, name_by_normalized.keys(), n=1, cutoff=0.65)
+    return name_by_normalized[close[0]] if close else None
 
 
 def _normalize(word: str) -> str:

@@ -70,7 +70,9 @@ def live_cluster_yaml(
         lines.append("# 'slots' is the current distribution. Without it, --rebalance spreads slots evenly.")
     if topology.replicas:
         lines.append(f"replicas: {topology.replicas}  # per primary; applies to nodes that you add")
-    primaries = [node for node in topology.nodes if node.role != "replica" and node.slots != NO_SLOTS]
+    not_replicas = [node for node in topology.nodes if node.role != "replica"]
+    # A node whose `slots` is None counts, because it gets its slots automatically.
+    primaries = [node for node in not_replicas if node.slots != NO_SLOTS]
     if topology.slots == "none":
         lines.append("slots: none")
     elif primaries:
@@ -125,7 +127,7 @@ def _node_fields(node: Node) -> dict[str, object]:
         "bus_port": node.bus_port,
         "zone": node.zone,
         "replica_of": node.replica_of,
-        "role": None if node.replica_of else node.role,
+        "role": None if node.replica_of else node.role,  # replica_of implies the role
         "slots": slots,
         "announce": announce,
         "auth": _auth_fields(node.auth) if node.auth else None,

@@ -71,7 +71,7 @@ def explain_violations(violations: Iterable[Violation], values: Any, span: Span,
 
     A node in another tool's format is reported as a single problem, with the text to replace it with.
     """
-    for path, group in groupby(violations, _node_path):
+    for path, group in groupby(violations, key=_node_path):
         if problems.is_full():
             return  # building the messages is slow
         of_node = list(group)
@@ -87,7 +87,8 @@ def explain_violations(violations: Iterable[Violation], values: Any, span: Span,
         if rewritten:
             # Report only one violation, and prefer one that points at something in the file.
             present = [violation for violation in of_node if violation.value is not MISSING]
-            of_node = [present[0] if present else first]
+            chosen = present[0] if present else first
+            of_node = [chosen]
         for violation in of_node:
             if problems.is_full():
                 return
@@ -121,7 +122,8 @@ def _looks_foreign(violation: Violation) -> bool:
         return True
     if path_in_node == ("port",) and re.fullmatch("[0-9_]+", violation.span.text or ""):
         return False  # it only has extra quotes or zeros
-    return violation.value is MISSING or path_in_node == ("host",) or path_in_node == ("port",)
+    is_about_address = path_in_node == ("host",) or path_in_node == ("port",)
+    return is_about_address or violation.value is MISSING
 
 
 def _has_address_key(violation: Violation, rewritten: str | None) -> bool:
@@ -129,7 +131,8 @@ def _has_address_key(violation: Violation, rewritten: str | None) -> bool:
     path = violation.path
     names = list(violation.span.keys)
     is_key_of_node = _is_in_node_list(violation) and len(path) == 3  # such as ("nodes", 0, "port")
-    if not is_key_of_node or "host" in names or "port" in names:
+    has_host_or_port = "host" in names or "port" in names
+    if not is_key_of_node or has_host_or_port:
         return False
     if rewritten is not None:
         return True
@@ -140,16 +143,19 @@ def _has_address_key(violation: Violation, rewritten: str | None) -> bool:
 def _report_missing_key(violation: Violation, problems: Problems, rewritten: str | None) -> None:
     path = violation.path
     span = violation.span
+    missing_key = path[-1]
     for key in islice(span.keys, MAX_PROBLEMS):
         # The key may be there, but misspelled, after an invisible character, or without a space (port:6379).
         before_separator = re.split("[:=]", to_ascii(key))[0]
         bare_key = before_separator.strip(" '\"")
-        if path[-1] in (bare_key, _intended_key(key, _section_of(path))):
+        intended = _intended_key(key, _section_of(path))
+        if missing_key in (bare_key, intended):
             return  # the problem about the unknown key already explains this
     owner = "the file"
     if len(path) > 1:
-        owner = "this node" if isinstance(path[-2], int) else f"'{path[-2]}'"
-    message = f"{owner} is missing '{path[-1]}', which must be {violation.spec.expected}"
+        parent = path[-2]  # a key, or the index of a node
+        owner = "this node" if isinstance(parent, int) else f"'{parent}'"
+    message = f"{owner} is missing '{missing_key}', which must be {violation.spec.expected}"
     hint = "set version: 1" if path == ("version",) else rewritten
     problems.add("topology-missing-key", message, span, hint=hint)
 
@@ -181,7 +187,8 @@ def _report_unknown_key(violation: Violation, problems: Problems, rewritten: str
     # Under auth, a key may be a password, as in {hunter2}.
     hide = may_have_password(word) or "auth" in violation.path[:-1]
     message = "unknown key" if hide else f"unknown key {excerpt(word)}"
-    owners = [name for name, other in SECTIONS.items() if name and word in other.keys]
+    inner_sections = [name for name in SECTIONS if name != ""]
+    owners = [name for name in inner_sections if word in SECTIONS[name].keys]
     if intended:
         message += f"; did you mean '{intended}'?"
         hint = hint or allowed
@@ -207,10 +214,12 @@ def _guess_unknown_key(
         if key != word and is_showable(value.text):
             intended = key
             hint = rewritten or f"replace it with {key}: {format_value(modern)}"
-    if not section and "nodes" in value.keys:
-        hint = "delete this line, and unindent the lines below it"
-    if not section and word in ("masters", "shards") and value.text:
-        intended = "primaries"
+    if section == "":  # the top level
+        if "nodes" in value.keys:
+            hint = "delete this line, and unindent the lines below it"
+        if word in ("masters", "shards") and value.text:
+            intended = "primaries"
+    # In {slots: 0-5,7}, YAML reads the 7 as another key.
     if "slots" in violation.span.items and re.fullmatch("[0-9-]+", word):
         hint = "put the slots in quotes if they contain a ','"
     if word in ("password", "requirepass") and section != "auth":
@@ -223,7 +232,9 @@ def _report_wrong_value(violation: Violation, problems: Problems, rewritten: str
     option_message = violation.option_reason
     if violation.path in _LOGIN_OPTIONS:
         _, option_message, _ = _explain_value(violation, name=_LOGIN_OPTIONS[violation.path])
-    secret = _may_be_password(violation) and violation.path[-1] not in ("password_env", "password_file")
+    secret = _may_be_password(violation)
+    if secret and violation.path[-1] in ("password_env", "password_file"):
+        secret = False  # these only say where the password is, so their typos may be shown
     # Any printable character is valid in free text, so do not report lookalikes as typos.
     text = violation.span.text or ""
     free_text = violation.spec in (keys.TEXT, keys.SETTING) and text.isprintable()
@@ -238,14 +249,18 @@ def _report_wrong_value(violation: Violation, problems: Problems, rewritten: str
 
 
 def _key_name(path: KeyPath) -> str:
-    # Setting names are free text, so they are quoted like values.
-    name = f"an entry of '{path[-2]}'" if isinstance(path[-1], int) else excerpt(path[-1])
+    """Return how a message names the key at `path`. Setting names are free text, so it is quoted safely."""
+    last_step = path[-1]
+    if isinstance(last_step, int):  # an index in a list
+        name = f"an entry of '{path[-2]}'"
+    else:
+        name = excerpt(last_step)
     return "this key" if may_have_password(name) else name
 
 
 def _explain_value(violation: Violation, name: str = "") -> tuple[str, str, str | None]:
     """Return the code, the message and the hint for a value in the file. `name` replaces its key's name."""
-    path, span, value, spec, reason, _ = violation
+    path, span, value, spec, reason, _option_reason = violation
     suffix = "" if _may_be_password(violation) else _found_suffix(value, span)
     if not path:
         return "topology-invalid-value", f"a topology file must be {spec.expected}{suffix}", None
@@ -256,7 +271,8 @@ def _explain_value(violation: Violation, name: str = "") -> tuple[str, str, str 
     if spec is keys.VERSION and type(value) is int:
         message = f"version {value} is not supported; this release of clusterboot reads version 1"
         return "topology-version", message, "set version: 1, or upgrade clusterboot"
-    if value and isinstance(value, list) and spec in (keys.NODES, keys.MEMBERS):
+    is_node_list = isinstance(value, list) and spec in (keys.NODES, keys.MEMBERS)
+    if is_node_list and value:  # such a list is rejected only if it is empty or too long
         noun = "nodes" if spec is keys.NODES else "members under 'retire'"
         message = f"{name} has {len(value):,} entries, but a topology can have at most {MAX_NODES:,} {noun}"
         return "topology-too-many-nodes", message, None
@@ -326,7 +342,8 @@ def _value_hint(violation: Violation) -> str | None:
     path, span, value, spec, *_ = violation
     text = span.text
     if text is None:
-        is_ipv6 = path[-1] == "host" and isinstance(value, list) and ":" in str(value)
+        host_is_list = path[-1] == "host" and isinstance(value, list)
+        is_ipv6 = host_is_list and ":" in str(value)  # YAML reads [::1] as a list
         return 'put an IPv6 address in quotes: "::1"' if is_ipv6 else None
     for specs, pattern, hint in _HINTS:
         if spec not in specs:
@@ -349,7 +366,8 @@ def _hint_to_quote(violation: Violation, text: str) -> str | None:
     spec = violation.spec
     is_id = spec is keys.MEMBER and len(text) == 40  # an ID with no letter other than e looks like a number
     is_text = is_id or spec is keys.SETTING or spec.schema.get("type") == "string"
-    if not is_text or not is_valid(spec, text):
+    quotes_would_help = is_text and is_valid(spec, text)
+    if not quotes_would_help:
         return None
     show = len(text) <= 40 and not _is_under_auth(violation.path)
     return f'put it in quotes: "{text}"' if show else "put it in quotes"
@@ -358,10 +376,10 @@ def _hint_to_quote(violation: Violation, text: str) -> str | None:
 def _hint_for_number(violation: Violation, text: str) -> str | None:
     """Return a hint for a number that was read as text."""
     digits = text.replace("_", "").lstrip("0")
-    if digits.isdecimal() and digits.isascii() and len(digits) < 10:
+    if re.fullmatch("[0-9]{1,9}", digits):
         extras = "leading zeros or underscores" if violation.span.unquoted else "quotes"
         return f"use {digits}, without {extras}" if is_valid(violation.spec, int(digits)) else None
-    if violation.path[-1] == "port" and set(text) <= set("0123456789-:"):
+    if violation.path[-1] == "port" and re.fullmatch("[0-9:-]*", text):
         return "use the short form for a range of ports, as in 10.0.0.1:7001-7006"
     if text.lower().startswith(("0x", "0o", "0b")):
         return "use a decimal number, as in 6379"
