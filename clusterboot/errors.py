@@ -218,13 +218,15 @@ class Problem(NamedTuple):
     def advice(self) -> str:
         """The operator's next steps as text; `render` adds the commands and fills in the file name."""
         # An indented line belongs to the step above it.
-        steps = [step for step in re.split(r"\n(?! )", self.server_steps or "") if step]
+        server_steps = re.split(r"\n(?! )", self.server_steps or "")
+        steps = [step for step in server_steps if step]
         if self.hint:
             steps.append(self.hint)
         if self.remarks:
             remarks = "; ".join(self.remarks)
             if steps:
-                steps[-1] = f"{steps[-1].removesuffix(':')}; {remarks}"
+                last_step = steps[-1].removesuffix(":")
+                steps[-1] = f"{last_step}; {remarks}"
             else:
                 steps.append(remarks)
         if len(steps) > 1:
@@ -279,7 +281,8 @@ class Problem(NamedTuple):
         # The hint's own commands may save keys, so the resume command must not push them away from the hint.
         if self.extra_lines or self.unmentioned_commands:
             return self
-        return self.with_remarks(f"then {RESUME_HINT}")._replace(extra_lines=(command,))
+        with_remark = self.with_remarks(f"then {RESUME_HINT}")
+        return with_remark._replace(extra_lines=(command,))
 
     def with_remarks(self, *remarks: str) -> Problem:
         """Return the problem with `remarks` added after its hint."""

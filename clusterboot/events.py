@@ -123,6 +123,7 @@ class Warnings:
     def __init__(self, report: Reporter) -> None:
         self._report = report
         self._reported: dict[Problem, None] = {}  # a set that keeps its order
+        # A run replaces this function, which by default changes nothing.
         self.revise: Callable[[Iterable[Problem]], Iterable[Problem]] = lambda problems: problems
 
     def __iter__(self) -> Iterator[Problem]:

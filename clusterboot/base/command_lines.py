@@ -39,7 +39,7 @@ def call_lines(commands: Mapping[str, Iterable[str]], *, all_nodes: bool = False
     lines = []
     for command, names in names_by_command.items():
         if all_nodes and len(names) == len(commands):
-            lines.append(call_line((), command))
+            lines.append(call_line(names=(), command=command))
         else:
             lines.append(call_line(names, command))
     return tuple(lines)

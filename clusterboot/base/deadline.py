@@ -35,8 +35,8 @@ class Deadline:
         self.seconds = seconds
         self.bounded = bounded
         self._max_gap = long_pause
-        self._highest: dict[object, tuple[float, ...]] = {}
-        self._furthest: dict[object, int] = {}
+        self._highest: dict[object, tuple[float, ...]] = {}  # the records of `note_progress`, by key
+        self._furthest: dict[object, int] = {}  # the records of `note_work`, by key
         self._timeout: Timeout | None = None
         self._extension = 0.0
         self.restart()
@@ -83,7 +83,9 @@ class Deadline:
         advanced = True
         if counters:
             before = self._highest.get(key)
-            highest = counters if before is None else tuple(map(max, counters, before))  # of each pair
+            highest = counters
+            if before is not None:
+                highest = tuple(map(max, counters, before))  # each counter, or its record if that is higher
             self._highest[key] = highest
             after_long_pause = now - self._last_report > self._max_gap
             advanced = highest != before or after_long_pause
@@ -111,7 +113,8 @@ class Deadline:
     def exclude_pause(self, seconds: float) -> None:
         """Extend the limit by `seconds` for which this process was paused, unless the limit is `bounded`."""
         if not self.bounded:
-            self._countdown_start = min(self._countdown_start + seconds, time.monotonic())
+            postponed = self._countdown_start + seconds
+            self._countdown_start = min(postponed, time.monotonic())  # never in the future
             self._reschedule()
 
     @asynccontextmanager
@@ -119,7 +122,8 @@ class Deadline:
         """Raise TimeoutError in a block that runs past the remaining time."""
         import asyncio
 
-        end = time.monotonic() + self.remaining()  # a little later than `self.end` if time is nearly up
+        # If time is nearly up, move the countdown, so that the block gets the minimum of `remaining`.
+        end = time.monotonic() + self.remaining()
         self._countdown_start = end - self.seconds
         outer = _enforced.set(self)
         try:
@@ -165,6 +169,6 @@ def progress_counter(*work: object) -> Callable[..., None]:
         nonlocal total
         total += size
         if deadline:
-            deadline.note_work(total, work)
+            deadline.note_work(total, key=work)
 
     return count

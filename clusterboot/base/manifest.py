@@ -74,7 +74,8 @@ def _parse_shard(entry: Any) -> Shard:
     rdb = _require(entry, "rdb", int)
     size = _require(entry, "bytes", int)
     keys = entry.get("keys")
-    if type(keys) is not int or not 0 <= keys < 2**63:
+    is_plausible = type(keys) is int and 0 <= keys < 2**63
+    if not is_plausible:
         keys = 0  # the count is only an estimate, so a bad one is no reason to reject a backup
     return Shard(
         file=file,
@@ -89,6 +90,7 @@ def _parse_shard(entry: Any) -> Shard:
 
 
 def _require(mapping: Any, name: str, kind: type) -> Any:
-    if not isinstance(mapping, dict) or type(mapping.get(name)) is not kind:
+    value = mapping.get(name) if isinstance(mapping, dict) else None
+    if type(value) is not kind:  # `isinstance` would accept true as an int
         raise ValueError(f"'{name}' is missing or has the wrong type")
-    return mapping[name]
+    return value

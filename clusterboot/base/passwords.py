@@ -15,9 +15,11 @@ PASSWORD_AFTER_KEYWORD = re.compile(
     r"((?:pass\w{0,20}|(?:master|primary)auth)[\s=:]{1,20}|\s-a\s{1,20}|[?&]auth=)\S.*",
     re.IGNORECASE | re.DOTALL,
 )
+# Matches text that ends with an option whose value is a password.
 _PASSWORD_OPTION = re.compile(
     r"(?:^| )(?:-a|--[\w-]{0,20}(?:pass|password|token|secret)|\S{0,99}sshpass -p)$"
 )
+# Matches as in token=SECRET or user:SECRET@host. Whichever group matches is the text before the secret.
 _PASSWORD_IN_WORD = re.compile(r"((?:auth|token|secret)=|bearer ).+|(:)(?!//)\S{1,999}(?=@)", re.IGNORECASE)
 _PLAIN_ADDRESS = re.compile(r"[\w.:\[\]-]+:[0-9]+(@[0-9]+)?")
 _PLAIN_NODE = re.compile(r"([\w.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5}([-@][0-9]{1,5})?)?")
@@ -25,6 +27,7 @@ _PLAIN_NODE = re.compile(r"([\w.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5}([-@][0-9]{1,
 
 def may_be_secret(setting: str) -> bool:
     """Return whether a setting may hold a password, even if it is misspelled or belongs to a module."""
+    # tls-auth-clients is only a switch, and a 'user' line can contain passwords.
     return re.search("pass|auth(?!-clients)|^user$", setting.lower()) is not None
 
 
@@ -46,7 +49,8 @@ def mask_command(argv: Sequence[str], passwords: Iterable[str]) -> str:
         as_whole_word = rf"(?<![\w-]){re.escape(password)}(?![\w-])"
         words = [re.sub(as_whole_word, "*****", word) for word in words]
     for index, word in enumerate(words):
-        two_words_before = " ".join(argv[max(0, index - 2) : index])  # two, for 'sshpass -p'
+        earlier_words = argv[:index]
+        two_words_before = " ".join(earlier_words[-2:])  # two, for 'sshpass -p'
         if _PASSWORD_OPTION.search(two_words_before):
             words[index] = "*****"
         else:

@@ -57,14 +57,15 @@ class Slots:
             if match is None:
                 raise ValueError(f"{part!r} is not a slot or a range of slots such as 0-5460")
             low = int(match[1])
-            high = int(match[2] or match[1])
+            high = int(match[2]) if match[2] else low
             if high >= SLOT_COUNT:
                 raise ValueError(f"slot {high} does not exist; slots range from 0 to {SLOT_COUNT - 1}")
             if low > high:
                 raise ValueError(f"the range {part} is reversed")
             ranges.append((low, high))
         slots = cls.of(ranges)
-        if len(slots) != sum(high - low + 1 for low, high in ranges):
+        listed_count = sum(high - low + 1 for low, high in ranges)
+        if len(slots) != listed_count:
             raise ValueError(f"{text!r} lists a slot twice")
         return slots
 
@@ -76,6 +77,7 @@ class Slots:
 
     def __contains__(self, slot: int) -> bool:
         # Only the last range that starts at or before the slot can contain it.
+        # SLOT_COUNT makes the pair sort after any range that starts at the slot.
         ranges_before = bisect_right(self.ranges, (slot, SLOT_COUNT))
         if ranges_before == 0:
             return False
@@ -151,7 +153,10 @@ NO_SLOTS = Slots()
 
 def union(sets: Iterable[Slots]) -> Slots:
     """Return every slot that is in at least one of `sets`."""
-    return Slots.of(pair for slots in sets for pair in slots.ranges)
+    ranges: list[tuple[int, int]] = []
+    for slots in sets:
+        ranges += slots.ranges
+    return Slots.of(ranges)
 
 
 def split_by_weight(slots: Slots, weights: Sequence[float]) -> list[Slots]:
@@ -161,9 +166,9 @@ def split_by_weight(slots: Slots, weights: Sequence[float]) -> list[Slots]:
     differ by at most one slot. Weights must not be negative, and at least one must be positive.
     """
     size = len(slots)
-    shares = list(accumulate(weights))
+    running_totals = list(accumulate(weights))
     # Divide by the last running total, because since Python 3.12 sum() may round differently.
-    cuts = [round(size * share / shares[-1]) for share in shares]
+    cuts = [round(size * total / running_totals[-1]) for total in running_totals]
     parts: list[Slots] = []
     rest = slots
     previous_cut = 0
@@ -180,7 +185,8 @@ def allot_slots(wants: Mapping[str, Slots | float]) -> dict[str, Slots]:
     weights = {name: want for name, want in wants.items() if not isinstance(want, Slots)}
     free = union(explicit.values()).complement()
     shares = split_by_weight(free, list(weights.values()))
-    return explicit | dict(zip(weights, shares, strict=True))
+    share_by_name = dict(zip(weights.keys(), shares, strict=True))
+    return explicit | share_by_name
 
 
 def slot_of(key: str) -> int:
@@ -190,6 +196,7 @@ def slot_of(key: str) -> int:
 
 def slots_of(keys: Sequence[bytes]) -> list[int]:
     """Return the slot of each key. Keys without a hash tag take a path that is twice as quick."""
+    # Without a brace, the whole key is hashed, so `slot_of_bytes` need not be called.
     brace = ord("{")
     return [slot_of_bytes(key) if brace in key else crc_hqx(key, 0) % SLOT_COUNT for key in keys]
 

@@ -60,15 +60,18 @@ def join_words(words: Sequence[str]) -> str:
         return ""
     all_but_last = ", ".join(words[:-1])
     last = words[-1]
-    if all_but_last and last:
-        return f"{all_but_last} and {last}"
-    return all_but_last or last
+    if not all_but_last:
+        return last
+    if not last:
+        return all_but_last
+    return f"{all_but_last} and {last}"
 
 
 def join_few(words: Sequence[str]) -> str:
     """Return `words` as "a, b and c" or, if there are many, the first few followed by "and 7 more"."""
     if len(words) > MAX_NAMES_SHOWN:
-        return f"{', '.join(words[:MAX_NAMES_SHOWN])} and {len(words) - MAX_NAMES_SHOWN} more"
+        first_few = ", ".join(words[:MAX_NAMES_SHOWN])
+        return f"{first_few} and {len(words) - MAX_NAMES_SHOWN} more"
     return join_words(words)
 
 
@@ -76,6 +79,7 @@ def inflect(words: str, subjects: Sized) -> str:
     """Make `words` (singular verbs, "it" and "its") agree with `subjects`: "it has" or "they have"."""
     if len(subjects) == 1:
         return words
+    # A regular verb only loses its s: "owns" becomes "own".
     plurals = [_PLURALS.get(word, word.removesuffix("s")) for word in words.split()]
     return " ".join(plurals)
 
@@ -98,6 +102,7 @@ def os_error_text(error: OSError | ValueError) -> str:
 
 def introduce(role: str, name: str, sentence: str) -> str:
     """Return a sentence with the role of `name`: "the source a is down", "in the source a, b is down"."""
-    if re.match(rf"{re.escape(name)}(?!\w)", sentence):
+    starts_with_name = re.match(rf"{re.escape(name)}(?!\w)", sentence)
+    if starts_with_name:
         return f"the {role} {sentence}"
     return f"in the {role} {name}, {sentence}"

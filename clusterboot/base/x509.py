@@ -42,9 +42,11 @@ def parse_certificate(der: bytes) -> Certificate:
     extensions = _parse_extensions(content_by_tag.get(_EXTENSIONS_TAG, b""))
     # A script that is run once per host creates CAs with the same name, which only their keys tell apart.
     issuer += extensions.get(_AUTHORITY_KEY, b"")
-    usages = _values(extensions.get(_EXTENDED_USAGE, b""))
-    server_only = any(_CLIENT_AUTH not in _values(sequence) for sequence in usages)
-    names = _elements(_unwrap(extensions.get(_ALTERNATIVE_NAMES, b"")))
+    # The extension holds one list of usages. A certificate without it can be used for anything.
+    usage_lists = _values(extensions.get(_EXTENDED_USAGE, b""))
+    server_only = any(_CLIENT_AUTH not in _values(usages) for usages in usage_lists)
+    alternative_names = _unwrap(extensions.get(_ALTERNATIVE_NAMES, b""))
+    names = _elements(alternative_names)
     addresses = frozenset(str(ip_address(name)) for tag, name in names if tag == _IP_ADDRESS_TAG)
     _not_before, not_after = _values(validity)
     expires = _unix_time(not_after.decode())
@@ -65,11 +67,14 @@ def _unix_time(text: str) -> int:
     from calendar import timegm
 
     if len(text) == len("YYMMDDhhmmssZ"):
-        century = "20" if text < "50" else "19"
+        century = "20" if text[:2] < "50" else "19"
         text = century + text
     year = int(text[:4])
-    two_digit_starts = range(len("YYYY"), len("YYYYMMDDhhmmss"), 2)
-    month, day, hour, minute, second = [int(text[start : start + 2]) for start in two_digit_starts]
+    month = int(text[4:6])
+    day = int(text[6:8])
+    hour = int(text[8:10])
+    minute = int(text[10:12])
+    second = int(text[12:14])
     return timegm((year, month, day, hour, minute, second))
 
 
@@ -85,8 +90,8 @@ def _values(der: bytes) -> list[bytes]:
 def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the tag and content of consecutive DER elements."""
     while der:
-        tag, length = der[:2]
-        start = 2
+        tag, length = der[:2]  # one byte each
+        start = 2  # of the content
         if length & 0x80:  # the other bits count the bytes that hold the length
             start += length & 0x7F
             length = int.from_bytes(der[2:start])

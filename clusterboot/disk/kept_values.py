@@ -55,7 +55,7 @@ def append_jsonl(path: Path, values: Iterable[Mapping[str, object]]) -> None:
     """Append each value to a private file as a line of JSON, durably and entirely or not at all."""
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     with os.fdopen(descriptor, "wb", buffering=0) as stream:
-        end = os.fstat(descriptor).st_size
+        old_size = os.fstat(descriptor).st_size
         lines = b"".join(json.dumps(value).encode() + b"\n" for value in values)
         try:
             written = stream.write(lines)
@@ -63,5 +63,5 @@ def append_jsonl(path: Path, values: Iterable[Mapping[str, object]]) -> None:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
             os.fsync(descriptor)
         except OSError:
-            os.ftruncate(descriptor, end)  # on a full disk, part of a line may have been written
+            os.ftruncate(descriptor, old_size)  # on a full disk, part of a line may have been written
             raise

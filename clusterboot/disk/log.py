@@ -87,8 +87,8 @@ class LogFile:
                 self._line_prefix = b"\n" if self._ends_mid_line() else b""
             data = self._line_prefix + line
             written_size = os.write(self._file, data)
-            written = data[:written_size]
-            self._line_prefix = b"" if written.endswith(b"\n") else b"\n"
+            ends_with_newline = data[:written_size].endswith(b"\n")
+            self._line_prefix = b"" if ends_with_newline else b"\n"
             if written_size < len(data):
                 raise OSError("not enough space for a whole line")
         except OSError as error:
@@ -111,7 +111,8 @@ def write_bug_report(error: BaseException) -> str:
         file = private_directory(create=True) / "defect.txt"
         descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
         with os.fdopen(descriptor, "w", encoding="utf-8", errors="backslashreplace") as stream:
-            stream.writelines((versions, *_traceback_lines(error)))
+            stream.write(versions)
+            stream.writelines(_traceback_lines(error))
     except (OSError, ClusterbootError):
         return "rerun with --debug, save the output, and report the bug where you got clusterboot"
     return f"save {file}, and report the bug where you got clusterboot"
@@ -125,5 +126,7 @@ def _traceback_lines(error: BaseException) -> Iterator[str]:
         yield from traceback.format_tb(current.__traceback__)
         group_members = getattr(current, "exceptions", ())
         direct_cause = current.__cause__ or current.__context__
-        causes = [*group_members, direct_cause]
-        errors += [cause for cause in causes if cause is not None and cause not in errors]
+        causes = list(group_members)
+        if direct_cause is not None:
+            causes.append(direct_cause)
+        errors += [cause for cause in causes if cause not in errors]

@@ -37,10 +37,11 @@ RecordData = dict[str, Any]
 _KNOWN_ENTRIES = {"added", "borrowed", "defect.txt", "kept", "servers", "spawned"}
 
 _SCHEMA = 1
-MAX_BYTES = 16 << 20  # 2,000 nodes need about 1 MiB
+MAX_BYTES = 16 * 2**20  # 2,000 nodes need about 1 MiB
 _RETRY_LOCK_SECONDS = 0.02
 # How much of the end of a record's key appears in its file name.
 _MAX_READABLE_LENGTH = 60
+_GROUP_OR_OTHERS = stat.S_IRWXG | stat.S_IRWXO  # any permission for other users
 _BORROWED = "borrowed"
 # Seconds to wait for the lock on a record in borrowed/, which an earlier clusterboot version may be writing.
 _LOCK_SECONDS = 2.0
@@ -91,7 +92,7 @@ def _check_root(root: Path) -> None:
     info = root.stat()
     if info.st_uid != os.geteuid():
         raise _unsafe_error(f"it belongs to another user (uid {info.st_uid})")
-    if info.st_mode & 0o077:
+    if info.st_mode & _GROUP_OR_OTHERS:
         # Other users have access. If the directory has only our files, the user probably created it for
         # clusterboot with 'mkdir', so make it private. Never do that to a home directory or /tmp.
         names = {entry.name for entry in root.iterdir()}
@@ -106,7 +107,7 @@ def _check_subdirectory(path: Path) -> None:
         raise _unsafe_error(f"its entry {path.name} is a link or a file, not a directory")
     if info.st_uid != os.geteuid():
         raise _unsafe_error(f"its subdirectory {path.name} belongs to another user (uid {info.st_uid})")
-    if info.st_mode & 0o077:
+    if info.st_mode & _GROUP_OR_OTHERS:
         path.chmod(0o700)
 
 
@@ -139,7 +140,7 @@ def servers_directory(key: str) -> Path:
 def make_servers_directory(key: str) -> Path:
     """Create the directory for the servers of `key` if necessary, and return its real path."""
     with explain_os_errors():
-        private_directory("servers", _file_stem(key), create=True)
+        private_directory("servers", _file_stem(key), create=True)  # its result is not the real path
     return servers_directory(key)
 
 
@@ -254,7 +255,8 @@ def _read_file(file: Path) -> tuple[str, RecordData]:
         raise
     with os.fdopen(descriptor, "rb") as stream:
         info = os.fstat(descriptor)
-        if not stat.S_ISREG(info.st_mode) or info.st_uid != os.geteuid():
+        is_own_file = stat.S_ISREG(info.st_mode) and info.st_uid == os.geteuid()
+        if not is_own_file:
             raise corrupt_error(file, "it is not a regular file that you own")
         raw = stream.read(MAX_BYTES + 1)
     try:
@@ -272,11 +274,13 @@ def _read_file(file: Path) -> tuple[str, RecordData]:
 def _try_lock(file: Path) -> int | None:
     """Try to take the lock. Return the open lock file, or None if another process holds it."""
     lock = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
+    # BlockingIOError means that the lock is taken, and FileNotFoundError that its file was just removed.
     with ExitStack() as cleanup, suppress(BlockingIOError, FileNotFoundError):
         cleanup.callback(os.close, lock)
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         # If the previous holder removed the file after we opened it, it is no longer the lock file.
         if os.path.samestat(file.lstat(), os.fstat(lock)):
+            # Replace the content with this process's ID, for `_lock_owner`.
             os.ftruncate(lock, 0)
             os.pwrite(lock, str(os.getpid()).encode(), 0)
             cleanup.pop_all()  # keep the file open
@@ -314,7 +318,7 @@ def forget_lowered_settings(topology: Topology, names: Iterable[str]) -> None:
             if addresses.isdisjoint(record):
                 continue
             with lock_record(key, _BORROWED, wait=_LOCK_SECONDS) as locked:
-                current = read(key, _BORROWED) or {}  # it may have changed before the lock was taken
+                current = read(key, kind=_BORROWED) or {}  # it may have changed before the lock was taken
                 others = {address: values for address, values in current.items() if address not in addresses}
                 if others:
                     locked.write(others)

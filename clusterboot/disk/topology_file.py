@@ -45,8 +45,11 @@ def read(path: str | os.PathLike[str], seconds: float | None = None) -> Topology
     from clusterboot.topology.loader import load
 
     file = display_name(path)
-    read_bytes = _read_stdin if os.fspath(path) == STDIN else partial(_read_file, file)
-    data = _read_in_time(seconds, f"the topology file {file}", read_bytes)
+    source = f"the topology file {file}"
+    if os.fspath(path) == STDIN:
+        data = _read_in_time(seconds, source, _read_stdin)
+    else:
+        data = _read_in_time(seconds, source, partial(_read_file, file))
     return load(data, file)
 
 
@@ -66,9 +69,9 @@ def write(path: str | os.PathLike[str], text: str, *, replace: bool) -> None:
     Replacing a file follows symlinks and preserves its permissions. Raises UsageError if the write fails.
     """
     file = os.fspath(path)
-    if replace and os.path.exists(file) and not os.path.isfile(file):  # noqa: PTH110, PTH113
-        refuse_existing(file)
     if replace:
+        if os.path.exists(file) and not os.path.isfile(file):  # noqa: PTH110, PTH113
+            refuse_existing(file)  # never replace a directory or a device
         target = os.path.realpath(file)
         new = f"{target}.{os.getpid()}.new"
     else:
@@ -86,7 +89,7 @@ def write(path: str | os.PathLike[str], text: str, *, replace: bool) -> None:
             cleanup.pop_all()  # keep the file
     except FileExistsError:
         refuse_existing(file)
-        raise
+        raise  # reached only if something other than `file` was in the way
     except (OSError, ValueError) as error:
         message = f"cannot write {file}: {os_error_text(error)}."
         hint = "choose a file in another directory"
@@ -129,8 +132,10 @@ def _read_file(file: str) -> bytes:
         reason = str(error.strerror)
         if error.errno in _REASON_BY_ERRNO:
             reason = _REASON_BY_ERRNO[error.errno]
-        hint = _not_found_hint(file) if error.errno in _NOT_FOUND else None
-        if error.errno == errno.EISDIR:
+        hint = None
+        if error.errno in _NOT_FOUND:
+            hint = _not_found_hint(file)
+        elif error.errno == errno.EISDIR:
             # Never point to a file inside it: in a backup, that file describes the cluster that was saved.
             hint = "name the topology file of the cluster that you want to work on"
         raise _read_error(file, reason, hint) from None
@@ -173,7 +178,7 @@ def read_passwords(
         except UsageError as error:
             problems += error.problems
     if problems:
-        distinct_problems = dict.fromkeys(problems)
+        distinct_problems = dict.fromkeys(problems)  # several users may share a password source
         raise UsageError(*distinct_problems)
     tls = topology.tls or Tls()
     for path in (tls.ca, tls.cert, tls.key):
@@ -239,7 +244,8 @@ def _resolve_password(auth: Auth, typed: str | None, time_left: Callable[[], flo
     if auth.password_env is not None:
         name = auth.password_env
         data = os.environb.get(os.fsencode(name), b"")
-        if not data and name != name.upper():
+        has_lowercase = name != name.upper()
+        if not data and has_lowercase:
             # Probably the password itself, as with '--password-env $REDIS_PASSWORD'. Keep it out of logs.
             hint = "set the variable; if you passed the password itself, pass a variable name instead"
             raise _password_error("the password environment variable *** is not set", hint)
