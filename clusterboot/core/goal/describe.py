@@ -6,7 +6,7 @@ The result matches the cluster exactly: with it, `status` reports Ready, `up` ha
 
 from __future__ import annotations
 
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -16,7 +16,7 @@ from clusterboot.base.slots import NO_SLOTS, SLOT_COUNT, Slots
 from clusterboot.base.wording import inflect, it_or_them, join_few
 from clusterboot.core.goal.situation import root_primary
 from clusterboot.core.nodes.addressing import address_contradictions
-from clusterboot.core.nodes.views import Peer, View, Views, group_pairs
+from clusterboot.core.nodes.views import Peer, View, Views
 from clusterboot.core.plan.shares import plan_moves
 from clusterboot.errors import Problem, warning
 from clusterboot.topology import Announce, Auth, Node, RetireEntry, Topology
@@ -67,7 +67,10 @@ def describe_with_access(topology: Topology, views: Views, directory: Path) -> T
     Each password is replaced with an environment variable. Relative paths are resolved against `directory`.
     """
     # `describe_cluster` names a node that does not answer by its address.
-    listed = {key: node for node in topology.all_nodes for key in (node.address, node.name)}
+    listed = {}
+    for node in topology.all_nodes:
+        listed[node.address] = node
+        listed[node.name] = node
     answers = {}
     for view in views.values():
         if view.name in listed:
@@ -110,15 +113,20 @@ def _member_lines(answers: Answers) -> tuple[dict[str, Peer], list[str]]:
 
     Role and slots come from a member's own line. Its address is the one by which other nodes know it.
     """
-    lines = (peer for _, view in answers.values() for peer in view.peers if not peer.handshake)
+    reports_by_id: defaultdict[str, list[Peer]] = defaultdict(list)
+    for _, view in answers.values():
+        for peer in view.peers:
+            if not peer.handshake:
+                reports_by_id[peer.id].append(peer)
     members = {}
     primaries = {view.me.primary_id for _, view in answers.values()}
-    for id_, reports in group_pairs((peer.id, peer) for peer in lines).items():
+    for id_, reports in reports_by_id.items():
         best = max(reports, key=_reliability)
+        was_replaced = "fail" in best.flags and not best.slots and id_ not in primaries
         if id_ in answers:
             _, view = answers[id_]
             members[id_] = view.me._replace(ip=best.ip, port=best.port, bus_port=best.bus_port)
-        elif "fail" in best.flags and not best.slots and id_ not in primaries:
+        elif was_replaced:
             # A replica has taken over from this failed primary, which will come back as a replica.
             members[id_] = best._replace(flags=best.flags | {"slave"})
         else:
@@ -146,8 +154,9 @@ def _member_as_node(peer: Peer, answer: tuple[Endpoint, View] | None) -> Node:
     port = dialed.port
     bus_port = _custom_bus_port(peer, port)
     node = Node(name=view.name, host=dialed.host, port=port)
+    is_listed_as_dialed = peer.ip == view.ip and peer.port == port
     # An announced hostname matters only to other nodes, and they get it from the node itself.
-    if not is_ip_address(peer.ip) or (peer.ip, peer.port) == (view.ip, port):
+    if is_listed_as_dialed or not is_ip_address(peer.ip):
         return node._replace(bus_port=bus_port)
     announced_port = None if peer.port == port else peer.port
     announced = node._replace(announce=Announce(host=peer.ip, port=announced_port, bus_port=bus_port))
@@ -179,6 +188,7 @@ def _slots_to_declare(owned: Mapping[str, Slots]) -> Mapping[str, Slots | None]:
     """Return the slots to write for each primary, or None if an even distribution gives the same result."""
     if not any(owned.values()):  # a cluster without slots, for which the topology says `slots: none` once
         return dict.fromkeys(owned, None)
+    # Each owner gets a weight of 1, and the other primaries keep having no slots.
     equal_weights = {id_: 1.0 if slots else NO_SLOTS for id_, slots in owned.items()}
     complete = _without_gaps(owned)  # a topology must also give unassigned slots to some node
     if plan_moves(complete, equal_weights):
@@ -188,7 +198,10 @@ def _slots_to_declare(owned: Mapping[str, Slots]) -> Mapping[str, Slots | None]:
 
 def _without_gaps(owned: Mapping[str, Slots]) -> Mapping[str, Slots]:
     """Give each unassigned range to the owner of the slot before it, or after it if it starts at slot 0."""
-    starts = sorted((first, id_) for id_, slots in owned.items() for first, _ in slots.ranges)
+    starts = []  # the first slot of each range, with its owner
+    for id_, slots in owned.items():
+        starts += [(first, id_) for first, _last in slots.ranges]
+    starts.sort()
     ranges: dict[str, list[tuple[int, int]]] = {id_: [] for id_ in owned}
     for index, (first, id_) in enumerate(starts):
         low = 0 if index == 0 else first

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
+from itertools import chain
 
 from clusterboot.base.addresses import is_loopback
 from clusterboot.base.command_lines import REBALANCE, UP
@@ -32,7 +33,7 @@ from clusterboot.topology import Node, Topology
 
 def _failover_warning(fact: str, node: str, peer: str | None, hint: str) -> Problem:
     message = f"{fact}. The roles from the failover are kept."
-    return warning("failed-over", message, node, peer, hint, kind=Kind.FAILOVER)
+    return warning("failed-over", message, node, peer=peer, hint=hint, kind=Kind.FAILOVER)
 
 
 def difference_warnings(situation: Situation) -> Iterator[Problem]:
@@ -43,17 +44,20 @@ def difference_warnings(situation: Situation) -> Iterator[Problem]:
 
 def _weak_placement(situation: Situation) -> Iterator[Problem]:
     """Yield the placement's warnings, except "no slots" for primaries that are about to receive slots."""
-    receivers = {step.peer for stage in situation.stages for step in stage if isinstance(step, MoveSlots)}
+    steps = chain.from_iterable(situation.stages)
+    receivers = {step.peer for step in steps if isinstance(step, MoveSlots)}
     if situation.rebalance and not situation.measured:
         receivers = set(situation.target.places)  # the best guess until the slots are measured
     for problem in situation.target.warnings:
+        if problem.kind is Kind.NO_SLOTS and problem.node in receivers:
+            continue
         if problem.kind is Kind.FEW_PRIMARIES:
             # Without --rebalance, retiring primaries keep their slots, and so their votes.
             places = situation.after_run.places
             leaving = situation.topology.leaving
             roles = [place.role for name, place in places.items() if place.slots or name not in leaving]
             yield from few_primaries_warnings(roles.count("primary"))
-        elif problem.kind is not Kind.NO_SLOTS or problem.node not in receivers:
+        else:
             yield problem
 
 
@@ -92,7 +96,7 @@ def _primary_count_differs(situation: Situation) -> Iterator[Problem]:
         uncounted = wanted - topology.primaries
         serving -= uncounted
         wanted -= uncounted
-    elif old - new == serving - wanted:
+    elif old - new == serving - wanted:  # the key can express both numbers
         hint = f"to stay at {old}, set 'primaries: {old}' in the topology. To change to {new}, set "
         hint += f"'primaries: {new}' and run '{REBALANCE}'"
     else:  # the topology's roles rule out the current number
@@ -106,7 +110,9 @@ def _primary_count_differs(situation: Situation) -> Iterator[Problem]:
 def _fewer_replicas(situation: Situation) -> Iterator[Problem]:
     if not situation.mid_failover:
         staying = situation.topology.without_leaving
-        yield from replica_count_warnings(staying, situation.fresh, situation.after_run, situation.staying)
+        yield from replica_count_warnings(
+            staying, fresh=situation.fresh, target=situation.after_run, current=situation.staying
+        )
 
 
 def _shares_differ(situation: Situation) -> Iterator[Problem]:
@@ -114,10 +120,14 @@ def _shares_differ(situation: Situation) -> Iterator[Problem]:
     final = situation.final
     if topology.primaries and any(_primary_count_differs(situation)):
         return  # the shares depend on the number of primaries, which has its own warning
-    # A new node that has no slots yet already has its own warning.
+    if situation.rebalance or topology.balance != "slots":
+        return
+    # A new node that has no slots yet already has its own warning, and so has a primary that is drained.
     slotless = any(problem.kind is Kind.NO_SLOTS for problem in situation.target.warnings)
+    if slotless or final.drained:
+        return
     owned, wanted = slots_owned_and_wanted(topology, situation.current, final)
-    if owned and topology.balance == "slots" and not (situation.rebalance or slotless or final.drained):
+    if owned:
         yield from share_warnings(owned, wanted)
 
 
@@ -140,18 +150,21 @@ def role_warnings(
 ) -> Iterator[Problem]:
     """Yield warnings where the `current` roles differ from those that `fresh` nodes would get."""
     primaries = (node.name for node in topology.nodes if declared_role(node) == "primary")
-    demoted = {current.get(name, FRESH).primary for name in primaries}
-    # If two nodes have swapped roles, the warning about the new replica names both.
-    others = (node for node in topology.nodes if node.name not in demoted)
-    problems = [problem for node in others for problem in _node_role_warnings(topology, node, current)]
+    promoted = {current.get(name, FRESH).primary for name in primaries}  # those that replaced them
+    problems: list[Problem] = []
+    for node in topology.nodes:
+        # If two nodes have swapped roles, the warning about the new replica names both.
+        if node.name not in promoted:
+            problems += _node_role_warnings(topology, node, current)
     yield from problems
     at_risk = list(_majority_at_risk(topology, current, formats))
     named = {problem.node for problem in problems}
     for name, place in current.items():
         primary = place.primary
-        # A retiring primary has no place in the fresh layout.
-        if name in named or primary is None or primary not in fresh.places:
+        if primary is None or name in named:
             continue
+        if primary not in fresh.places:
+            continue  # a retiring primary has no place in the fresh layout
         swapped = fresh.places[primary].primary == name
         # An upgrade promotes the newer node, and the older one should not take over again.
         upgraded = not rdb_readable(formats.get(primary), formats.get(name))
@@ -180,10 +193,12 @@ def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iter
                 hint = f"{more_primaries_hint(topology, current)}, then {hint}"
         fact = f"{name} is a replica of {place.primary}, but the topology lists it as a primary"
         yield _failover_warning(fact, name, place.primary, hint)
-    elif place.primary and wanted and place.primary not in (wanted, current.get(wanted, FRESH).primary):
+    elif place.primary and wanted:
+        if place.primary in (wanted, current.get(wanted, FRESH).primary):
+            return  # it replicates the wanted node, or that node's new primary
         message = f"{name} replicates {place.primary}, but the topology says {wanted}. It is left as it is."
         hint = f"'{REBALANCE}' moves {name}; or change the topology"
-        yield warning("replica-moved", message, name, place.primary, hint)
+        yield warning("replica-moved", message, name, peer=place.primary, hint=hint)
     elif place.role == "primary" and role == "replica":
         hint = f"'{REBALANCE}' swaps the roles or drains the node; or change the topology"
         fact = f"{name} is a primary, but the topology lists it as a replica"
@@ -209,10 +224,12 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
         return phrases
 
     primaries = {name for name, place in current.items() if place.role == "primary" and place.slots}
-    limit = (len(primaries) - 1) // 2
+    limit = (len(primaries) - 1) // 2  # so many may fail, and the rest are still a majority
     counts = Counter(domain for name in primaries for domain in domains(name))
-    crowded = max(counts, key=lambda domain: (counts[domain], domain), default="")
-    if not crowded or counts[crowded] <= limit:
+    if not counts:
+        return
+    crowded = max(counts, key=lambda domain: (counts[domain], domain))  # the name only breaks ties
+    if counts[crowded] <= limit:
         return
     declared = declared_primaries(topology)
     # Note these for the message, because the loop changes `primaries` and `counts`.
@@ -220,8 +237,10 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
     crowd_size = counts[crowded]
     to_promote: list[str] = []
     for replica, place in current.items():
-        primary = place.primary or ""
-        if primary not in primaries - declared or declared_role(nodes[replica]) == "replica":
+        primary = place.primary
+        if primary is None or primary not in primaries:
+            continue
+        if primary in declared or declared_role(nodes[replica]) == "replica":
             continue  # the topology specifies these roles
         source = domains(primary) - domains(replica)
         target = domains(replica) - domains(primary)
@@ -239,7 +258,7 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
         )
         hint = f"run CLUSTER FAILOVER on {join_words(to_promote)} to spread the primaries out again"
         first = to_promote[0]
-        yield warning("majority-at-risk", message, first, current[first].primary, hint)
+        yield warning("majority-at-risk", message, first, peer=current[first].primary, hint=hint)
 
 
 def replica_count_warnings(
@@ -265,10 +284,13 @@ def replica_count_warnings(
         hint = f"'{REBALANCE}' reassigns {spare}, a spare replica of {primary_of[spare]}; or {hint}"
     elif topology.primaries and len(target.primary_of) < len(fresh.primary_of):
         hint = f"run '{REBALANCE}' to turn the extra primaries into replicas"
-    details = join_few([f"{name} has {actual[name] or 'none'} of {wanted[name]}" for name in lacking])
+    details = []
+    for name in lacking:
+        count = actual[name] or "none"
+        details.append(f"{name} has {count} of {wanted[name]}")
     primaries = count_of(len(lacking), "primary has", "primaries have")
-    message = f"{primaries} fewer replicas than the topology calls for: {details}."
-    yield warning("replicas-fewer", message, lacking[0], spare, hint)
+    message = f"{primaries} fewer replicas than the topology calls for: {join_few(details)}."
+    yield warning("replicas-fewer", message, lacking[0], peer=spare, hint=hint)
 
 
 def _wanted_replicas(topology: Topology, fresh: Placement) -> dict[str, int]:

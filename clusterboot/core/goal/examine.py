@@ -86,9 +86,10 @@ def examine(
     else:
         adopted = _adopt_fresh_nodes(topology, views)
     target = adopted.target
-    pairs = primary_by_replica(views) if away else target.primary_of
+    primary_of = primary_by_replica(views) if away else target.primary_of
 
-    refusals = preflight.node_refusals(topology, views, away=(*away.values(), *topology.gone))
+    absent_ids = (*away.values(), *topology.gone)
+    refusals = preflight.node_refusals(topology, views, away=absent_ids)
     refusals += tuple(leaving.refusals)
     if rebalance:
         refusals += tuple(leaving.removal_refusals)
@@ -97,11 +98,12 @@ def examine(
         to_confirm = adopted.unconfirmed.difference(seen_before)
         refusals += tuple(problem for problem in adopted.refusals if problem not in to_confirm)
         if away or not mesh_only:
-            refusals += preflight.replication_refusals(pairs, views, topology.nodes)
+            refusals += preflight.replication_refusals(primary_of, views, topology.nodes)
     if not (away or views.fresh):
+        urgent = rescue.urgent_problems(views, ids={})
         # If a replica is about to take over, wait for it.
-        urgent = (problem for problem in rescue.urgent_problems(views, {}) if not problem.transient)
-        refusals = prioritize((*urgent, *refusals))
+        lasting = tuple(problem for problem in urgent if not problem.transient)
+        refusals = prioritize(lasting + refusals)
     refusals = tuple(with_merge_caution(problem, views) for problem in refusals)
 
     plan = _NO_STEPS
@@ -114,7 +116,8 @@ def examine(
         refusals = preflight.loopback_refusals(topology, plan.meets, views)
     ids = {**views.id_by_name, **away}
     judge = Judge(target, ids, mesh_only=mesh_only or bool(away), gone=topology.gone)
-    warnings = (*topology.warnings, *preflight.node_warnings(views, pairs, topology.nodes), *target.warnings)
+    node_warnings = preflight.node_warnings(views, primary_of, topology.nodes)
+    warnings = (*topology.warnings, *node_warnings, *target.warnings)
     return Goal(
         views=views,
         target=target,

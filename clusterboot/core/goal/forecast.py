@@ -48,7 +48,9 @@ def forecast_run(
     after, steps = _play_stages(topology, current, views, usage)
     after_first_plan = apply_steps(formed, chain.from_iterable(goal.stages))
     slots_known = contents is not None or not balances_by_contents(topology, views)
-    more_steps = not slots_known or any(after_first_plan[name] != place for name, place in after.items())
+    more_steps = True
+    if slots_known:
+        more_steps = any(after_first_plan[name] != place for name, place in after.items())
     return Forecast(before, after, down, steps, slots_known=slots_known, more_steps=more_steps)
 
 
@@ -73,7 +75,8 @@ def forecast_takeover(
         return only_takeovers
     listed = {name: places[name] for name in topology.names if name in places}
     current = fixed_places(topology, listed)
-    if current.keys() - views.keys():  # a replica still follows a lost node
+    follows_lost_node = any(name not in views for name in current)
+    if follows_lost_node:
         return only_takeovers
     after, later_steps = _play_stages(topology, current, views, SlotUsage(topology.balance, keys={}))
     steps = (*takeovers, *later_steps)
@@ -83,7 +86,9 @@ def forecast_takeover(
 
 def forecast_roll(planned: RollResult) -> Forecast:
     """Return the members before and after `roll`. An emptied primary may get other slots back."""
-    before = {row.name: Place(row.role or "primary", row.primary, row.slots) for row in planned.nodes}
+    before = {}
+    for row in planned.nodes:
+        before[row.name] = Place(role=row.role or "primary", primary=row.primary, slots=row.slots)
     failovers = tuple(step for step in planned.steps if isinstance(step, Failover))
     emptied = any(isinstance(step, Restart) and step.emptied for step in planned.steps)
     return Forecast(before, after=apply_steps(before, failovers), steps=failovers, slots_known=not emptied)
@@ -91,11 +96,16 @@ def forecast_roll(planned: RollResult) -> Forecast:
 
 def _members(views: Views, known_names: Mapping[str, str]) -> tuple[dict[str, Place], frozenset[str]]:
     """Return the current places of all members, and the members that are down. Fresh nodes are left out."""
-    absent = {peer.id: peer for peer in views.lines if not (peer.id in views.name_by_id or peer.handshake)}
-    names = {id_: peer.address if peer.ip else id_ for id_, peer in absent.items()}
+    absent = {}
+    names = {}
+    for peer in views.lines:
+        if peer.id not in views.name_by_id and not peer.handshake:
+            absent[peer.id] = peer
+            names[peer.id] = peer.address if peer.ip else peer.id
     names |= known_names
-    # A node that came back empty has the name of the member that it was.
-    names = {id_: id_ if name in views else name for id_, name in names.items()}
+    for id_, name in names.items():
+        if name in views:  # a node that came back empty has taken this member's name
+            names[id_] = id_
     names |= views.name_by_id
     lines = [view.me for view in views.values() if len(view.peers) > 1 or view.me.slots]
     lines += [peer._replace(slots=peer.slots - views.served_slots) for peer in absent.values()]
@@ -125,8 +135,11 @@ def _play_stages(
         if stages:
             # Each failover is a stage, but planning again after each would be slow for hundreds of shards.
             # The first one does need a new plan, in which the nodes that have just joined may take over.
-            failovers = [step for stage in stages for step in stage if isinstance(step, Failover)]
-            steps = failovers if failovers and done else stages[0]
+            failovers = [step for step in chain.from_iterable(stages) if isinstance(step, Failover)]
+            is_first_stage = not done
+            steps: Sequence[Step] = stages[0]
+            if failovers and not is_first_stage:
+                steps = failovers
             places = apply_steps(places, steps)
             done += steps
         elif retiring:
@@ -148,11 +161,8 @@ def fixed_places(topology: Topology, places: Places) -> dict[str, Place]:
         primary = place.primary
         if not primary:
             continue
-        if (
-            name in topology.leaving
-            and not fixed.get(primary, FRESH).slots
-            and primary not in topology.leaving
-        ):
+        primary_stays_empty = not fixed.get(primary, FRESH).slots and primary not in topology.leaving
+        if name in topology.leaving and primary_stays_empty:
             continue  # this replica is retiring, so its empty primary is free to take another place
         fixed[name] = place
         fixed.setdefault(primary, FRESH)

@@ -36,16 +36,20 @@ def node_rows(
             )
         me = view.me
         used, limit = memory_and_limit(view)
+        primary = None
+        if me.primary_id:
+            primary = names.get(me.primary_id, me.primary_id)  # its ID if it has no name
+        health = verdict.nodes.get(node.name)
         return NodeRow(
             name=node.name,
             address=node.address,
             id=view.id,
             role="replica" if me.is_replica else "primary",
-            primary=names.get(me.primary_id, me.primary_id) if me.primary_id else None,
+            primary=primary,
             slots=me.slots,
             version=f"{view.kind} {view.version}",
             state="ok" if view.state_ok else "fail",
-            unseen=verdict.nodes[node.name].unseen if node.name in verdict.nodes else (),
+            unseen=() if health is None else health.unseen,
             unseen_by=tuple(unseen_by.get(node.name, ())),
             ip=view.ip or None,
             keys=None if view.hides_info else view.key_count,

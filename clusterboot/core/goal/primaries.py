@@ -29,6 +29,8 @@ def additional_primaries(topology: Topology, current: Places, shards: int) -> li
     declared = declared_primaries(topology)
     joining = len(declared - current.keys())
     room = primary_count(topology) - shards - joining
+    if room <= 0:
+        return []
     names = []
     for node in topology.nodes:
         if node.name not in declared or node.name not in current:
@@ -39,7 +41,7 @@ def additional_primaries(topology: Topology, current: Places, shards: int) -> li
             assigned_to_replica = served & (node.slots or NO_SLOTS)
             if len(assigned_to_replica) <= len(served) / 2:
                 names.append(node.name)
-    return names[: max(0, room)]
+    return names[:room]
 
 
 def surplus_primaries(
@@ -60,18 +62,22 @@ def surplus_primaries(
     to_demote = min(waiting, too_many_once_joined)
     if topology.primaries:
         to_demote = max(to_demote, too_many)
-    empty = [name for name in undeclared if not current[name].slots][:to_demote]
+    slotless = [name for name in undeclared if not current[name].slots]
+    empty = slotless[:to_demote]
     if not topology.primaries or too_many <= len(empty):
         return empty
     serving = [name for name in undeclared if name not in empty]
     # Primaries that have already given up most of their slots are the first to be demoted.
-    shard_count = len(successors)
-    drained = {name for name in serving if len(current[name].slots) < SLOT_COUNT // shard_count // 2}
+    shard_count = max(1, len(successors))
+    half_share = SLOT_COUNT // shard_count // 2
+    drained = {name for name in serving if len(current[name].slots) < half_share}
     nodes = {node.name: node for node in topology.nodes}
-    serving.sort(key=lambda name: (name in drained, _rank(nodes[successors[name]], planned)))
+    leader_of = {name: nodes[successors[name]] for name in serving}
+    serving.sort(key=lambda name: (name in drained, _rank(leader_of[name], planned)))
     fixed = [node for node in topology.nodes if node.name in declared]
-    leaders = [nodes[successors[name]] for name in serving]
-    kept = {node.name for node in pick_evenly(leaders, taken=fixed, count=len(undeclared) - too_many)}
+    leaders = [leader_of[name] for name in serving]
+    to_keep = len(undeclared) - too_many
+    kept = {node.name for node in pick_evenly(leaders, taken=fixed, count=to_keep)}
     return empty + [name for name in serving if successors[name] not in kept]
 
 
@@ -124,7 +130,8 @@ def primaries_value(topology: Topology, primaries: int) -> int:
     declared = declared_primaries(topology)
     given = [node.slots for node in topology.nodes if node.slots is not None]
     minimum = len(declared)
-    if len(given) == len(declared) and union(given) != ALL_SLOTS:
+    all_have_fixed_slots = len(given) == len(declared)
+    if all_have_fixed_slots and union(given) != ALL_SLOTS:
         minimum += 1  # some primary has to take the slots that the topology does not assign
     valid = min(max(primaries, minimum), maximum)
     slotless = sum(node.slots == NO_SLOTS for node in topology.nodes)  # the key does not count these
@@ -159,9 +166,9 @@ def _pick_spares(
         return zones[node.zone], hosts[node.zone, node.host], -replicas[primary]
 
     for _ in range(min(count, len(spare))):
-        ranks = [rank(node) for node in spare]
-        lowest = min(ranks)
-        best = [node for node, node_rank in zip(spare, ranks, strict=True) if node_rank == lowest]
+        ranks = {node.name: rank(node) for node in spare}
+        lowest = min(ranks.values())
+        best = [node for node in spare if ranks[node.name] == lowest]
         # Pick from the host with the fewest candidates first, because later picks may leave it with none.
         choices = Counter((node.zone, node.host) for node in best)
         picked = min(best, key=lambda node: choices[node.zone, node.host])

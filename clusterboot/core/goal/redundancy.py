@@ -32,7 +32,8 @@ def redundancy_warnings(topology: Topology, forecast: Forecast) -> Iterator[Prob
     before = {}
     for name, place in forecast.before.items():
         primary = place.primary or name
-        if name in listed and primary in listed and name not in forecast.down:
+        is_listed_with_primary = name in listed and primary in listed
+        if is_listed_with_primary and name not in forecast.down:
             before[name] = place
     served = sum(len(place.slots) for place in before.values())
     assigned = union(place.slots for place in forecast.before.values())
@@ -57,7 +58,8 @@ def _replica_counts(places: Places) -> dict[str, int]:
 def _too_few_primaries(_: Topology, before: Places, after: Places) -> Problem | None:
     old = len(_replica_counts(before))
     new = len(_replica_counts(after))
-    if new >= _MIN_PRIMARIES or old < _MIN_PRIMARIES:
+    drops_below_minimum = old >= _MIN_PRIMARIES and new < _MIN_PRIMARIES
+    if not drops_below_minimum:
         return None
     few = count_of(new, "primary", "primaries")
     message = f"this change gives up automatic failover: it leaves {few} with slots, and a failover needs 3."
@@ -99,8 +101,10 @@ def _single_point_of_failure(topology: Topology, before: Places, after: Places) 
     hosts = {node.name: node.host for node in topology.nodes if not is_loopback(node.host)}
     for kind, domains in (("zone", zones), ("host", hosts)):
         all_known = all(name in domains for name in before)
-        if not all_known or any(_fatal_domains(before, domains)):
+        if not all_known:
             continue
+        if any(_fatal_domains(before, domains)):
+            continue  # the weakness already exists
         fatal = next(_fatal_domains(after, domains), None)
         if fatal:
             message = f"after this change, the cluster no longer survives the loss of {kind} {fatal}."
@@ -137,8 +141,10 @@ def _keeping_edits(rule: _Rule, topology: Topology, before: Places, after: Place
     old_replicas = _replica_counts(before)
     old_count = len(old_replicas)
     new_count = len(_replica_counts(after))
-    enough = max(new_count, min(old_count, _MIN_PRIMARIES))
-    replicas_that_fit = max(0, len(after) // enough - 1)
+    least = min(old_count, _MIN_PRIMARIES)
+    enough = max(new_count, least)  # a number of primaries that gives up no failover
+    shard_size = len(after) // enough
+    replicas_that_fit = max(0, shard_size - 1)
     with_same_nodes = [
         topology._replace(primaries=enough),
         topology._replace(primaries=old_count),
@@ -158,7 +164,9 @@ def _keeping_edits(rule: _Rule, topology: Topology, before: Places, after: Place
     working = []
     for options in (with_same_nodes, with_more_nodes):
         for edited in options:
-            if edited != topology and _satisfies(rule, edited, topology.replicas, before, after):
+            if edited == topology:
+                continue
+            if _satisfies(rule, edited, before, after, wanted_replicas=topology.replicas):
                 working.append(edited)
                 break
     # An edit that lowers `replicas` gives up something else, so it comes last.
@@ -166,7 +174,7 @@ def _keeping_edits(rule: _Rule, topology: Topology, before: Places, after: Place
         yield _describe_edit(topology, edited)
 
 
-def _satisfies(rule: _Rule, edited: Topology, wanted_replicas: int, before: Places, after: Places) -> bool:
+def _satisfies(rule: _Rule, edited: Topology, before: Places, after: Places, *, wanted_replicas: int) -> bool:
     """Whether the `edited` topology is valid, and satisfies `rule` both before the run and after it."""
     staying = edited.without_leaving
     if edited.primaries and primaries_value(staying, edited.primaries) != edited.primaries:
@@ -175,9 +183,10 @@ def _satisfies(rule: _Rule, edited: Topology, wanted_replicas: int, before: Plac
     if_edited_after = _outcome(staying, after)
     if not if_edited_before or not if_edited_after:
         return False
-    # Retiring nodes is refused if it leaves too few replicas.
-    if edited.leaving and min(_replica_counts(if_edited_before).values()) < edited.replicas:
-        return False
+    if edited.leaving:
+        fewest_replicas = min(_replica_counts(if_edited_before).values())
+        if fewest_replicas < edited.replicas:
+            return False  # retiring nodes is refused if it leaves too few replicas
     wanted = edited._replace(replicas=wanted_replicas)
     for outcome in (if_edited_before, if_edited_after):
         if rule(wanted, before, outcome) or _too_few_primaries(wanted, before, outcome):

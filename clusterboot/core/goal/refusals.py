@@ -76,20 +76,21 @@ def _orphaned_replicas(situation: Situation) -> Iterator[Problem]:
         command = "CLUSTER RESET HARD"
     hint = f"{action} {name}, which has {count_of(key_count, 'key')}:"
     commands = (call_line([name], command), REBALANCE)
-    yield refusal("replica-without-primary", message, name, primary, hint, commands=commands)
+    yield refusal("replica-without-primary", message, name, peer=primary, hint=hint, commands=commands)
 
 
 def _importing_replicas(situation: Situation) -> Iterator[Problem]:
     """Refuse to make a replica of a node that is importing its first slots, because it may have keys."""
     for name, view in situation.views.items():
         place = situation.target.places[name]
-        if view.me.has_open_slots and not view.me.is_replica and place.role == "replica":
+        would_become_replica = not view.me.is_replica and place.role == "replica"
+        if would_become_replica and view.me.has_open_slots:
             message = (
                 f"{name} would become a replica of {place.primary}, but it is importing slots. A move is "
                 "in progress or was interrupted."
             )
             hint = f"wait for the move to finish; if it was interrupted, '{REBALANCE}' completes it"
-            yield refusal("resharding", message, name, place.primary, hint)
+            yield refusal("resharding", message, name, peer=place.primary, hint=hint)
 
 
 def _busy_slots(situation: Situation) -> Iterator[Problem]:
@@ -112,7 +113,8 @@ def _busy_slots(situation: Situation) -> Iterator[Problem]:
             owner = views.name_by_id.get(peer.id)
             if peer.myself or owner is None:
                 continue  # preflight refuses nodes outside the topology
-            busy = (peer.slots & missing) - views[owner].me.slots - moving
+            listed_under_owner = peer.slots & missing
+            busy = listed_under_owner - views[owner].me.slots - moving
             if not busy:
                 continue
             reporters = [other for other, line in views.lines_about(peer.id).items() if line.slots & busy]
@@ -125,7 +127,7 @@ def _busy_slots(situation: Situation) -> Iterator[Problem]:
                 f"{name} should own {busy.phrase}, but would reject them as busy. It still lists them "
                 f"under {owner}, which no longer owns them (compare CLUSTER NODES on both)."
             )
-            yield refusal("slots-held", message, name, owner, hint)
+            yield refusal("slots-held", message, name, peer=owner, hint=hint)
 
 
 def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
@@ -134,7 +136,8 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
     if served and situation.rebalance:
         return  # once all nodes have met, the keys are moved to the slot owners or compared with theirs
     for name, view in views.items():
-        if not view.key_count or view.me.slots or view.me.is_replica or view.me.has_open_slots:
+        may_have_keys = view.me.slots or view.me.is_replica or view.me.has_open_slots
+        if may_have_keys or not view.key_count:
             continue
         keys = count_of(view.key_count, "key")
         message = f"{name} has {keys} but owns no slots, so its keys would be lost or unreachable."
@@ -149,7 +152,8 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
 
 
 def _load_not_tracked(situation: Situation) -> Iterator[Problem]:
-    if situation.rebalance and situation.topology.balance == "load" and not situation.measured:
+    balances_by_load = situation.rebalance and situation.topology.balance == "load"
+    if balances_by_load and not situation.measured:
         for view in situation.views.primaries:
             if view.me.slots and not stats_on_value(view):
                 yield no_stats_refusal(view)
@@ -169,7 +173,7 @@ def _unpromotable_replicas(situation: Situation) -> Iterator[Problem]:
             )
             edit = more_primaries_hint(situation.topology.without_leaving, situation.staying)
             hint = f"{edit}, then rerun the same command; or change its role in the topology"
-            yield refusal("role-out-of-reach", message, name, primary, hint)
+            yield refusal("role-out-of-reach", message, name, peer=primary, hint=hint)
 
 
 def _failing_members(situation: Situation) -> Iterator[Problem]:
@@ -189,22 +193,24 @@ def _failing_members(situation: Situation) -> Iterator[Problem]:
         report = with_verb(reporters, "reports")
         message = f"{report} {name} as failing. Nothing is moved while a member may be down."
         hint = "wait until it recovers, or list it under 'retire' if it is gone, then rerun the same command"
-        yield refusal("member-failing", message, reporters[0], name, hint)
+        yield refusal("member-failing", message, reporters[0], peer=name, hint=hint)
 
 
 def _too_many_leave(situation: Situation) -> Iterator[Problem]:
     topology = situation.topology
+    # With `primaries`, the topology says what remains, and each stage drains at most half of the primaries.
+    if not situation.stages or topology.primaries:
+        return
     drained = situation.final.drained
     owners = [name for name, place in situation.current.items() if place.slots]
-    leaving = [name for name in owners if name in topology.leaving | drained]
+    leaving = [name for name in owners if name in topology.leaving or name in drained]
     excess = len(leaving) - len(owners) // 2
-    # With `primaries`, the topology says what remains, and each stage drains at most half of the primaries.
-    if not situation.stages or excess <= 0 or topology.primaries:
+    if excess <= 0:
         return
     verb = "leave or become replicas"
     key = primaries_key_text(topology.without_leaving, situation.after_run.places)
     hint = f"set {key} to drain them in stages"
-    if drained <= topology.leaving:
+    if drained.issubset(topology.leaving):
         verb = "leave"
         later = join_words(leaving[-excess:])
         hint = f"use two runs, and in the first, list {later} under 'nodes' instead of 'retire'; or {hint}"
@@ -220,7 +226,10 @@ def _too_few_replicas_left(situation: Situation) -> Iterator[Problem]:
     primaries = [name for name, place in placement.places.items() if place.role == "primary"]
     lacking = [name for name in primaries if replicas[name] < topology.replicas]
     if situation.stages and topology.leaving and lacking:
-        details = [f"{name} would have {replicas[name] or 'none'} of {topology.replicas}" for name in lacking]
+        details = []
+        for name in lacking:
+            count = replicas[name] or "none"
+            details.append(f"{name} would have {count} of {topology.replicas}")
         shard_size = 1 + topology.replicas
         hint = "add nodes, or lower 'replicas' in the topology"
         if topology.primaries:

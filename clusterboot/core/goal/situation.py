@@ -80,8 +80,12 @@ class Situation:
 def _keep_primaries_with_keys(target: Placement, views: Views) -> Placement:
     """Return the target, changed so that nodes with keys but no slots stay primaries and keep their keys."""
     with_keys = [view.name for view in views.primaries if view.key_count and not view.me.slots]
-    primaries = {name: Place("primary") for name in with_keys if target.places[name].primary}
-    return target._replace(places={**target.places, **primaries})
+    places = dict(target.places)
+    for name in with_keys:
+        would_be_replica = bool(places[name].primary)
+        if would_be_replica:
+            places[name] = Place("primary")
+    return target._replace(places=places)
 
 
 def current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], dict[str, str | None]]:
@@ -101,8 +105,10 @@ def current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], 
     for name, primary in primary_of.items():
         # A replica of a replica must end up replicating the primary at the top of the chain.
         root = root_primary(name, primary_of)
-        if root not in primary_of:
-            if name in topology.leaving and not views[root].me.slots and root not in topology.leaving:
+        ends_at_primary = root not in primary_of
+        if ends_at_primary:
+            root_stays_empty = not views[root].me.slots and root not in topology.leaving
+            if name in topology.leaving and root_stays_empty:
                 continue  # this replica is retiring, so its empty primary is free to take another place
             places[name] = Place("replica", root)
             places.setdefault(root, Place("primary"))

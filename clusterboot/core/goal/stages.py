@@ -82,8 +82,10 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
     successors = {old: new for old, new in successors.items() if old not in surplus}
 
     demoted = {*outgoing, *surplus} - topology.leaving
+    # A demoted primary with a successor has a place, as that successor's replica.
     unplaced = topology.leaving | (demoted - successors.keys())
-    drained = {name for name in unplaced if name not in successors and current.get(name, FRESH).slots}
+    without_successor = (name for name in unplaced if name not in successors)
+    drained = {name for name in without_successor if current.get(name, FRESH).slots}
     places = _places_after_failovers(current, successors, unplaced)
     if rebalance:
         for name in spares:
@@ -98,8 +100,9 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
     promoted = list(spares)
     already_chosen = {*spares, *successors.values()}
     for name, place in placement.places.items():
-        was_replica = current.get(name, FRESH).primary
-        if was_replica and place.role == "primary" and name not in already_chosen:
+        was_replica = bool(current.get(name, FRESH).primary)
+        becomes_primary = was_replica and place.role == "primary"
+        if becomes_primary and name not in already_chosen:
             promoted.append(name)
     return FinalTarget(placement, successors, drained=frozenset(drained), promoted=tuple(promoted))
 
@@ -115,9 +118,10 @@ def _places_after_failovers(
             continue
         old_primary = place.primary or name
         new_primary = successors.get(old_primary, old_primary)
-        if name in replaces or name == new_primary:
-            owner = replaces.get(name, name)
-            places[name] = Place("primary", slots=current[owner].slots)
+        if name in replaces:
+            places[name] = Place("primary", slots=current[replaces[name]].slots)
+        elif name == new_primary:
+            places[name] = Place("primary", slots=place.slots)
         elif new_primary not in unplaced:
             places[name] = Place("replica", new_primary)
     return places
@@ -144,7 +148,8 @@ def _choose_successors(
     candidates: dict[str, str] = {}  # the replicas that may take over, each with its current primary
     for node in staying.nodes:
         current_primary = current.get(node.name, FRESH).primary
-        if current_primary and declared_role(node) != "replica" and node.name not in additional:
+        may_take_over = declared_role(node) != "replica" and node.name not in additional
+        if current_primary and may_take_over:
             candidates[node.name] = current_primary
     joining = sum(node.name not in current and declared_role(node) == "primary" for node in staying.nodes)
     remaining = shard_count - len(outgoing)
@@ -152,15 +157,17 @@ def _choose_successors(
     # First come the primaries that stay in the cluster, and then those that have a candidate in their shard.
     by_need = sorted(outgoing, key=lambda primary: (primary in leaving, primary not in candidates.values()))
     # These primaries need no replacement, because their slots can go to the other primaries.
-    spare = set(by_need[max(0, missing) :])
+    to_replace = max(0, missing)
+    spare = set(by_need[to_replace:])
     pairs = _ranked_successions(topology, current, formats, candidates, outgoing, spare, rebalance=rebalance)
     successors: dict[str, str] = {}
     for replica, primary in pairs:
         if replica not in candidates or primary in successors:
             continue
+        swaps_roles = candidates[replica] == primary and primary not in leaving
         # With `primaries`, this shard may be surplus, in which case `missing` decides.
-        swapped = candidates[replica] == primary and primary not in leaving and not topology.primaries
-        if replica in declared or swapped or missing > 0:
+        keeps_shard = swaps_roles and not topology.primaries
+        if replica in declared or keeps_shard or missing > 0:
             successors[primary] = replica
             del candidates[replica]
             if primary in outgoing:
@@ -195,7 +202,8 @@ def _ranked_successions(
             if not slots and not swaps_roles:
                 continue  # the replicas of a shard without slots are free to take any place
             if not same_shard:
-                if not rebalance or not rdb_readable(formats.get(primary), formats.get(replica)):
+                may_change_shard = rebalance and rdb_readable(formats.get(primary), formats.get(replica))
+                if not may_change_shard:
                     continue
                 if primary in leaving and not is_declared:
                     continue  # a new node may take these slots
@@ -256,7 +264,8 @@ def next_target(topology: Topology, current: Places, final: FinalTarget) -> Plac
     for name, place in at_end.items():
         if place.slots:
             # Replicas are promoted only once all slots are served, so their primary gets their share.
-            owner = replaces.get(name) or current.get(name, FRESH).primary or name
+            current_primary = current.get(name, FRESH).primary or name
+            owner = replaces.get(name, current_primary)
             unserved[owner] = unserved.get(owner, NO_SLOTS) | (place.slots - served)
     places: dict[str, Place] = {}
     for node in topology.nodes:
@@ -269,8 +278,9 @@ def next_target(topology: Topology, current: Places, final: FinalTarget) -> Plac
             place = at_end[name]
         if name not in current and place.primary is not None:
             # If a new replica's final primary has yet to take over, attach it to the shard's current primary.
-            old = replaces.get(place.primary, place.primary)
-            place = Place("replica", current.get(old, FRESH).primary or old)
+            predecessor = replaces.get(place.primary, place.primary)
+            current_primary = current.get(predecessor, FRESH).primary or predecessor
+            place = Place("replica", current_primary)
         if place.role == "primary":
             owned = current.get(name, FRESH).slots
             place = place._replace(slots=owned | unserved.get(name, NO_SLOTS))
@@ -302,7 +312,8 @@ def plan_stages(
     # not safe: by then the replica may follow another shard, and would take its slots without the keys.
     promoted = [new for old, new in ready.items() if not current[old].slots]
     promoted += final.promoted
-    stages.append([detach_step(name, current[name].primary or "", views) for name in promoted])
+    detaches = [detach_step(name, current[name].primary or "", views) for name in promoted]
+    stages.append(detaches)
     before_moves, after_moves = _replicate_steps(current, final)
     stages.append(before_moves)
     owned, wanted = slots_owned_and_wanted(topology, current, final)
@@ -352,7 +363,7 @@ def _move_stages(
     waiting = [name for name in owned if name in drained]
     while steps:
         half = max(1, owners // 2)
-        waiting = waiting[half:]
+        waiting = waiting[half:]  # these are drained in later stages
         owners -= half
         yield tuple(step for step in steps if step.node not in waiting)
         steps = [step for step in steps if step.node in waiting]
@@ -379,8 +390,10 @@ def _replicate_steps(current: Places, final: FinalTarget) -> tuple[list[Replicat
     later: list[Replicate] = []
     for name, primary in final.placement.primary_of.items():
         before = current.get(name, FRESH).primary
-        if before is None or primary == final.successors.get(before, before):
+        if before is None:
             continue
+        if primary == final.successors.get(before, before):
+            continue  # it stays in its shard
         if before in final.drained:
             later.append(Replicate(name, primary))
         else:
@@ -435,12 +448,12 @@ def _retire_steps(topology: Topology, leavers: Sequence[Leaver], views: Views) -
 
 
 def _forget_steps(members: Collection[View], leavers: Iterable[Leaver]) -> list[Forget]:
-    return [
-        Forget(node=view.name, peer=leaver.name, id=leaver.id)
-        for leaver in leavers
-        for view in members
-        if view.line_for(leaver.id) is not None
-    ]
+    steps = []
+    for leaver in leavers:
+        for view in members:
+            if view.line_for(leaver.id) is not None:
+                steps.append(Forget(node=view.name, peer=leaver.name, id=leaver.id))
+    return steps
 
 
 def _must_go_before_moves(leaver: Leaver, views: Views) -> bool:
@@ -455,4 +468,5 @@ def _must_go_before_moves(leaver: Leaver, views: Views) -> bool:
     has_slots = any(line.slots for line in lines)
     has_replicas = any(line.primary_id == leaver.id for line in views.lines)
     has_valkey = any(view.kind == "valkey" for view in views.values())
-    return is_dead_primary and has_valkey and not has_slots and not has_replicas
+    is_needed = has_slots or has_replicas
+    return is_dead_primary and has_valkey and not is_needed

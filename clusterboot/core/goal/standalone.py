@@ -66,7 +66,7 @@ def conversion_report(
     [node] = topology.nodes
     name = node.name
     fields, databases = parse_info(server.info)
-    info = {**parse_fields(server.info), **fields}
+    info = {**parse_fields(server.info), **fields}  # `parse_info` keeps only what a cluster node's view needs
     view = View(name, ip="", peers=(), info=info, config=server.config, databases=databases)
     used_memory, maxmemory = memory_and_limit(view)
     row = NodeRow(
@@ -123,8 +123,9 @@ def _steps(node: Node, view: View, needed: Sequence[str], login: str, prompt: st
     settings = list(needed)
     address = node.address
     up = "clusterboot up topology.yaml"
-    if node.bus_port not in (None, node.port + BUS_OFFSET):
-        if view.kind == "redis" and 0 < view.version.major < 7:
+    has_custom_bus_port = node.bus_port is not None and node.bus_port != node.port + BUS_OFFSET
+    if has_custom_bus_port:
+        if view.kind == "redis" and 0 < view.version.major < 7:  # an unknown version is 0
             yield (
                 f"before Redis 7.0, the bus port is always port + {BUS_OFFSET}. First upgrade the server, or "
                 "give it a port no higher than 55535 and omit the bus port"
@@ -153,7 +154,7 @@ def _start_problems(node: Node, view: View) -> Iterator[Problem]:
     """Yield the reasons why the server would not start as a cluster node."""
     others = view.key_count - view.databases.get(0, 0)
     if others and not _has_databases(view):
-        databases = [number for number, keys in sorted(view.databases.items()) if number and keys]
+        databases = sorted(number for number, keys in view.databases.items() if number != 0 and keys > 0)
         client = f"{redis_cli_line(node.host, node.port, node.auth)} -n"
         moves = (
             f"{client} {number} --scan | sed 's/.*/MOVE \"&\" 0/' | {client} {number} | sort | uniq -c"
@@ -162,8 +163,8 @@ def _start_problems(node: Node, view: View) -> Iterator[Problem]:
         hint = "first delete them, or move them (MOVE replies 0 if the name is taken):"
         noun = "key" if others == 1 else "keys"
         database_names = join_words([f"db{number}" for number in databases])
-        keys = f"{others:,} {noun} outside database 0 (in {database_names})"
-        message = f"{view.name} would not start as a cluster node, because it has {keys}."
+        other_keys = f"{others:,} {noun} outside database 0 (in {database_names})"
+        message = f"{view.name} would not start as a cluster node, because it has {other_keys}."
         yield node_problem("other-databases", message, view.name, hint=hint, extra_lines=tuple(moves))
 
 
@@ -203,6 +204,7 @@ def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
     databases = "there is only database 0"
     if _has_databases(view):
         databases = "the number of databases is set by 'cluster-databases', and defaults to one"
+    # Each row has some commands, what limits them in a cluster, and a hint.
     limits = (
         (
             multi_key | {"multi"},
