@@ -57,7 +57,8 @@ class SlotUsage(NamedTuple):
 
     def total(self, slots: Iterable[int]) -> int:
         """Return the total of the balanced measure in `slots`."""
-        return sum(self.sizes.get(slot, 0) for slot in slots)
+        sizes = self.sizes
+        return sum(sizes.get(slot, 0) for slot in slots)
 
 
 class BalanceTotals(NamedTuple):
@@ -172,7 +173,8 @@ class _Round:
         self._goals = self._goal_totals()
         # Retiring primaries must end up with no slots, and every other primary with some.
         forced = set(self.owners) != weights.keys()
-        if forced or any(self._percent_off(name) > _TRIGGER_PERCENT[contents.by] for name in names):
+        trigger = _TRIGGER_PERCENT[contents.by]
+        if forced or any(self._percent_off(name) > trigger for name in names):
             unchanged = list(self.owners)
             imbalance_before = self._imbalance()
             smallest_goal = min(self._goals[name] for name in weights)
@@ -183,7 +185,8 @@ class _Round:
             if not forced and gain < tolerance:
                 self.owners = unchanged  # the gain is within the measurement noise
         totals = self._current_totals(names)
-        self.max_fill = max(totals[name] / weight for name, weight in weights.items()) / self._unit_share
+        highest_per_weight = max(totals[name] / weight for name, weight in weights.items())
+        self.max_fill = highest_per_weight / self._unit_share
 
     def _current_totals(self, names: Iterable[str]) -> dict[str, float]:
         totals = dict.fromkeys(names, 0.0)
@@ -201,7 +204,7 @@ class _Round:
         sharing = dict(self._weights)
         total = sum(self._sizes)
         goals = dict.fromkeys(self._totals, 0.0)
-        biggest_first = sorted(zip(self._sizes, self.owners, strict=True), reverse=True)
+        biggest_first = sorted(zip(self._sizes, self.owners, strict=True), reverse=True)  # size, then owner
         for size, name in biggest_first:
             biggest_share = total * max(sharing.values()) / sum(sharing.values())
             if len(sharing) == 1 or size <= biggest_share:
@@ -232,17 +235,19 @@ class _Round:
         headroom = 1 + _AIM_PERCENT / 100
         min_size = self._unit_share * min(weights.values()) * _AIM_PERCENT / 100
         placed = dict.fromkeys(weights, 0.0)
-        biggest_first = sorted(zip(self._sizes, range(SLOT_COUNT), strict=True), reverse=True)
+        biggest_first = sorted(zip(self._sizes, range(SLOT_COUNT), strict=True), reverse=True)  # size, slot
         for size, slot in biggest_first:
             if size < min_size:
                 break
             name = self.owners[slot]
-            if name not in weights or placed[name] + size > self._unit_share * weights[name] * headroom:
+            may_stay = name in weights and placed[name] + size <= self._unit_share * weights[name] * headroom
+            if not may_stay:
                 name = self._emptiest(placed, size)
             placed[name] += size
             self.owners[slot] = name
 
     def _emptiest(self, totals: Mapping[str, float], size: float) -> str:
+        """Return the primary that would be the least full for its weight after receiving `size`."""
         return min(self._weights, key=lambda name: (totals[name] + size) / self._weights[name])
 
     def _balance(self) -> None:
@@ -296,7 +301,7 @@ class _Round:
         best_cost: tuple[bool, float] | None = None
         best_ranges = 0
         best_slots = slice(0, 0)
-        end = 0
+        end = 0  # where the shortest run from `start` that reaches `least` stops
         for start in range(len(remaining)):
             while end < len(remaining) and sums[end] - sums[start] < least:
                 end += 1
@@ -315,13 +320,15 @@ class _Round:
             if best_cost is not None and cost > best_cost:
                 continue
             ranges = self._ranges_added(remaining[start], remaining[stop - 1], target)
-            if best_cost is None or cost < best_cost or ranges < best_ranges:
+            is_cheaper = best_cost is None or cost < best_cost
+            if is_cheaper or ranges < best_ranges:  # if it is not cheaper, it costs the same
                 best_cost = cost
                 best_ranges = ranges
                 best_slots = slice(start, stop)
         return remaining[best_slots]
 
     def _ranges_added(self, low: int, high: int, target: str) -> int:
+        """Return how many ranges a move adds: each end is cut from the source's, or joins the target's."""
         neighbors = [self.owners[slot] for slot in (low - 1, high + 1) if 0 <= slot < SLOT_COUNT]
         return neighbors.count(self.owners[low]) - neighbors.count(target)
 

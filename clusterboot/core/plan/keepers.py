@@ -14,7 +14,9 @@ def keepers(steps: Sequence[Step], views: Views) -> set[str]:
     if not any(view.key_count for view in views.values()):
         return successors
     emptied = {step.node for step in steps if _empties_node(step, views)}
-    others = {name for node in emptied for name in _nodes_with_same_keys(views[node], views)}
+    others: set[str] = set()
+    for name in emptied:
+        others |= _nodes_with_same_keys(views[name], views)
     return successors | (others - emptied)
 
 
@@ -45,4 +47,5 @@ def _may_have_had_keys(view: View) -> bool:
     if view.me.is_replica or len(view.peers) == 1:
         return False
     has_changed = to_int(view.info.get("rdb_changes_since_last_save", "")) > 0
-    return view.me.epoch > 0 or has_changed
+    may_have_owned_slots = view.me.epoch > 0  # a node without slots joins with epoch 0
+    return may_have_owned_slots or has_changed

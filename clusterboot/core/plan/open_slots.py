@@ -144,7 +144,9 @@ def stale_open_slots(views: Views) -> dict[str, Slots]:
     primaries = {view.id: view for view in views.primaries}
     stale_by_replica = {}
     for view in views.values():
-        if view.me.has_open_slots and view.in_sync and view.me.primary_id in primaries:
+        if not view.me.has_open_slots:
+            continue
+        if view.in_sync and view.me.primary_id in primaries:
             primary = primaries[view.me.primary_id]
             stale = view.me.open_slots - primary.me.open_slots
             if stale:
@@ -172,7 +174,11 @@ def disputed_slots(views: Views) -> Slots:
     """Return the slots for which some primary lists an owner other than the primary that serves them."""
     owned = _slots_by_owner(views)
     # Equal lines share one object, so N² lines take only about N comparisons.
-    lines = {id(peer): peer for view in views.primaries for peer in view.peers if not peer.is_replica}
+    lines = {}
+    for view in views.primaries:
+        for peer in view.peers:
+            if not peer.is_replica:
+                lines[id(peer)] = peer
     differences = []
     for peer in lines.values():
         served = owned.get(peer.id, NO_SLOTS)
@@ -253,7 +259,10 @@ class _Planner:
         self._merged = merged
         self._names = views.name_by_id
         owned = _slots_by_owner(views)
-        self._owners = {slot: self._names[node_id] for node_id, slots in owned.items() for slot in slots}
+        self._owners: dict[int, str] = {}
+        for node_id, slots in owned.items():
+            for slot in slots:
+                self._owners[slot] = self._names[node_id]
         self._unlisted = [peer for peer in views.lines if peer.id not in self._names and peer.slots]
         self._primaries = [view.name for view in views.primaries]
         # Both map a node and a slot to the ID of the node at the other end of the move.
@@ -267,9 +276,10 @@ class _Planner:
         """Decide on every slot that is open or disputed, or that has keys on a node other than its owner."""
         views = self._views
         opened = open_slots(views)
-        with_keys = ((name, slot) for name, counts in self._keys.items() for slot in counts)
-        elsewhere = Slots.from_numbers(slot for name, slot in with_keys if self._owners.get(slot) != name)
-        undecided = opened | disputed_slots(views) | elsewhere
+        with_keys_elsewhere = []
+        for name, counts in self._keys.items():
+            with_keys_elsewhere += [slot for slot in counts if self._owners.get(slot) != name]
+        undecided = opened | disputed_slots(views) | Slots.from_numbers(with_keys_elsewhere)
         for name, stale in stale_open_slots(views).items():
             to_close = stale - undecided
             if to_close:
@@ -322,7 +332,7 @@ class _Planner:
             return
         # Skip any node that still claims the slot, because it deletes its keys when it learns of the owner.
         others = self._others_with_keys(slot, owner)
-        with_keys = [name for name in others if not self._lists_owner(name, slot, owner=name)]
+        with_keys = [name for name in others if not self._claims(name, slot)]
         promoted = [name for name in with_keys if was_promoted(self._views[name])]
         if promoted and was_promoted(self._views[owner]):
             # The source and target of a move may both have failed over and lost its state, so finish it.
@@ -349,9 +359,12 @@ class _Planner:
             targets = [name for name in with_keys if name == named_target or name in receivers]
         if named_target in targets:
             targets = [named_target]  # clients are redirected there for keys that the owner does not have
-        claiming = [name for name in with_keys if self._lists_owner(name, slot, owner=name)]
-        if claiming or len(targets) > 1:
-            self._refuse(_unclear_keys_refusal, slot, owner, claiming or targets)
+        claiming = [name for name in with_keys if self._claims(name, slot)]
+        if claiming:
+            self._refuse(_unclear_keys_refusal, slot, owner, claiming)
+            return
+        if len(targets) > 1:
+            self._refuse(_unclear_keys_refusal, slot, owner, targets)
             return
         with_leftovers = [name for name in with_keys if name not in targets]
         self._add_leftovers(slot, valid_on=(owner, *targets), with_keys=with_leftovers)
@@ -361,13 +374,14 @@ class _Planner:
             return
         if target is None and named_target in importers:
             # No key has moved yet, but both ends are open, so a move was intended. Finish it if possible.
-            possible = not move_version_refusal(self._views[owner], self._views[named_target], "copy")
-            if possible:
+            obstacle = move_version_refusal(self._views[owner], self._views[named_target], "copy")
+            if obstacle is None:
                 target = named_target
         for name in importers:
             if name != target:
                 self._decisions[SetStable, name].append(slot)
-        if slot in self._importing[owner] or (target_id and target is None):
+        abandons_move = bool(target_id) and target is None
+        if abandons_move or slot in self._importing[owner]:
             self._decisions[SetStable, owner].append(slot)
         if target is not None:
             self._decisions[MoveSlots, owner, target].append(slot)
@@ -412,7 +426,12 @@ class _Planner:
         return max(self._primaries, key=rank)
 
     def _others_with_keys(self, slot: int, owner: str) -> list[str]:
-        return [name for name in self._primaries if name != owner and self._keys.get(name, {}).get(slot)]
+        others = []
+        for name in self._primaries:
+            keys_by_slot = self._keys.get(name, {})
+            if name != owner and keys_by_slot.get(slot):
+                others.append(name)
+        return others
 
     def _add_leftovers(self, slot: int, valid_on: tuple[str, ...], with_keys: Iterable[str]) -> None:
         for name in with_keys:
@@ -429,8 +448,10 @@ class _Planner:
         """
         node_id = self._views[owner].id
         for name in self._primaries:
+            if name == owner:
+                continue
             stale = slot in self._migrating[name] or not self._lists_owner(name, slot, owner)
-            if name != owner and stale and self._views[name].line_for(node_id):
+            if stale and self._views[name].line_for(node_id):
                 self._decisions[SetOwner, name, node_id].append(slot)
 
     def _shard_primary(self, node_id: str) -> str | None:
@@ -442,6 +463,12 @@ class _Planner:
         if me.is_replica:
             return self._names.get(me.primary_id or "")
         return name
+
+    def _claims(self, name: str, slot: int) -> bool:
+        """Return whether node `name` lists itself as the slot's owner."""
+        view = self._views[name]
+        line = view.line_for(view.id)
+        return line is not None and slot in line.slots
 
     def _lists_owner(self, name: str, slot: int, owner: str) -> bool:
         """Return whether node `name` lists `owner` as the slot's owner."""

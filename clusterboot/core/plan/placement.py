@@ -74,10 +74,12 @@ def place_nodes(
         return Placement({node.name: current.get(node.name, Place("primary")) for node in topology.nodes})
     fresh = fresh_primaries(topology, formats)
     primaries = _live_primaries(topology, current, fresh, formats) if current else fresh
-    slots = _assign_slots(topology, primaries, current, fresh, elsewhere)
-    primary_of = _assign_replicas(topology, primaries=fresh, current={}, fresh={}, formats=formats)
+    slots = _assign_slots(topology, primaries, current, planned=fresh, elsewhere=elsewhere)
+    fresh_primary_of = _assign_replicas(topology, primaries=fresh, current={}, fresh={}, formats=formats)
     if current:
-        primary_of = _assign_replicas(topology, primaries, current, fresh=primary_of, formats=formats)
+        primary_of = _assign_replicas(topology, primaries, current, fresh=fresh_primary_of, formats=formats)
+    else:
+        primary_of = fresh_primary_of
     places = {}
     for node in topology.nodes:
         if node.name in primaries:
@@ -129,7 +131,7 @@ def declared_primaries(topology: Topology) -> set[str]:
 def fresh_primaries(topology: Topology, formats: RdbFormats) -> set[str]:
     """Return the primaries for fresh nodes: the declared ones, then more spread across zones and hosts."""
     declared = declared_primaries(topology)
-    undeclared = [node for node in topology.nodes if not (declared_role(node) or node.name in declared)]
+    undeclared = [node for node in topology.nodes if node.name not in declared and not declared_role(node)]
     taken = [node for node in topology.nodes if node.name in declared]
     missing = max(0, primary_count(topology) - len(declared))
     options = [declared | set(option) for option in _primary_choices(undeclared, taken, missing, formats)]
@@ -156,11 +158,13 @@ def _live_primaries(topology: Topology, current: Places, fresh: set[str], format
     replicated = {node.replica_of for node in topology.nodes if node.replica_of}
     declared = {node.name for node in topology.nodes if node.name in replicated or declared_role(node)}
     replaced = {node.replica_of for node in topology.nodes if node.name in chosen}
+    candidates = [
+        node for node in topology.nodes if node.name in replicated or declared_role(node) != "replica"
+    ]
     # The primaries chosen for fresh nodes come first, so that an interrupted run continues as planned. A node
     # whose replica has taken over comes last, so that the failover is not undone if the node returns empty.
-    candidates = sorted(
-        (node for node in topology.nodes if node.name in replicated or declared_role(node) != "replica"),
-        key=lambda node: (node.name in replaced, node.name not in declared, node.name not in fresh),
+    candidates.sort(
+        key=lambda node: (node.name in replaced, node.name not in declared, node.name not in fresh)
     )
     free = [node for node in candidates if node.name not in current]
     vacancies = max(0, primary_count(topology) - len(chosen))
@@ -210,8 +214,11 @@ def _current_primary_of(topology: Topology, primaries: set[str], current: Places
     """Return the current primary of each existing replica, and of each former primary after a failover."""
     replicates = {name: place.primary or name for name, place in current.items() if place.role == "replica"}
     for node in topology.nodes:
-        # If a primary came back empty, the node that took over from it is now its primary.
-        if node.replica_of is not None and node.name in primaries and node.replica_of not in primaries:
+        if node.replica_of is None:
+            continue
+        has_taken_over = node.name in primaries and node.replica_of not in primaries
+        if has_taken_over:
+            # If a primary came back empty, the node that took over from it is now its primary.
             replicates.setdefault(node.replica_of, node.name)
     return replicates
 
@@ -226,7 +233,7 @@ def _assign_slots(
     """
     replicates = _current_primary_of(topology, primaries, current)
     served = {name: place.slots for name, place in current.items() if place.slots}
-    unserved = union((*served.values(), elsewhere)).complement()
+    unserved = union(served.values()).complement() - elsewhere
     nodes = [node for node in topology.nodes if node.name in planned]
     slots_or_weights = {node.name: node.weight if node.slots is None else node.slots for node in nodes}
     fresh = allot_slots(slots_or_weights)
@@ -235,7 +242,8 @@ def _assign_slots(
         primary = replicates.get(name, name)
         share = whole & unserved
         # A node that took over inherits the share, unless it has a share of its own.
-        if primary in primaries and (primary == name or primary not in fresh):
+        has_other_share = primary != name and primary in fresh
+        if primary in primaries and not has_other_share:
             served[primary] = served.get(primary, NO_SLOTS) | share
         else:
             unassigned |= share
@@ -278,8 +286,9 @@ def _assign_replicas(
     free = [node for node in topology.nodes if node.name not in primaries and node.name not in primary_of]
     preferred: dict[str, str] = {}
     for name, planned in fresh.items():
-        primary = replicates.get(planned, planned)
-        if spread.closeness(nodes[primary], nodes[name]) <= spread.closeness(nodes[planned], nodes[name]):
+        primary = replicates.get(planned, planned)  # another node may have taken over from the planned one
+        replica = nodes[name]
+        if spread.closeness(nodes[primary], replica) <= spread.closeness(nodes[planned], replica):
             preferred[name] = primary
     chosen = [node for node in topology.nodes if node.name in primaries]
     existing = Counter(primary_of.values())

@@ -25,7 +25,9 @@ def shared_domain_warnings(
             pairs = [f"{name} with {primary_of[name]}" for name in replicas]
             share = count_of(len(pairs), "replica shares", "replicas share")
             message = f"{share} a {domain} with {inflect('its', pairs)} primary: {join_few(pairs)}."
-            hint = _unpin_hint(domain, topology, primary_of, formats) or _replace_hint(domain, replicas)
+            hint = _unpin_hint(domain, topology, primary_of, formats)
+            if not hint:
+                hint = _replace_hint(domain, replicas)
             warnings[domain] = warning(code, f"{message} They can fail together.", hint=hint)
     return warnings
 
@@ -55,8 +57,14 @@ def _replicas_sharing(domain: str, topology: Topology, primary_of: Mapping[str, 
 
 
 def _pairs(topology: Topology, primary_of: Mapping[str, str]) -> list[tuple[Node, Node]]:
+    """Return each replica with its primary, if the topology lists both."""
     nodes = {node.name: node for node in topology.nodes}
-    return [(node, nodes[primary_of[name]]) for name, node in nodes.items() if primary_of.get(name) in nodes]
+    pairs = []
+    for name, node in nodes.items():
+        primary = primary_of.get(name)
+        if primary is not None and primary in nodes:
+            pairs.append((node, nodes[primary]))
+    return pairs
 
 
 def _unpin_hint(domain: str, topology: Topology, primary_of: Mapping[str, str], formats: RdbFormats) -> str:

@@ -98,7 +98,9 @@ def _share_pool(
     for name in pool:
         has_weight = name in wanted and not isinstance(wanted[name], Slots)
         goal[name] = shares[name] if has_weight else 0
-        slack[name] = max(1, goal[name] * tolerance // 100) if tolerance else 0
+        slack[name] = goal[name] * tolerance // 100
+        if tolerance:
+            slack[name] = max(1, slack[name])  # rounding alone can cause a difference of one slot
     counts = {name: len(slots) for name, slots in pool.items()}
     to_send, to_receive = amounts_to_move(counts, goal, slack)
     if not to_send:
@@ -120,7 +122,9 @@ def _slots_to_give(slots: Slots, count: int) -> Slots:
         size = high - low + 1
         leaves_remainder = 0 < size - count <= _MAX_REMAINDER
         is_last = (low, high) == ranges[-1]
-        if count and (is_last or not leaves_remainder):
+        if leaves_remainder and not is_last:
+            continue
+        if count:
             taken = min(count, size)
             given.append((high - taken + 1, high))
             count -= taken
@@ -189,12 +193,13 @@ class _Draft:
 
     def give_in_order(self, offered: Iterable[Slots]) -> None:
         """Fill one target after another, starting with each source's highest slots, which also move first."""
-        targets = [name for name in reversed(self._room) if self._room[name]]
+        targets = [name for name in reversed(self._room) if self._room[name]]  # a stack: the next is last
         for slots in offered:
             rest = slots
             while rest:
                 target = targets[-1]
-                rest, given = rest.take(len(rest) - self._room[target])
+                excess = len(rest) - self._room[target]
+                rest, given = rest.take(excess)  # the lowest slots are left for the next target
                 for low, high in given.ranges:
                     self._give(low, high, target)
                 if not self._room[target]:
@@ -207,14 +212,20 @@ class _Draft:
 
         def allows(name: str, change: int) -> bool:
             count = counts[name] + change
-            close = abs(count - goal[name]) <= slack[name] and abs(count - planned[name]) <= _MAX_REMAINDER
-            return close and count > 0 and goal[name] > 0
+            if count <= 0 or goal[name] <= 0:
+                return False
+            is_near_goal = abs(count - goal[name]) <= slack[name]
+            is_near_plan = abs(count - planned[name]) <= _MAX_REMAINDER
+            return is_near_goal and is_near_plan
 
         for low, high, source, target in self._pieces():
             size = high - low + 1
+            # The nodes that end up with the source's slots on either side of this piece.
             neighbors = [self._after[slot] for slot in (low - 1, high + 1) if self._before[slot] == source]
+            if target in neighbors:
+                continue
             takers = [name for name in neighbors if allows(name, size)]
-            if takers and target not in neighbors and allows(target, -size):
+            if takers and allows(target, -size):
                 taker = min(takers, key=lambda name: counts[name] - goal[name])
                 self._give(low, high, taker)
                 counts[taker] += size
@@ -248,7 +259,12 @@ class _Draft:
 def sort_pairs(pairs: Iterable[tuple[str, str]], owned: Iterable[str]) -> list[tuple[str, str]]:
     """Sort (source, target) pairs into the order in which `owned` lists the nodes."""
     rank = {name: index for index, name in enumerate(owned)}
-    return sorted(pairs, key=lambda pair: (rank[pair[0]], rank[pair[1]]))
+
+    def ranks(pair: tuple[str, str]) -> tuple[int, int]:
+        source, target = pair
+        return rank[source], rank[target]
+
+    return sorted(pairs, key=ranks)
 
 
 Amount = TypeVar("Amount", int, float)
@@ -264,12 +280,14 @@ def amounts_to_move(
     overshoot. Retiring primaries end up with nothing, and empty primaries always receive something.
     """
     deficit = {name: goal[name] - amount for name, amount in owned.items()}
-    flexible = [name for name in owned if owned[name] and goal[name] and abs(deficit[name]) <= slack[name]]
+    established = [name for name in owned if owned[name] and goal[name]]  # neither empty nor retiring
+    flexible = [name for name in established if abs(deficit[name]) <= slack[name]]
     changes = dict(deficit)
     for name in flexible:
         changes[name] = 0
     missing = sum(changes.values())  # positive: more sources are needed; negative: more targets
-    for name in sorted(flexible, key=lambda name: -abs(deficit[name])):  # stable
+    furthest_first = sorted(flexible, key=lambda name: -abs(deficit[name]))  # ties keep their order
+    for name in furthest_first:
         if missing > 0 and deficit[name] < 0:
             changes[name] = max(deficit[name], -missing)
         elif missing < 0 and deficit[name] > 0:

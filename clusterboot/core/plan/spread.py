@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from heapq import heapify, heappop, heappush
-from itertools import combinations
+from itertools import chain, combinations
 
 from clusterboot.core.nodes.versions import RdbFormat, RdbFormats, rdb_readable
 from clusterboot.topology import Node
@@ -56,7 +56,7 @@ def fill_level(counts: Iterable[int], more: int) -> tuple[int, int]:
     """
     heights = sorted(counts)
     total = more + sum(heights)
-    while total // len(heights) < heights[-1]:
+    while total // len(heights) < heights[-1]:  # the average is below the highest count
         total -= heights.pop()  # the other counts will not reach this one
     return divmod(total, len(heights))
 
@@ -83,13 +83,15 @@ def assign_replicas(
     height, extra = fill_level(count.values(), len(replicas))
     names = [node.name for node in replicas]
     fit = VersionFit(formats or {}, counts=count, replicas=names, height=height)
-    if not fit.possible:
+    if not fit.possible:  # ignore the versions
         fit = VersionFit(formats={}, counts=count, replicas=[], height=height)
     kept: dict[str, str] = {}
     for node in replicas:
-        primary = preferred.get(node.name, "")
+        primary = preferred.get(node.name)
+        if primary is None or primary not in count:
+            continue
         limit = height + 1 if extra else height
-        if primary not in count or count[primary] >= limit:
+        if count[primary] >= limit:
             continue
         assigned = fit.try_assign(primary, node.name, count[primary])
         if assigned:
@@ -111,7 +113,7 @@ def improved_pairs(
     """
     count = Counter({node.name: fixed.get(node.name, 0) for node in primaries})
     count.update(primary.name for _, primary in pairs)
-    fit = VersionFit(formats, counts=count, replicas=[], height=0)
+    fit = VersionFit(formats, counts=count, replicas=[], height=0)  # only its `can_replicate` is used
     improved = _even_out(pairs, primaries, count, fit)
     # Try swaps first among the replicas that must move anyway. Otherwise, if a run is interrupted, the next
     # plan could undo its changes.
@@ -170,8 +172,8 @@ def _assign_round_robin(
     while domains:
         existing, index = heappop(queue)
         primary = primaries[index]
-        # Among equally distant domains, take from the one with the most replicas left, so that the last
-        # primaries still have a choice.
+        # The most distant domain comes first. Among equals, take from the one with the most replicas left, so
+        # that the last primaries still have a choice, and then go by topology order.
         domains.sort(key=lambda nodes: (closeness(primary, nodes[-1]), -len(nodes), order[nodes[-1].name]))
         for nodes in domains:
             assigned = fit.try_assign(primary.name, nodes[-1].name, existing)
@@ -196,7 +198,8 @@ def _swap_for_distance(
     height = min(count.values(), default=0)
     # A primary without an extra replica has a vacancy to swap with.
     pairs += [(None, node) for node in primaries if count[node.name] == height]
-    locations = {(node.zone, node.host) for pair in pairs for node in pair if node is not None}
+    nodes = (node for node in chain.from_iterable(pairs) if node is not None)
+    locations = {(node.zone, node.host) for node in nodes}
     may_improve = len(locations) > 1
     while may_improve:
         may_improve = False
@@ -212,7 +215,8 @@ def _swap_for_distance(
                 if not (_fits(fit, primary, other_replica) and _fits(fit, other_primary, replica)):
                     continue
                 if other_replica is None:
-                    if count[primary.name] != height + 1 or count[other_primary.name] != height:
+                    stays_even = count[primary.name] == height + 1 and count[other_primary.name] == height
+                    if not stays_even:
                         continue
                     count[primary.name] -= 1
                     count[other_primary.name] += 1
@@ -318,7 +322,8 @@ def quotas_by_format(candidates: Iterable[RdbFormat], count: int) -> Iterator[di
             ranked.append(version)
     unranked = [version for version in known if version not in ranked]
     limits = [available[version] for version in unranked]
-    for unknown in range(min(available[None], count) + 1):
+    most_unknown = min(available[None], count)  # None is the unknown format
+    for unknown in range(most_unknown + 1):
         left = count - unknown
         base: dict[RdbFormat, int] = {None: unknown}
         for version in ranked:

@@ -106,7 +106,8 @@ def detach_step(replica: str, primary: str, views: Views) -> Detach:
     if views[replica].kind == "valkey" and views[replica].version >= (9, 1):
         return Detach(replica, primary, by="REPLICATE NO ONE")
     # An unknown version is 0.0.0, and may have shard IDs.
-    if all(view.version.major > 0 and view.version < (7, 2) for view in views.values()):
+    without_shard_ids = all(view.version.major > 0 and view.version < (7, 2) for view in views.values())
+    if without_shard_ids:
         return Detach(replica, primary, by="RESET SOFT")
     return Detach(replica, primary, by="RESET HARD")
 
@@ -200,7 +201,9 @@ def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]
         listed.append(mask)
         linked.append(mask & ~broken)
     names = list(views)
-    groups = mutual_groups(listed, linked if connected else listed)
+    if not connected:
+        linked = listed  # count every line as a link
+    groups = mutual_groups(listed, linked)
     return [list(names_in(group, names)) for group in groups]
 
 
@@ -214,7 +217,8 @@ def mutual_groups(listed: Sequence[int], linked: Sequence[int]) -> list[int]:
     groups: list[int] = []
     while unseen:
         members = 0
-        frontier = unseen & -unseen  # the lowest set bit
+        # The members whose peers have yet to be visited. `mask & -mask` is the lowest set bit of a mask.
+        frontier = unseen & -unseen
         while frontier:
             bit = frontier & -frontier
             index = bit.bit_length() - 1
@@ -224,7 +228,11 @@ def mutual_groups(listed: Sequence[int], linked: Sequence[int]) -> list[int]:
             candidates = listed[index] & unseen & ~frontier
             for peer in _bit_indexes(candidates):
                 peer_bit = 1 << peer
-                if listed[peer] & bit and (linked[index] & peer_bit or linked[peer] & bit):
+                is_listed_back = listed[peer] & bit
+                if not is_listed_back:
+                    continue
+                has_link = linked[index] & peer_bit or linked[peer] & bit
+                if has_link:
                     frontier |= peer_bit
         groups.append(members)
     return groups
@@ -297,11 +305,13 @@ def _needs_replicate(replica: View, planned_primary: View) -> bool:
     current_id = replica.me.primary_id
     if not current_id:
         return True
-    # Skip a replica that has the same primary as its planned primary. That shared primary is lost, and
-    # its replicas switch on their own once the planned primary takes over.
-    if current_id not in (planned_primary.id, planned_primary.me.primary_id):
-        return True
-    return dials_old_address(replica, planned_primary)
+    is_attached = current_id == planned_primary.id
+    # If both have the same primary, that one is lost, and its replicas switch on their own once the planned
+    # primary takes over.
+    will_follow = current_id == planned_primary.me.primary_id
+    if is_attached or will_follow:
+        return dials_old_address(replica, planned_primary)
+    return True
 
 
 def _meet_steps(topology: Topology, groups: Sequence[Sequence[str]], views: Views | None) -> tuple[Meet, ...]:
@@ -318,6 +328,7 @@ def _meet_steps(topology: Topology, groups: Sequence[Sequence[str]], views: View
         # Each group's last node meets the next group's first node, in topology order.
         return tuple(meet(left[-1], right[0]) for left, right in pairwise(groups))
     preferred = topology.hub or topology.nodes[0].name
+    # On a tie, the preferred hub's group wins.
     largest = max(groups, key=lambda members: (len(members), preferred in members))
     hub = preferred if preferred in largest else largest[0]
     return tuple(meet(hub, members[0]) for members in groups if hub not in members)
@@ -342,12 +353,15 @@ def _epoch_steps(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
     replicas_first = sorted(target.places, key=lambda name: target.places[name].role == "primary")
     for name in replicas_first:
         place = target.places[name]
-        if not place.slots and (place.role == "primary" or serving):
+        is_founding_replica = place.role == "replica" and not serving
+        if not place.slots and not is_founding_replica:
             continue
         epoch += 1
         view = views.get(name)
-        if view is not None and (view.me.epoch or len(view.peers) > 1 or view.me.slots):
-            continue
+        if view is not None:
+            is_too_late = view.me.epoch or len(view.peers) > 1 or view.me.slots
+            if is_too_late:
+                continue
         while epoch in used:
             epoch += 1
         chosen[name] = epoch
@@ -367,4 +381,8 @@ def _outranking_epochs(views: Views) -> dict[str, int]:
     if not alone:
         return {}
     highest = max(peer.epoch for peer in views.lines)
-    return {name: epoch for epoch, name in enumerate(alone, start=highest + 1) if not views[name].me.epoch}
+    epochs = {}
+    for epoch, name in enumerate(alone, start=highest + 1):
+        if not views[name].me.epoch:
+            epochs[name] = epoch
+    return epochs
