@@ -38,6 +38,8 @@ SHUTDOWN_COMMANDS = (
     "DEBUG RESTART",
     "DEBUG CRASH-AND-RECOVER",
 )
+# How the reply to ROLE names each role.
+_ROLE_WORDS = {"primary": "master", "replica": "slave"}
 
 
 def match_command(command: Sequence[str], names: Iterable[str]) -> str | None:
@@ -51,7 +53,7 @@ def match_command(command: Sequence[str], names: Iterable[str]) -> str | None:
 
 async def nodes_with_role(fleet: Asker, names: Sequence[str], role: str) -> tuple[list[str], list[Problem]]:
     """Return the nodes that report this role, and the problems of those that do not answer."""
-    word = {"primary": "master", "replica": "slave"}[role]
+    word = _ROLE_WORDS[role]
     by_node, problems = await ask_all(names, lambda name: ask_or_raise(fleet, name, ROLE))
     nodes = []
     for name, [reply] in by_node.items():
@@ -68,7 +70,8 @@ def _rejection_problems(nodes: Sequence[str], command: Command, reply: Rejected)
     reason = replies.sanitize_error(reply)
     message = f"{join_few(nodes)} {inflect('rejects', nodes)} {command_name(command)}: {reason}"
     first = explained[0]
-    remedy = first.remedy if first.cause in (Cause.BUSY | Cause.LOADING) else {}
+    is_temporary = first.cause in (Cause.BUSY | Cause.LOADING)
+    remedy = first.remedy if is_temporary else {}
     return [node_problem("call-refused", message, nodes[0], **remedy)]
 
 
@@ -95,7 +98,7 @@ async def call(fleet: Asker, names: Sequence[str], command: Command, seconds: fl
     by_node, silent = await ask_all(names, lambda name: _ask(fleet, name, command, seconds))
     problems = list(silent.values())
     answers: list[Answer] = []
-    while by_node:
+    while by_node:  # each round takes out the first reply and all that are equal to it
         first = next(iter(by_node.values()))
         # Compare the types too, because an error (`Rejected`) equals a string with the same text.
         nodes = [name for name, reply in by_node.items() if reply == first and type(reply) is type(first)]
@@ -105,6 +108,7 @@ async def call(fleet: Asker, names: Sequence[str], command: Command, seconds: fl
             answers.append(Answer(nodes=tuple(nodes), reply=first))
         by_node = {name: reply for name, reply in by_node.items() if name not in nodes}
     # A node that did not answer may still have run the command.
-    may_have_run = any(problem.cause in (Cause.SILENT | Cause.HUNG_UP) for problem in silent.values())
-    changed = (bool(answers) or may_have_run) and not is_read_only(command)
+    lost_reply = any(problem.cause in (Cause.SILENT | Cause.HUNG_UP) for problem in silent.values())
+    may_have_run = bool(answers) or lost_reply
+    changed = may_have_run and not is_read_only(command)
     return CallResult(answers=tuple(answers), errors=tuple(problems), changed=changed)

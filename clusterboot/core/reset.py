@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Mapping, Sequence
+from itertools import chain
 
 from clusterboot.base.command_lines import REBALANCE
 from clusterboot.base.deadline import Deadline
@@ -18,7 +19,7 @@ from clusterboot.core.control.lock import find_other_run
 from clusterboot.core.control.write_disks import FLUSH_FUNCTIONS, persist, read_persistence
 from clusterboot.core.nodes.borrowed import handshake_seconds
 from clusterboot.core.nodes.data_files import SAVE, Persistence, outdated_disk_warning
-from clusterboot.core.nodes.views import View, Views, group_pairs
+from clusterboot.core.nodes.views import View, Views
 from clusterboot.core.observe.clone_search import find_clones
 from clusterboot.core.observe.investigate import AWAY_CHECK_SECONDS, find_away
 from clusterboot.core.observe.look import look_at
@@ -87,7 +88,7 @@ async def reset(
             flushes = {disk.view.name: _flush_commands(disk) for disk in disks}
             await _reset_until_fresh(fleet, views, boost, flushes)
             warnings_by_node = await asyncio.gather(*(_ensure_flushed(fleet, disk) for disk in disks))
-            warnings.add(problem for problems in warnings_by_node for problem in problems)
+            warnings.add(chain.from_iterable(warnings_by_node))
             if boost.must_revert:
                 await boost.revert()
     finally:
@@ -97,8 +98,11 @@ async def reset(
 
 def _count_keys(views: Views) -> int:
     """Count each shard's keys once, on its fullest node, because a primary may have restarted empty."""
-    shards = group_pairs((view.me.primary_id or view.id, view.key_count) for view in views.values())
-    return sum(max(key_counts) for key_counts in shards.values())
+    keys_by_shard: dict[str, int] = {}
+    for view in views.values():
+        shard = view.me.primary_id or view.id
+        keys_by_shard[shard] = max(view.key_count, keys_by_shard.get(shard, 0))
+    return sum(keys_by_shard.values())
 
 
 async def _check_reset(
@@ -155,10 +159,10 @@ async def _reset_until_fresh(
     while True:
         await asyncio.sleep(wait)
         look = await look_at(fleet, views)
-        not_fresh = [view for view in look.views.values() if len(view.peers) > 1 or view.me.slots]
-        if not not_fresh and not look.away:
+        members = [view for view in look.views.values() if len(view.peers) > 1 or view.me.slots]
+        if not members and not look.away:
             return
-        await _send_resets(fleet, not_fresh, flushes)
+        await _send_resets(fleet, members, flushes)
 
 
 async def _send_resets(fleet: Asker, views: Iterable[View], flushes: Mapping[str, Sequence[Command]]) -> None:
@@ -174,11 +178,12 @@ async def _send_resets(fleet: Asker, views: Iterable[View], flushes: Mapping[str
             replies = await fleet.ask(view.name, *commands, *flush, timeout=_RESET_SECONDS)
         except NodeFailed as error:
             return list(error.problems)
-        refused = [reply for reply in replies[: len(commands)] if isinstance(reply, Rejected)]
+        reset_replies = replies[: len(commands)]
+        refused = [reply for reply in reset_replies if isinstance(reply, Rejected)]
         return [explain_reply(reply, view.name) for reply in refused]
 
     problems_by_node = await asyncio.gather(*(reset_node(view) for view in views))
-    problems = [problem for node_problems in problems_by_node for problem in node_problems]
+    problems = list(chain.from_iterable(problems_by_node))
     if problems:
         raise NodeFailed(*problems)
 
@@ -196,9 +201,9 @@ async def _ensure_flushed(fleet: Asker, disk: Persistence) -> Iterable[Problem]:
     if not disk.view.key_count and disk.was_flushed:
         reason = "it was empty already, so its dump.rdb was kept as a possible last copy"
         return [outdated_disk_warning(disk, reason, fleet.tls)]
-    # With save points, FLUSHALL saves.
-    saved = disk.has_aof or (disk.view.key_count and disk.config.get("save"))
-    commands = () if saved else disk.commands_after_reset
+    # A node with keys got a FLUSHALL, which saves if there are save points.
+    saved_by_flush = disk.view.key_count > 0 and bool(disk.config.get("save"))
+    commands = () if disk.has_aof or saved_by_flush else disk.commands_after_reset
     return await persist(fleet, disk, commands)
 
 

@@ -180,12 +180,14 @@ class UpResult(NamedTuple):
         This is also true if a dry run cannot tell whether slots would move, because their load is unknown.
         """
         warned = any(warning.kind in (Kind.SETTINGS_LOWERED, Kind.LOAD_UNKNOWN) for warning in self.warnings)
-        return bool(self.plan.steps or self.planned_moves or self.open_slots or self.stops.due or warned)
+        planned = self.plan.steps or self.planned_moves or self.open_slots or self.stops.due
+        return bool(planned or warned)
 
     @property
     def ready(self) -> bool:
         """Whether the cluster is Ready. A full mesh alone is not, even if that was the goal."""
-        return self.verdict.ready and not (self.mesh_only or self.topology.slots == "none")
+        is_mesh = self.mesh_only or self.topology.slots == "none"
+        return self.verdict.ready and not is_mesh
 
 
 class StatusResult(NamedTuple):

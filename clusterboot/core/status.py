@@ -78,17 +78,19 @@ async def status(
     report(Phase("look", count_of(len(topology.nodes), "node")))
     deadline = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
     while True:
-        look = await look_at(fleet, topology.names, until=until, wait=max(0.0, end - now()), report=report)
+        wait_left = max(0.0, end - now())
+        look = await look_at(fleet, topology.names, until=until, wait=wait_left, report=report)
         result, views = await _result_of_look(topology, fleet, until, look, recorded or {})
         verdict = result.verdict
         deadline.note_progress(verdict.links, verdict.ready_count)
         give_up_after = seconds_to_confirm_any(verdict.reasons)
         if give_up_after == math.inf:
-            deadline.note_progress()
+            deadline.note_progress()  # every reason may still clear, so this time does not count as idle
         unusable = (reason for reason in verdict.reasons if reason.exit is Exit.NODE)
         permanent = any(reason.cause not in Cause.MAY_CLEAR for reason in unusable)
         stalled = deadline.idle_seconds >= give_up_after
-        if verdict.ready or permanent or stalled or now() + _POLL_SECONDS >= end:
+        out_of_time = now() + _POLL_SECONDS >= end
+        if verdict.ready or permanent or stalled or out_of_time:
             break
         reason_text = verdict.reasons[0].message.removesuffix(".")
         report(Note(f"waiting: {reason_text}"))
@@ -109,12 +111,14 @@ async def _result_of_look(
     away_ids = away_node_ids(topology, look.views, look.away, fleet.ip)
     topology = members.topology  # from here on, with the retiring members
     views = with_marks(views, recorded)
+    # For the ID of each node that is away: whether it is unresponsive.
     unresponsive = {away_ids[name]: problem.cause in UNRESPONSIVE for name, problem in look.away.items()}
     views = await with_replica_diffs(fleet, views, until)
     urgent = await find_urgent_problems(fleet, topology, views, away_ids, look.away, until=until)
     if any(not problem.transient for problem in urgent):
         # Return now, because keys may be lost within seconds and other problems would only distract.
-        judge = Judge(place_nodes(topology), views.id_by_name | away_ids, mesh_only=True, gone=topology.gone)
+        ids = views.id_by_name | away_ids
+        judge = Judge(place_nodes(topology), ids, mesh_only=True, gone=topology.gone)
         verdict = judge.verdict(views)
         verdict = verdict._replace(mesh=False, served=served_slots(views, verdict.nodes, unresponsive))
         problems = [*urgent, *look.away.values(), *topology.warnings]
@@ -130,7 +134,8 @@ async def _result_of_look(
     findings = Findings(verdict, judge, views, causes=(*goal.clones, *away.values()))
 
     problems = list(urgent)
-    if not (look.away or urgent or verdict.ready):
+    has_worse_problem = look.away or urgent
+    if not verdict.ready and not has_worse_problem:
         problems += blocking_hold_problems(views)
     problems += await _stranded_key_refusals(fleet, goal)
     problems += _soften_attach_refusals(goal.refusals, views)
@@ -156,7 +161,8 @@ def _result(topology: Topology, findings: Findings, problems: Iterable[Problem])
     shown = prioritize(problems)
     reasons = tuple(problem for problem in shown if problem.exit is not Exit.DONE)
     warnings = tuple(problem for problem in shown if problem.exit is Exit.DONE)
-    verdict = findings.verdict._replace(ready=findings.verdict.ready and not reasons, reasons=reasons)
+    ready = findings.verdict.ready and not reasons
+    verdict = findings.verdict._replace(ready=ready, reasons=reasons)
     nodes = node_rows(topology, findings.views, verdict, findings.judge.ids)
     return StatusResult(topology, verdict, nodes, warnings)
 
@@ -179,7 +185,8 @@ async def _with_application_warnings(
 
 async def _with_other_run(result: StatusResult, fleet: Asker, views: Views, until: float) -> StatusResult:
     """Return the result with a warning about another active run first, if there is one."""
-    other_run = await other_run_warning(fleet, views, (*result.verdict.reasons, *result.warnings), until)
+    problems = result.verdict.reasons + result.warnings
+    other_run = await other_run_warning(fleet, views, problems, until)
     if other_run is None:
         return result
     return result._replace(warnings=(other_run, *beside_other_run(result.warnings)))
@@ -216,7 +223,11 @@ def _soften_attach_refusals(refusals: Iterable[Problem], views: Views) -> Iterat
     for refusal in refusals:
         replica = views.get(refusal.node or "")
         primary = views.get(refusal.peer or "")
-        if refusal.kind is Kind.CANNOT_SYNC and replica and primary and replica.me.primary_id == primary.id:
+        if replica is None or primary is None:
+            yield refusal
+            continue
+        is_attached = replica.me.primary_id == primary.id
+        if refusal.kind is Kind.CANNOT_SYNC and is_attached:
             if replica.in_sync:
                 yield refusal._replace(exit=Exit.DONE)
         else:

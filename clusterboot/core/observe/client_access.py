@@ -40,7 +40,8 @@ async def access_warnings(fleet: Asker, topology: Topology, views: Views, until:
     except TimeoutError:
         return [warning("not-compared", "could not check addresses and certificates within the timeout.")]
     if tls and tls.cert:
-        warnings += client_expiry_warnings(str(tls.cert), certificates_in_file(tls.cert), time.time())
+        own_chain = certificates_in_file(tls.cert)
+        warnings += client_expiry_warnings(str(tls.cert), own_chain, time.time())
     return [*warnings, *expiry_warnings(chains, time.time())]
 
 
@@ -62,7 +63,10 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
     reached = {redirect.node.name: redirect.reached for redirect in redirects if redirect.is_suspect}
     replies, _away = await ask_all(reached, lambda name: fleet.ask(name, ("CLIENT", "INFO")))
     # A node is reached directly if its end of the connection (laddr) has the address that was dialed.
-    direct = {name for name, [client] in replies.items() if f" laddr={reached[name]} " in as_text(client)}
+    direct = set()
+    for name, [client_info] in replies.items():
+        if f" laddr={reached[name]} " in as_text(client_info):
+            direct.add(name)
     return [*addresses.address_warnings(redirects, reachable, direct), *warnings]
 
 

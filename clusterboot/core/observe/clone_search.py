@@ -102,7 +102,11 @@ class _Search:
         unexpected = {id(peer) for peer in views.lines if self._has_other_address(peer)}
         if not unexpected:
             return list(views)[:_OBSERVERS]
-        witnesses = [name for name, view in views.items() if unexpected.intersection(map(id, view.peers))]
+        witnesses = []
+        for name, view in views.items():
+            listed = set(map(id, view.peers))
+            if listed & unexpected:
+                witnesses.append(name)
         return self._filled_up(witnesses)
 
     def _filled_up(self, observers: list[str]) -> list[str]:
@@ -113,12 +117,15 @@ class _Search:
 
     def _has_other_address(self, line: Peer) -> bool:
         """Whether a CLUSTER NODES line lists a node at an address that is not known to be the node's own."""
-        return line.id in self._addresses and bool(line.ip) and _address(line) not in self._addresses[line.id]
+        if line.id not in self._addresses or not line.ip:
+            return False
+        return _address(line) not in self._addresses[line.id]
 
     def _record_addresses(self, observer: str, lines: Iterable[Peer]) -> None:
         for line in lines:
             listed = self._history[observer, line.id]
-            if line.id in self._addresses and line.ip and not line.myself:
+            is_peer = line.id in self._addresses and not line.myself
+            if is_peer and line.ip:
                 address = _address(line)
                 if not listed or listed[-1] != address:
                     listed.append(address)
@@ -158,7 +165,9 @@ class _Search:
         for link in parse_links(as_list(links), "from"):
             if link.get("node") in self._by_id:
                 self._connections[observer, link["node"]].add(link.get("create-time", ""))
-        linked = stable_link_ids(links, parse_fields(info)) if isinstance(links, list) else None
+        linked = None
+        if isinstance(links, list):
+            linked = stable_link_ids(links, parse_fields(info))
         suspects = [line.id for line in lines if self._suggests_clone(observer, line, linked)]
         for id_ in suspects:
             for at in self._history[observer, id_]:
@@ -180,17 +189,22 @@ class _Search:
         if line.id not in linked:
             return not self._is_ruled_out(listed[-1], line.id)
         # If the node has no link back to the observer, the observer may be linked to its clone.
-        link_back = self._by_id[line.id].line_for(self._views[observer].id)
-        is_linked_back = link_back and link_back.healthy and not self._has_other_address(link_back)
-        return unexpected and not is_linked_back
+        observer_id = self._views[observer].id
+        link_back = self._by_id[line.id].line_for(observer_id)
+        if link_back is None or not link_back.healthy:
+            return unexpected
+        return unexpected and self._has_other_address(link_back)
 
     def _is_ruled_out(self, at: Endpoint, id_: str) -> bool:
         """Whether the address is known to have no cluster node, or a node with a different ID."""
-        view = self._view_at.get(at)
-        return at in self._view_at and (view is None or view.id != id_)
+        if at not in self._view_at:
+            return False
+        view = self._view_at[at]
+        return view is None or view.id != id_
 
     def _start_query(self, at: Endpoint) -> None:
-        if at not in self._view_at and at not in self._queries and len(self._queries) < _MAX_ADDRESSES:
+        is_new = at not in self._view_at and at not in self._queries
+        if is_new and len(self._queries) < _MAX_ADDRESSES:
             self._queries[at] = asyncio.ensure_future(self._query(at))
 
     async def _query(self, at: Endpoint) -> None:
@@ -199,10 +213,13 @@ class _Search:
             self._fleet.add(node)
             look = await look_at(self._fleet, [node.name])
             view = look.views.get(node.name)
-            if view is not None or look.away[node.name].cause in _NO_NODE_CAUSES:
-                self._view_at[at] = view
+            if view is None:
+                if look.away[node.name].cause in _NO_NODE_CAUSES:
+                    self._view_at[at] = None
+                return
+            self._view_at[at] = view
             member_run_ids = {member.run_id for member in self._views.values()}
-            if view and view.run_id and view.run_id in member_run_ids:  # a member at a second address
+            if view.run_id and view.run_id in member_run_ids:  # a member at a second address
                 self._addresses.setdefault(view.id, set()).add(at)
 
     def _answering_clones(self) -> defaultdict[str, dict[Endpoint, View]]:
@@ -231,7 +248,7 @@ class _Search:
         """Return a problem for each node with a clone."""
         clones = self._answering_clones()
         silent = self._silent_clones()
-        names = [self._by_id[id_].name for id_ in self._by_id if clones[id_] or silent[id_]]
+        names = [view.name for id_, view in self._by_id.items() if clones[id_] or silent[id_]]
         # A node may have restarted in the meantime, and answer at both addresses.
         look = await look_at(self._fleet, names, until=now() + _SEARCH_SECONDS)
         problems = []
@@ -239,7 +256,8 @@ class _Search:
             confirmed = {at: clone for at, clone in clones[view.id].items() if clone.run_id != view.run_id}
             if confirmed or silent[view.id]:
                 auth = self._logins[view.name]
-                problems.append(same_id_refusal(view, confirmed, silent[view.id], auth, self._tls))
+                problem = same_id_refusal(view, confirmed, hidden=silent[view.id], auth=auth, tls=self._tls)
+                problems.append(problem)
         return tuple(problems)
 
     def stop(self) -> None:

@@ -36,7 +36,9 @@ async def find_urgent_problems(
     `ids` maps the names of the nodes that are `away` to their IDs.
     """
     merged = await _check_cluster_merge(fleet, topology, views, ids, until=until)
-    return merged or rescue.urgent_problems(views, ids, away)
+    if merged:
+        return merged
+    return rescue.urgent_problems(views, ids, away)
 
 
 async def examine_closely(
@@ -72,6 +74,7 @@ async def _check_cluster_merge(
 ) -> tuple[Problem, ...]:
     """Return a problem if members that are not in the topology belong, or may belong, to another cluster."""
     auth = topology.nodes[0].auth
+    # The primaries whose next sync may replace keys on our nodes.
     sync_sources = {view.me.primary_id for view in views.values() if view.key_count and not view.in_sync}
     unlisted, silent = await _look_at_unlisted(fleet, views, sync_sources, auth, until)
     try:
@@ -108,8 +111,11 @@ async def _look_at_unlisted(
 
     while len(asked) < SMALL_CLUSTER:  # unlisted nodes may know more unlisted nodes
         outside = views.with_views(unlisted).outside_lines
-        lines = [line for about in outside.values() for line in about.values()]
-        unasked = {line.address: line for line in lines if line.healthy and line.address not in asked}
+        unasked = {}
+        for lines in outside.values():
+            for line in lines.values():
+                if line.healthy and line.address not in asked:
+                    unasked[line.address] = line
         if not unasked:
             break
         related_first = sorted(unasked.values(), key=is_unrelated)

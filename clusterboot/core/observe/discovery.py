@@ -23,7 +23,8 @@ async def discover(seed: Node, fleet: Asker, seconds: float, *, wait: float = 0.
     until = now() + seconds
     look = await look_at(fleet, [seed.name], until=until, wait=wait)
     first = look.all_views[seed.name]
-    if len(first.peers) == 1 and not first.me.slots:
+    is_alone = len(first.peers) == 1  # it lists only itself
+    if is_alone and not first.me.slots:
         message = f"{seed.name} is not part of a cluster: it knows no other nodes and has no slots."
         hint = f"to form one, write a topology file with 'clusterboot init {seed.address}', then run '{UP}'"
         raise NodeFailed.of("no-cluster", message, node=seed.name, hint=hint)
@@ -54,7 +55,8 @@ async def reach_members(
         members = _known_members([*views, *reached])
         addresses: dict[str, Endpoint] = {}
         for id_, peer in members.items():
-            if id_ in answers or id_ in skipped or not peer.port:
+            is_wanted = id_ not in answers and id_ not in skipped
+            if not is_wanted or not peer.port:
                 continue
             untried = [address for address in _addresses_to_try(peer, first, host) if address not in asked]
             if untried:
@@ -69,7 +71,11 @@ async def reach_members(
         for name, view in look.views.items():
             if view.id in members and view.id not in skipped:
                 answers.setdefault(view.id, (named[name], view))
-        away = {id_: look.away[str(at)] for id_, at in addresses.items() if str(at) in look.away}
+        away = {}
+        for id_, address in addresses.items():
+            problem = look.away.get(str(address))
+            if problem is not None:
+                away[id_] = problem
         problems = away | problems  # keep the problem of a member's first address
 
 
@@ -79,7 +85,8 @@ def _addresses_to_try(member: Peer, first: View, host: str) -> list[Endpoint]:
     if is_loopback_address(member.ip) and not is_loopback_address(first.ip):
         hosts.append(host)
     hosts += [member.ip, member.hostname]
-    behind_nat = first.me.ip not in ("", first.ip)
+    own_ip = first.me.ip  # empty until another node has contacted it
+    behind_nat = own_ip != "" and own_ip != first.ip
     if behind_nat or member.ip == first.ip:
         hosts.append(host)
     return [Endpoint(name, member.port) for name in hosts if name]
@@ -87,6 +94,8 @@ def _addresses_to_try(member: Peer, first: View, host: str) -> list[Endpoint]:
 
 def _known_members(views: Iterable[View]) -> dict[str, Peer]:
     """Return a CLUSTER NODES line for each member, by ID, preferring lines that have an address."""
-    lines = [peer for view in views for peer in view.peers if not peer.handshake]
+    lines = []
+    for view in views:
+        lines += [peer for peer in view.peers if not peer.handshake]
     lines.sort(key=lambda peer: bool(peer.ip))  # the last line about an ID wins
     return {peer.id: peer for peer in lines}

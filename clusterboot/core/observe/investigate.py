@@ -108,7 +108,7 @@ async def find_reasons(
     nodes = findings.verdict.nodes.items()
     lacking = {name for name, health in nodes if health.unseen or health.stale or health.handshakes}
     suspects = []
-    if lacking & answering.keys():
+    if any(name in answering for name in lacking):
         # Check the healthy nodes too, but last, because servers tell each other which nodes were forgotten.
         suspects = sorted(answering, key=lambda name: name not in lacking)
     investigation = _Investigation(fleet, bus, evidence, seconds=max(0.1, end - now()))
@@ -117,17 +117,30 @@ async def find_reasons(
     limit = investigation.seconds
     if unsynced:
         limit += _REPLICA_SECONDS
-    failing_pairs = (*bus.gaps, *findings.unsynced_replicas())
-    failing = [name for pair in failing_pairs for name in pair if name]
+    failing = _nodes_of_failing_links(bus, findings)
     if failing:
         # The other nodes probably have the same kind of certificate, and the hint should cover them too.
-        sample = _sample(name for name in (*failing, *bus.names) if name in answering and name in bus.nodes)
+        failing_first = [*failing, *bus.names]
+        reachable = [name for name in failing_first if name in answering and name in bus.nodes]
+        sample = _sample(reachable)
         # This comes first, because a node may count these connections as rejected, like those of a replica.
         await _add_certificates(fleet, bus, sample, topology.tls, evidence)
     with suppress(TimeoutError):
         async with asyncio.timeout(limit):
             await asyncio.gather(*investigation.queries(unsynced, suspects))
     return diagnose(bus, findings, evidence)
+
+
+def _nodes_of_failing_links(bus: BusView, findings: Findings) -> list[str]:
+    """Return both ends of each missing link, and then each replica that is not in sync and its primary."""
+    names = []
+    for node, peer in bus.gaps:
+        names += [node, peer]
+    for replica, primary in findings.unsynced_replicas():
+        names.append(replica)
+        if primary:
+            names.append(primary)
+    return names
 
 
 async def _with_current_causes(
@@ -148,7 +161,9 @@ async def _explain_silence(
 ) -> Problem:
     """Return `problem`, unless it is about a replica that is silent because its syncs keep failing."""
     view = views.get(problem.node or "")
-    if problem.cause is not Cause.SILENT or view is None or view.in_sync:
+    if problem.cause is not Cause.SILENT or view is None:
+        return problem
+    if view.in_sync:
         return problem
     primary = views.name_by_id.get(view.me.primary_id or "")
     if primary:
@@ -220,7 +235,8 @@ async def replica_buffer(fleet: Asker, primary: str) -> BufferStats:
     limit, *stats = await fleet.ask(
         primary, ("CONFIG", "GET", LIMIT_SETTING), ("INFO", "stats"), ask.COMMAND_STATS
     )
-    return BufferStats.parse(primary, parse_fields(*stats), parse_config(limit).get(LIMIT_SETTING, ""))
+    setting = parse_config(limit).get(LIMIT_SETTING, "")
+    return BufferStats.parse(primary, parse_fields(*stats), setting)
 
 
 class _Investigation:
@@ -240,13 +256,17 @@ class _Investigation:
         endpoints = [gap.address for gap in gaps]
         endpoints += [self._bus.bus_endpoint(peer) for _, peer in self._bus.one_sided_pairs()]
         endpoints += [*real_bus_addresses(self._bus), *possible_bus_addresses(self._bus)]
-        for endpoint in _sample(endpoint for endpoint in endpoints if is_ip_address(endpoint.host)):
+        numeric = [endpoint for endpoint in endpoints if is_ip_address(endpoint.host)]
+        for endpoint in _sample(numeric):
             yield self._probe(endpoint)
-        unlinked = [name for gap in gaps for name in (gap.node, gap.peer)]
+        unlinked = []
+        for gap in gaps:
+            unlinked += [gap.node, gap.peer]
         for name in _sample(unlinked):
             yield self._wait_for_links(name)
         primaries = []
-        for replica in _sample(name for name in unsynced if name in self._views):
+        replicas = [name for name in unsynced if name in self._views]
+        for replica in _sample(replicas):
             primary = self._names.get(self._views[replica].me.primary_id or "")
             if primary:
                 primaries.append(primary)
@@ -264,7 +284,8 @@ class _Investigation:
 
         async def lacks_links() -> bool:
             await self._read_links(name)
-            # A port that refuses or ignores our connection is not about to answer other nodes either.
+            # A port that refuses or ignores our connection is not about to answer other nodes either. Until
+            # its probe has finished, a port counts as open.
             left = [gap for gap in gaps if self.evidence.ports.get(gap.address, "open") == "open"]
             return any((gap.node, gap.peer) not in self.evidence.healed for gap in left)
 
@@ -283,7 +304,7 @@ class _Investigation:
                 lines = with_unlinked(lines, links)
             elif self._views[name].just_restarted:
                 lines = with_silent(lines, as_text(nodes), parse_fields(info))
-            linked = {line.id for line in lines if line.healthy} & self._names.keys()
+            linked = {line.id for line in lines if line.healthy and line.id in self._names}
             self.evidence.healed.update((name, self._names[id_]) for id_ in linked)
             if not isinstance(links, list):
                 return
@@ -311,10 +332,12 @@ class _Investigation:
             replication[name] = parse_fields(*info)
             if isinstance(user, list) and len(user) == 2:
                 self.evidence.masteruser[name] = str(user[1])
+            primary_fields = {}
             if primary is not None:
-                replication[primary] = await self._read_fields(primary, ask.INFO_REPLICATION)
+                primary_fields = await self._read_fields(primary, ask.INFO_REPLICATION)
+                replication[primary] = primary_fields
             syncing = replication[name].get("master_sync_in_progress") == "1"
-            queued = sync_state(self._views[name], replication.get(primary or "", {}), self._views)
+            queued = sync_state(self._views[name], primary_fields, self._views)
             is_linked = replication[name].get("master_link_status") == "up"
             return not (syncing or queued or is_linked)
 
@@ -363,7 +386,8 @@ class _Investigation:
             # A replica's next attempt shows whether it gets as far as asking for a sync.
             awaits_attempt = first.attempts > 1 and last.attempts == first.attempts
             suspect = last.disconnections or awaits_attempt
-            if not suspect or has_overflowed(first, last) or now() >= end:
+            is_undecided = suspect and not has_overflowed(first, last)
+            if not is_undecided or now() >= end:
                 return
             await asyncio.sleep(0.1)
 
@@ -372,7 +396,9 @@ class _Investigation:
         await asyncio.gather(*(self._read_command_stats(name) for name in names))
         if not self.evidence.ran_forget:
             return
-        listed = {name: {peer.id for peer in self._views[name].peers} for name in names}
+        listed = {}
+        for name in names:
+            listed[name] = {peer.id for peer in self._views[name].peers}
         for _ in range(_PEER_LIST_READS):
             await asyncio.gather(*(self._record_dropped(name, listed[name]) for name in names))
             await asyncio.sleep(self.seconds * _PAUSE_FRACTION)

@@ -107,11 +107,13 @@ async def look_at(
         usable = [name for name in names if name not in away]
         look = await _look_once(fleet, usable, until)
         away |= look.away
-        if while_waiting and away and _all_temporary(away):
-            await while_waiting(look.views)
-        if not away or not _all_temporary(away) or now() >= end:
+        if not away or not _all_temporary(away):
             break
-        urgent = rescue.urgent_problems(look.views, {})
+        if while_waiting:
+            await while_waiting(look.views)
+        if now() >= end:
+            break
+        urgent = rescue.urgent_problems(look.views, {})  # without the IDs of the nodes that are away
         if any(problem.lasting is Lasting.RISKS_KEYS for problem in urgent):
             break
         away = await _wait_for_any(fleet, away, report, end)
@@ -145,12 +147,12 @@ async def _wait_for_any(
                 return
             missing.update(look.away)
             if not _all_temporary(look.away):
-                raise NodeFailed(*look.away.values())
+                raise NodeFailed(*look.away.values())  # this ends the task group below, and so the wait
 
     try:
         async with asyncio.timeout_at(end), asyncio.TaskGroup() as group:
             retries = [group.create_task(retry_node(name)) for name in away]
-            while len(missing) == len(away):
+            while len(missing) == len(away):  # until a retry takes its node out of `missing`
                 report(waiting_note(missing))
                 await asyncio.wait(retries, timeout=_PROGRESS_SECONDS)
             for task in retries:
@@ -198,7 +200,8 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
     views = await _with_default_users(fleet, look.views, until)
     silent = sum(problem.cause is Cause.SILENT for problem in look.away.values())
     if silent and len(views) <= SMALL_CLUSTER:
-        views = await disconnect_silent_peers(fleet, views, silent, inf if until is None else until)
+        end = inf if until is None else until
+        views = await disconnect_silent_peers(fleet, views, silent, until=end)
     if any(view.key_count for view in views.values()):
         views = await with_shard_keys(fleet, views)
         views = await with_copy_of(fleet, views)
@@ -211,6 +214,7 @@ async def _with_default_users(fleet: Asker, views: Views, until: float | None) -
     ACL SETUSER may have changed the default user, and `requirepass` does not reflect that. The ACLs are read
     only if some node seems to require a password while some node has no masterauth.
     """
+    # A view has "set" in place of a password, and "" if there is none.
     masterauth = {view.config.get("masterauth") for view in views.values()}
     requirepass = {view.config.get("requirepass") for view in views.values()}
     uses_passwords = "set" in masterauth or "set" in requirepass
@@ -224,7 +228,8 @@ async def _with_default_users(fleet: Asker, views: Views, until: float | None) -
             (user,) = await fleet.ask(name, ("ACL", "GETUSER", "default"))
             match user:
                 case ["flags", list(flags), *_]:
-                    password = "" if "on" in flags and "nopass" in flags else "set"
+                    is_open = "on" in flags and "nopass" in flags
+                    password = "" if is_open else "set"
                     corrected[name] = replace(view, config={**view.config, "requirepass": password})
 
     with suppress(TimeoutError):
@@ -241,5 +246,6 @@ async def look_with(names: Iterable[str], ask: Callable[[str], Awaitable[View]])
 
 def restarted_since(before: Views, after: Views) -> Views:
     """Return the views in `after` of the nodes that have restarted since `before`."""
-    restarted = {name for name, view in before.items() if name in after and after[name].run_id != view.run_id}
+    in_both = (name for name in before if name in after)
+    restarted = {name for name in in_both if after[name].run_id != before[name].run_id}
     return after.only(restarted)

@@ -49,10 +49,11 @@ async def find_members(
         fleet.add(node)
     look = await look_at(fleet, [node.name for node in nodes], until=until)
     addresses = {node.name: fleet.ip(node.name) for node in nodes if node.name in look.away}
-    leaving = find_leaving(topology, views, look.views, addresses, look.away, gone)
-    extended = leaving.extend(topology)
-    members = Members(
-        listed=topology, topology=extended, leaving=leaving, away=frozenset([*away, *look.away])
+    leaving = find_leaving(
+        topology, views, retiring=look.views, addresses=addresses, away=look.away, gone=gone
     )
+    extended = leaving.extend(topology)
+    all_away = frozenset(away).union(look.away)
+    members = Members(listed=topology, topology=extended, leaving=leaving, away=all_away)
     retiring_views = look.views.only(extended.leaving)
     return members, views.with_views(retiring_views)

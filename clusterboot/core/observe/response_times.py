@@ -60,15 +60,16 @@ async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float)
                 if seconds >= limit:
                     last_late = now()
 
+    end = max(until, now() + _MIN_SECONDS)
     with suppress(TimeoutError):
-        async with asyncio.timeout_at(max(until, now() + _MIN_SECONDS)):
+        async with asyncio.timeout_at(end):
             async with asyncio.TaskGroup() as group:
                 for name in zones:
                     sampling = group.create_task(first_sample(name))
                     await asyncio.wait([sampling], timeout=_STAGGER_SECONDS)
             limits = nodes_to_resample(timings)
             await asyncio.gather(*(more_samples(name, limit) for name, limit in limits.items()))
-    return {name: timings[name] for name in zones if name in timings}
+    return {name: timings[name] for name in zones if name in timings}  # in topology order
 
 
 async def _time_command(fleet: Asker, name: str, command: Command) -> tuple[Reply, float]:
@@ -81,7 +82,8 @@ async def _time_command(fleet: Asker, name: str, command: Command) -> tuple[Repl
 
     def tick() -> None:
         nonlocal stalled, timer
-        stalled += max(0.0, now() - timer.when() - _TICK_SECONDS)
+        overdue = now() - timer.when()
+        stalled += max(0.0, overdue - _TICK_SECONDS)  # a delay of up to one tick is normal
         timer = loop.call_later(_TICK_SECONDS, tick)
 
     loop = asyncio.get_running_loop()
@@ -103,7 +105,9 @@ def _has_slow_command(log: Reply, view: View) -> bool:
         return False
     for entry in as_list(log):
         match entry:
-            case [_, int(logged), int(microseconds), *_]:
-                if logged >= clock - _RECENT_SECONDS and microseconds >= MIN_LATE_SECONDS * 10**6:
+            case [_id, int(logged_at), int(microseconds), *_]:
+                is_recent = logged_at >= clock - _RECENT_SECONDS
+                is_slow = microseconds >= MIN_LATE_SECONDS * 10**6
+                if is_recent and is_slow:
                     return True
     return False

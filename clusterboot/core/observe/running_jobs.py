@@ -65,9 +65,13 @@ async def running_jobs(fleet: Asker, views: Views) -> list[Job]:
     Both the source and the target list a job. Raises NodeFailed if a node does not answer, and Refused if a
     node has jobs but rejects the command that lists them.
     """
+    # `in_atomic_move` is None on servers that have no atomic moves.
     primaries = [view for view in views.primaries if view.in_atomic_move is not None]
     listed = await asyncio.gather(*(_list_jobs(fleet, view) for view in primaries))
-    return [job for jobs in listed for job in jobs if not job.ended]
+    running = []
+    for jobs in listed:
+        running += [job for job in jobs if not job.ended]
+    return running
 
 
 async def _list_jobs(fleet: Asker, view: View) -> list[Job]:
@@ -137,7 +141,9 @@ def job_fields(reply: Reply) -> Iterator[Mapping[str, str]]:
     """Yield the fields of each job in a reply; a missing field is empty."""
     for entry in as_list(reply):
         words = [str(word).strip() for word in as_list(entry)]  # names and values alternate
-        yield defaultdict(str, zip(words[::2], words[1::2], strict=False))
+        names = words[::2]
+        values = words[1::2]
+        yield defaultdict(str, zip(names, values, strict=False))
 
 
 def slots_moving_refusal(node: str, detail: str, hint: str = "wait for that move to finish") -> Problem:
@@ -185,7 +191,9 @@ def _describe_jobs(jobs: Iterable[Job], views: Views) -> Iterator[tuple[str, str
         source = views.name_by_id.get(job.source, job.source)
         target = views.name_by_id.get(job.target, job.target)
         kind = "task" if views[job.node].kind == "redis" else "job"
-        reason = f": {job.message}" if job.message and not job.ended else ""
+        reason = ""
+        if job.message and not job.ended:
+            reason = f": {job.message}"
         detail = f"slots {format_ranges(job.slots)} from {source} in {kind} {job_id} ({job.state}{reason})"
         cancel_hint = ""
         if kind == "task":

@@ -75,9 +75,16 @@ def config_queries(view: View) -> list[Command]:
 
 def users_by_node(replies: Mapping[str, Reply]) -> dict[str, Users]:
     """Return the users in each node's reply to ACL LIST, leaving out the nodes that rejected it."""
-    lines = {name: tuple(as_strings(reply)) for name, reply in replies.items()}
-    parsed = {text: parse_users(text) for text in set(lines.values())}  # most nodes give the same reply
-    return {name: parsed[text] for name, text in lines.items() if text}
+    users = {}
+    parsed: dict[tuple[str, ...], Users] = {}  # most nodes give the same reply, so parse each only once
+    for name, reply in replies.items():
+        lines = tuple(as_strings(reply))
+        if not lines:
+            continue
+        if lines not in parsed:
+            parsed[lines] = parse_users(lines)
+        users[name] = parsed[lines]
+    return users
 
 
 def rejection_notes(replies: Mapping[str, Iterable[Reply]]) -> Iterator[Problem]:
@@ -100,5 +107,7 @@ def rejection_notes(replies: Mapping[str, Iterable[Reply]]) -> Iterator[Problem]
     for error in errors:
         if error.denied:
             rules.update(acl_rules_for(error.command))
-    hint = f"optionally, give clusterboot's user {join_words(sorted(rules))}" if rules else None
+    hint = None
+    if rules:
+        hint = f"optionally, give clusterboot's user {join_words(sorted(rules))}"
     yield warning("not-compared", message, names[0], hint=hint, kind=Kind.NOT_PERMITTED)

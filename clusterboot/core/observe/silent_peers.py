@@ -28,8 +28,10 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
         return views
     lost: set[str] = set()
     replies = dict.fromkeys(views, "")
-    undecided = {line.id for lines in views.outside_lines.values() for line in lines.values() if line.healthy}
-    linked = frozenset(undecided)
+    linked: set[str] = set()  # the nodes without a view that some node still lists as healthy
+    for lines in views.outside_lines.values():
+        linked.update(line.id for line in lines.values() if line.healthy)
+    undecided = set(linked)
 
     async def ask(name: str) -> None:
         with suppress(NodeFailed, TimeoutError):
@@ -37,7 +39,8 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
                 [reply] = await fleet.ask(name, CLUSTER_NODES)
                 replies[name] = as_text(reply)
 
-    async def is_undecided() -> bool:
+    async def poll() -> bool:
+        """Update `lost` and `undecided`, and return whether to poll again."""
         nonlocal lost, undecided
         await asyncio.gather(*(ask(name) for name in views))
         overdue: set[str] = set()
@@ -47,7 +50,8 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
             heard |= parsing.recently_heard_ids(reply)
         lost = overdue - views.name_by_id.keys()
         undecided -= lost | heard
-        return bool(undecided) and len(lost & linked) < silent
+        found_all = len(lost & linked) >= silent
+        return bool(undecided) and not found_all
 
     def updated(view: View) -> View:
         view = replace(view, peers=parsing.with_disconnected(view.peers, lost))
@@ -55,6 +59,8 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
         return replace(view, last_heard={**last_pongs, **view.last_heard})
 
     # Leave half of the remaining time for the caller's other queries.
-    seconds = min(_MAX_WAIT_SECONDS, (until - now()) / 2 - 2 * _POLL_SECONDS)
-    await poll_while(is_undecided, seconds, _POLL_SECONDS)
+    own_half = (until - now()) / 2
+    last_poll_seconds = 2 * _POLL_SECONDS  # a pause and a reply
+    seconds = min(_MAX_WAIT_SECONDS, own_half - last_poll_seconds)
+    await poll_while(poll, seconds, pause=_POLL_SECONDS)
     return Views({name: updated(view) for name, view in views.items()})

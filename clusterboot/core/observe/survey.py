@@ -54,7 +54,7 @@ _KEPT_SETTINGS = {
 }
 # For these settings, a view keeps only whether they are set, never the value.
 _SECRETS = ("masterauth", "requirepass")
-_SURVEY = (ask.CLUSTER_NODES, *(("CONFIG", "GET", pattern) for pattern in _CONFIG_PATTERNS))
+_CONFIG_QUERIES = tuple(("CONFIG", "GET", pattern) for pattern in _CONFIG_PATTERNS)
 # Facts for `View.info`, and the commands that prove them. CONFIG RESETSTAT is itself counted after the reset.
 _HISTORY_COMMANDS = {
     "stats_reset": "config|resetstat",
@@ -73,7 +73,7 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     """
     info_reply, cluster = await fleet.ask(name, *ask.FIRST_QUERIES)
     if isinstance(cluster, Rejected):
-        raise_problems([sentinel_problem(name, info_reply)])
+        raise_problems([sentinel_problem(name, info_reply)])  # raises only for a Sentinel
         problem = await _cluster_info_problem(fleet, name, info_reply, cluster)
         raise NodeFailed(problem)
     if isinstance(info_reply, Rejected):
@@ -84,7 +84,7 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     if info.get("loading") == "1":
         raise NodeFailed(replies.loading_problem(name))
     view = View(name, ip=fleet.ip(name), peers=(), info=info, databases=keys)
-    queries: list[Command] = list(_SURVEY)
+    queries: list[Command] = [ask.CLUSTER_NODES, *_CONFIG_QUERIES]
     # Check whether the node rejects writes, but only if INFO leaves that in doubt.
     if "min_slaves_good_slaves" in info:
         queries.append(_MIN_REPLICAS)
@@ -97,7 +97,9 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
     view = replace(view, config=_kept_config(other_replies), misconf=misconf)
     view = with_peers(fleet, view, cluster, nodes)
     view = await with_verified_links(fleet, view, nodes)
-    misses_primary = view.me.slots and any(peer.flags >= {"master", "fail"} for peer in view.peers)
+    misses_primary = False
+    if view.me.slots:
+        misses_primary = any("fail" in peer.flags and "master" in peer.flags for peer in view.peers)
     if started_without_aof(view) or was_promoted(view) or misses_primary:
         view = await _with_history(fleet, view)
     last_heard = parsing.last_pong_times(as_text(nodes), view)
@@ -154,11 +156,15 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
     others = {number: keys for number, keys in sorted(databases.items()) if number}
     message = problem.message
     if databases:
-        outside = f", {sum(others.values())} of them outside database 0" if others else ""
-        message += f" It has {count_of(sum(databases.values()), 'key')}{outside}."
+        key_count = sum(databases.values())
+        outside = ""
+        if others:
+            outside = f", {sum(others.values())} of them outside database 0"
+        message += f" It has {count_of(key_count, 'key')}{outside}."
     first_step = ""
     # A node with such keys starts only if it supports several databases, which Valkey 9 introduced.
-    if others and view.kind == "valkey" and view.version.major >= 9:
+    supports_databases = view.kind == "valkey" and view.version.major >= 9
+    if others and supports_databases:
         # Clients may select any of the server's current databases, even one that is empty right now.
         [reply] = await fleet.ask(name, ("CONFIG", "GET", "databases"))
         configured = to_int(parse_config(reply).get("databases", ""))
@@ -200,7 +206,9 @@ def role_fields(reply: Reply) -> dict[str, str]:
 
 def misconf_reply(reply: Reply) -> str:
     """Return the reply to PING if it shows that the node rejects writes (MISCONF) or forbids PING."""
-    if isinstance(reply, Rejected) and (reply.startswith("MISCONF") or reply.denied_or_unknown):
+    if not isinstance(reply, Rejected):
+        return ""
+    if reply.startswith("MISCONF") or reply.denied_or_unknown:
         return reply
     return ""
 

@@ -83,13 +83,15 @@ class Watch:
             look = await self._read_in_full(self.views)
         else:
             look = await self._read_sample()
+        # A node that did not answer counts as answering only now.
         answered_at = median(self._answered_at.get(name, now()) for name in self.views)
         self.answer_seconds = answered_at - self.started_at
-        reads_all = may_be_ready and not self.is_small and self._all_may_be_complete
-        if reads_all:
+        is_sampled = not self.is_small
+        if is_sampled and may_be_ready and self._all_may_be_complete:
             look = await self._read_in_full(self.views)
+            is_sampled = False
         verdict = self._judge.verdict(self.views, look.away)
-        if not (self.is_small or reads_all):
+        if is_sampled:
             # A sampled look mixes views from different moments, so it cannot prove that the cluster is Ready.
             verdict = verdict._replace(ready=False)
         self.verdict = verdict
@@ -125,7 +127,9 @@ class Watch:
         return longest_unread + promising[-half:]
 
     def _may_be_complete(self, view: View) -> bool:
-        return view.known_nodes >= len(self._judge.ids) and (view.state_ok or self._judge.mesh_only)
+        if view.known_nodes < len(self._judge.ids):
+            return False
+        return view.state_ok or self._judge.mesh_only
 
     def reset_completed(self) -> None:
         """Forget which nodes were complete, because roles have just changed."""
@@ -139,11 +143,11 @@ class Watch:
         This is the case if every node was complete when it was last read. It is also the case if the last
         sample was complete and the next one covers all remaining nodes, all of which may be complete.
         """
-        others = self.views.keys() - self._complete
+        incomplete = self.views.keys() - self._complete
         last_sample_was_complete = self._sample_size > self._min_size
-        if last_sample_was_complete and self._sample_size >= len(others):
-            return all(self._may_be_complete(self.views[name]) for name in others)
-        return not others
+        if last_sample_was_complete and self._sample_size >= len(incomplete):
+            return all(self._may_be_complete(self.views[name]) for name in incomplete)
+        return not incomplete
 
     async def _read_summary(self, name: str) -> View:
         view = self.views[name]
