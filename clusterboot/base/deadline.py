@@ -123,8 +123,9 @@ class Deadline:
         import asyncio
 
         # If time is nearly up, move the countdown, so that the block gets the minimum of `remaining`.
-        end = time.monotonic() + self.remaining()
-        self._countdown_start = end - self.seconds
+        if self.seconds < inf:
+            end = time.monotonic() + self.remaining()
+            self._countdown_start = end - self.seconds
         outer = _enforced.set(self)
         try:
             async with asyncio.timeout_at(self.end) as timeout:

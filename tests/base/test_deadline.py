@@ -139,3 +139,10 @@ def test_a_late_block_is_cancelled_when_its_extension_ends() -> None:
         assert deadline.elapsed == pytest.approx(4)
 
     virtual_clock.run(main())
+
+
+async def test_a_limit_of_infinity_never_expires() -> None:
+    deadline = Deadline(float("inf"))
+    async with deadline.enforced():
+        await asyncio.sleep(1000)
+    assert deadline.remaining() == float("inf")

@@ -336,7 +336,9 @@ class Mover:
             return False
         primaries = Views(self._members.views).primaries
         others = [view for view in primaries if view.id not in (source.id, target.id)]
-        self.failed_over |= await self._members.wait_if_dead(others)
+        # Not `|=`, which would undo what another source's move sets during the wait.
+        if await self._members.wait_if_dead(others):
+            self.failed_over = True
         try:
             serving = await asyncio.gather(
                 wait_for_state_ok(self._fleet, source), wait_for_state_ok(self._fleet, target)
