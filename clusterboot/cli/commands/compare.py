@@ -44,7 +44,6 @@ def compare(
 
     async def work() -> CompareResult:
         async with open_sides(shell, sides) as (_, run, sessions):
-            run.topology = run.topology._replace(nodes=())  # after a timeout, each side names its own nodes
             source_session, target_session = sessions
             return await operation.compare(run, source_session, target_session)
 

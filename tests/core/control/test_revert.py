@@ -180,6 +180,7 @@ def test_a_node_whose_primary_is_unknown_waits_as_long_as_any_node_fails() -> No
     fleet = Cluster(failing={"a": (0.0, 6.0)}, odd={"e": (0.0, 5.0)})
     restore(fleet)
     assert 5.0 <= fleet.when("e", NO_FAILOVER) < 5.3
+    assert fleet.when("f", NO_FAILOVER) < STABLE_WAIT_SECONDS + 0.3, "the others do not wait for it"
 
 
 def test_a_node_that_fell_silent_is_read_again_before_it_is_restored() -> None:
