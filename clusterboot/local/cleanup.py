@@ -125,10 +125,14 @@ def descendants(pid: int, excluded: Collection[int] = ()) -> set[int]:
     for child, parent in _pids_with_parents():
         if child not in excluded:
             children.setdefault(parent, []).append(child)
-    tree = [pid]
-    for member in tree:  # the list grows, so the loop also visits the children that it adds
-        tree += children.get(member, [])
-    return set(tree[1:])  # without `pid` itself
+    below: list[int] = []
+    unvisited = [pid]
+    while unvisited:
+        member = unvisited.pop(0)
+        own_children = children.get(member, [])
+        below += own_children
+        unvisited += own_children
+    return set(below)
 
 
 def _pids_with_parents() -> Iterator[tuple[int, int]]:

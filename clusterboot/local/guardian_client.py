@@ -144,7 +144,8 @@ class GuardianClient:
         variables = {os.fsencode(name): os.fsencode(value) for name, value in env.items()}
         arguments = [os.fsencode(argument) for argument in argv]
         data = marshal.dumps((group, ignored, os.fsencode(path), arguments, variables))
-        self._write(b"command %d\n%b" % (len(data), data))
+        line = f"command {len(data)}\n".encode()
+        self._write(line + data)
 
     def close(self) -> None:
         """Stop everything and clean up, even if the guardian was killed. May raise ClusterbootError."""

@@ -28,9 +28,11 @@ _MAX_LINES = 3
 _MAX_CHARACTERS = 600
 _MIN_FREE_BYTES = 1 << 20
 
-# Splits "4711:M 21 Nov 2026 01:16:00.123 # Server initialized" into the log level (#) and the text. Some
-# errors have only the text.
-_LOG_LINE = re.compile(r"(?:\d+:\w \d+ \w+ \d{4} [\d:.]+ (\S) )?\s*(.*)")
+_PID_AND_ROLE = r"\d+:\w"
+_TIMESTAMP = r"\d+ \w+ \d{4} [\d:.]+"
+# As in "4711:M 21 Nov 2026 01:16:00.123 # Server initialized", whose level is #. Some errors have only the
+# text.
+_LOG_LINE = re.compile(rf"(?:{_PID_AND_ROLE} {_TIMESTAMP} (?P<level>\S) )?\s*(?P<text>.*)")
 # Lines that never explain an exit: log levels below warning, advice on tuning the system, and a heading.
 _LOW_LEVELS = ("*", "-", ".")
 _NOISE = ("WARNING", "***")

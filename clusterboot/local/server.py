@@ -27,6 +27,14 @@ PIDFILE = "server.pid"
 # Exists while a server's RDB file has all of its keys, and holds its replication offset (see `own_servers`).
 SAVED_OFFSET = "saved-offset"
 _MAX_PORT = 65535
+_AFTER_SPACE = r"(?<= )"
+_NO_ACL_RULE_START = r"[^-+~&%( ]"
+# In the setting "user", any word after the username may be a password, unless it is short or starts like a
+# rule.
+_POSSIBLE_PASSWORD = _AFTER_SPACE + _NO_ACL_RULE_START + r"\S{3,}"
+# Parts of a replica's own line in nodes.conf: "… myself,slave PRIMARY_ID PING_SENT PONG_RECEIVED EPOCH …"
+_FIELDS_BEFORE_OWN_EPOCH = rb"( myself,slave\S* \w+ \d+ \d+)"
+_NONZERO_EPOCH = rb" [1-9]\d*"
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,8 +87,7 @@ class Server:
             if may_be_secret(name):
                 secrets.append(value.strip())
             if name.lower() == "user":  # servers also repeat the one word that they reject
-                # Any word after the username may be a password, unless it is short or starts like a rule.
-                secrets += re.findall(r"(?<= )[^-+~&%( ]\S{3,}", value)
+                secrets += re.findall(_POSSIBLE_PASSWORD, value)
         nonempty = [secret for secret in secrets if secret]
         # Longest first, because a shorter secret may be part of a longer one.
         return tuple(sorted(nonempty, key=len, reverse=True))
@@ -155,8 +162,7 @@ def prepare_restart(directory: Path) -> None:
     with suppress(OSError):
         nodes = directory / "nodes.conf"
         new = directory / "nodes.new"
-        # In a replica's own line, the epoch follows the flags, the primary's ID and two timestamps.
-        text, count = re.subn(rb"( myself,slave\S* \w+ \d+ \d+) [1-9]\d*", rb"\1 0", nodes.read_bytes())
+        text, count = re.subn(_FIELDS_BEFORE_OWN_EPOCH + _NONZERO_EPOCH, rb"\1 0", nodes.read_bytes())
         if count:
             new.write_bytes(text)
             new.replace(nodes)

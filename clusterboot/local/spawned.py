@@ -173,7 +173,8 @@ def _listed_servers(nodes: Iterable[Node], cluster: SpawnedCluster) -> set[Endpo
 def _has_moved(cluster: SpawnedCluster, nodes: Iterable[Node]) -> bool:
     """Return whether `nodes` lists all of the cluster's servers, and its recorded file lists none of them."""
     with suppress(ClusterbootError):
-        if len(_listed_servers(nodes, cluster)) != len(cluster.nodes):
+        lists_all_servers = len(_listed_servers(nodes, cluster)) == len(cluster.nodes)
+        if not lists_all_servers:
             return False
         if not cluster.file.exists():
             return True

@@ -7,21 +7,35 @@ from pathlib import Path
 from typing import NamedTuple
 
 _PAGE = Path(__file__).parents[1] / "explain.md"
+_PARAGRAPH_END = r"\n|\Z"
+_LIST_ITEM = r"- |\d+\. "
+_TABLE_QUOTE_OR_HEADING = r"[|>#]"
+_BREAK_WITHIN_PARAGRAPH = rf"(?<!\n)\n(?!{_PARAGRAPH_END}|{_LIST_ITEM}|{_TABLE_QUOTE_OR_HEADING}) *"
+_LINK_TO_ENTRY = r"\[`(.*?)`\]\(#.*?\)"  # [`code`](#anchor)
+_LINK_TO_PAGE = r"\[\S+\.md\]\(\.\./(.*?)\)"  # [json.md](../docs/json.md)
+_LINK_TO_SECTION = r"\[([^]]*)\]\(\.\./(.*?)\)"  # [title](../docs/json.md#anchor)
 _MARKDOWN_TO_TEXT = (
     (r"\n+\*\*Do:\*\*", "\n\nDo:"),
-    # A line break within a paragraph or a list item.
-    (r"(?<!\n)\n(?!\n|- |\d+\. |[|>#]|\Z) *", " "),
-    # Links to an entry, to a page, and to a section of a page.
-    (r"\[`(.*?)`\]\(#.*?\)", r"\1 ('clusterboot explain \1')"),
-    (r"\[\S+\.md\]\(\.\./(.*?)\)", r"\1"),
-    (r"\[([^]]*)\]\(\.\./(.*?)\)", r"\1 (\2)"),
+    (_BREAK_WITHIN_PARAGRAPH, " "),
+    (_LINK_TO_ENTRY, r"\1 ('clusterboot explain \1')"),
+    (_LINK_TO_PAGE, r"\1"),
+    (_LINK_TO_SECTION, r"\1 (\2)"),
     (r"\*\*(.*?)\*\*", r"\1"),
     (r"`(.*?)`", r"'\1'"),
     (r"\\\|", "|"),
 )
-# Matched against the plain text. Short entries are table rows; others have a heading, and quoted messages.
-_ROW_ENTRY = r"^\| '(?P<row_code>[a-z-]+…?)' \| (?P<row_messages>.+?) \| (?P<row_text>.+) \|$"
-_HEADING_ENTRY = r"^### '(?P<code>[a-z-]+)'\n(?P<quote>(?:>.*\n)*)(?P<text>(?:(?![#|]).*\n)*)"
+# Entries are matched against the plain text. A short one is a table row:
+#   | 'code' | message<br>message | text |
+_ROW_CODE = r"'(?P<row_code>[a-z-]+…?)'"
+_ROW_ENTRY = rf"^\| {_ROW_CODE} \| (?P<row_messages>.+?) \| (?P<row_text>.+) \|$"
+# Any other has a heading:
+#   ### 'code'
+#   > message
+#   text
+_HEADING = r"^### '(?P<code>[a-z-]+)'\n"
+_QUOTED_LINES = r"(?:>.*\n)*"
+_LINES_UNTIL_HEADING_OR_TABLE = r"(?:(?![#|]).*\n)*"
+_HEADING_ENTRY = f"{_HEADING}(?P<quote>{_QUOTED_LINES})(?P<text>{_LINES_UNTIL_HEADING_OR_TABLE})"
 _ENTRY = f"(?m){_ROW_ENTRY}|{_HEADING_ENTRY}"
 
 

@@ -15,8 +15,14 @@ from clusterboot.errors import Problem
 from clusterboot.render.words import format_advice, join_names
 
 _MAX_NAMES = 50  # in an annotation or a job summary
+_IPV4 = r"\d+(?:\.\d+){3}"
+_IPV6 = r"[\da-f]*:[\da-f:.]+"
+_AT_HOST_AND_PORT = r" at \S+:\d+"
+_IP_IN_PARENTHESES = rf" \((?:{_IPV4}|{_IPV6})\)"
 # A message may add the node's address to its name, as in "a at redis-1:6379 (10.0.0.1)".
-_ADDRESS = r"(?: at \S+:\d+)?(?: \((?:\d+(?:\.\d+){3}|[\da-f]*:[\da-f:.]+)\))?"
+_ADDRESS = f"(?:{_AT_HOST_AND_PORT})?(?:{_IP_IN_PARENTHESES})?"
+_WORD_START = r"(?<!\S)"
+_WORD_END = r"(?=[.,:;]?(?!\S))"  # punctuation may follow the word
 
 
 class Group(NamedTuple):
@@ -64,8 +70,7 @@ def _split_at_node(problem: Problem) -> tuple[str, str, str]:
     node = problem.node
     if not node:
         return message, "", ""
-    # The name must be a whole word, although punctuation may follow it.
-    mention = re.search(rf"(?<!\S){re.escape(node)}{_ADDRESS}(?=[.,:;]?(?!\S))", message)
+    mention = re.search(f"{_WORD_START}{re.escape(node)}{_ADDRESS}{_WORD_END}", message)
     if mention is None:
         return message, node, ""
     # In a sentence about two nodes, readers take the other nodes as replacements for its subject.

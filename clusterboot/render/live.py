@@ -6,6 +6,7 @@ change what the next frame shows.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -286,7 +287,9 @@ def _start_live(console: Console, draw: Callable[[], Page], *, transient: bool) 
             for line in self.page.drawn_lines:
                 length = sum(segment.cell_length for segment in line)
                 drawn_length = min(length, old_width)
-                extra_rows += max(0, drawn_length - 1) // self.width  # a line that just fills a row adds none
+                if drawn_length > self.width:
+                    rows = math.ceil(drawn_length / self.width)
+                    extra_rows += rows - 1
             erase_row = (ControlType.ERASE_IN_LINE, 2)  # 2 means the whole row
             codes = [erase_row]
             for _ in range(extra_rows):

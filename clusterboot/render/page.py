@@ -35,13 +35,16 @@ _COLUMN_GAP = 2
 _QUOTED_TEXT = re.compile(r"(?<!\w)'[^']+'(?!\w)")
 # Replaces the spaces in such text during wrapping.
 _NO_BREAK_SPACE = "\ue000"
-# A command stays on one line even if the terminal is narrower. Either it is in quotes, and may have quoted
-# arguments, or it ends the paragraph.
-_COMMAND = re.compile(
-    r"(?<!\w)'(?:clusterboot|\w+-cli|chmod|[A-Z]{3,})(?= )(?: '[^']*'|[^'])*+'"
-    r"|(?:(?<=: )|(?<=, run ))clusterboot (?:up|down|status|call|run|roll|init|backup|restore) .*"
-    r"|(?<=, run: ).*"
+_COMMAND_NAME = r"(?:clusterboot|\w+-cli|chmod|[A-Z]{3,})"
+_QUOTED_ARGUMENT = r" '[^']*'"
+_COMMAND_IN_QUOTES = rf"(?<!\w)'{_COMMAND_NAME}(?= )(?:{_QUOTED_ARGUMENT}|[^'])*+'"  # 'chmod +x 'my file''
+_AFTER_COLON_OR_RUN = r"(?:(?<=: )|(?<=, run ))"
+_OWN_COMMAND_AT_END = (
+    _AFTER_COLON_OR_RUN + r"clusterboot (?:up|down|status|call|run|roll|init|backup|restore) .*"
 )
+_ANY_COMMAND_AT_END = r"(?<=, run: ).*"
+# A command stays on one line even if the terminal is narrower.
+_COMMAND = re.compile(f"{_COMMAND_IN_QUOTES}|{_OWN_COMMAND_AT_END}|{_ANY_COMMAND_AT_END}")
 _TO_ASCII = str.maketrans("→▶─├└●○✗✓·–×’…", ">>-+`*oxv.-x'~")
 
 

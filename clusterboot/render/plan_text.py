@@ -118,9 +118,12 @@ def _add_rows(page: Page, steps: Sequence[Step], limit: int) -> None:
 
 def _fits(page: Page, columns: Iterable[Sequence[str]]) -> bool:
     """Return whether these columns fit in a table without truncation, which would make names look alike."""
-    width = 2  # with the gap before the first column, this is the table's indent of 4
+    indent = 4
+    gap = 2
+    widths = []
     for column in columns:
-        width += 2 + max(cell_len(cell) for cell in column)
+        widths.append(max(cell_len(cell) for cell in column))
+    width = indent + sum(widths) + gap * (len(widths) - 1)
     return not page.console.is_terminal or width <= page.console.width
 
 

@@ -30,6 +30,8 @@ from clusterboot.render.words import (
 
 MAX_PER_CODE = 10  # problems shown per code; a network failure produces hundreds
 _MAX_LINES = 30  # per message
+_NAME_LINES = 4  # for the names of the other nodes that have a problem
+_TYPICAL_NAME_WIDTH = 20
 # `explain` wraps at the width of a man page, because a pager would break longer lines in mid-word.
 _EXPLAIN_WIDTH = 80
 _EXPLAINED_EXITS = (Exit.REFUSED, Exit.NOT_READY, Exit.NODE)
@@ -76,8 +78,11 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
     the `explain` command.
     """
     margin = "    " if label == REASON else "  "
-    # A terminal gets about four lines of names. A log gets all, so that a search finds any node's problem.
-    max_names = page.console.width // 5 if page.console.is_terminal else len(problems)
+    if page.console.is_terminal:
+        room_for_names = _NAME_LINES * page.console.width
+        max_names = room_for_names // _TYPICAL_NAME_WIDTH
+    else:
+        max_names = len(problems)  # a log gets all, so that a search finds any node's problem
     shown = list(_first_of_each_code(group_problems(problems)))
     for index, (group, omitted) in enumerate(shown):
         problem = group.problem

@@ -398,7 +398,9 @@ def exchange_printer(console: Console) -> Callable[[Exchange], None]:
         if console.is_terminal:
             available = max(12, console.width - cell_len(node + arrow))
             # A short reply always stays visible.
-            command_width = max(available * 2 // 3, available - cell_len(reply))
+            two_thirds = available * 2 // 3
+            room_beside_reply = available - cell_len(reply)
+            command_width = max(two_thirds, room_beside_reply)
             sent = truncate(sent, command_width)
             reply = truncate(reply, available - cell_len(sent))
         style = console.get_style(WARN if exchange.failed else DIM)

@@ -225,7 +225,7 @@ def _password_variables(topology: Topology) -> Passwords:
         if auth.password_file is not None:
             source = f"$(cat <{quote(str(auth.password_file))})"
         elif auth.password_env is not None and _VARIABLE_NAME.fullmatch(auth.password_env):
-            source = f'"${{{auth.password_env}:?must hold {description}}}"'
+            source = _required_variable(auth.password_env, f"must hold {description}")
         else:
             substitutes += 1
             variable = "REDISCLI_AUTH" if substitutes == 1 else f"REDISCLI_AUTH_{substitutes}"
@@ -233,10 +233,15 @@ def _password_variables(topology: Topology) -> Passwords:
             if auth.password_env is not None:
                 unreadable = _comment_text(auth.password_env)
                 comment = f"# A shell cannot read the variable {unreadable} that the topology names.\n"
-            source = f'"${{{variable}:?set it to {description}}}"'
+            source = _required_variable(variable, f"set it to {description}")
         shell_name = f"password_{len(passwords) + 1}"
         passwords[auth] = (f"${shell_name}", f"{comment}{shell_name}={source}")
     return passwords
+
+
+def _required_variable(name: str, error: str) -> str:
+    """Return the shell's "${NAME:?error}", which stops the script if the variable is unset or empty."""
+    return '"${' + name + ":?" + error + '}"'
 
 
 def _wait_loop(nodes: Sequence[str], condition: str, reason: str) -> str:

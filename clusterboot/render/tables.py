@@ -311,9 +311,10 @@ def add_slow_log(page: Page, reply: object) -> bool:
     commands = []
     for entry in reply:
         match entry:
-            case [_, int(timestamp), int(microseconds), list(command), str(client), *_] if (
-                0 <= timestamp < 2**32 and 0 <= microseconds < 2**63
-            ):
+            case [_, int(timestamp), int(microseconds), list(command), str(client), *_]:
+                are_times_valid = 0 <= timestamp < 2**32 and 0 <= microseconds < 2**63
+                if not are_times_valid:
+                    return False
                 when = datetime.fromtimestamp(timestamp, UTC)
                 line = " ".join(str(argument) for argument in command)
                 times.append(f"{when:%Y-%m-%d %H:%M:%S}")
@@ -337,8 +338,9 @@ def add_slow_log(page: Page, reply: object) -> bool:
 def add_link_matrix(page: Page, rows: Sequence[NodeRow]) -> None:
     """If any answering nodes do not see each other, add the link matrix (a list for a large cluster)."""
     answering = {row.name for row in rows if row.id is not None}
-    unseen_by_others = (set(row.unseen) - {row.name} for row in rows)
-    if all(answering.isdisjoint(unseen) for unseen in unseen_by_others):
+    missed_by_each_node = (set(row.unseen) - {row.name} for row in rows)
+    all_see_each_other = all(answering.isdisjoint(missed) for missed in missed_by_each_node)
+    if all_see_each_other:
         return
     page.line()
     if len(rows) > MAX_NODES:

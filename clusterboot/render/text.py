@@ -147,8 +147,9 @@ def _add_changes(page: Page, result: results.UpResult, finished: str) -> None:
     fresh = 0
     if result.forecast:
         fresh = len(result.forecast.after.keys() - result.forecast.before.keys())
-    # It is no news that the cluster is one group and each fresh node another, or that every node is alone.
-    if 1 + fresh < plan.groups < len(topology.nodes):
+    expected_groups = 1 + fresh  # the cluster is one group, and each fresh node another
+    all_groups_are_single_nodes = plan.groups >= len(topology.nodes)
+    if plan.groups > expected_groups and not all_groups_are_single_nodes:
         page.line(f"  the nodes currently form {plan.groups} groups that do not know each other", hang=4)
     # A reused server may have loaded an old dump.rdb.
     holders = {row.name: row.keys for row in result.nodes if row.keys}

@@ -37,7 +37,9 @@ MAX_HINT = 2000 * MAX_NAME  # long enough for a hint that names every node of th
 _MAX_COMBINING = 2
 _MAX_RETIRED = 10
 _NODE_ID = re.compile("[0-9a-f]{40}")
-_RUNNER_COMMAND = re.compile(r"^([ \t]*):(?=:)|##(?=\w*\[)", re.MULTILINE)
+_FIRST_OF_TWO_LEADING_COLONS = r"^([ \t]*):(?=:)"  # ::error::text
+_HASHES_BEFORE_BRACKET = r"##(?=\w*\[)"  # ##[error] or ##vso[task.complete]
+_RUNNER_COMMAND = re.compile(f"{_FIRST_OF_TWO_LEADING_COLONS}|{_HASHES_BEFORE_BRACKET}", re.MULTILINE)
 # Matches a command that has TOPOLOGY, the placeholder that `command_lines` uses for the topology file.
 _PLACEHOLDER_COMMAND = re.compile(r"clusterboot (\w+|(?:restore|fault) \S+) TOPOLOGY\b")
 # The topology file that this process was given, and the one that the current call of the API was given.
@@ -308,8 +310,8 @@ def isolated_nodes(unseen: Mapping[str, Sequence[str]]) -> set[str]:
     for name in sorted(unseen, key=lambda name: len(unseen[name])):
         isolated &= {name, *unseen[name]}  # rule out the other nodes that it sees
         # If even the best-connected node misses more than half, no majority can be connected.
-        too_many = len(isolated) > len(unseen) / 2 + 1
-        if not isolated or too_many:
+        missed_count = len(isolated) - 1  # without the node itself
+        if not isolated or missed_count > len(unseen) / 2:
             return set()
     connected = 0
     for name, missed in unseen.items():
