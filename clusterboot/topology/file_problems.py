@@ -53,9 +53,7 @@ class Problems:
                 if option_message:  # it must mention the typo too
                     option_typo = typo_in_value(span, option_message, secret)
                     option_message = option_typo.message if option_typo else None
-                message = typo.message
-                span = typo.span
-                hint = typo.hint
+                message, span, hint = typo
             position = (span.line, span.column)
         if (position, message) in self._problems:
             return

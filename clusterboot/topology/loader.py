@@ -34,7 +34,8 @@ def load(data: bytes | str, file: str) -> Topology:
         foreign = syntax.find_foreign_format(text, lines, parsed=problems.is_yaml)
         if foreign:
             # Report only the line from another format, not all the problems that it caused.
-            Problems(file).fail("topology-syntax", foreign.message, foreign.span, foreign.hint)
+            message, span, hint = foreign
+            Problems(file).fail("topology-syntax", message, span, hint)
         if problems.is_yaml:
             raise
         repaired = syntax.add_missing_colons(text)
@@ -46,7 +47,8 @@ def load(data: bytes | str, file: str) -> Topology:
         if failed_at.line and failed_at.column:
             typo = brackets.bracket_typo(text, Span(failed_at.line, failed_at.column))
             if typo:
-                Problems(file).fail("topology-syntax", typo.message, typo.span, typo.hint)
+                message, span, hint = typo
+                Problems(file).fail("topology-syntax", message, span, hint)
         raise
 
 
