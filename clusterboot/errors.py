@@ -218,7 +218,8 @@ class Problem(NamedTuple):
     def advice(self) -> str:
         """The operator's next steps as text; `render` adds the commands and fills in the file name."""
         # An indented line belongs to the step above it.
-        server_steps = re.split(r"\n(?! )", self.server_steps or "")
+        before_unindented_line = r"\n(?! )"
+        server_steps = re.split(before_unindented_line, self.server_steps or "")
         steps = [step for step in server_steps if step]
         if self.hint:
             steps.append(self.hint)

@@ -12,17 +12,32 @@ SECRET_SETTINGS = (*LOGIN_SETTINGS, "tls-key-file-pass", "tls-client-key-file-pa
 
 # The upper bounds on the repetitions keep the search linear.
 PASSWORD_AFTER_KEYWORD = re.compile(
-    r"((?:pass\w{0,20}|(?:master|primary)auth)[\s=:]{1,20}|\s-a\s{1,20}|[?&]auth=)\S.*",
+    r"("
+    r"(?:pass\w{0,20}|(?:master|primary)auth)[\s=:]{1,20}"  # password=SECRET, masterauth SECRET
+    r"|\s-a\s{1,20}"  # redis-cli -a SECRET
+    r"|[?&]auth="  # ?auth=SECRET
+    r")\S.*",  # the secret, and everything after it
     re.IGNORECASE | re.DOTALL,
 )
 # Matches text that ends with an option whose value is a password.
 _PASSWORD_OPTION = re.compile(
-    r"(?:^| )(?:-a|--[\w-]{0,20}(?:pass|password|token|secret)|\S{0,99}sshpass -p)$"
+    r"(?:^| )"
+    r"(?:-a"
+    r"|--[\w-]{0,20}(?:pass|password|token|secret)"  # --api-token
+    r"|\S{0,99}sshpass -p"  # /usr/bin/sshpass -p
+    r")$"
 )
-# Matches as in token=SECRET or user:SECRET@host. Whichever group matches is the text before the secret.
-_PASSWORD_IN_WORD = re.compile(r"((?:auth|token|secret)=|bearer ).+|(:)(?!//)\S{1,999}(?=@)", re.IGNORECASE)
+# Whichever group matches is the text before the secret.
+_PASSWORD_IN_WORD = re.compile(
+    r"((?:auth|token|secret)=|bearer ).+"  # token=SECRET
+    r"|(:)(?!//)\S{1,999}(?=@)",  # user:SECRET@host
+    re.IGNORECASE,
+)
 _PLAIN_ADDRESS = re.compile(r"[\w.:\[\]-]+:[0-9]+(@[0-9]+)?")
-_PLAIN_NODE = re.compile(r"([\w.-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5}([-@][0-9]{1,5})?)?")
+_PLAIN_NODE = re.compile(
+    r"([\w.-]+|\[[0-9A-Fa-f:.]+\])"  # redis-1 or [::1]
+    r"(:[0-9]{1,5}([-@][0-9]{1,5})?)?"  # :7001, :7001-7006 or :7001@17001
+)
 
 
 def may_be_secret(setting: str) -> bool:

@@ -27,7 +27,8 @@ def duration(seconds: float) -> str:
 def milliseconds(seconds: float) -> str:
     """Return a short time as text: "0.3 ms", "1,200 ms"."""
     shown = max(0.1, 1000 * seconds)
-    if seconds < 0.00995:  # it rounds to less than 10.0 ms
+    rounds_below_10_ms = seconds < 0.00995
+    if rounds_below_10_ms:
         return f"{shown:,.1f} ms"
     return f"{shown:,.0f} ms"
 

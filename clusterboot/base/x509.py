@@ -92,8 +92,10 @@ def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
     while der:
         tag, length = der[:2]  # one byte each
         start = 2  # of the content
-        if length & 0x80:  # the other bits count the bytes that hold the length
-            start += length & 0x7F
+        has_long_length = length & 0x80
+        if has_long_length:
+            length_byte_count = length & 0x7F
+            start += length_byte_count
             length = int.from_bytes(der[2:start])
         if start + length > len(der):
             raise ValueError("the certificate is truncated")

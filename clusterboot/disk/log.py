@@ -120,8 +120,10 @@ def write_bug_report(error: BaseException) -> str:
 
 def _traceback_lines(error: BaseException) -> Iterator[str]:
     """Yield the type and traceback of an error and its causes. Messages are omitted to protect passwords."""
-    errors = [error]
-    for current in errors:  # the list grows as causes are found
+    seen = [error]
+    pending = [error]
+    while pending:
+        current = pending.pop(0)
         yield f"\n{type(current).__name__}\n"
         yield from traceback.format_tb(current.__traceback__)
         group_members = getattr(current, "exceptions", ())
@@ -129,4 +131,6 @@ def _traceback_lines(error: BaseException) -> Iterator[str]:
         causes = list(group_members)
         if direct_cause is not None:
             causes.append(direct_cause)
-        errors += [cause for cause in causes if cause not in errors]
+        new_causes = [cause for cause in causes if cause not in seen]
+        seen += new_causes
+        pending += new_causes

@@ -39,9 +39,15 @@ _DNS_LABEL = re.compile(r"(?!-)[A-Za-z0-9_-]{1,63}(?<!-)")
 _DIGITS_AND_DOTS = re.compile(r"[0-9.]+")
 # The CLUSTER NODES address column, alone or in a comma-separated list: ip:port@bus[,[hostname][,aux=value…]]
 _ADDRESS_COLUMN = re.compile(
-    rf"(?<![^,\s])([^,\s@/]*):([0-9]+@[0-9]+)(?:,(?:{HOSTNAME})?(?:,[\w-]+=[^,\s@]*)*)?(?=\s*(?:,|\Z))"
+    r"(?<![^,\s])"  # the start of an entry
+    r"([^,\s@/]*):([0-9]+@[0-9]+)"  # 10.0.0.1:7001@17001
+    rf"(?:,(?:{HOSTNAME})?(?:,[\w-]+=[^,\s@]*)*)?"  # ,redis-1,tls-port=0
+    r"(?=\s*(?:,|\Z))"  # the end of the entry
 )
-_HOST_RANGE = re.compile(r"((?:[0-9]+\.){3})([0-9]+)-(?:[0-9]+\.){0,3}([0-9]+)")
+_HOST_RANGE = re.compile(
+    r"((?:[0-9]+\.){3})([0-9]+)"  # 10.0.0.1
+    r"-(?:[0-9]+\.){0,3}([0-9]+)"  # -6, or -10.0.0.6
+)
 # Patterns that never occur in a valid host, with their messages ({} is the host). The first match wins.
 _NOT_IN_A_HOST = {
     r"^\Z": "the host is empty; it must be a hostname or an IP address",
@@ -270,11 +276,16 @@ def _parse_range(piece: str) -> tuple[range, int]:
         raise AddressError(f"braces must contain {wanted}, not {excerpt(piece)}")
     first, last = match.groups()
     if int(first) > int(last):
-        suggestion = "{" + f"{last}..{first}" + "}"
-        raise AddressError(f"the range {{{piece}}} is reversed; use {suggestion}")
+        given = _braced_range(first, last)
+        suggestion = _braced_range(first=last, last=first)
+        raise AddressError(f"the range {given} is reversed; use {suggestion}")
     padded = any(len(end) > 1 and end.startswith("0") for end in (first, last))
     width = max(len(first), len(last)) if padded else 0
     return range(int(first), int(last) + 1), width
+
+
+def _braced_range(first: str, last: str) -> str:
+    return "{" + first + ".." + last + "}"
 
 
 @lru_cache(maxsize=4096)
@@ -299,7 +310,7 @@ def check_host(host: str) -> str:
         return _check_ipv6(host)
     if host_range:
         network, first, last = host_range.groups()
-        suggestion = network + "{" + f"{first}..{last}" + "}"
+        suggestion = network + _braced_range(first, last)
         raise AddressError(f"{excerpt(host)} is not a valid host; for a range of hosts, use {suggestion}")
     if not host.isascii():
         raise AddressError(f"the host {excerpt(host)} must be in its ASCII form, which starts with xn--")

@@ -18,11 +18,22 @@ from clusterboot.topology.typos import Typo, typo_in_lines
 _BRACKETED = r"[\[{][\w.:-]++(?:, ?[\w.-]++)*+[\]}]"
 # An unquoted value that has such a part, and other text too. On its own, the part would be valid YAML.
 _VALUE = (
-    rf"(?<![^\s,\[])(?=[\w.:@-]++{_BRACKETED}|{_BRACKETED}[\w.:-])(?:[\w.:@-]|{_BRACKETED})++(?![^\s,\]}}])"
+    r"(?<![^\s,\[])"  # the start of a value
+    rf"(?=[\w.:@-]++{_BRACKETED}|{_BRACKETED}[\w.:-])"  # it begins like redis-{0..5} or [::1]:
+    rf"(?:[\w.:@-]|{_BRACKETED})++"  # the whole value
+    r"(?![^\s,\]}])"  # its end
 )
-_ONE_LINE_MAPPING = r"\{ *(?!nodes|version)\w+: (?:[^{}]|\{[^{}]*\})*+\}"
+_ONE_LINE_MAPPING = (
+    r"\{ *(?!nodes|version)\w+: "  # {host:
+    r"(?:[^{}]|\{[^{}]*\})*+\}"  # redis-{0..5}, port: 6379}
+)
 # A password may follow this.
-_AUTH_KEYWORD = r"(?i)(?:auth|pass|passw\w*)['\"]?(?![^\s:=])(?!:\d+\b)|\s-a\s"
+_AUTH_KEYWORD = (
+    r"(?i)(?:auth|pass|passw\w*)['\"]?"  # the keyword, with any closing quote
+    r"(?![^\s:=])"  # the word ends here
+    r"(?!:\d+\b)"  # and is not a host, as in auth:6379
+    r"|\s-a\s"  # or the option of redis-cli
+)
 
 
 def bracket_typo(text: str, place: Span) -> Typo | None:

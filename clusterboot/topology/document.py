@@ -58,8 +58,7 @@ def decode(data: bytes, problems: Problems) -> str:
         problems.fail("topology-too-large", "the topology file is larger than the limit of 1 MiB", span=None)
     encoding = _declared_encoding(data)
     hint = "save the file as UTF-8"
-    # In UTF-16, one of the two bytes of an ASCII character is zero.
-    if encoding == "utf-8" and data[:2].count(0) == 1:
+    if encoding == "utf-8" and _starts_like_utf16(data):
         message = "this file is UTF-16 or UTF-32 without a byte-order mark"
         problems.fail("topology-encoding", message, span=None, hint=hint)
     try:
@@ -73,6 +72,13 @@ def decode(data: bytes, problems: Problems) -> str:
             message += "which its byte-order mark declares"
         end_of_valid = span_of_index(valid, len(valid))
         problems.fail("topology-encoding", message, end_of_valid, hint)
+
+
+def _starts_like_utf16(data: bytes) -> bool:
+    """In UTF-16, exactly one of the two bytes of an ASCII character is zero."""
+    first_is_zero = data[0:1] == b"\0"
+    second_is_zero = data[1:2] == b"\0"
+    return first_is_zero != second_is_zero
 
 
 def _declared_encoding(data: bytes) -> str:
@@ -218,7 +224,8 @@ class _Parser:
     def _resolve_alias(self, name: str, span: Span) -> _Value:
         value, value_span, size = self._anchors.get(name, (INVALID, span, 0))
         self._add_to_count(size + 1, span)
-        if size:  # it is 0 if the anchor is unknown, or if its value is still being read
+        is_known_and_complete = size > 0
+        if is_known_and_complete:
             return value, value_span
         # Do not show the name, because it may be a password that starts with *.
         message = "'*' starts a YAML alias, but no anchor ('&') with that name comes before it"

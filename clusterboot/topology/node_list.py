@@ -255,14 +255,19 @@ def _check_names(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: P
     for member in retiring:
         draft = find_draft(member.name, staying)
         first = seen.setdefault(member.name, member)
-        # `first` may be this member itself. Another one with the same address or ID is already reported.
-        same_address = bool(member.host) and member.endpoint == first.endpoint
-        same_id = bool(member.id) and member.id == first.id
         if draft is not None and draft.endpoint != member.endpoint:
             where = f"already used under 'nodes', on line {draft.span.line}"
-        elif same_address or same_id:
+        elif first is member:
             continue
+        elif _is_same_member(member, first):
+            continue  # already reported as listed twice
         else:
             where = f"used twice, first on line {first.span.line}"
         message = f"the name {excerpt(member.name)} is {where}"
         problems.add("topology-duplicate-name", message, member.span.at("name"), node=member.name)
+
+
+def _is_same_member(member: NodeDraft, other: NodeDraft) -> bool:
+    if member.host and member.endpoint == other.endpoint:
+        return True
+    return member.id is not None and member.id == other.id

@@ -30,7 +30,10 @@ _FOREIGN_KEYS = {
     "replica_of": "replicaof slaveof slave_of master master_host primary",
 }
 # The same table, reversed.
-_KEY_BY_FOREIGN_KEY = {other: key for key, others in _FOREIGN_KEYS.items() for other in others.split()}
+_KEY_BY_FOREIGN_KEY: dict[str, str] = {}
+for _key, _foreign_keys in _FOREIGN_KEYS.items():
+    for _foreign_key in _foreign_keys.split():
+        _KEY_BY_FOREIGN_KEY[_foreign_key] = _key
 _ROLES = {
     "primary": "primary",
     "primaries": "primary",
@@ -60,8 +63,18 @@ _ADDRESS_REWRITES = (
     (r"^([\da-fA-F]*:[\da-fA-F:]*:[\da-fA-F]*):(\d+)$", r"[\1]:\2"),  # IPv6 without brackets
 )
 # redis-{1,2,3}:6379 and 10.0.0.1:{7001,7002}
-_BRACED_LIST = rf"(?<![^\s,])([^\s,]*){_OPEN_BRACKET}([\w.-]+(?:, ?[\w.-]+)+){_CLOSE_BRACKET}(\S*)"
-_ONLY_PORTS = rf"(?=\D?\d{{3}})(?:\d*{_OPEN_BRACKET})?\d+(?:(?:-|:|\.\.)\d+|(?:, ?\d+)+){_CLOSE_BRACKET}?"
+_BRACED_LIST = (
+    r"(?<![^\s,])([^\s,]*)"  # redis-
+    rf"{_OPEN_BRACKET}([\w.-]+(?:, ?[\w.-]+)+){_CLOSE_BRACKET}"  # {1,2,3}
+    r"(\S*)"  # :6379
+)
+# 7001-7006, 700{1..6} and 7001,7002
+_ONLY_PORTS = (
+    r"(?=\D?\d{3})"  # it starts with at least three digits
+    rf"(?:\d*{_OPEN_BRACKET})?\d+"  # 7001, or 700{1
+    r"(?:(?:-|:|\.\.)\d+|(?:, ?\d+)+)"  # the end of a range, or the rest of a list
+    rf"{_CLOSE_BRACKET}?"
+)
 _ONLY_HOSTS = rf"[\w.-]+{_OPEN_BRACKET}[\d.:,-]+{_CLOSE_BRACKET}[\w.-]*"
 
 Entry = tuple[str, dict[str, Any]]
@@ -281,7 +294,9 @@ def _addresses_in(text: str) -> Iterator[str]:
     if not 0 < len(text) <= MAX_LENGTH:
         raise AddressError
     text = re.sub(r"(?<=\d) +(?:-|to) +(?=\d)", "-", text)  # 7001 - 7006
-    text = re.sub(r"(?<!\S)([\w-]*[A-Za-z.][\w.-]*) +(?=\d+(?!\S))", r"\1:", text)  # as in redis.conf
+    host_word = r"(?<!\S)([\w-]*[A-Za-z.][\w.-]*)"
+    spaces_before_port = r" +(?=\d+(?!\S))"
+    text = re.sub(host_word + spaces_before_port, r"\1:", text)  # 10.0.0.1 7001, as in redis.conf
     text = re.sub(_BRACED_LIST, _expand_list, text)
     host = ""  # of the previous address
     for piece in re.findall(r"[^\s,;\\]+", text):

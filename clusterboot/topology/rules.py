@@ -275,7 +275,8 @@ def _check_primaries(
         verb = "is" if left == 1 else "are"
         message += f"so {count_of(left, 'node')} {verb} left for replicas"
         hint = f"add {count_of(needed - len(drafts), 'node')}, or set replicas: {left // wanted}"
-        if left == topology.replicas and left >= wanted:  # the user probably counted all replicas
+        counted_all_replicas = left == topology.replicas and left >= wanted
+        if counted_all_replicas:
             hint = f"'replicas' is per primary; did you mean {left // wanted}?"
         problems.warn("topology-replicas", message, span.at("replicas"), node=None, hint=hint)
     return wanted + empty

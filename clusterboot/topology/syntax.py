@@ -32,7 +32,11 @@ _BEFORE_HOSTNAME = re.compile(rf":[0-9]+@[0-9]+(?=,,|,{HOSTNAME}(?![^\s,\]}}]))"
 # Enough for a file with the maximum number of nodes. Scanning deeply nested brackets takes quadratic time.
 _MAX_TOKENS = 10_000
 
-_KEYS_IN_LINE = rf" *((?:- +)?)((?:(?:{ANY_KEY}): [^\s,{{}}]+, *)+(?:{ANY_KEY}): [^\s,{{}}]+)\s*"
+_BARE_VALUE = r"[^\s,{}]+"
+_KEY_AND_VALUE = rf"(?:{ANY_KEY}): {_BARE_VALUE}"
+_OPTIONAL_DASH = r"(?:- +)?"
+# As in "- host: a, port: 7001".
+_KEYS_IN_LINE = rf" *({_OPTIONAL_DASH})((?:{_KEY_AND_VALUE}, *)+{_KEY_AND_VALUE})\s*"
 _QUOTED = r"'[^']*'|<[^>]*>"
 _QUOTE_HINT = "put the value in quotes"
 _QUOTE_FLOW_HINT = "put the value in quotes if it contains , : { or ["
@@ -230,8 +234,9 @@ def find_foreign_format(text: str, lines: Iterable[int], *, parsed: bool) -> Typ
         # Report the first such line in the file, even if the parser accepted it.
         for number, row in enumerate(rows, 1):
             if match := re.match(pattern, row):
-                group = match.lastindex or 0  # a pattern's group, if it has one, marks the foreign text
-                span = Span(line=number, column=match.start(group) + 1)
+                # A pattern's group, if it has one, marks the foreign text.
+                start = match.start(match.lastindex) if match.lastindex else match.start()
+                span = Span(line=number, column=start + 1)
                 return Typo(message, span, hint=match.expand(hint))
     return _split_address_typo(text, suspects)
 

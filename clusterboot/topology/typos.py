@@ -23,7 +23,9 @@ _ASCII_BY_CHAR = {
     **dict(zip("асеорхуі", "aceopxyi", strict=True)),
 }
 _ASCII_BY_CATEGORY = {"Cf": "", "Zs": " ", "Zl": " ", "Zp": " ", "Pd": "-"}
-_ALL_KEYS = [key for section in SECTIONS.values() for key in section.keys]
+_ALL_KEYS: list[str] = []
+for _section in SECTIONS.values():
+    _ALL_KEYS.extend(_section.keys)
 ANY_KEY = "|".join(dict.fromkeys(_ALL_KEYS))  # each key once, in a fixed order
 LINE_START = r"^\s*(?:-\s+)*"
 # The patterns are strings, so that they are compiled only on first use.
@@ -32,9 +34,12 @@ _NO_SPACE = rf"{LINE_START}({ANY_KEY})\s*(?::(?=[^\s,}}])|=)"
 _NO_SPACE_IN_LINE = rf"{_NO_SPACE}|\s*-(?=[^\s-].*:)"
 _NO_COLON = rf"{LINE_START}({ANY_KEY})(?=\s*$|\s+[^\s:=])"
 # The YAML structure before a value: indentation, dashes and keys. The last pattern adds the opening quote.
-_BEFORE_VALUE = rf"(?:{LINE_START}|[{{,]\s*)['\"]?(?:{ANY_KEY})['\"]?\s*:\s*"
+_BRACE_OR_COMMA = r"[{,]\s*"
+_OPTIONAL_QUOTE = r"['\"]?"
+_KEY_AND_COLON = rf"{_OPTIONAL_QUOTE}(?:{ANY_KEY}){_OPTIONAL_QUOTE}\s*:\s*"
+_BEFORE_VALUE = rf"(?:{LINE_START}|{_BRACE_OR_COMMA}){_KEY_AND_COLON}"
 _STRUCTURE = rf"{_BEFORE_VALUE}|{LINE_START}"
-_STRUCTURE_AND_QUOTE = rf"{_BEFORE_VALUE}['\"]?|{LINE_START}"
+_STRUCTURE_AND_QUOTE = rf"{_BEFORE_VALUE}{_OPTIONAL_QUOTE}|{LINE_START}"
 _BUS_PORT = r"[^@]*:[\d-]+@[\d-]+"
 _CLOSING_CHARS = {"[": "]", "{": "}", "'": "'", '"': '"'}
 # Comparing long words is slow, so only this many characters are compared.

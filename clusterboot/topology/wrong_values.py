@@ -354,8 +354,10 @@ def _value_hint(violation: Violation) -> str | None:
         return _hint_to_quote(violation, text)
     if spec in (keys.SLOTS, keys.SLOTS_MODE):
         ends = [int(number) for number in re.findall(r"\d{1,5}", text[:100])]
-        is_range = len(ends) == 2 and ends[0] < ends[1] < SLOT_COUNT
-        return f"set slots: {ends[0]}-{ends[1]}" if is_range else None
+        if len(ends) != 2:
+            return None
+        low, high = ends
+        return f"set slots: {low}-{high}" if low < high < SLOT_COUNT else None
     if spec.schema.get("type") in ("integer", "number"):
         return _hint_for_number(violation, text)
     return None

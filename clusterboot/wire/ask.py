@@ -158,7 +158,11 @@ async def ask_each(fleet: Asker, names: Iterable[str], command: Command) -> dict
     replies, away = await ask_all(unique_names, lambda name: fleet.ask(name, command))
     if away:
         raise NodeFailed(*away.values())
-    return {name: reply for name, [reply] in replies.items()}  # one command has one reply
+    reply_by_name = {}
+    for name, node_replies in replies.items():
+        [only_reply] = node_replies
+        reply_by_name[name] = only_reply
+    return reply_by_name
 
 
 async def poll_while(

@@ -328,7 +328,9 @@ class Fleet:
         total_seconds = self._cap_timeout(CONNECT_SECONDS, link)
         seconds_left = total_seconds
         if link.answered:
-            addresses = sorted(addresses, key=lambda ip: ip != link.ip)  # False sorts first
+            last_used = [ip for ip in addresses if ip == link.ip]
+            others = [ip for ip in addresses if ip != link.ip]
+            addresses = last_used + others
         problems: dict[str, Problem] = {}
         for index, ip in enumerate(addresses):
             link.ip = ip

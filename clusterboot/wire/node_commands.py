@@ -5,7 +5,7 @@ If a command has no row, only its name and sizes are logged, and the only ACL ru
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from typing import Literal, NamedTuple
 
 _NO_KEY = "{no-such-key}"
@@ -81,7 +81,10 @@ _TABLE = {
     "GETRANGE, LRANGE, ZRANGE": Spec(probe=f"{_NO_KEY} 0 0", rules=_READ_RULE),
 }
 # The same table with one entry per command.
-_SPECS: Mapping[str, Spec] = {name: row for names, row in _TABLE.items() for name in names.split(", ")}
+_SPECS: dict[str, Spec] = {}
+for _names, _spec in _TABLE.items():
+    for _name in _names.split(", "):
+        _SPECS[_name] = _spec
 # Commands with subcommands.
 _CONTAINER_COMMANDS = ("CLUSTER", "CONFIG", "CLIENT", "ACL", "FUNCTION", "MEMORY", "COMMAND")
 # Read-only commands that users often run with `clusterboot call`.

@@ -271,8 +271,8 @@ class RawConnection:
         missing = 1  # the least number of bytes that the next reply lacks
         expected = count
         while len(replies) < expected:
-            # `missing` is not positive if a string runs past its declared length.
-            if missing <= 0 or missing > max_bytes:
+            string_exceeds_its_length = missing <= 0
+            if string_exceeds_its_length or missing > max_bytes:
                 raise ValueError("reply is too long")
             if missing > _CHUNK_BYTES:
                 # Only a string can be this long, and `rest` has its header and its beginning.
@@ -457,7 +457,8 @@ class RawConnection:
     async def _read_until(self, eof: bytes) -> AsyncIterator[bytes]:
         tail = b""  # the last bytes so far, which are held back because they may be the delimiter
         while tail != eof:
-            missing = len(eof) + 1 - len(tail)  # for a full tail, and at least one byte to yield
+            wanted = len(eof) + 1  # a full tail, and at least one byte to yield
+            missing = wanted - len(tail)
             data = await self._read_more(tail, missing)
             tail = data[-len(eof) :]
             yield data[: -len(eof)]

@@ -111,7 +111,8 @@ _DENIED = re.compile(r"(EXECABORT .*: )?NOPERM\b")
 # include a password, as in 'redis-cli -a x'. ACL SETUSER echoes the word that it rejects, which may be a
 # password unless it starts like a rule. A busy server suggests SHUTDOWN NOSAVE, which would lose keys.
 _UNSAFE_PARTS = re.compile(
-    r", with args.*|(?<=ACL SETUSER modifier) '[^-+~&%(].*'(?=: )"
+    r", with args.*"  # the echoed arguments
+    r"|(?<=ACL SETUSER modifier) '[^-+~&%(].*'(?=: )"  # the rejected word
     r"| or (kill the server in a hard way using the )?SHUTDOWN NOSAVE( command)?",
     re.DOTALL,
 )

@@ -41,7 +41,9 @@ async def resolve(host: str, port: int) -> tuple[str, ...]:
         outcome: tuple[str, ...] | OSError
         try:
             infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
-            ips = [str(socket_address[0]) for *_, socket_address in infos]
+            ips = []
+            for _family, _type, _protocol, _name, socket_address in infos:
+                ips.append(str(socket_address[0]))
             outcome = tuple(dict.fromkeys(ips))  # drops duplicates, and keeps the order
         except OSError as error:
             outcome = error

@@ -21,7 +21,10 @@ _STATUS_REPLIES = ("OK", "QUEUED", "NOKEY")
 _EMPTY = '""'
 # The part of an error that is safe to show when the command is redacted. Servers echo arguments and code in
 # quotes or after a colon. MIGRATE echoes its target's error.
-_SAFE_ERROR_PREFIX = re.compile(r"(ERR Target instance replied with error: )?((?!: )[^'\"`])*")
+_SAFE_ERROR_PREFIX = re.compile(
+    r"(ERR Target instance replied with error: )?"
+    r"((?!: )[^'\"`])*"  # up to the first ": " or quote
+)
 
 
 class Exchange(NamedTuple):
