@@ -89,12 +89,12 @@ def clients_with_priority(clients: Sequence[Client], token: str, state: State) -
     connected first, and never yield to each other in the same check.
     """
     own_ids = [client.id for client in clients if client.token == token]
-    own_first_id = min(own_ids, default=0)  # if this run is not listed, no client counts as earlier
+    own_first_id = min(own_ids, default=None)  # None if this run is not listed
     rivals = []
     for client in clients:
         if client.token == token:
             continue
-        connected_earlier = client.id < own_first_id
+        connected_earlier = own_first_id is not None and client.id < own_first_id
         is_ahead = state == "wants" and client.state == "moves"
         if connected_earlier or is_ahead:
             rivals.append(client)

@@ -19,6 +19,8 @@ from clusterboot.wire.replies import Rejected, Reply, raise_errors
 
 # The move fails if a replica makes no progress for this many seconds.
 _STALL_SECONDS = 10.0
+# The offset of a replica that is not connected to its primary. It is below every real offset.
+_NOT_CONNECTED = -1
 RESUME_HINT = "rerun the same command to resume"
 
 
@@ -74,7 +76,7 @@ async def _wait_for_replica(fleet: Asker, primary: View, replica: View, stall_se
         offset = await _replica_offset(fleet, replica.name, primary.info)
         if offset >= written:
             return True
-        if offset < 0:  # it is not connected to this primary
+        if offset == _NOT_CONNECTED:
             has_left = await _follows_another(fleet, replica, primary)
             if has_left:
                 return False
@@ -87,12 +89,12 @@ async def _wait_for_replica(fleet: Asker, primary: View, replica: View, stall_se
 
 
 async def _replica_offset(fleet: Asker, name: str, primary: Mapping[str, str]) -> int:
-    """Return a replica's offset, or -1 unless it is connected to the primary with these INFO fields."""
+    """Return a replica's offset, or _NOT_CONNECTED unless it follows the primary with these INFO fields."""
     fields = await read_replication(fleet, name)
     if fields.get("role") != "slave":
         raise role_changed_error(name, "a replica")
     if not is_in_sync_with(fields, primary):
-        return -1
+        return _NOT_CONNECTED
     return to_int(fields.get("slave_repl_offset", ""))
 
 

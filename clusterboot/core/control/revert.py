@@ -292,8 +292,11 @@ class Reverter:
         unsynced = self._unsynced_nodes()
         if all(state.stable for state in self._states.values()):
             return [name for name in self.names if name not in unsynced]
-        peers = (peer for state in self._states.values() for peer in state.peers)
-        failing = {peer.id for peer in peers if peer.flags & _FAIL_FLAGS}
+        failing = set()
+        for state in self._states.values():
+            for peer in state.peers:
+                if peer.flags & _FAIL_FLAGS:
+                    failing.add(peer.id)
         safe = []
         for name, state in self._states.items():
             me = state.me

@@ -33,9 +33,8 @@ def last_copy_reason(former: Collection[str], views: Views) -> str | None:
     for view in views.values():
         # A replica counts too: it may have been the new primary, and have passed on what a restart left it.
         if view.id in candidates or view.me.primary_id in latest:
-            # A peer without an entry gets the limit itself, so it does not count as silent since the start.
-            heard = [view.last_heard.get(node_id, _AT_START_SECONDS) for node_id in former]
-            if min(heard) < _AT_START_SECONDS:
+            heard_at = [view.last_heard[node_id] for node_id in former if node_id in view.last_heard]
+            if any(seconds < _AT_START_SECONDS for seconds in heard_at):
                 return f"{view.name} has restarted since it last heard from it"
     candidate_views = [views[views.name_by_id[node_id]] for node_id in candidates]
     successors = candidate_views[: len(former)]
@@ -99,8 +98,10 @@ def _has_empty_slots(primary: View, views: Views) -> bool:
     for other in others:
         other_slots = len(other.me.slots)
         has_more_slots = slots > _IMBALANCE_FACTOR * other_slots
-        # This compares the keys per slot without a division.
-        is_sparser = _IMBALANCE_FACTOR * primary.key_count * other_slots < other.key_count * slots
+        # A density is the keys per slot. Both are scaled by `slots * other_slots`, to avoid a division.
+        density_with_margin = _IMBALANCE_FACTOR * primary.key_count * other_slots
+        other_density = other.key_count * slots
+        is_sparser = density_with_margin < other_density
         if not (has_more_slots and is_sparser):
             return False
     return True

@@ -20,7 +20,7 @@ _Pairs = Mapping[str, str]  # by node name, the node that it syncs from, now or 
 # the topology may use that for clusterboot's own login.
 _AUTH_VARIABLE = "MASTERAUTH"
 # In the shell, "${NAME:?text}" stops with that text if the variable is not set.
-_FROM_VARIABLE = f'"${{{_AUTH_VARIABLE}:?set it to the password}}"'
+_FROM_VARIABLE = '"${' + _AUTH_VARIABLE + ':?set it to the password}"'
 
 
 def primary_by_replica(views: Views) -> dict[str, str]:

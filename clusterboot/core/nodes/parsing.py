@@ -16,7 +16,14 @@ from clusterboot.base.slots import Slots, union
 from clusterboot.core.nodes.views import Peer, View, to_int
 
 _ID = re.compile(r"[0-9a-f]{40}", re.ASCII)
-_PING_PONG = re.compile(r"^(\w+) \S+ \S+ \S+ (\d{1,15}) (\d{1,15}) ", re.ASCII | re.MULTILINE)
+# The start of a CLUSTER NODES line, such as "07c3… 10.0.0.1:6379@16379 master - 0 1700000000000 ".
+_PING_PONG = re.compile(
+    r"^(?P<id>\w+) "
+    r"\S+ \S+ \S+ "  # address, flags, primary
+    r"(?P<ping_sent>\d{1,15}) "
+    r"(?P<pong_received>\d{1,15}) ",
+    re.ASCII | re.MULTILINE,
+)
 _MAX_LINES = 20_000
 # Milliseconds allowed for a pong: a node that is busy with a slow command answers late.
 _MAX_PONG_MS = 2000

@@ -96,7 +96,8 @@ def password_in_shell(auth: Auth) -> str | None:
     if auth.password_file:
         return f'"$(cat {quote(str(auth.password_file))})"'
     if auth.password_env:
-        return f'"${{{auth.password_env}:?}}"'  # "${NAME:?}" stops the shell if the variable is not set
+        # "${NAME:?}" stops the shell if the variable is not set.
+        return '"${' + auth.password_env + ':?}"'
     return None
 
 

@@ -18,6 +18,8 @@ NUDGE_SECONDS = 0.15
 
 # Up to this many nodes open their links fast enough for a low timeout, unless they are busy.
 _FEW_NODES = 80
+# How fast two cores open links.
+_LINKS_PER_MS = 6
 # The range of a high timeout.
 _MIN_TIMEOUT_MS = 14_000
 _MAX_TIMEOUT_MS = 60_000
@@ -31,9 +33,9 @@ def high_timeout(node_count: int) -> int:
     """Return the initial timeout for `node_count` nodes; 0 if there are few enough for a low timeout."""
     if node_count <= _FEW_NODES:
         return 0
-    # At 6 links per millisecond, all links are open within half of this timeout.
     links = node_count**2
-    return _clamp(links // 3)
+    # All links must be open within half of the timeout.
+    return _clamp(2 * links // _LINKS_PER_MS)
 
 
 def raised_timeout(timeout: int, answer_seconds: float) -> int | None:

@@ -303,7 +303,9 @@ class View:
         """
         if len(self.peers) <= 1:
             return False
-        return 0 <= self.uptime < 2 * self.node_timeout  # an unknown uptime is negative
+        uptime = self.uptime
+        is_uptime_known = uptime >= 0
+        return is_uptime_known and uptime < 2 * self.node_timeout
 
     @property
     def uptime(self) -> int:

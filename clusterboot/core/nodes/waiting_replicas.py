@@ -134,7 +134,8 @@ def may_be_newer(replica: View, source: View) -> bool:
 def is_newer_than(replica: View, primary: View) -> bool:
     """Whether a replica is newer than its primary, which has had no writes since it loaded its RDB file."""
     ahead = bytes_ahead(replica, primary)
-    if ahead < inf:
+    common_history = ahead < inf
+    if common_history:
         is_newer = ahead > 0
     else:
         # Without a common history, the replica is newer if it stayed connected until the primary stopped.

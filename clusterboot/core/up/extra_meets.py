@@ -42,9 +42,15 @@ def joining_nodes(views: Views) -> frozenset[str]:
     peer_counts = [len(view.peers) for view in views.values() if view.state_ok and view.me.slots]
     if not peer_counts:
         return frozenset()
-    minimum = max(2, min(peer_counts))  # a node that knows only itself is always joining
-    slotless = (name for name, view in views.items() if not view.me.slots)
-    return frozenset(name for name in slotless if len(views[name].peers) < minimum)
+    fewest_peers = min(peer_counts)
+    joining = []
+    for name, view in views.items():
+        if view.me.slots:
+            continue
+        knows_only_itself = len(view.peers) == 1
+        if knows_only_itself or len(view.peers) < fewest_peers:
+            joining.append(name)
+    return frozenset(joining)
 
 
 def backoff_seconds(seconds: float, count: int) -> float:

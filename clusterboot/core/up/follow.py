@@ -213,10 +213,11 @@ class ReplicaAttacher:
         if watch.is_small:
             peer = view.line_for(self._ids[step.primary])
             return peer is not None and not peer.handshake
-        # Retry once the replica has learned a quarter of the nodes that it did not know last time.
         unknown = len(self._ids) - view.known_nodes
         unknown_before = self._unknown_count.get(step.node, len(self._ids))
-        if unknown > 0 and unknown > 0.75 * unknown_before:
+        newly_known = unknown_before - unknown
+        is_worth_retrying = newly_known >= unknown_before / 4
+        if unknown > 0 and not is_worth_retrying:
             return False
         self._unknown_count[step.node] = unknown
         return True

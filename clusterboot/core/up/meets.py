@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable
-from math import inf
 
 from clusterboot.core.plan import steps
 from clusterboot.core.up.extra_meets import Pair, backoff_seconds
@@ -31,8 +30,8 @@ class SentMeets:
         time = now()
         due = []
         for meet in meets:
-            sent_at = self._planned.get((meet.node, meet.peer), -inf)  # never sent, so always due
-            if time - sent_at >= seconds:
+            sent_at = self._planned.get((meet.node, meet.peer))
+            if sent_at is None or time - sent_at >= seconds:
                 due.append(meet)
         pairs: list[Pair] = []
         for meet in due:

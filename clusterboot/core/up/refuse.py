@@ -51,11 +51,13 @@ def _one_warning_per_user(lacking: Iterable[Problem]) -> list[Problem]:
 
     Each user's first problem is kept, and takes the position of that user's last problem.
     """
-    by_advice: dict[str, Problem] = {}
-    for problem in lacking:
-        first = by_advice.pop(problem.advice, problem)  # adding it again moves it to the end
-        by_advice[problem.advice] = first
-    return [problem._replace(exit=Exit.DONE) for problem in by_advice.values()]
+    first_by_advice: dict[str, Problem] = {}
+    last_position = {}
+    for position, problem in enumerate(lacking):
+        first_by_advice.setdefault(problem.advice, problem)
+        last_position[problem.advice] = position
+    kept = sorted(first_by_advice.values(), key=lambda problem: last_position[problem.advice])
+    return [problem._replace(exit=Exit.DONE) for problem in kept]
 
 
 async def check_other_run(run: Run, goal: Goal) -> None:

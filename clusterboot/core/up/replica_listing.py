@@ -65,9 +65,13 @@ class ReplicaListing:
             return False
         self._sent |= new_states
         # The next look reports the nodes that do not answer.
-        replies, _ = await ask_all(due, lambda name: self._run.fleet.ask(name, _WAIT))
-        self._done = any(isinstance(reply, Rejected) for [reply] in replies.values())
+        replies, _ = await ask_all(due, lambda name: self._ask(name, _WAIT))
+        self._done = any(isinstance(reply, Rejected) for reply in replies.values())
         return True
+
+    async def _ask(self, name: str, command: Command) -> Reply:
+        [reply] = await self._run.fleet.ask(name, command)
+        return reply
 
     async def wait(self, *, boosted: bool) -> bool:
         """Wait briefly, and only once, until all nodes list all replicas. Return False if a node failed."""
@@ -76,15 +80,15 @@ class ReplicaListing:
         owners = {view.id for view in views.primaries if view.me.slots}
         replicas = {view.id for view in views.values() if view.me.primary_id in owners}
         wait_seconds = self._wait_seconds(boosted=boosted)
-        should_wait = wait_seconds is not None and bool(replicas)
+        pings_come_soon = wait_seconds is not None
         behind = list(views)
         failed = False
 
         async def is_pending() -> bool:
             """Ask the nodes that are `behind` again. Sets `failed`, which must outlast a timeout."""
             nonlocal behind, failed
-            replies, away = await ask_all(behind, lambda name: run.fleet.ask(name, _CLUSTER_SLOTS))
-            behind = [name for name, [reply] in replies.items() if _omits_any(reply, replicas)]
+            replies, away = await ask_all(behind, lambda name: self._ask(name, _CLUSTER_SLOTS))
+            behind = [name for name, reply in replies.items() if _omits_any(reply, replicas)]
             failed = bool(away)
             return bool(behind) and not failed
 
@@ -95,7 +99,8 @@ class ReplicaListing:
         with suppress(TimeoutError):
             async with asyncio.timeout(limit):
                 await self._advance(views.values())
-                if should_wait and not self._done:
+                should_wait = pings_come_soon and not self._done
+                if replicas and should_wait:
                     await poll_while(is_pending, pause=_POLL_SECONDS)
                     sent_without_replica = {name for name, had_replica in self._sent if not had_replica}
                     early = [views[name] for name in self._planned if name in sent_without_replica]
