@@ -162,7 +162,8 @@ def start_cluster(
                 topology=shape, binary=binary, settings=config, tls=tls, auth=auth, first_port=port
             )
             stack.enter_context(servers)
-            timeout = max(60.0, len(shape.nodes))
+            one_second_per_node = len(shape.nodes)
+            timeout = max(60.0, one_second_per_node)
             servers.wait(timeout)
             from clusterboot.api.blocking import run_blocking
 

@@ -98,10 +98,11 @@ class ConvertingCommand(TyperCommand):
             except ValueError as error:
                 ctx.params[param.name] = None
                 # Only the command rejects a value, because it may override one that the group saw.
-                if ctx.parent and not ctx.resilient_parsing:
+                is_command = ctx.parent is not None
+                if is_command and not ctx.resilient_parsing:
                     name = param.get_error_hint()
                     if source.name != "ENVIRONMENT":
-                        name = name.partition(" (env var")[0]
+                        name, _, _variable = name.partition(" (env var")
                     raise typer.BadParameter(str(error), param_hint=name) from error
         return rest
 

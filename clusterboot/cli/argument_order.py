@@ -15,7 +15,10 @@ from clusterboot.errors import Exit, Problem, UsageError, usage_error
 from clusterboot.runner.file_or_address import is_node_address
 
 _TOPOLOGY_SUFFIXES = (".yaml", ".yml", ".json")
-_HOST_AND_PORT = re.compile(r"([\w.-]+|\[[\w:.]+\]):[0-9-]+")
+_NAME_OR_IPV4 = r"[\w.-]+"  # 10.0.0.9
+_BRACKETED_IPV6 = r"\[[\w:.]+\]"  # [::1]
+_PORT_OR_RANGE = r"[0-9-]+"  # 7001-7006
+_HOST_AND_PORT = re.compile(f"({_NAME_OR_IPV4}|{_BRACKETED_IPV6}):{_PORT_OR_RANGE}")
 _SWAPPED = "the arguments are swapped"
 
 
@@ -68,11 +71,12 @@ def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None
         if not swapped.endswith(" --dry-run"):
             swapped += " --dry-run"
         raise _error(message, hint, swapped)
-    is_directory = os.path.isdir(file)
-    is_backup_file = file.name.endswith((".rdb", ".rdb.gz")) or file.name == MANIFEST_FILE
-    if not (is_directory or is_backup_file):
+    if os.path.isdir(file):
+        is_backup = os.path.lexists(file / MANIFEST_FILE)
+    elif file.name.endswith((".rdb", ".rdb.gz")) or file.name == MANIFEST_FILE:
+        is_backup = True
+    else:
         return
-    is_backup = os.path.lexists(file / MANIFEST_FILE) if is_directory else is_backup_file
     if is_backup and len(topologies) == 1:
         message = f"{_SWAPPED}: the source comes first, and the target last."
         verb = "preview writing" if flags.endswith("--dry-run") else "write"

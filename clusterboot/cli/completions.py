@@ -23,8 +23,9 @@ def complete_files(incomplete: str) -> list[str]:
     directory = parent + slash  # as typed, or empty
     with suppress(OSError):
         start = Path(directory or ".")
-        # Look in the directory, and in its subdirectories that are not hidden.
-        yaml_files = chain(start.glob("*.y*ml"), start.glob("[!.]*/*.y*ml"))
+        in_directory = start.glob("*.y*ml")
+        in_visible_subdirectories = start.glob("[!.]*/*.y*ml")
+        yaml_files = chain(in_directory, in_visible_subdirectories)
         topologies = [file for file in islice(yaml_files, _MAX_FILES) if _has_nodes(file)]
         names = [f"{directory}{file.relative_to(start)}" for file in topologies]
         return sorted(name for name in names if _can_offer(name, incomplete))

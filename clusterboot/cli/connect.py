@@ -108,7 +108,8 @@ def read_node_access(member: Topology, username: str | None, options: ConnectOpt
         typed = _prompt_password("use --password-env")
         deadline.restart()
     [node] = member.nodes
-    _, password = read_passwords(member, typed, deadline.remaining)[node.name]
+    credentials = read_passwords(member, typed, deadline.remaining)
+    _, password = credentials[node.name]
     return Access(member, credentials={node.name: (username, password)}, deadline=deadline)
 
 

@@ -63,8 +63,8 @@ async def open_sides(shell: Shell, sides: Sequence[SourceAccess]) -> AsyncIterat
             last = sides[-1].access
             run = Session(last.topology, fleets[-1], report, last.deadline)
             sessions = []
-            # With a source alone, the second role is left over.
-            for side, fleet, role in zip(sides, fleets, ("source", "target"), strict=False):
+            roles = ["source"] if len(sides) == 1 else ["source", "target"]
+            for side, fleet, role in zip(sides, fleets, roles, strict=True):
                 session = WatchedSession(
                     run, side.name, side.access.topology, fleet, has_file=side.has_file, login=side.login
                 )

@@ -94,6 +94,7 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
     if without_dashes and command == "run":
         return usage_error("no command was given.", "put it after '--': clusterboot run -- pytest -q")
     hint = f"run 'clusterboot {command} --help'" if command else "run 'clusterboot --help'"
+    extra_follows_ask_pass = len(extra) > 0 and extra[0] == word_after.get("--ask-pass")
     if without_dashes:
         files = "SOURCE TARGET.yaml" if command == "migrate" else "topology.yaml"
         hint = f"put the command after '--': clusterboot {command} {files} -- COMMAND"
@@ -101,7 +102,7 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
             # Do not quote the extra word: in "AUTH x", the first word is taken for the file, and x is a
             # password.
             message = "'--' is missing before the command."
-    elif extra and extra[0] == word_after.get("--ask-pass"):
+    elif extra_follows_ask_pass:
         message = "--ask-pass takes no value."
         hint = "omit the password, and type it at the prompt"
     elif command == "up" and extra:
@@ -110,7 +111,8 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
             hint = "a stop command comes after the file and '--': clusterboot up FILE --rebalance -- COMMAND"
     unknown = option or _word_in_place_of_command(error)
     if unknown:
-        word = word_after.get("--cluster", unknown)  # in redis-cli syntax, that is the command
+        redis_cli_command = word_after.get("--cluster")
+        word = unknown if redis_cli_command is None else redis_cli_command
         if own_way := equivalent(word, command):
             message = f"No such option: {option}." if option else f"No such command {unknown!r}."
             hint = own_way

@@ -47,11 +47,15 @@ class Login(NamedTuple):
             message = f"{flags} only for HOST:PORT. A topology file has its own login settings."
             example = "set the login in the topology file, as in 'auth: {username: NAME, password_env: NAME}'"
             raise usage_error(message, example)
-        if self.password_env is not None and not re.fullmatch(r"[A-Za-z_]\w*", self.password_env, re.ASCII):
+        if self.password_env is not None and not _is_variable_name(self.password_env):
             # Do not echo the value, which may be the password itself.
             hint = "give the name without '$'" if self.password_env.startswith("$") else None
             message = "--password-env must be the name of an environment variable."
             raise UsageError.of("topology-invalid-value", message, hint=hint)
+
+
+def _is_variable_name(text: str) -> bool:
+    return re.fullmatch(r"[A-Za-z_]\w*", text, re.ASCII) is not None
 
 
 def parse_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:
@@ -72,7 +76,10 @@ def parse_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:
 
 
 def _has_valid_bus_port(node: Node) -> bool:
-    return bool(node.bus_port) or node.port + BUS_OFFSET <= MAX_PORT
+    if node.bus_port:
+        return True
+    default_bus_port = node.port + BUS_OFFSET
+    return default_bus_port <= MAX_PORT
 
 
 def load_generated(text: str, file: str, option: str = "") -> Topology:

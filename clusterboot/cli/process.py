@@ -76,9 +76,9 @@ def open_streams() -> None:
     A stream is closed after `>&-`, for example, and Python then sets it to None. Writing to a closed stdout
     still fails, as it does in other programs.
     """
-    # In the order of their descriptors. A replacement for stdout is read-only, so that writing to it fails.
-    streams = {"stdin": os.O_RDONLY, "stdout": os.O_RDONLY, "stderr": os.O_WRONLY}
-    for fd, (name, flags) in enumerate(streams.items()):
+    # A replacement for stdout is read-only, so that writing to it fails.
+    streams = ((0, "stdin", os.O_RDONLY), (1, "stdout", os.O_RDONLY), (2, "stderr", os.O_WRONLY))
+    for fd, name, flags in streams:
         try:
             os.fstat(fd)
         except OSError:
@@ -156,7 +156,8 @@ def is_reader_gone() -> bool:
     # macOS reports a closed pipe only if POLLOUT is requested. It returns POLLNVAL for files that it cannot
     # poll, which in older versions includes /dev/null (poll_nocancel in sys_generic.c).
     poller.register(sys.stdout, select.POLLOUT)
-    return any(event & (select.POLLERR | select.POLLHUP) for _, event in poller.poll(0))
+    pipe_closed = select.POLLERR | select.POLLHUP
+    return any(event & pipe_closed for _, event in poller.poll(0))
 
 
 def stop_signals() -> tuple[signal.Signals, ...]:

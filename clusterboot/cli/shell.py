@@ -158,9 +158,9 @@ class Shell:
                 failure["changed"] |= self.changed
                 self.print_document(failure)
             except ClusterbootError as error:
-                # Drop duplicates: the command may have failed with this same error.
-                distinct = dict.fromkeys([*problems, *error.problems])
-                self._print_errors(list(distinct))
+                # The command may have failed with this same error.
+                without_duplicates = list(dict.fromkeys([*problems, *error.problems]))
+                self._print_errors(without_duplicates)
         else:
             self._print_errors(problems)
         return worst_exit(problem.exit for problem in problems)
@@ -229,8 +229,7 @@ def _error_line(problems: Sequence[Document]) -> str:
     """Return a document's first problem as one line, with a count of the remaining problems."""
     first, *others = problems
     place = ":".join(str(first[key]) for key in ("file", "line", "column") if first[key] is not None)
-    # Any further lines quote a server log.
-    message = first["message"].strip("\n").partition("\n")[0]
+    message, _, _quoted_server_log = first["message"].strip("\n").partition("\n")
     if place:
         message = f"{place}: {message}"
     line = f"error: {words.sanitize(message, words.MAX_MESSAGE)} [{first['code']}]"
@@ -244,7 +243,8 @@ def _loggable_arguments(arguments: Sequence[str]) -> Sequence[str]:
         if word == "--":
             break
         if word.startswith("-") or os.path.isfile(word):  # noqa: PTH113
-            loggable.append(word.partition("=")[0])
+            name, _, _value = word.partition("=")
+            loggable.append(name)
     return loggable
 
 

@@ -23,8 +23,10 @@ from clusterboot.topology import MAX_NODES, Auth, Node, Topology
 from clusterboot.topology.address import AddressError, parse
 
 # A Path keeps only one of a URL's two slashes.
-_SERVER_URL = re.compile(r"(redis|valkey)s?:/|[^/]+:\d+/\d+$")
-_FILE_URL = re.compile(r"[a-z][a-z\d]+:/")
+_SERVER_SCHEME = r"(redis|valkey)s?:/"  # rediss://host
+_ADDRESS_WITH_DATABASE = r"[^/]+:\d+/\d+$"  # 10.0.0.9:6379/2
+_SERVER_URL = re.compile(f"{_SERVER_SCHEME}|{_ADDRESS_WITH_DATABASE}")
+_FILE_URL = re.compile(r"[a-z][a-z\d]+:/")  # s3://bucket/dump.rdb
 
 
 class SourceAccess(NamedTuple):

@@ -44,7 +44,8 @@ class TimeLimits(NamedTuple):
         """Return the time limit: `timeout` if given, or one second per node (at least 60) plus `wait`."""
         if self.timeout is not None:
             return self.timeout
-        return max(60.0, len(topology.all_nodes)) + self.wait
+        one_second_per_node = len(topology.all_nodes)
+        return max(60.0, one_second_per_node) + self.wait
 
 
 class Access(NamedTuple):
@@ -165,9 +166,12 @@ async def open_fleet(
     deadline = None
     if seconds is not None:
         # Expire before the run's deadline, so that the run can still name the nodes that did not answer.
-        connecting = seconds - min(_MARGIN_SHARE * seconds, _MAX_MARGIN_SECONDS)
-        earliest = clock() + min(connecting, _MIN_CONNECT_SECONDS)
-        deadline = max(start + connecting, earliest)
+        margin = min(_MARGIN_SHARE * seconds, _MAX_MARGIN_SECONDS)
+        connect_seconds = seconds - margin
+        planned_deadline = start + connect_seconds
+        guaranteed_seconds = min(connect_seconds, _MIN_CONNECT_SECONDS)
+        earliest_deadline = clock() + guaranteed_seconds
+        deadline = max(planned_deadline, earliest_deadline)
     fleet = Fleet(access.topology, access.credential, deadline, on_exchange)
     try:
         yield fleet

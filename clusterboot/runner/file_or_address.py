@@ -8,21 +8,25 @@ from pathlib import Path
 
 from clusterboot.errors import usage_error
 
+_UP_TO_LAST_LETTER = r"(?:[^/]*[A-Za-z])?"
+_UP_TO_COLON = r"[^A-Za-z/:：]*[:：]"  # the colon may be a full-width one
+_PORT_WITHOUT_LETTERS = r"[^A-Za-z/\d]*\d[^A-Za-z/]*"  # at least one digit
+_NO_YAML_SUFFIX = r"(?<!\.yaml)(?<!\.yml)"
 # The arguments that count as addresses. Anything else that contains a / is a file. Adjacent parts of each
 # pattern do not overlap, so matching takes linear time.
 _ADDRESS_FORMS = (
-    # Anything that ends in a port.
-    r"(?:[^/]*[A-Za-z])?[^A-Za-z/:：]*[:：][^A-Za-z/\d]*\d[^A-Za-z/]*",
+    # Anything that ends in a port: redis-1:6379, or 10.0.0.1:7001-7006.
+    _UP_TO_LAST_LETTER + _UP_TO_COLON + _PORT_WITHOUT_LETTERS,
     # login@host:port and user:password@host, even with a /, because a password may contain one.
     r".*@[\w.-]+:\d+",
-    r"[^/:]*:[^@]*@.*(?<!\.yaml)(?<!\.yml)",
-    # An IP address without a port.
+    r"[^/:]*:[^@]*@.*" + _NO_YAML_SUFFIX,
+    # An IP address without a port: 10.0.0.1.
     r"(\d+\.){3}[^A-Za-z/]+",
     # A URL. Path keeps only one of its two slashes.
     r"\w{2,}:/.*",
-    # An address from CLUSTER NODES that includes a hostname.
+    # An address from CLUSTER NODES that includes a hostname: 10.0.0.1:6379@16379,redis-1.
     r"[^/]*:\d+@\d+,.*",
-    # An address followed by a client's options, which may include a password.
+    # An address followed by a client's options, which may include a password: redis-1:6379,password=x.
     r"[^/]*:\d+[\s,?].*",
 )
 _ADDRESS = "|".join(_ADDRESS_FORMS)

@@ -59,7 +59,8 @@ def call(
     from clusterboot.core import call as operation
 
     _check_command(user_command)
-    if [primaries, replicas, bool(nodes)].count(True) > 1:
+    given_selectors = [selector for selector in (primaries, replicas, nodes) if selector]
+    if len(given_selectors) > 1:
         raise usage_error("--primaries, --replicas and --node cannot be combined.", "use only one of them")
     role = None
     if primaries:
@@ -116,7 +117,8 @@ def _print_result(shell: Shell, result: CallResult, command: Sequence[str]) -> N
         if not shell.json:
             shell.fail("call", result.errors)
     elif name == ["CONFIG", "SET"]:
-        settings = command[2::2]  # names and values alternate after CONFIG SET
+        names_and_values = command[len(name) :]
+        settings = names_and_values[::2]
         temporary = any(setting.lower() in _TEMPORARY_SETTINGS for setting in settings)
         rewrite = "" if temporary else "; CONFIG REWRITE makes it permanent"
         shell.note(f"this change lasts until a server restarts{rewrite}")
@@ -130,7 +132,8 @@ def _check_command(command: Sequence[str]) -> None:
     if not command:
         raise usage_error("no command was given.", "put it after '--': clusterboot call FILE -- PING")
     full_name = command_name([word.upper() for word in command])
-    if " " in command[0] or full_name.count(" ") > 1:  # a name has at most two words, as in CONFIG GET
+    name_words = full_name.split(" ")
+    if " " in command[0] or len(name_words) > 2:  # a name has at most two words, as in CONFIG GET
         message = "several words of the command are in one pair of quotes."
         raise usage_error(message, "omit the quotes: clusterboot call FILE -- CLUSTER INFO")
     has_password = mask_password(command[0]) != command[0]

@@ -201,7 +201,8 @@ def _check_options(given: Set[str]) -> None:
     """Raise UsageError for options that contradict each other."""
     nodes = ("--from", "--nodes", "node arguments", "--local")
     secrets = ("--ask-pass", "--password-env", "--password-file")
-    for group in (nodes, secrets, ("--from", "--replicas")):
+    replica_counts = ("--from", "--replicas")
+    for group in (nodes, secrets, replica_counts):
         conflicting = [name for name in group if name in given]
         if len(conflicting) > 1:
             raise usage_error(f"{join_words(conflicting)} cannot be combined.", "use only one of them")
@@ -246,17 +247,21 @@ def _new_text(
     from clusterboot.topology.writer import starter_yaml
 
     if addresses:
-        entries = [entry for text in addresses for entry in split_list(text)]
+        entries: list[str] = []
+        for text in addresses:
+            entries.extend(split_list(text))
     elif local == 1:
         entries = [f"127.0.0.1:{_LOCAL_PORT}"]
     else:
-        entries = [f"127.0.0.1:{_LOCAL_PORT}-{_LOCAL_PORT + local - 1}"]
+        last_port = _LOCAL_PORT + local - 1
+        entries = [f"127.0.0.1:{_LOCAL_PORT}-{last_port}"]
     nodes = parse_nodes(entries, prefix)
     # Fewer than 6 nodes get no replicas by default, because surviving the loss of a primary requires three
     # primaries, each with a replica.
     if replicas is None:
         replicas = 1 if len(nodes) >= 6 else 0
-    primaries = len(nodes) // (1 + replicas)
+    nodes_per_shard = 1 + replicas
+    primaries = len(nodes) // nodes_per_shard
     spare = _spare_address(nodes)
     return starter_yaml(entries, security.auth, security.tls, replicas, spare, primaries)
 
@@ -295,8 +300,10 @@ def _describe_cluster(
     async def look(fleet: Fleet) -> tuple[Topology, tuple[Problem, ...]]:
         answers = await discover(seed, fleet, access.deadline.remaining())
         topology = describe_cluster(answers)
-        views = Views({view.name: view for _, view in answers.values()})
-        clones = await find_clones(fleet, topology, views)
+        views = {}
+        for _endpoint, view in answers.values():
+            views[view.name] = view
+        clones = await find_clones(fleet, topology, Views(views))
         return topology, clones
 
     with reword_for_options(_HINTS):

@@ -97,9 +97,11 @@ def migrate(
     login = Login(username, password_env)
     discard = existing is not None
     paths = [source]
+    uses_target = False
     if target is not None and not undo:
         paths.append(target)
-    check_live_arguments(paths, login, target_is_file=len(paths) > 1)
+        uses_target = True
+    check_live_arguments(paths, login, target_is_file=uses_target)
     if undo:
         has_migration_options = dry_run or discard or bool(user_command)
         if has_migration_options:
@@ -158,7 +160,8 @@ def _check_cutover(
     if user_command:
         # Find a broken command now. It runs after the cutover, when the source already refuses writes.
         check_interpreter(find_command(user_command[0]))
-    can_ask = sys.stdin.isatty() and STDIN not in (str(source), str(target))
+    topology_from_stdin = STDIN in (str(source), str(target))
+    can_ask = sys.stdin.isatty() and not topology_from_stdin
     if must_ask and not can_ask:
         message = "'migrate' asks before it cuts over, but there is no terminal."
         raise usage_error(message, "add --yes to cut over as soon as the target is ready")
@@ -373,4 +376,6 @@ async def _ask(question: str) -> str | None:
         if not line.endswith(b"\n"):
             with guard_stderr():
                 print(file=sys.stderr)
-    return line.decode(errors="replace").strip().lower() if line else None
+    if not line:
+        return None
+    return line.decode(errors="replace").strip().lower()

@@ -162,10 +162,14 @@ def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
         limit_only_stalls(access.deadline)
     topology = access.topology
     files = rdb_files([source for source in arguments.sources if not is_live(source)])
+
+    def find_when_needed(server: str) -> Iterator[Binary]:
+        yield find_server(server)
+
     # The server binary is looked up lazily in both cases, because a live source needs none.
     binaries: Iterator[Binary]
     if arguments.server:
-        binaries = map(find_server, [arguments.server])
+        binaries = find_when_needed(arguments.server)
     else:
         binaries = installed_servers(topology.servers.command, option="--server PATH")
     console = shell.console(stderr=True)
@@ -236,7 +240,8 @@ def _with_resume_command(problems: Sequence[Problem], resume: str) -> tuple[Prob
     # A problem may list the commands that change a setting, followed by the lines that set it back.
     fix = first.extra_lines[: len(commands)]
     undo = first.extra_lines[len(commands) :]
-    if fix and fix == commands:  # a temporary setting has to last until the resumed run is over
+    lists_commands_first = len(commands) > 0 and fix == commands
+    if lists_commands_first:  # a temporary setting has to last until the resumed run is over
         first = first._replace(extra_lines=(*fix, resume, *undo))
     first = first.with_resume_command(resume)._replace(commands=(*commands, resume))
     return (first, *others)

@@ -148,9 +148,9 @@ def _fail(shell: Shell, error: ClusterbootError, restarter: _Restarter) -> Exit:
     so_far = error.partial_result
     if not restarter.begun or not isinstance(so_far, RollResult):
         raise error
-    restarted = sum(step.kind == "restart" for step in so_far.steps)
-    if restarted:
-        shell.note(f"{count_of(restarted, 'node')} restarted so far")
+    restarts = [step for step in so_far.steps if step.kind == "restart"]
+    if restarts:
+        shell.note(f"{count_of(len(restarts), 'node')} restarted so far")
     first, *others = error.problems
     problems = (first.with_resume_command(restarter.resume_command), *others)
     return shell.fail("roll", problems, render.json.roll(so_far, problems))

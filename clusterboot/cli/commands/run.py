@@ -100,7 +100,8 @@ def run(
             raise usage_error("no command was given.", "put it after '--': clusterboot run -- pytest -q")
         guardian_client.find_command(user_command[0])  # raises if it cannot be run
         cluster = new_cluster()
-        seconds = timeout or max(60.0, len(cluster.topology.nodes))
+        one_second_per_node = len(cluster.topology.nodes)
+        seconds = timeout or max(60.0, one_second_per_node)
         set_output_timeout(Deadline(seconds).remaining)
         with cluster:
             _note_ignored(shell, cluster)

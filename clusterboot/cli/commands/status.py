@@ -128,7 +128,9 @@ def _print_result(shell: Shell, result: StatusResult, *, strict: bool) -> Exit:
     if strict:
         findings = (problem for problem in result.warnings if problem.kind is not Kind.NOT_PERMITTED)
         counted = [problem for problem in findings if not words.is_note(problem)]
-    exit_status = Exit.MISSING if counted and result.exit is Exit.DONE else result.exit
+    exit_status = result.exit
+    if counted and exit_status is Exit.DONE:
+        exit_status = Exit.MISSING
     shell.warn(result.warnings)
     shell.show(
         document=lambda: render.json.status(result, exit_status),

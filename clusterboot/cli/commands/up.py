@@ -181,7 +181,8 @@ def _check_stop_command(command: Sequence[str], topology: Topology) -> None:
     # The program must exist even if no node is retiring, so any node stands in then.
     samples = retiring or [topology.nodes[0]]
     for node in samples:
-        find_command(argv(node)[0])  # raises if it cannot be run
+        program = argv(node)[0]
+        find_command(program)  # raises if it cannot be run
     raise_problems(shared_command_refusals(argv, retiring, topology.nodes))
 
 
@@ -226,7 +227,11 @@ def _start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
         healed = run_async(access.with_fleet(heal, on_exchange=shell.on_exchange))
         shell.warn(healed.warnings)
         shell.note("healed the cluster, because servers were down after a fault")
-    passwords = {name: password for name, (_, password) in credentials.items() if password is not None}
+    passwords = {}
+    for name, credential in credentials.items():
+        _username, password = credential
+        if password is not None:
+            passwords[name] = password
     result = spawn(topology, file=file, timeout=deadline.remaining(), passwords=passwords, check=check)
     if result.certificates:
         created = join_words([str(certificate) for certificate in result.certificates])
