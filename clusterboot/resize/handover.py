@@ -38,13 +38,14 @@ async def check_users(
     users = users_by_node(acl_lists)
     nodes = {node.name: node for node in topology.nodes}
     faults = []
+    users_by_source: dict[str, list[str]] = {}
     for source, target in pairs:
         if source not in users or target not in users:
             continue  # `setup_warnings` has a note on such nodes
         for user, fault in locked_out(users[source], users[target]).items():
             if user not in declared_users((nodes[source], nodes[target])):
                 faults.append((source, target, user, fault))
-    users_by_source = group_pairs((source, user) for source, _, user, _ in faults)
+                users_by_source.setdefault(source, []).append(user)
     in_use = await users_in_use(fleet, users_by_source, warn)
     refusals: dict[tuple[str, str], Problem] = {}
     for source, target, user, fault in faults:
@@ -89,7 +90,9 @@ async def index_warnings(fleet: Asker, views: Views, steps: Iterable[object]) ->
     warnings = list(rejection_notes({name: [reply] for name, reply in replies.items()}))
     sources_by_target = group_pairs((target, source) for source, target in pairs)
     for target, sources in sources_by_target.items():
-        needed = {index for source in sources for index in as_strings(replies[source])}
+        needed: set[str] = set()
+        for source in sources:
+            needed.update(as_strings(replies[source]))
         target_reply = replies.get(target)  # None if the target has no search module
         missing = sorted(needed.difference(as_strings(target_reply)))
         if missing and not isinstance(target_reply, Rejected):

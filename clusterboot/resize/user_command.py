@@ -16,8 +16,16 @@ from clusterboot.topology import Node
 from clusterboot.wire.ask import poll_while
 
 _PLACEHOLDERS = ("host", "port", "name", "zone")
-# A word in braces, other than a shell's ${word}, curl's %{word} or a template's {{word}}.
-_BRACED_WORD = re.compile(r"(?<![$%{])\{( ?[A-Za-z_]{1,12} ?)\}")
+# A word in braces, such as {host} or { prot }.
+_BRACED_WORD = re.compile(
+    r"""
+    (?<![$%{])  # not a shell's ${word}, curl's %{word} or a template's {{word}}
+    \{
+    ( [ ]? [A-Za-z_]{1,12} [ ]? )  # the word, with at most one space on each side
+    \}
+    """,
+    re.VERBOSE,
+)
 _TERMINATE_SECONDS = 0.2
 # Runs a command and exits with its status. If a signal killed it, the status is 128 + n, as in a shell.
 _WRAPPER_SCRIPT = """
@@ -45,7 +53,7 @@ def check_placeholders(command: Sequence[str], fields: Sequence[str] = _PLACEHOL
         else:
             *others, last = (_in_braces(field) for field in fields)
             hint = f"use {', '.join(others)} or {last}"
-        raise usage_error(f"{{{word}}} in the command is not a placeholder.", hint)
+        raise usage_error(f"{_in_braces(word)} in the command is not a placeholder.", hint)
 
 
 def _in_braces(word: str) -> str:

@@ -145,8 +145,10 @@ class WindowCopy:
             if not listed and not unlisted:
                 return
             if listed and rounds >= _MAX_ROUNDS:
-                first_slot = min(slot for keys_by_slot in listed.values() for slot in keys_by_slot)
-                raise NodeFailed(self._never_empty_problem(first_slot))
+                slots_with_keys: set[int] = set()
+                for keys_by_slot in listed.values():
+                    slots_with_keys.update(keys_by_slot.keys())
+                raise NodeFailed(self._never_empty_problem(min(slots_with_keys)))
             databases |= unlisted
 
     def _listings(self, databases: Iterable[int]) -> list[Command]:

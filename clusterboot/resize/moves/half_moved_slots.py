@@ -99,8 +99,10 @@ async def finish_slots(
     keys = await _count_unsettled_keys(fleet, views, unserved_keys)
     todo = plan_settlement(views, keys, mover.merge.nodes)
     raise_problems(todo.problems)
-    with_keys = Slots.from_numbers(slot for counts in keys.values() for slot in counts)
-    served_without_keys = served - with_keys
+    slots_with_keys: list[int] = []
+    for counts_by_slot in keys.values():
+        slots_with_keys += counts_by_slot.keys()
+    served_without_keys = served - Slots.from_numbers(slots_with_keys)
     raise_problems([ownerless_slots_problem(todo.add_slots, served_without_keys)])
     for give in todo.add_slots:
         await _assign_slots(fleet, views, views[give.node], give.slots)
@@ -241,10 +243,10 @@ async def drop_leftover(fleet: Asker, views: Views, leftover: Leftover, mover: M
     """Delete the keys of `leftover`. Returns the slots in which a key has to stay, with the reason."""
     node = views[leftover.node]
     valid_on = [views[name] for name in leftover.valid_on]
-    outdated = False
+    is_outdated = False
     if not node.me.importing:
-        outdated = await _is_stale_replica(fleet, node, valid_on)
-    rescuer = None if outdated else mover  # outdated keys are deleted without merging or saving them
+        is_outdated = await _is_stale_replica(fleet, node, valid_on)
+    rescuer = None if is_outdated else mover  # outdated keys are deleted without merging or saving them
     stuck: dict[int, Problem] = {}
     # The slots have to be set to importing from some node. Avoid naming the owner, because if this run is
     # killed, the slots would look like an unfinished move.
@@ -316,7 +318,8 @@ async def _is_stale_replica(fleet: Asker, node: View, valid_on: Sequence[View]) 
     own, *others = await asyncio.gather(*queries)
     offset = to_int(own.get("master_repl_offset", ""))
     promoted_at = to_int(own.get("second_repl_offset", ""))
-    unchanged = offset + 1 == promoted_at
+    next_offset = offset + 1
+    unchanged = next_offset == promoted_at
     current_ids = [fields.get("master_replid") for fields in others]
     return unchanged and own.get("master_replid2", "") in current_ids
 

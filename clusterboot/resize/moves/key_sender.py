@@ -164,7 +164,10 @@ class KeySender:
         """Update the pace's key sizes for the slots that may have grown since they were measured."""
         pace = self.pace
         grown = {slot: keys for slot, keys in listed.items() if pace.may_have_grown(slot, len(keys))}
-        sizes = await self._sizes(database, [key for keys in grown.values() for key in keys])
+        keys_to_measure: list[str] = []
+        for keys in grown.values():
+            keys_to_measure += keys
+        sizes = await self._sizes(database, keys_to_measure)
         for slot, keys in grown.items():
             average = sum(sizes.get(key, 0) for key in keys) / len(keys)
             pace.key_bytes[slot] = max(average, pace.key_bytes.get(slot, 0))

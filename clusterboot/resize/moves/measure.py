@@ -236,17 +236,24 @@ async def job_login_problem(fleet: Asker, source: View, target: View, failure: s
 
 async def _database_refusals(fleet: Asker, pairs: Sequence[tuple[View, View]], views: Views) -> list[Problem]:
     """Return a refusal for each target that lacks a database in which one of its sources has keys."""
-    by_last_database = sorted(pairs, key=lambda pair: pair[0].highest_database)
+
+    def highest_source_database(pair: tuple[View, View]) -> int:
+        source, _ = pair
+        return source.highest_database
+
     # For each target, check only the source that uses the highest database. A target that has this database
     # has all lower ones too.
     sources: dict[str, View] = {}
-    for source, target in by_last_database:
+    for source, target in sorted(pairs, key=highest_source_database):
         if source.highest_database > 0:
             sources[target.name] = source  # replaces any source with a lower database
     needed = databases_needed(views.values())
     checks = (_databases(fleet, source, views[name], needed) for name, source in sources.items())
     refusals_by_target = await asyncio.gather(*checks)
-    return [problem for refusals in refusals_by_target for problem in refusals]
+    problems: list[Problem] = []
+    for refusals in refusals_by_target:
+        problems += refusals
+    return problems
 
 
 async def _databases(fleet: Asker, source: View, target: View, needed: int) -> list[Problem]:

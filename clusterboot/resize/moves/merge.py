@@ -57,7 +57,9 @@ async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -
             return False
         if disk.may_have_received_keys or gave_up:
             return False
-        return bool(view.me.importing) or view.version.major >= 7
+        if view.me.importing:
+            return True
+        return view.version.major >= 7
 
     candidates = []
     for view in views.primaries:

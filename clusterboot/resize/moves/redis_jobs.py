@@ -71,7 +71,9 @@ class TaskWindow(Window):
     async def start(self) -> None:
         """Start the task, unless it is already running."""
         self._losses = TargetLosses(self.source, self.target, self.slots)
-        bounds = [str(end) for pair in self.slots.ranges for end in pair]
+        bounds: list[str] = []
+        for low, high in self.slots.ranges:
+            bounds += [str(low), str(high)]
         command = (*_MIGRATION, "IMPORT", *bounds)
 
         async def try_start() -> NodeFailed | None:

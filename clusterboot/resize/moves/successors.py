@@ -193,7 +193,7 @@ class Successors:
         except NodeFailed:
             return True
         fields = parse_fields(*replies)
-        has_restarted = fields.get("run_id", view.run_id) != view.run_id
+        has_restarted = "run_id" in fields and fields["run_id"] != view.run_id
         return has_restarted or fields.get("role") != "master"
 
     async def _wait_for_successor(

@@ -35,7 +35,8 @@ class TargetLosses:
         """Update the counts from an INFO reply."""
         fields = defaultdict(str, parse_fields(info))
         counts = {name: to_int(fields[name]) for name in (_ERRORS, _EVICTED)}
-        previous = self._last or counts  # the first INFO only sets the baseline
+        is_first_info = not self._last
+        previous = counts if is_first_info else self._last  # the first INFO only sets the baseline
         self._last = counts
         delta = {}
         for name, count in counts.items():

@@ -68,7 +68,9 @@ class JobWindow(Window):
 
     async def start(self) -> None:
         """Start the job, unless it is already running."""
-        bounds = [str(end) for pair in self.slots.ranges for end in pair]
+        bounds: list[str] = []
+        for low, high in self.slots.ranges:
+            bounds += [str(low), str(high)]
         command = ("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", *bounds, "NODE", self.target.id)
         was_running = False
 
@@ -252,8 +254,12 @@ class ValkeyPace(JobPace):
         """Start with a job that is short even on a slow host or with large values."""
         keys_by_bytes = max(1, self._MANY_BYTES // self.average_key_bytes(source))
         many_keys = min(self._MANY_KEYS, keys_by_bytes)
-        # This compares keys per slot, without dividing by a slot count that may be 0.
-        needs_large_jobs = source.key_count * self._SMALL_SLOTS > many_keys * len(source.me.slots)
+        slot_count = len(source.me.slots)
+        if slot_count:
+            keys_per_small_job = source.key_count * self._SMALL_SLOTS / slot_count
+            needs_large_jobs = keys_per_small_job > many_keys
+        else:
+            needs_large_jobs = source.key_count > 0
         if needs_large_jobs:
             self._max_slots = SLOT_COUNT
             self._ideal_pause = self._LARGE_JOB_PAUSE

@@ -46,8 +46,9 @@ async def resolve_disputes(fleet: Asker, actor: Actor, names: Collection[str]) -
 async def _check_claims(fleet: Asker, owner: View, disputed: Slots, views: Views) -> None:
     """Raise NodeFailed if a node in another shard claims, or has keys in, any of `owner`'s slots."""
     for other in views.values():
-        if owner.id in (other.id, other.me.primary_id):
-            continue  # it is in the owner's shard
+        is_in_owners_shard = other.id == owner.id or other.me.primary_id == owner.id
+        if is_in_owners_shard:
+            continue
         at_risk = other.me.slots & owner.me.slots
         # There is no way to count the keys that a replica hides.
         hides_keys = other.me.is_replica and other.hides_unowned_keys

@@ -8,6 +8,7 @@ state either rejects or runs without changing anything.
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import chain
 
 from clusterboot.core.goal.examine import Goal
 from clusterboot.core.goal.stages import balances_by_contents
@@ -63,7 +64,7 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
     """Yield (node, probe) for each command needed. `unserved` means that clients cannot reach some keys."""
     stages = goal.stages
     views = goal.views
-    steps = [step for stage in stages for step in stage]
+    steps = list(chain(*stages))
     kinds = {type(step) for step in steps}
     detaches = [step for step in steps if isinstance(step, Detach)]
     measured = balances_by_contents(run.topology, views)

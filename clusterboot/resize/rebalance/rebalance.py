@@ -294,7 +294,8 @@ class Rebalance(NoRebalance):
             run.exit_stack.callback(self._unserved_task.cancel)
             unserved_keys = {}  # with None, `_settle` would count them right now
         goal = await self._settle(goal, unserved_keys)
-        self._mover.joined = frozenset(name for name, view in goal.views.items() if len(view.peers) == 1)
+        knowing_only_themselves = (name for name, view in goal.views.items() if len(view.peers) == 1)
+        self._mover.joined = frozenset(knowing_only_themselves)
         return goal
 
     async def _count_unserved_later(self, views: Views) -> Mapping[str, int]:

@@ -130,9 +130,10 @@ def _split_members(run: Run, steps: Iterable[Step]) -> tuple[list[Leaver], list[
     """Return the members that `steps` remove, and the names of the others, which may retire later."""
     ids = {step.id for step in steps if isinstance(step, Forget | Reset)}
     leavers = [leaver for leaver in run.members.leaving.leavers if leaver.id in ids]
-    leavers.sort(key=lambda leaver: leaver.node is None)  # the running ones first
+    not_running = [leaver for leaver in leavers if leaver.node is None]
     names = {leaver.name for leaver in leavers}
-    return leavers, [name for name in run.names if name not in names]
+    staying = [name for name in run.names if name not in names]
+    return _running_leavers(leavers) + not_running, staying
 
 
 async def _look_and_check(fleet: Asker, staying: Sequence[str], leavers: Sequence[Leaver]) -> Look:

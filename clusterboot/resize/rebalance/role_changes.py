@@ -396,7 +396,8 @@ async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str
         if "myself" not in line:
             continue
         words = line.split(" ")  # ID, address, flags, the primary's ID, and more
-        if len(words) < 4 or words[3] != primary.id:
+        primary_id = words[3] if len(words) > 3 else None
+        if primary_id != primary.id:
             return f"it does not follow {step.primary}", "elsewhere", [0]
     if fields.get("master_link_status") == "up" and not isinstance(nodes, Rejected):
         return None, "done", []

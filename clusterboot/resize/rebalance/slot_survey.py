@@ -138,7 +138,8 @@ async def describe_top_key(
                     size = candidate_size
             if contents.by != "memory" and key:
                 break  # any key will do
-    if contents.by == "memory" and size > contents.memory[slot] / 10:
+    is_big_part_of_slot = contents.by == "memory" and size > contents.memory[slot] / 10
+    if is_big_part_of_slot:
         return f"its biggest key is {key[:_MAX_KEY_CHARS]!r} ({size / 1e6:,.1f} MB)"
     return f"one of its keys is {key[:_MAX_KEY_CHARS]!r}" if key else ""
 

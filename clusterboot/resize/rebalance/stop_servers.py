@@ -112,7 +112,9 @@ class RetiredServers:
         """
         run = self._run
         groups = self._groups()
-        due = [name for group in groups for name in group]
+        due: list[str] = []
+        for group in groups:
+            due += group
         leavers = (leaver for leaver in run.members.leaving.leavers if leaver.name in disks)
         addresses = {leaver.name: leaver.node.address for leaver in leavers if leaver.node}
         for name in disks:
@@ -198,7 +200,7 @@ async def _why_not_stopped(fleet: Asker, before: View, until: float) -> str | No
         try:
             replies = await fleet.ask(before.name, ("INFO", "server"))
             fields = parse_fields(*replies)
-            if fields.get("run_id", before.run_id) != before.run_id:
+            if "run_id" in fields and fields["run_id"] != before.run_id:
                 return _RESTARTED
             down = False
         except NodeFailed as failed:

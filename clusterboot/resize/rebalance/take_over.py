@@ -390,9 +390,10 @@ class TakeoverStage:
             if view.id in retired and name not in listed.names:
                 node = retired[view.id].node or Node(name, host=view.ip, port=view.me.port)
                 leaving[name] = node._replace(name=name)
-        gone = {
-            node_id: entry.name for node_id, entry in retired.items() if node_id not in members.name_by_id
-        }
+        gone: dict[str, str] = {}
+        for node_id, entry in retired.items():
+            if node_id not in members.name_by_id:
+                gone[node_id] = entry.name
         gone |= self._gone
         nodes = (*listed.nodes, *leaving.values())
         topology = listed._replace(nodes=nodes, leaving=frozenset(leaving), gone=frozenset(gone))

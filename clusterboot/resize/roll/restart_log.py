@@ -55,8 +55,11 @@ class RestartLog:
         before, after = self._unchecked
         self._unchecked = None
         lost = restarts.lost_users(before, after)
-        wanted = dict.fromkeys(members, lost) if lost else {}  # every member is checked for the lost users
-        in_use = await users_in_use(self._fleet, wanted, self.warnings.add)
+        users_by_member = {}
+        if lost:
+            for member in members:
+                users_by_member[member] = lost
+        in_use = await users_in_use(self._fleet, users_by_member, self.warnings.add)
         all_in_use = self._own_users.union(*in_use.values())
         needed = sorted(user for user in lost if user in all_in_use)
         unused = [user for user in lost if user not in needed]

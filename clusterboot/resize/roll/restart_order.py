@@ -73,8 +73,9 @@ def plan_restarts(topology: Topology, views: Views, done: Collection[str]) -> tu
     shards: dict[str, list[str]] = {view.name: [] for view in views.primaries}
     for name, view in views.items():
         if view.me.is_replica:
-            # A replica whose primary is not among the views counts as a shard of its own.
-            primary = views.name_by_id.get(view.me.primary_id or "", name)
+            primary = views.name_by_id.get(view.me.primary_id or "")
+            if primary is None:
+                primary = name  # its primary is not among the views, so it counts as a shard of its own
             shards.setdefault(primary, []).append(name)
 
     def order(primary: str) -> tuple[bool, bool, int]:
@@ -188,7 +189,8 @@ def restart_refusals(
     blocked = []
     for name, least in affected.items():
         replica_count = replicas[primary_ids[name]]
-        if replica_count > 0 and replica_count - 1 < least:  # one replica is down while it restarts
+        replicas_during_restart = replica_count - 1
+        if replica_count > 0 and replicas_during_restart < least:
             blocked.append(name)
     if blocked:
         yield _writes_refusal(blocked, views)

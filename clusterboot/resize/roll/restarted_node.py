@@ -104,7 +104,8 @@ async def _why_not_back(fleet: Asker, before: View) -> tuple[Problem | None, int
             problem = problem.with_hint(server_steps=_SERVER_STEPS[problem.cause])
         return problem, 0
     fields = parse_fields(*replies)
-    if fields.get("run_id", before.run_id) == before.run_id:
+    has_restarted = "run_id" in fields and fields["run_id"] != before.run_id
+    if not has_restarted:
         message = f"{name} has not restarted: it is still the same process."
         hint = "check the command's output, and make sure that it restarts this server"
         return node_problem("not-restarted", message, name, hint=hint, kind=Kind.NOT_RESTARTED), 0

@@ -23,6 +23,9 @@ _ALIASES = {
     "lua-time-limit": "busy-reply-threshold",
 }
 _ROLE_SETTINGS = ("replicaof", "slaveof")
+# The first characters of the ACL rules that grant something.
+_KEY_AND_CHANNEL_SIGNS = "~%&"
+_COMMAND_SIGN = "+"
 _WIDEST_RULES = {"+": "+@all", "~": "~*", "%": "~*", "&": "&*"}
 _ACL_LIST = call_line(names=(), command="ACL LIST")
 
@@ -104,7 +107,9 @@ def lost_user_problem(node: str, user: str, fault: Lockout) -> Problem:
 def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
     """Yield the passwords and rules that the remaining users have lost. Clients may or may not need them."""
     # Each version prints the rules for commands in its own way.
-    signs = "~%&+" if _same_version(before, after) else "~%&"
+    signs = _KEY_AND_CHANNEL_SIGNS
+    if _same_version(before, after):
+        signs += _COMMAND_SIGN
     remaining = before.users.keys() & after.users.keys()
     remaining -= lost_users(before, after).keys()
     for name in sorted(remaining):
@@ -125,7 +130,9 @@ def loss_warnings(before: Setup, after: Setup, users: Sequence[str]) -> dict[str
     """Return warnings about the changes that are rarely intended, by what was lost. `users` were lost."""
     node = before.view.name
     # The command that restores each loss.
-    losses = dict.fromkeys(_partial_losses(before, after), "ACL SETUSER")
+    losses: dict[str, str] = {}
+    for loss in _partial_losses(before, after):
+        losses[loss] = "ACL SETUSER"
     if users:
         losses[f"the login of {name_users(users)}"] = "ACL SETUSER"
     old = persistence_of(before.settings)

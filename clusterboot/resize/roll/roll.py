@@ -243,8 +243,10 @@ async def _check_steps(
     # that setting is in use, so assume that all of those replicas are required.
     needed = {}
     for name, view in views.items():
-        good_replicas = view.info.get("min_slaves_good_slaves", "")
-        needed[name] = to_int(view.config.get("min-replicas-to-write", good_replicas))
+        if "min-replicas-to-write" in view.config:
+            needed[name] = to_int(view.config["min-replicas-to-write"])
+        else:
+            needed[name] = to_int(view.info.get("min_slaves_good_slaves", ""))
     problems = list(restart_order.restart_refusals(steps, views, needed, request.topology.nodes))
     failovers = ((step.node, ("CLUSTER", "FAILOVER")) for step in steps if isinstance(step, Failover))
     # INFO is needed to tell a restarted process from the old one.

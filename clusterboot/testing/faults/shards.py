@@ -144,7 +144,11 @@ def has_followed(replica: View) -> bool:
     """Return whether a replica has been in sync since it started. If not, its keys may be of any age."""
     down = replica.info.get("master_link_down_since_seconds", "0")
     # For a link that was never up, Redis 6.2 reports the seconds since 1970, and later versions -1.
-    return down.isdigit() and to_int(down) <= replica.uptime + 1
+    was_never_up = down == "-1"
+    if was_never_up or not down.isdigit():
+        return False
+    max_seconds_since_start = replica.uptime + 1
+    return to_int(down) <= max_seconds_since_start
 
 
 def will_be_replaced(views: Views, primary_id: str) -> bool:

@@ -90,7 +90,9 @@ async def _plan_move(cluster: LocalCluster, slot: int, to: str | None) -> tuple[
     if len(source.me.slots) == 1:
         raise impossible(f"slot {slot} is the last slot of {source.name}.", "move another slot to it first")
     # By default, prefer a primary with slots, because the replicas of one without cannot take over.
-    targets = importing or sorted(others, key=lambda view: not view.me.slots)
+    with_slots = [view for view in others if view.me.slots]
+    without_slots = [view for view in others if not view.me.slots]
+    targets = importing or (with_slots + without_slots)
     for target in targets:
         if wanted is None or wanted == target.name:
             return views, source, target
