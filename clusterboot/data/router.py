@@ -56,7 +56,9 @@ class Router:
         # If two nodes claim a slot, the higher epoch wins.
         for view in sorted(views.primaries, key=lambda view: view.me.epoch):
             for low, high in view.me.slots.ranges:
-                self.owners[low : high + 1] = [view.name] * (high + 1 - low)
+                end = high + 1
+                slot_count = end - low
+                self.owners[low:end] = [view.name] * slot_count
 
     async def ask(
         self, label: str, slots: Sequence[int], commands: Sequence[bytes | Pieces]

@@ -99,8 +99,9 @@ class Backlog:
             self._transaction.append((name, named))
         size = end - start
         for key in keys:
-            if size >= BIG_KEY_BYTES * len(keys):  # so big a command makes its keys big
-                self._sizes.setdefault(key, size // len(keys))
+            size_per_key = size // len(keys)
+            if size_per_key >= BIG_KEY_BYTES:  # so big a command makes its keys big
+                self._sizes.setdefault(key, size_per_key)
             if key in self._sizes or key in self.replayed:
                 plain_name, plain_words = writes.plain_form(name, words, key)
                 self._add_big(key, plain_name, plain_words, end)
@@ -137,7 +138,8 @@ class Backlog:
             self.cross_slot[label] += 1
 
     def _add_big(self, key: bytes, name: bytes, words: Words, offset: int) -> None:
-        if offset <= self.replayed.get(key, -1):
+        copied_at = self.replayed.get(key)
+        if copied_at is not None and offset <= copied_at:
             return  # its copy includes this command
         if name in writes.LIST_MOVES:
             self._add_move(key, words, offset)

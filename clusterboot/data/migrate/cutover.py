@@ -188,8 +188,9 @@ class Cutover:
                 slow_keys = following.slow_keys()
                 if sum(slow_keys.values()) <= ROUND_SHARE * max_pause:
                     await following.apply(paused=True)
-                    is_in_time = now() - start <= 2 * ROUND_SHARE * max_pause  # half of the pause is left
-                    if is_in_time:
+                    paused_for = now() - start
+                    two_rounds = 2 * ROUND_SHARE * max_pause
+                    if paused_for <= two_rounds:  # half of the pause is left
                         await self._fence_and_finish(following, max_pause + _FENCED_SECONDS)
                         return now() - start
             except BaseException:

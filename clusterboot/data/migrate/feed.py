@@ -76,10 +76,12 @@ class Feed:
         data = b"".join(self._chunks)
         self._chunks.clear()
         first_offset = self.parsed  # that of the first byte of `data`
-        while self._needed <= first_offset + len(data):
+        end_offset = first_offset + len(data)
+        while self._needed <= end_offset:
             position = self.parsed - first_offset
+            min_command_bytes = self._needed - self.parsed
             # Doubling keeps a huge command from being parsed again for each further word.
-            size = max(2 * (self._needed - self.parsed), _PARSE_BYTES)
+            size = max(2 * min_command_bytes, _PARSE_BYTES)
             piece = data[position : position + size]
             values, ends_in_piece, missing = parse_values(piece)
             commands = cast("list[list[bytes]]", values)

@@ -190,7 +190,9 @@ class Following:
         with source.session.rewording_errors():
             for view in reversed(source.owners):  # as in a restore, the first shard's code counts
                 latest = await with_fresh_info(source.session.fleet, view)
-                if to_int(latest.info.get("number_of_libraries", "1")):  # otherwise, no permission is needed
+                count = latest.info.get("number_of_libraries")
+                may_have_libraries = count is None or to_int(count) != 0
+                if may_have_libraries:  # otherwise, no permission is needed
                     libraries |= await read_libraries(source.session.fleet, view)
         if libraries == self._libraries:
             return

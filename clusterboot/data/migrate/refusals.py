@@ -238,7 +238,8 @@ def _lasting_keys(views: Iterable[View]) -> tuple[int, int]:
     text = ",".join(view.info.get("db0", "") for view in views)
 
     def total(field: str) -> int:
-        counts = re.findall(rf"\b(?:{field})=(\d{{1,19}})", text)
+        number = r"\d{1,19}"
+        counts = re.findall(rf"\b(?:{field})=({number})", text)  # as in "keys=7,expires=2"
         return sum(int(count) for count in counts)
 
     without_ttl = total("keys") - total("expires")

@@ -28,7 +28,10 @@ _REPLAYABLE = {
     b"XLEN": b"XADD XDEL XTRIM XACK XCLAIM XGROUP XSETID XDELEX XACKDEL",
     b"STRLEN": b"APPEND SETRANGE SETBIT BITFIELD",
 }
-LENGTH_COMMANDS = {name: length for length, names in _REPLAYABLE.items() for name in names.split()}
+LENGTH_COMMANDS: dict[bytes, bytes] = {}
+for _length_command, _names in _REPLAYABLE.items():
+    for _name in _names.split():
+        LENGTH_COMMANDS[_name] = _length_command
 _XADD_FLAGS = (b"NOMKSTREAM", b"KEEPREF", b"DELREF", b"ACKED")
 # Redis 6.2 can replicate a script itself, which may write to keys that it does not name.
 _SCRIPTS = (b"EVAL", b"EVALSHA")

@@ -58,12 +58,15 @@ async def _read_clock(fleet: Asker, name: str) -> Clock:
     start = 1000 * time.time()
     [reply] = await fleet.ask(name, ("INFO", "server"))
     fields = parse_fields(reply)
-    half_round_trip = abs(1000 * time.time() - start) / 2
+    end = 1000 * time.time()
+    half_round_trip = abs(end - start) / 2
     microseconds = to_int(fields.get("server_time_usec", ""))
     if not microseconds:  # the server does not tell its time
         return Clock(ahead=0, error=inf)
     # The server is taken to have read its clock halfway through the round trip.
-    ahead = microseconds / 1000 - start - half_round_trip
+    server_time = microseconds / 1000
+    ahead_of_start = server_time - start
+    ahead = ahead_of_start - half_round_trip
     return Clock(ahead=round(ahead), error=half_round_trip)
 
 

@@ -38,7 +38,8 @@ async def read_encodings(fleet: Asker, views: Iterable[View]) -> dict[str, int]:
         for setting in _SETTINGS:
             if setting in config:
                 value = to_int(config[setting])
-                lowest[setting] = min(value, lowest.get(setting, value))
+                if setting not in lowest or value < lowest[setting]:
+                    lowest[setting] = value
     return lowest
 
 

@@ -277,7 +277,8 @@ class Inventory:
         """Return the factor between the `measured` bytes of so many `keys` and what they really need."""
         # MEMORY USAGE omits the server's tables and only samples big values, so take the total from INFO.
         size = sum(data_size(origin.view.info) for origin in origins)
-        total = keys * size / max(1, keys + totals.outdated)  # without the share of the outdated keys
+        keys_in_info = max(1, keys + totals.outdated)
+        total = keys * size / keys_in_info  # without the share of the outdated keys
         if self._session.selection.is_partial:  # INFO also counts the other keys
             total = measured + keys * _TABLE_BYTES
         total += keys * _SLOT_INDEX_BYTES
@@ -290,7 +291,8 @@ class Inventory:
         return correction
 
     async def _add_libraries(self, origin: Origin) -> None:
-        if not to_int(origin.view.info.get("number_of_libraries", "1")):
+        count = origin.view.info.get("number_of_libraries")
+        if count is not None and to_int(count) == 0:
             return  # no libraries: skip the query, so that the user does not need FUNCTION permissions
         with origin.rewording_errors():
             incoming = await read_libraries(origin.fleet, origin.view)

@@ -155,11 +155,13 @@ class KeyChecks:
                 only_this_key = batch._replace(keys=[key], slots=[slot])
                 dumped = await only_this_key.values()
                 self._check_value_sizes(dumped)
-            if size * MAX_SECONDS_PER_BYTE > owner.node_timeout / 2:
+            worst_seconds = size * MAX_SECONDS_PER_BYTE
+            harmless_seconds = owner.node_timeout / 2
+            if worst_seconds > harmless_seconds:
                 name = key.decode(errors="surrogateescape")
                 with origin.rewording_errors():
                     cost = await measure_key(origin.fleet, origin.view.name, batch.database, name)
-                if cost.seconds > owner.node_timeout / 2:
+                if cost.seconds > harmless_seconds:
                     self._session.warn([_slow_key_warning(key, cost.seconds, owner)])
 
     def _check_value_sizes(self, values: Values) -> None:
@@ -189,6 +191,7 @@ def _big_key_refusal(key: bytes, size: int, limits: SizeLimits) -> Problem:
 def _slow_key_warning(key: bytes, seconds: float, owner: View) -> Problem:
     message = f"restoring the key {quoted_key(key)} may block {owner.name} for about {seconds:.1f} s, "
     message += f"and a node that is silent for {owner.node_timeout:g} s is failed over."
-    hint = f"set cluster-node-timeout to {1000 * ceil(2 * seconds + 1)} on all nodes for the restore, "
+    safe_seconds = ceil(2 * seconds + 1)
+    hint = f"set cluster-node-timeout to {1000 * safe_seconds} on all nodes for the restore, "
     hint += f"and back to {current_timeout(owner)} afterward"
     return warning("key-too-big", message, owner.name, hint=hint)

@@ -50,7 +50,10 @@ async def plan_libraries(
                 await _try_loading(session, view, name, library)
                 commands.setdefault(view.name, []).append(("FUNCTION", "LOAD", "REPLACE", library.script))
     if policy != "keep":
-        raise_problems(_conflict_refusal(name, other, nodes) for (name, other), nodes in blocked.items())
+        refusals = []
+        for (name, other), nodes in blocked.items():
+            refusals.append(_conflict_refusal(name, other, nodes))
+        raise_problems(refusals)
     for (name, other), nodes in blocked.items():
         message = f"the source's library {name} is not restored, because {nodes[0]} keeps its own library "
         message += f"{other}."

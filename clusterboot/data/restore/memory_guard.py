@@ -90,7 +90,9 @@ class MemoryGuard:
         """Return a bound that is much cheaper than `_worst_case`. It is empty unless it easily fits."""
         key_bytes = sum(map(len, values.keys)) + len(values.keys) * _OVERHEAD_BYTES
         dump_bytes = sum(map(len, values.dumps))
-        size = 3 * key_bytes + (2 + dumps.MAX_COMPRESSION) * dump_bytes  # the factors of `_worst_case`
+        command_bytes = key_bytes + dump_bytes
+        stored_bytes = key_bytes + dumps.MAX_COMPRESSION * dump_bytes
+        size = 2 * command_bytes + stored_bytes  # as in `_worst_case`
         if size > _EASY_SHARE * min(self._last_free.values()):
             return Counter()
         owners = target.owners
@@ -101,8 +103,11 @@ class MemoryGuard:
         sizes = dict.fromkeys(self._views, 0)
         owners = target.owners
         for slot, key, dump in zip(values.slots, values.keys, values.dumps, strict=True):
+            key_bytes = len(key) + _OVERHEAD_BYTES
+            command_bytes = key_bytes + len(dump)
+            stored_bytes = key_bytes + dumps.max_memory(dump)
             # The node holds the command, a copy in its replication backlog, and the value.
-            sizes[owners[slot]] += 3 * (len(key) + _OVERHEAD_BYTES) + 2 * len(dump) + dumps.max_memory(dump)
+            sizes[owners[slot]] += 2 * command_bytes + stored_bytes
         return Counter({name: sizes[name] for name in self._limited if sizes[name]})
 
     async def _count_fitting(self, target: Router, values: Values, free: dict[str, float]) -> int:

@@ -283,7 +283,8 @@ class Restore:
         inventory = Inventory(session, views, options, checks, encodings)
         # The files of one backup never share slots.
         backup_files = [file for file in request.files if file.shard is not None]
-        may_overlap = len(sources) > 1 and len(sources) > len(backup_files)
+        has_other_sources = len(sources) > len(backup_files)
+        may_overlap = len(sources) > 1 and has_other_sources
         for index, source in enumerate(sources):
             session.begin_phase("check", source.name, f"reading {source.name}")
             await inventory.add(source, later=sources[index + 1 :], may_overlap=may_overlap)
@@ -298,7 +299,9 @@ class Restore:
         request = self._request
         replaced = inventory.existing if request.existing == "replace" else 0
         kept = inventory.existing - replaced
-        distinct_loads = {load for loads in functions.values() for load in loads}
+        distinct_loads: set[Command] = set()
+        for loads in functions.values():
+            distinct_loads.update(loads)
         self._planned = self._planned._replace(
             shards=inventory.shards,
             primaries=len(slot_owners(views)),

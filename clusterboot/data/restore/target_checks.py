@@ -53,7 +53,8 @@ def existing_keys_refusals(
         yield problem
         return
     source_name = source[0].source
-    if re.search(r":\d+$", source_name):  # an address cannot be the target
+    ends_with_port = re.search(r":\d+$", source_name)
+    if ends_with_port:  # an address cannot be the target
         yield problem.with_hint("the source has no keys, so check that its address is the right one")
     else:
         hint = "the source has no keys, so the arguments may be swapped. Try the other direction:"

@@ -78,7 +78,8 @@ class ClusterSource:
                     unread = unread - Slots.from_numbers(scan.slots)
                     keys += scan.keys
                     self.skipped += scan.skipped
-            stuck = unread if unread == unread_before else NO_SLOTS
+            made_progress = unread != unread_before
+            stuck = NO_SLOTS if made_progress else unread
             await self._wait_for(stuck)
         return KeyTotals(keys)
 
@@ -108,7 +109,8 @@ class ClusterSource:
             scan = NodeScan(origin, read_keys)
             await session.read(scan, handle, max_keys)
         except NodeFailed as failed:
-            if not failed.problems[0].source:  # the target has failed
+            target_has_failed = not failed.problems[0].source
+            if target_has_failed:
                 raise
             # The failure is harmless if the node has handed over these slots. It may have been stopped or
             # restarted right afterward.

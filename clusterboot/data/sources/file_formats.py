@@ -25,12 +25,17 @@ _PACKED = {
     GZIP_MAGIC: ("compressed with gzip twice", "gzip -dc {} > unpacked/dump.rdb.gz"),
 }
 _TAR_SUFFIXES = {".tar", ".txz", ".tzst", ".tbz", ".tbz2"}
-_COMMANDS = re.compile(rb"(#TS:\d+\r\n)?\*\d+\r\n\$\d+\r\n")
+_COMMANDS = re.compile(
+    rb"(#TS:\d+\r\n)?"  # an optional timestamp, such as #TS:1700000000
+    rb"\*\d+\r\n"  # the number of words in the first command, such as *2
+    rb"\$\d+\r\n"  # the length of its first word, such as $6
+)
 # Before Redis 7.0, an AOF is one file, which may begin with an RDB preamble. Since then it is a directory
 # with a base file, which has the keys as of the last rewrite, and files with the later writes.
 AOF_PREAMBLE = b"\xfa\x0caof-preamble\xc0\x01"
 _AOF_BASE = b"\xfa\x08aof-base\xc0\x01"
-_AOF_PART = re.compile(r"(.+)\.(?:\d+\.(?:base|incr)\.(?:rdb|aof)|manifest)")
+_NUMBERED_SUFFIX = r"\d+\.(?:base|incr)\.(?:rdb|aof)"  # as in appendonly.aof.1.base.rdb
+_AOF_PART = re.compile(rf"(?P<aof_name>.+)\.(?:{_NUMBERED_SUFFIX}|manifest)")
 _DEFAULT_AOF = "appendonly.aof"
 _DEFAULT_AOF_DIRECTORY = "appendonlydir"
 # The header says when a save began. Unlike the time of the file, that does not change in a copy.
@@ -70,7 +75,7 @@ def aof_name(directory: Path) -> str | None:
     with suppress(OSError):
         for path in sorted(directory.glob("*.incr.aof")):
             if part := _AOF_PART.fullmatch(path.name):
-                return part[1]
+                return part["aof_name"]
     return None
 
 

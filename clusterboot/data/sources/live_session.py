@@ -207,7 +207,8 @@ class LiveSession(Session):
         # A replica counts no expired keys, because its primary deletes them.
         if before.info.get("role") == "slave" and not flushed:
             explained += expiring_keys(before)
-        if is_wide_gap(had - listed - explained, had):
+        missing = had - listed
+        if is_wide_gap(missing - explained, total=had):
             if flushed:
                 raise_problems([flush_problem([name])])
             message = f"{name} had {had:,} keys when the copy began, but only {listed:,} were found."

@@ -19,6 +19,9 @@ from clusterboot.topology import Node
 from clusterboot.wire.ask import ask_or_raise
 from clusterboot.wire.replies import unreached_member_problem
 
+_NONZERO_PORT = r"[1-9]\d{0,4}"
+_REPLICA_ADDRESS = rf"ip=([^,]+),port=({_NONZERO_PORT}),"  # as in "ip=10.0.0.2,port=6379,state=online"
+
 
 async def live_source(session: LiveSession) -> ServerSource | ClusterSource:
     """Return the source for a session: a cluster or a standalone server."""
@@ -131,7 +134,7 @@ def _replica_addresses(info: Mapping[str, str], host: str) -> Iterator[Endpoint]
     for field, value in info.items():
         if not field.startswith("slave"):
             continue
-        if match := re.match(r"ip=([^,]+),port=([1-9]\d{0,4}),", value):
+        if match := re.match(_REPLICA_ADDRESS, value):
             ip, port = match.groups()
             # A loopback address means the server's own machine, which may not be this one.
             is_on_host = is_loopback_address(ip) and not is_loopback(host)

@@ -39,7 +39,8 @@ def big_key_refusal(key: bytes, dump_size: int) -> Problem | None:
 
 
 def _refusal(subject: str, needed: float, available: int) -> Problem | None:
-    if 0 < available < needed:  # 0 means that it is unknown
+    is_known = available > 0
+    if is_known and available < needed:
         message = f"reading {subject} needs at least {megabytes(needed)} of memory on this machine, "
         message += f"but only {megabytes(available)} is free."
         return refusal("too-little-memory", message, hint="run the command on a machine with more memory")
@@ -71,7 +72,8 @@ def _free_in_cgroups() -> Iterator[int]:
                     statistics = _read(directory / "memory.stat")
                     cached = sum(int(size) for size in _CACHED_FILES.findall(statistics))
                     usage = to_int(_read(directory / usage_file))
-                    yield max(0, int(limit) - usage + cached)
+                    occupied = usage - cached
+                    yield max(0, int(limit) - occupied)
 
 
 def _read(path: Path) -> str:

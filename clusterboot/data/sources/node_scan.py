@@ -48,8 +48,12 @@ def stable_slots(view: View) -> Slots:
 
 def _own_line(nodes: bytes) -> bytes:
     """Return a node's own line in its reply to CLUSTER NODES, without splitting all the others."""
-    flags_start = max(0, nodes.find(b" myself,"))
-    line_start = nodes.rfind(b"\n", 0, flags_start) + 1
+    flags_start = nodes.find(b" myself,")
+    if flags_start == -1:  # no line is marked, so take the first
+        line_start = 0
+    else:
+        previous_line_end = nodes.rfind(b"\n", 0, flags_start)
+        line_start = previous_line_end + 1
     line, _, _ = nodes[line_start:].partition(b"\n")
     return line
 
@@ -70,9 +74,10 @@ class NodeScan(Scan):
         replies = await source.ask("SCAN", command + _CLUSTER_NODES, count=2)
         *listed, nodes = expect_strings(source, replies)
         line = _own_line(nodes)
-        state = line.split(b" ", _FIELDS_BEFORE_EPOCH)[-1]  # without the ping times, which keep changing
-        if state != self._own_state:
-            self._own_state = state
+        fields = line.split(b" ", maxsplit=_FIELDS_BEFORE_EPOCH)
+        epoch_and_slots = fields[-1]  # without the ping times, which keep changing
+        if epoch_and_slots != self._own_state:
+            self._own_state = epoch_and_slots
             origin = self.origin
             view = with_peers(origin.fleet, origin.view, cluster="", nodes=line.decode(errors="replace"))
             moving_or_gone = origin.slots - stable_slots(view)
@@ -108,7 +113,8 @@ class NodeScan(Scan):
             commands = b"".join(encode_per_key(["MEMORY USAGE"], batch.keys))
             replies = await batch.reader.connection.ask("MEMORY USAGE", commands, len(batch.keys))
         limit = self.origin.batch_bytes
-        sizes = (size if isinstance(size, int) else limit // _UNMEASURED_KEYS for size in replies)
+        assumed_size = limit // _UNMEASURED_KEYS
+        sizes = (reply if isinstance(reply, int) else assumed_size for reply in replies)
         # A new part begins whenever the running total passes a multiple of the limit.
         part_of_each_key = [total // limit for total in accumulate(sizes)]
         parts = []

@@ -25,14 +25,21 @@ from clusterboot.errors import Problem, Refused, UsageError, raise_problems, ref
 
 _MAX_MANIFEST_BYTES = 16 * 2**20
 _CHUNK_BYTES = 4 * 2**20
-# An RDB file ends with this byte and, since format 5, a checksum. 'redis-cli --rdb -' cannot truncate a pipe,
+# An RDB file ends with 0xFF and, since format 5, a checksum. 'redis-cli --rdb -' cannot truncate a pipe,
 # so it leaves the end mark of a diskless sync there too. Servers ignore that, as they do an added newline.
-_ENDING = re.compile(rb"\xff.{8}(?:[0-9a-f]{40})?\n?\Z", re.DOTALL)
+_ENDING = re.compile(
+    rb"\xff"
+    rb".{8}"  # the checksum
+    rb"(?:[0-9a-f]{40})?"  # the end mark of a diskless sync
+    rb"\n?\Z",
+    re.DOTALL,
+)
 _CHECKSUM_SINCE = 5
 _TAIL_BYTES = 64  # enough for the longest ending
 _HEADERS = (re.compile(rb"REDIS\d{4}\xfa"), re.compile(rb"VALKEY\d{3}\xfa"))  # faster than one pattern
-# The field "used-mem" is a 32-bit integer, or a length and digits.
-_USED_MEMORY = re.compile(rb"\xfa\x08used-mem(?:\xc2(.{4})|[\x01-\x14](\d+))", re.DOTALL)
+_INT32_VALUE = rb"\xc2(.{4})"
+_DIGITS_VALUE = rb"[\x01-\x14](\d+)"  # a length, and then the digits
+_USED_MEMORY = re.compile(rb"\xfa\x08used-mem(?:%b|%b)" % (_INT32_VALUE, _DIGITS_VALUE), re.DOTALL)
 RECOPY_HINT = "copy the backup here again, or use another backup"
 
 
@@ -220,7 +227,9 @@ def _check_ending(file: RdbFile, tail: bytes) -> None:
     ends_without_checksum = file.format < _CHECKSUM_SINCE and tail.endswith(b"\xff")
     complete = _ENDING.search(tail) is not None or ends_without_checksum
     # A server would load only the RDB part of an AOF, and miss the commands that follow it.
-    signs_of_aof = (file_formats.AOF_PREAMBLE in file.head, not complete, tail.endswith(b"\r\n"))
+    has_aof_preamble = file_formats.AOF_PREAMBLE in file.head
+    ends_like_a_command = tail.endswith(b"\r\n")
+    signs_of_aof = (has_aof_preamble, ends_like_a_command, not complete)
     if signs_of_aof.count(True) >= 2:
         problem = refusal("backup-damaged", f"cannot read {file.path}: it is an AOF.")
         raise Refused(file_formats.with_aof_hint(problem, file.path, gzipped=file.gzipped))

@@ -111,6 +111,8 @@ def empty_slot_warnings(sources: Sequence[Source]) -> Iterator[Problem]:
 def unlikely_gaps(empty: Slots, used_count: int) -> Slots:
     """Return the ranges in `empty` that keys in `used_count` random slots would hardly ever leave empty."""
     # The chance that all used slots miss a given share of the slots is (1 - share) ** used_count.
-    share = 1 - _GAP_CHANCE ** (1 / max(1, used_count))
-    min_width = max(_MIN_GAP_SLOTS, SLOT_COUNT * share)
+    tries = max(1, used_count)
+    miss_chance_per_try = _GAP_CHANCE ** (1 / tries)
+    gap_share = 1 - miss_chance_per_try
+    min_width = max(_MIN_GAP_SLOTS, SLOT_COUNT * gap_share)
     return Slots.of((low, high) for low, high in empty.ranges if high - low >= min_width)
