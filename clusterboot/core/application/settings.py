@@ -99,7 +99,8 @@ class _Nodes:
 
 def show_value(value: str) -> str:
     """Return a setting's value for a sentence, in quotes unless it is one word."""
-    return value if value and " " not in value else f'"{value}"'
+    is_one_word = value != "" and " " not in value
+    return value if is_one_word else f'"{value}"'
 
 
 def persistence_of(settings: Mapping[str, str]) -> str:

@@ -233,7 +233,10 @@ def _differences(
         yield odd, verb, others
     # Each version prints equal rules in its own way.
     known = (view for view in views.only(enabled).values() if not view.hides_info)
-    by_version = group_pairs(((view.kind, view.version), view.name) for view in known)
+    by_version: dict[object, list[str]] = {}
+    for view in known:
+        version = (view.kind, view.version)
+        by_version.setdefault(version, []).append(view.name)
     for names in by_version.values():
         rules = {name: enabled[name].rules for name in names}
         for odd, others in odd_groups(rules, views):

@@ -182,7 +182,8 @@ class BusView:
         # Equal lines share one `Peer` object, so most of the N² lines need only a lookup in `seen_lines`.
         # Each node gets a row with one binary digit per peer, which is then converted to a bit mask.
         # The first node has the lowest bit, which is the last digit.
-        columns = {name: len(self.names) - 1 - index for index, name in enumerate(self.names)}
+        last_column = len(self.names) - 1
+        columns = {name: last_column - index for index, name in enumerate(self.names)}
         seen_lines: dict[int, int] = {}  # the column of each healthy line, by its id()
         for name in self.names:
             row = bytearray(b"0" * len(self.names))

@@ -88,7 +88,9 @@ def _join_few_ports(ports: Iterable[int]) -> str:
 
 def mixed_tls_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     """Return the problem for a bus on which some nodes use TLS and some do not."""
-    both_ends = (name for gap in gaps for name in (gap.node, gap.peer))
+    both_ends = []
+    for gap in gaps:
+        both_ends += [gap.node, gap.peer]
     names = list(dict.fromkeys(both_ends))  # without duplicates
     with_tls = [name for name in names if evidence.tls[name]]
     plaintext = [name for name in names if not evidence.tls[name]]

@@ -32,7 +32,8 @@ def extra_syncs(stats: BufferStats, views: Views, since: int | None = 0) -> int:
 def has_frozen(info: Mapping[str, str], delay: int) -> bool:
     """Whether a replica has been unresponsive for five seconds, possibly since its link went down."""
     longest_microseconds = to_int(info.get("eventloop_duration_max", ""))  # in INFO debug, since Redis 7.2
-    if longest_microseconds // 10**6 != _FREEZE_SECONDS:
+    longest_whole_seconds = longest_microseconds // 1_000_000
+    if longest_whole_seconds != _FREEZE_SECONDS:
         return False
     down_seconds = info.get("master_link_down_since_seconds", "")
     never_up = down_seconds == "-1"

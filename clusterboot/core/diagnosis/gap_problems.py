@@ -118,9 +118,10 @@ def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evide
     # Omit the usual guess at the cause, because here the address is wrong.
     symptom = symptom_text(gaps, evidence) + probe_note([gaps[0]], evidence, guess=False)
     origin = "that the other nodes have for it"
+    may_announce_ip = view.config.get("cluster-announce-ip") != ""  # also if CONFIG is refused
     if node.announce and node.announce.host == address.host:
         origin = "announced in the topology"
-    elif view.config.get("cluster-announce-ip") != "":  # it is set or, if CONFIG is refused, may be
+    elif may_announce_ip:
         origin = "that it announces"
     message = (
         f"{cannot_reach_phrase(bus, gaps)} {name} at {address}, the address {origin}, although clusterboot "
@@ -206,8 +207,11 @@ def reconnected_problem(gaps: Sequence[Gap]) -> Problem:
 def cannot_reach_phrase(bus: BusView, gaps: Sequence[Gap]) -> str:
     """Return "no other node can reach" or "a and b cannot reach". The caller appends the peers."""
     nodes = nodes_of(gaps)
-    all_others = len(nodes) > 1 and len(nodes) == len(bus.names) - len(peers_of(gaps))
-    return "no other node can reach" if all_others else f"{join_few(nodes)} cannot reach"
+    if len(nodes) > 1:
+        other_node_count = len(bus.names) - len(peers_of(gaps))
+        if len(nodes) == other_node_count:
+            return "no other node can reach"
+    return f"{join_few(nodes)} cannot reach"
 
 
 def join_reached_addresses(bus: BusView, names: Sequence[str]) -> str:
@@ -228,7 +232,7 @@ def _bus_port_note(bus: BusView, gaps: Sequence[Gap]) -> str:
 
 def uses_tls(gaps: Sequence[Gap], evidence: Evidence) -> bool:
     """Return whether both ends of all gaps use TLS on the bus."""
-    return all(evidence.tls.get(name) for gap in gaps for name in (gap.node, gap.peer))
+    return all(evidence.tls.get(gap.node) and evidence.tls.get(gap.peer) for gap in gaps)
 
 
 def is_handshake_stuck(gaps: Sequence[Gap], evidence: Evidence) -> bool:

@@ -111,7 +111,10 @@ def _announced_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
 def _network_split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     """Explain gaps in both directions between two or more groups of at least two nodes each."""
     groups = [group for group in bus.groups() if len(group) > 1]
-    side = {name: index for index, group in enumerate(groups) for name in group}
+    side = {}
+    for index, group in enumerate(groups):
+        for name in group:
+            side[name] = index
     inside = (gap for gap in gaps if gap.node in side and gap.peer in side)
     across = [gap for gap in inside if side[gap.node] != side[gap.peer]]
     directions = {(side[gap.node], side[gap.peer]) for gap in across}
@@ -179,7 +182,9 @@ def _unreachable_peers(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
     groups = list(similar.values())
     for group in groups[:MAX_PER_KIND]:
         yield gap_problems.unreachable_problem(bus, group, evidence), group
-    more = [gap for group in groups[MAX_PER_KIND:] for gap in group]
+    more: list[Gap] = []
+    for group in groups[MAX_PER_KIND:]:
+        more += group
     if more:
         yield gap_problems.more_gaps_problem(more, evidence), more
 

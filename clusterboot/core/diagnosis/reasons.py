@@ -156,7 +156,8 @@ def with_memory_problems(verdict: Verdict, judge: Judge, views: Views) -> Verdic
 def missing_slots_problem(slots: Slots, hint: str, commands: tuple[str, ...] = ()) -> Problem:
     """Return the problem for slots that no node serves."""
     details = slots.phrase
-    if not details.endswith(")"):  # a long list of ranges already includes the count
+    includes_count = details.endswith(")")  # as a long list of ranges does
+    if not includes_count:
         details += f" ({len(slots)} of 16384)"
     message = f"no node serves {details}."
     return symptom("slots-missing", message, hint=hint, commands=commands, lasting=Lasting.UNTIL_UP)
@@ -222,7 +223,8 @@ def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
         if name in stale and facts.is_pending(name):
             stale.remove(name)
         # A line that only repeats what a peer says about itself is that peer's problem.
-        if any(other != name and other in off_plan for other in stale):
+        some_peer_is_off_plan = any(other != name and other in off_plan for other in stale)
+        if some_peer_is_off_plan:
             repeated = {facts.judge.names[peer.id] for peer in facts.views[name].peers if id(peer) in repeats}
             repeated.discard(name)
             stale = [other for other in stale if other not in repeated]

@@ -16,7 +16,8 @@ from clusterboot.errors import Lasting, Problem, Remedy, not_ready
 
 LIMIT_SETTING = "client-output-buffer-limit"
 _COUNTER = "client_output_buffer_limit_disconnections"
-_REPLICA_LIMITS = re.compile(r"(?:slave|replica) (\d{1,19}) (\d{1,19}) ", re.ASCII)
+# Matches the start of "slave 268435456 67108864 60".
+_REPLICA_LIMITS = re.compile(r"(?:slave|replica) (?P<hard>\d{1,19}) (?P<soft>\d{1,19}) ", re.ASCII)
 # The advice is to multiply the limit by _GROWTH_FACTOR, and to set at least _MIN_MEGABYTES. Never advise
 # removing the limit. The primary could then run out of memory while it holds the only copy of a key.
 _GROWTH_FACTOR = 4
@@ -46,8 +47,7 @@ class BufferStats(NamedTuple):
         """Build a reading from INFO stats and commandstats, and the value of client-output-buffer-limit."""
         limit = None
         if match := _REPLICA_LIMITS.search(setting):
-            hard, soft = match.groups()
-            limit = max(int(hard), int(soft))
+            limit = max(int(match["hard"]), int(match["soft"]))
         disconnections = to_int(stats[_COUNTER]) if _COUNTER in stats else None
         rate, _, _fraction = stats.get("instantaneous_input_kbps", "").partition(".")
         idle = bool(rate) and to_int(rate) < _IDLE_KILOBYTES_PER_SECOND
@@ -57,7 +57,8 @@ class BufferStats(NamedTuple):
         psync = dict(re.findall(r"(\w+)=(\d+)", psync_line))
         requests = to_int(psync.get("calls", "")) - to_int(psync.get("failed_calls", ""))
         # With a separate channel for the RDB file, a full sync takes a second PSYNC.
-        abandoned = max(0, requests - partial_syncs - 2 * syncs)
+        max_served_requests = partial_syncs + 2 * syncs
+        abandoned = max(0, requests - max_served_requests)
         return cls(primary, limit, syncs, disconnections, idle, abandoned)
 
     @property

@@ -28,7 +28,8 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
     wrong = peer_port(primary, tls=not tls)
     dials_wrong_port = dialed == wrong and dialed != right
     # The port is 0 if the primary has only a TLS port.
-    stale = dials_wrong_port or (tls and has_tls_port and dialed == 0)
+    dials_absent_plaintext_port = has_tls_port and dialed == 0
+    stale = dials_wrong_port or (tls and dials_absent_plaintext_port)
     bus_chooses_plaintext = syncs_by_tls_cluster(replica) and not bus_has_tls(replica)
     remedy: Remedy
     if replica.kind == "valkey" and stale:

@@ -414,9 +414,11 @@ def sync_state(view: View, primary_info: Mapping[str, str], views: Views) -> str
     """
     waiting = []
     for key, line in primary_info.items():
-        if key.startswith("slave") and key.removeprefix("slave").isdigit():
+        is_replica_line = key.startswith("slave") and key.removeprefix("slave").isdigit()
+        if is_replica_line:
             # The line looks like "ip=10.0.0.2,port=6379,state=online".
-            fields = dict(field.split("=", 1) for field in line.split(",") if "=" in field)
+            assignments = [field for field in line.split(",") if "=" in field]
+            fields = dict(assignment.split("=", maxsplit=1) for assignment in assignments)
             state = fields.get("state", "")
             # A replica reports the kind of port that it dials itself: with or without TLS.
             reported_port = dialed_port(caller=view, node=view, link="replication")

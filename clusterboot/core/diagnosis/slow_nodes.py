@@ -88,7 +88,8 @@ def nodes_to_resample(timings: Mapping[str, Timing]) -> dict[str, float]:
         # fewer than `LATE_RATIO` round trips. The second excludes a busy machine, where all looks are slow
         # and vary widely.
         threshold = max(late_threshold(timing.response), 2 * usual_look)
-        slow_look = timing.look - usual_look >= threshold
+        extra_seconds = timing.look - usual_look
+        slow_look = extra_seconds >= threshold
         return timing.response >= limits[name] or timing.slow_command or slow_look
 
     suspects = [name for name in timings if is_suspect(name)]

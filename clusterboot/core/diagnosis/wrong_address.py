@@ -73,7 +73,10 @@ def source_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
     """Return the problem for nodes that connect from an address other than the one they are known by."""
     names = peers_of(gaps)
     nodes = nodes_of(gaps)
-    hosts = sorted({host for gap in gaps for host in unexpected_sources(bus, gap, evidence)})
+    sources: set[str] = set()
+    for gap in gaps:
+        sources |= unexpected_sources(bus, gap, evidence)
+    hosts = sorted(sources)
     return bus_problem(
         "announce-ip-missing",
         f"{with_verb(names, 'connects')} to {join_few(nodes)} from {join_few(hosts)}. "
@@ -255,7 +258,8 @@ def _has_banned(bus: BusView, evidence: Evidence, node: str, peer: str) -> bool:
             return False
     view = bus.views[node]
     gossips_bans = view.kind == "valkey" or (view.version.major, view.version.minor) >= (7, 2)
-    return node in evidence.ran_forget or (gossips_bans and bool(evidence.ran_forget))
+    may_have_heard_of_ban = gossips_bans and bool(evidence.ran_forget)
+    return node in evidence.ran_forget or may_have_heard_of_ban
 
 
 def forgotten_problem(bus: BusView, evidence: Evidence, peer: str, nodes: Sequence[str]) -> Problem:

@@ -95,7 +95,8 @@ async def measure_key(fleet: Asker, name: str, database: int, key: str) -> KeyCo
     round_trip = await best_time("TYPE", key)
     with_sampling = await best_time("MEMORY", "USAGE", key, "SAMPLES", str(_SAMPLES))
     seconds_sampling = with_sampling - round_trip
-    slowness = max(1.0, seconds_sampling / _SAMPLES / _SECONDS_PER_SAMPLE)
+    measured_per_sample = seconds_sampling / _SAMPLES
+    slowness = max(1.0, measured_per_sample / _SECONDS_PER_SAMPLE)
     return KeyCost(key, size, members, seconds_per_member, slowness)
 
 
@@ -114,7 +115,8 @@ async def measure_keys(
     `keys` has the key count of each slot. Raises NodeFailed.
     """
     safe_bytes = node_timeout / 2 / MAX_SECONDS_PER_BYTE
-    dataset = to_int(source.info.get("used_memory_dataset", "")) or inf  # if unknown, it may be huge
+    reported_bytes = to_int(source.info.get("used_memory_dataset", ""))
+    dataset = reported_bytes if reported_bytes else inf  # if unknown, it may be huge
     if not keys or dataset < min(safe_bytes, _TINY_DATASET_BYTES):
         return KeySizes()
     totals: Counter[int] = Counter()
@@ -149,7 +151,8 @@ async def iter_key_sizes(
 ) -> AsyncIterator[list[tuple[str, int]]]:
     """Yield batches of the keys in `slots` of one database that have `min_bytes`, with their sizes."""
     round_trip = await round_trip_seconds(fleet, name)
-    batch_keys = min(_MIN_BATCH_KEYS + int(round_trip / _SECONDS_PER_SIZE), _MAX_BATCH_KEYS)
+    sizes_per_round_trip = int(round_trip / _SECONDS_PER_SIZE)
+    batch_keys = min(_MIN_BATCH_KEYS + sizes_per_round_trip, _MAX_BATCH_KEYS)
     async for batch in iter_keys(fleet, name, database, slots, keys, batch_keys):
         sizes = await ask_per_key(fleet, name, database, "MEMORY USAGE", batch, asking=False)
         # None means that the key has just been deleted.

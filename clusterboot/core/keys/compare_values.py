@@ -90,8 +90,8 @@ class _Comparison:
         source_kind, target_kind = await self._ask_both((b"TYPE", name))
         if source_kind in _NO_KEY or target_kind in _NO_KEY:
             return True
-        sizes = await self._ask_both((b"MEMORY", b"USAGE", name))
-        size = max(size or 0 for size in sizes)  # the key may expire between two queries
+        source_size, target_size = await self._ask_both((b"MEMORY", b"USAGE", name))
+        size = max(source_size or 0, target_size or 0)  # the key may expire between two queries
         if size > _MAX_DUMP_BYTES and not differences.is_read_in_pieces(source_kind):
             return False  # a DUMP would block the nodes for too long
         key = Key(name, size, tolerance=0, field_ttls=(False, False))  # the TTLs of fields may differ too

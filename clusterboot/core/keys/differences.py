@@ -160,7 +160,8 @@ def _check_sorted_set(key: Key) -> Check:
     while True:
         source, target = yield from _ask_both(b"ZRANGE", key.name, start, start + count - 1, b"WITHSCORES")
         members = source[::2]
-        if members != target[::2] or _scores(source) != _scores(target):
+        target_members = target[::2]
+        if members != target_members or _scores(source) != _scores(target):
             return VALUE_DIFFERS
         if len(members) < count:
             return ""
@@ -276,7 +277,11 @@ def _check_stream(key: Key) -> Check:
 
 
 def _group_positions(groups: list[Any]) -> dict[bytes, bytes]:
-    return {group[b"name"]: group[b"last-delivered-id"] for group in map(_fields, groups)}
+    positions = {}
+    for group in groups:
+        fields = _fields(group)
+        positions[fields[b"name"]] = fields[b"last-delivered-id"]
+    return positions
 
 
 def _entries_query(key: bytes, start: bytes, count: int) -> Words:

@@ -125,12 +125,16 @@ async def copy_functions(fleet: Asker, source: View, target: View) -> int:
 
 async def function_copy_problems(fleet: Asker, pairs: Sequence[tuple[View, View]]) -> list[Problem]:
     """Return the problems that prevent targets from getting their sources' functions."""
-    members = {view.name: view for pair in pairs for view in pair}
+    members = {}
+    for source, target in pairs:
+        members[source.name] = source
+        members[target.name] = target
     lists = await asyncio.gather(*(read_libraries(fleet, view) for view in members.values()))
     by_node = dict(zip(members, lists, strict=True))
     problems: list[Problem] = []
     load = []
-    for name in sorted({target.name for _, target in pairs}):
+    target_names = {target.name for _source, target in pairs}
+    for name in sorted(target_names):
         # The sources must also agree with each other, because their libraries all go to the same target.
         sources = [source for source, target in pairs if target.name == name]
         nodes = [members[name], *sources]

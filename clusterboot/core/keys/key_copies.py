@@ -101,7 +101,8 @@ async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[in
         overlap = await _key_overlap(fleet, view, source, slots)
         if overlap is not None and overlap > _MIN_KEPT_SHARE:
             return view
-    if extra > missing / 10:  # the source has a fair number of other keys in these slots
+    source_has_many_other_keys = extra > missing / 10
+    if source_has_many_other_keys:
         return replace(view, reassigned_keys=missing)
     if source.key_count and missing <= _keys_with_ttl(view):
         missing = 0  # a server skips expired keys when it loads its data, but a replica keeps them
@@ -179,8 +180,10 @@ async def _key_overlap(fleet: Asker, view: View, other: View, slots: list[int]) 
     for (_, keys), (other_count, other_keys) in zip(on_view, on_other, strict=True):
         total += len(keys)
         # Servers list keys in arbitrary order. Above _MAX_KEYS the list is partial, so scale up the overlap.
-        scale = max(1, other_count / max(len(other_keys), 1))
-        same += min(len(keys), len(keys & other_keys) * scale)
+        listed_count = max(len(other_keys), 1)
+        scale = max(1, other_count / listed_count)
+        estimated_overlap = len(keys & other_keys) * scale
+        same += min(len(keys), estimated_overlap)
     return same / total if total else None
 
 

@@ -30,7 +30,12 @@ _BATCH_KEYS = 1000
 # cover all keys, there are no module keys and no scan is needed.
 _INFO_KEYSIZES: Command = ("INFO", "keysizes", "keyspace")
 _HISTOGRAM = re.compile(
-    r"^db\d+_distrib_(?:strings_sizes|(?:lists|sets|zsets|hashes)_items):([\d=KMGT,]+)", re.MULTILINE
+    r"""
+    ^db\d+_distrib_                                         # db0_distrib_
+    (?: strings_sizes | (?:lists|sets|zsets|hashes)_items ) # sets_items
+    : ([\d=KMGT,]+)                                         # :1=7,2K=3
+    """,
+    re.MULTILINE | re.VERBOSE,
 )
 
 
@@ -70,7 +75,8 @@ async def _find_module_type(fleet: Asker, view: View, slots: Slots) -> str:
             counted += to_int(count)
     _, keys_by_database = parse_info(sizes)
     total = sum(keys_by_database.values())
-    if 0 < total <= counted:
+    all_keys_are_native = total > 0 and counted >= total
+    if all_keys_are_native:
         return ""
     moving = frozenset(slots)
     note_progress = progress_counter("types", view.name, slots)

@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from itertools import chain
 from typing import TypeVar
 
 from clusterboot.base.deadline import progress_counter
@@ -60,7 +59,10 @@ async def ask_in_db(
     """
     sent: Sequence[Command] = commands
     if asking:
-        sent = [part for command in commands for part in (ASKING, command)]
+        with_asking: list[Command] = []
+        for command in commands:
+            with_asking += (ASKING, command)
+        sent = with_asking
     # Database 0 is used without SELECT, which needs an extra permission.
     replies = await fleet.ask(name, *in_database(database, *sent), timeout=timeout, pacing=pacing)
     for index, reply in enumerate(replies):
@@ -243,7 +245,9 @@ async def iter_keys(
         del remaining[: len(group)]
         replies = await ask_in_db(fleet, name, database, *getkeys_commands(group, _MAX_LISTED_KEYS))
         note_progress()
-        listed = list(chain.from_iterable(as_strings(reply) for reply in replies))
+        listed: list[str] = []
+        for reply in replies:
+            listed += as_strings(reply)
         for part in batches(listed, size):
             yield list(part)
             note_progress()

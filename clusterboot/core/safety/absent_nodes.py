@@ -182,7 +182,9 @@ def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: 
     former_and_down = former and all(node.down for node in nodes)
     if unheld and not former_and_down:
         return held_syncs.hold_remedy(unheld, HOLD_BEFORE_START_HINT)
-    stranded = [name for node in nodes for name in node.stranded_replicas(views)]
+    stranded: list[str] = []
+    for node in nodes:
+        stranded += node.stranded_replicas(views)
     if stranded:
         return held_syncs.detach_remedy(stranded, views)
     if nodes[0].standalone:  # then they all are (`_first_to_come_back`)
@@ -283,8 +285,11 @@ def _former_primary_remedy(
     nodes.conf they would delete their keys as soon as they learn of the slots' new owners.
     """
     names = [node.name for node in nodes]
-    at_risk = (view.name for node in nodes for view in node.replicas_at_risk(views))
-    replicas = list(dict.fromkeys(at_risk))  # without duplicates
+    replicas: list[str] = []
+    for node in nodes:
+        for view in node.replicas_at_risk(views):
+            if view.name not in replicas:
+                replicas.append(view.name)
     if replicas:
         lines = [line for node in nodes for line in node.lines]
         if any("fail" not in line.flags for line in lines):

@@ -36,7 +36,8 @@ OLD_KEYS_CAUTION = "Deleted keys and older values may come back"
 def hold_commands(view: View) -> tuple[str, ...]:
     """Return the commands that put a node's full syncs on hold, whatever its current settings."""
     settings = [f"{setting} {value}" for setting, value in _HOLD_SETTINGS.items()]
-    if 0 < view.version.major < 7:  # 0 means that the version is unknown
+    is_version_known = view.version.major > 0
+    if is_version_known and view.version.major < 7:
         return tuple(f"CONFIG SET {setting}" for setting in settings[:_SETTINGS_IN_REDIS_6])
     return (f"CONFIG SET {' '.join(settings)}",)
 

@@ -157,9 +157,10 @@ def shared_command_refusals(
 ) -> Iterator[Problem]:
     """Refuse a stop command that is the same for a retiring node and for one that stays."""
     # Backward, so that the first of several nodes with the same command is named.
-    names = {tuple(argv(node)): node.name for node in reversed(staying)}
+    name_by_command = {tuple(argv(node)): node.name for node in reversed(staying)}
     for node in retiring:
-        if other := names.get(tuple(argv(node))):
+        command = tuple(argv(node))
+        if other := name_by_command.get(command):
             message = f"the stop command for {node.name} would also stop {other}, which stays in the cluster."
             hint = "identify the server in the command with {name}, or with both {host} and {port}"
             yield refusal("usage", message, node.name, other, hint, exit=Exit.USAGE)
@@ -196,7 +197,10 @@ def _flag_orphans(leavers: Sequence[Leaver], views: Views, retiring: Views) -> I
         if alive and leaver.replica:
             view = retiring[leaver.name]
             primary = primaries.get(view.me.primary_id or "")
-            alive = primary is not None and (view.in_sync or can_replicate(primary, view))
+            if primary is None:
+                alive = False
+            else:
+                alive = view.in_sync or can_replicate(primary, view)
         yield leaver._replace(alive=alive)
 
 

@@ -37,6 +37,7 @@ urgent_problem = partial(refusal, urgency=Urgency.KEYS_IN_DANGER, hides=frozense
 # With these problems, keys are lost if the operator just waits.
 key_loss_problem = partial(urgent_problem, lasting=Lasting.RISKS_KEYS)
 _MAX_REPLICAS_DESCRIBED = 3
+_NO_SHARED_HISTORY = inf  # as a result of `bytes_ahead`
 
 
 class _Shard(NamedTuple):
@@ -84,7 +85,8 @@ def newer_replica_problems(views: Views) -> Iterator[Problem]:
     emptied = [shard for shard in shards if not shard.source.key_count and shard.promotable]
     unheld = [shard for shard in shards if held_syncs.unheld_nodes(shard.members)]
     # An emptied shard needs no separate step, because its remedy includes the hold.
-    if any(shard not in emptied for shard in unheld):
+    needs_separate_hold = any(shard not in emptied for shard in unheld)
+    if needs_separate_hold:
         # One command covers all shards, because the syncs start within seconds.
         hold = held_syncs.hold_remedy(_unheld_members(unheld), "put full syncs on hold immediately")
         yield _newer_data_problem(unheld, hold)
@@ -248,11 +250,15 @@ def _newer_data_problem(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
     One cause is `redis-cli --cluster fix --cluster-fix-with-unreachable-masters`, which reassigns slots
     without their keys (`keys-given-away`).
     """
-    replicas = [replica for shard in shards for replica in shard.at_risk]
-    facts = [_describe_difference(replica, shard.source) for shard in shards for replica in shard.at_risk]
+    replicas = []
+    facts = []
+    for shard in shards:
+        for replica in shard.at_risk:
+            replicas.append(replica)
+            facts.append(_describe_difference(replica, shard.source))
     source = shards[0].source
     first = replicas[0]
-    given_away = first.reassigned_keys > 0 and bytes_ahead(first, source) == inf  # inf: no shared history
+    given_away = first.reassigned_keys > 0 and bytes_ahead(first, source) == _NO_SHARED_HISTORY
     message = "; ".join(facts[:_MAX_REPLICAS_DESCRIBED])
     if len(facts) > _MAX_REPLICAS_DESCRIBED:
         more = count_of(len(facts) - _MAX_REPLICAS_DESCRIBED, "more replica")

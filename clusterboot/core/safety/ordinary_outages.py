@@ -56,7 +56,8 @@ def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bo
         return None
 
     groups = group_pairs((rule_for(node), node) for node in stopped)
-    if None in groups:  # some node is not an ordinary case
+    nodes_without_rule = groups.get(None)
+    if nodes_without_rule:
         return {}
     # Replacing a node needs all the others, so `rejoin` comes last.
     rules: Sequence[_Rule] = (_start_only_copy, _resume, _check_access, add, rejoin)

@@ -71,7 +71,7 @@ def missing_databases(sources: Iterable[View], target: View) -> list[int]:
     if target.config and missing:
         return missing
     # If CONFIG is refused, only the highest database is certain to be missing.
-    return used[-1:]
+    return [max(used)] if used else []
 
 
 def describe_databases(numbers: Sequence[int]) -> str:
@@ -162,7 +162,10 @@ def _mixed_major_versions(views: Views) -> Iterator[Problem]:
         if view.version.major:
             majors[view.kind, view.version.major] = name
     if len(majors) > 1:
-        versions = ", ".join(f"{kind} {major} on {name}" for (kind, major), name in sorted(majors.items()))
+        examples = []
+        for (kind, major), name in sorted(majors.items()):
+            examples.append(f"{kind} {major} on {name}")
+        versions = ", ".join(examples)
         hint = "finish the upgrade soon: a replica must not run an older version than its primary"
         yield warning("mixed-versions", f"the nodes run different major versions: {versions}.", hint=hint)
 

@@ -307,8 +307,9 @@ def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: M
     network = held_syncs.repair_network_steps(dead, views)
     stop = f"make sure that {nodes} {inflect('is', dead)} stopped, and that nothing restarts {pronoun}"
     # If other nodes list a primary without an address, another server has taken that address.
-    startable = [name for name, primary in zip(dead, gone, strict=True) if primary.line.ip]
-    if up_to_date and len(successors) == len(gone):
+    startable = [_name_of(primary, names) for primary in gone if primary.line.ip]
+    all_have_successors = len(successors) == len(gone)
+    if up_to_date and all_have_successors:
         steps = join_steps(network, f"{stop}. A primary with an older RDB file would overwrite its replicas")
     elif unheld := held_syncs.unheld_nodes(views.values()):
         return held_syncs.hold_remedy(unheld, HOLD_BEFORE_START_HINT)

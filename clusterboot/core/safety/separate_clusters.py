@@ -167,7 +167,8 @@ def outranked_owner_refusals(views: Views) -> Iterator[Problem]:
     for name, view in views.items():
         for line, former_slots in outdated:
             taken = former_slots & view.me.slots
-            outranked = 0 < view.me.epoch <= line.epoch
+            has_epoch = view.me.epoch > 0
+            outranked = has_epoch and line.epoch >= view.me.epoch
             if taken and outranked and view.line_for(line.id) is None:
                 reporters = list(views.lines_about(line.id))
                 yield refusal(
@@ -237,7 +238,8 @@ def _empty_groups_refusal(main: _Group, empty: Sequence[_Group], views: Views) -
     hint = f"remove {it_or_them(names)} from 'nodes'"
     # Nodes that know nodes outside the topology may belong to a live cluster.
     known_ids = (peer.id for name in names for peer in views[name].peers)
-    if all(node_id in views.name_by_id for node_id in known_ids):
+    know_only_listed_nodes = all(node_id in views.name_by_id for node_id in known_ids)
+    if know_only_listed_nodes:
         reset = f"run CLUSTER RESET HARD on {join_words(names)}, which {inflect('has', names)} no keys"
         hint = f"{reset}, then rerun the same command; or {hint}"
     # Taking a whole cluster apart is rarely the answer to one server with old keys.
@@ -284,7 +286,9 @@ def _rival_owners(first: _Group, second: _Group, views: Views) -> tuple[str, str
 
 
 def _rival_keys_refusal(pairs: list[tuple[_Group, _Group]], views: Views, merge: Remedy | None) -> Problem:
-    smaller = [first if len(first.names) < len(second.names) else second for first, second in pairs]
+    smaller = []
+    for first, second in pairs:
+        smaller.append(first if len(first.names) < len(second.names) else second)
     first_nodes = [views[group.names[0]] for group in smaller]
     if len(first_nodes[0].peers) > 1:
         remedy = merge or _remove_remedy(smaller[0].names)

@@ -94,7 +94,10 @@ def replacement_refusals(
 
     def is_in_use(line: Peer, name: str) -> bool:
         """Whether the member in `line` has replicas, or has slots and would be replaced under a new ID."""
-        return line.id in replicated or (bool(line.slots) and name not in restarted)
+        if line.id in replicated:
+            return True
+        gets_new_id = name not in restarted
+        return bool(line.slots) and gets_new_id
 
     for name, (ip, port) in addresses.items():
         for reporter, view in views.items():
@@ -217,10 +220,11 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
     # A node that is away, and that no node lists at its address, may be one of these nodes: it may have
     # moved, or its name may not resolve.
     moved_count = sum(isinstance(node_id, UnknownId) for node_id in away_ids)
+    all_may_have_moved = len(nodes) <= moved_count
     alive: dict[tuple[str, ...], list[Peer]] = defaultdict(list)  # by the nodes that list them
     for node in nodes:
-        may_have_moved = len(nodes) <= moved_count or (moved_count > 0 and node.id in gone)
-        if may_have_moved or node.id in replicas:
+        may_have_moved = moved_count > 0 and node.id in gone
+        if all_may_have_moved or may_have_moved or node.id in replicas:
             continue
         if node.id in restored:
             from_backup = views[restored[node.id].name]
@@ -308,7 +312,10 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
     address = dead.peer.address if dead.peer.ip else None
     # If it was the target of an unfinished move, it may have had some of the slot's keys. FORGET also clears
     # the open slot (clusterDelNode).
-    target_ids = {target for view in views.values() for _slot, target in view.me.migrating}
+    target_ids = set()
+    for view in views.values():
+        for _slot, target_id in view.me.migrating:
+            target_ids.add(target_id)
     half_moved = dead.id in target_ids
     lost = dead.peer.slots - views.served_slots
     lead = ""
