@@ -125,7 +125,9 @@ async def _check_reset(
             if view.key_count:
                 problems.append(_has_keys_refusal(name, view.key_count, empty))
     if not problems:
-        commands = [(name, command) for name, view in views.items() for command in _reset_commands(view)]
+        commands: list[tuple[str, Command]] = []
+        for name, view in views.items():
+            commands += [(name, command) for command in _reset_commands(view)]
         commands += [(name, ("FLUSHALL",)) for name, view in views.items() if view.key_count]
         problems = await missing_permissions(fleet, commands)
     raise_problems(problems)

@@ -111,8 +111,10 @@ async def _result_of_look(
     away_ids = away_node_ids(topology, look.views, look.away, fleet.ip)
     topology = members.topology  # from here on, with the retiring members
     views = with_marks(views, recorded)
-    # For the ID of each node that is away: whether it is unresponsive.
-    unresponsive = {away_ids[name]: problem.cause in UNRESPONSIVE for name, problem in look.away.items()}
+    unresponsive: dict[str, bool] = {}
+    for name, problem in look.away.items():
+        node_id = away_ids[name]
+        unresponsive[node_id] = problem.cause in UNRESPONSIVE
     views = await with_replica_diffs(fleet, views, until)
     urgent = await find_urgent_problems(fleet, topology, views, away_ids, look.away, until=until)
     if any(not problem.transient for problem in urgent):
@@ -174,8 +176,11 @@ async def _with_application_warnings(
     topology = result.topology
     reasons = result.verdict.reasons
     # The nodes that are left would make a misleading majority, and the outage comes first anyway.
-    if any(reason.exit is Exit.NODE or reason.urgency < Urgency.REFUSAL for reason in reasons):
-        return result
+    for reason in reasons:
+        node_is_unusable = reason.exit is Exit.NODE
+        outranks_refusals = reason.urgency < Urgency.REFUSAL
+        if node_is_unusable or outranks_refusals:
+            return result
     owners = {view.name for view in views.primaries if view.me.slots}
     layout = Layout(owners, primary_of=primary_by_replica(views), leaving=topology.leaving)
     warnings = await access_warnings(fleet, topology, views, until)

@@ -38,11 +38,7 @@ def describe_cluster(answers: Answers) -> Topology:
     by_address = sorted(nodes, key=lambda id_: (nodes[id_].host, nodes[id_].port))
     primary_of = {id_: peer.primary_id for id_, peer in members.items() if peer.primary_id in members}
     roots = {id_: root_primary(id_, primary_of) for id_ in by_address}
-    # Members without slots come last.
-    by_slots = sorted(by_address, key=lambda id_: (not members[id_].slots, members[id_].slots.ranges))
-    rank = {id_: index for index, id_ in enumerate(by_slots)}
-    # Order by shard, and within a shard put the primary first.
-    order = sorted(by_address, key=lambda id_: (rank[roots[id_]], roots[id_] != id_))
+    order = _in_shard_order(by_address, members, roots)
     slots = {id_: members[id_].slots for id_ in order if not members[id_].is_replica}
     shares = _slots_to_declare(slots)
     for id_, root in roots.items():
@@ -59,6 +55,21 @@ def describe_cluster(answers: Answers) -> Topology:
         retire=tuple(RetireEntry(name=id_, id=id_) for id_ in gone),
         warnings=tuple(_warnings(silent, gone)),
     )
+
+
+def _in_shard_order(ids: Sequence[str], members: Mapping[str, Peer], roots: Mapping[str, str]) -> list[str]:
+    """Sort shards by their slots, each with its primary first. `roots` has each member's primary."""
+    with_slots = [id_ for id_ in ids if members[id_].slots]
+    with_slots.sort(key=lambda id_: members[id_].slots.ranges)
+    without_slots = [id_ for id_ in ids if not members[id_].slots]
+    rank = {id_: index for index, id_ in enumerate(with_slots + without_slots)}
+
+    def shard_then_role(id_: str) -> tuple[int, bool]:
+        primary = roots[id_]
+        is_replica = id_ != primary
+        return rank[primary], is_replica
+
+    return sorted(ids, key=shard_then_role)
 
 
 def describe_with_access(topology: Topology, views: Views, directory: Path) -> Topology:

@@ -90,13 +90,14 @@ def _primary_count_differs(situation: Situation) -> Iterator[Problem]:
         return
     old = primaries_value(topology, serving)
     new = primaries_value(topology, wanted)
+    key_can_express_both = old - new == serving - wanted
     if topology.primaries:
         hint = f"run '{REBALANCE}' to change the number of primaries"
         # Count as the key does, without the primaries that have `slots: none`.
         uncounted = wanted - topology.primaries
         serving -= uncounted
         wanted -= uncounted
-    elif old - new == serving - wanted:  # the key can express both numbers
+    elif key_can_express_both:
         hint = f"to stay at {old}, set 'primaries: {old}' in the topology. To change to {new}, set "
         hint += f"'primaries: {new}' and run '{REBALANCE}'"
     else:  # the topology's roles rule out the current number
@@ -194,8 +195,9 @@ def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iter
         fact = f"{name} is a replica of {place.primary}, but the topology lists it as a primary"
         yield _failover_warning(fact, name, place.primary, hint)
     elif place.primary and wanted:
-        if place.primary in (wanted, current.get(wanted, FRESH).primary):
-            return  # it replicates the wanted node, or that node's new primary
+        successor_of_wanted = current.get(wanted, FRESH).primary
+        if place.primary in (wanted, successor_of_wanted):
+            return
         message = f"{name} replicates {place.primary}, but the topology says {wanted}. It is left as it is."
         hint = f"'{REBALANCE}' moves {name}; or change the topology"
         yield warning("replica-moved", message, name, peer=place.primary, hint=hint)
@@ -224,7 +226,8 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
         return phrases
 
     primaries = {name for name, place in current.items() if place.role == "primary" and place.slots}
-    limit = (len(primaries) - 1) // 2  # so many may fail, and the rest are still a majority
+    majority = len(primaries) // 2 + 1
+    limit = len(primaries) - majority  # how many may fail together
     counts = Counter(domain for name in primaries for domain in domains(name))
     if not counts:
         return

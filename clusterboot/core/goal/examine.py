@@ -54,8 +54,10 @@ class Goal(NamedTuple):
     @property
     def full_plan(self) -> Plan:
         """The whole plan, with the steps of all stages."""
-        later = (step for stage in self.stages for step in stage)
-        return Plan((*self.plan.steps, *later), self.plan.groups)
+        steps = list(self.plan.steps)
+        for stage in self.stages:
+            steps += stage
+        return Plan(tuple(steps), self.plan.groups)
 
 
 def examine(

@@ -161,7 +161,8 @@ def fixed_places(topology: Topology, places: Places) -> dict[str, Place]:
         primary = place.primary
         if not primary:
             continue
-        primary_stays_empty = not fixed.get(primary, FRESH).slots and primary not in topology.leaving
+        primary_is_empty = not fixed.get(primary, FRESH).slots
+        primary_stays_empty = primary_is_empty and primary not in topology.leaving
         if name in topology.leaving and primary_stays_empty:
             continue  # this replica is retiring, so its empty primary is free to take another place
         fixed[name] = place

@@ -39,7 +39,8 @@ def additional_primaries(topology: Topology, current: Places, shards: int) -> li
         if primary:
             served = current[primary].slots
             assigned_to_replica = served & (node.slots or NO_SLOTS)
-            if len(assigned_to_replica) <= len(served) / 2:
+            gets_most_slots = len(assigned_to_replica) > len(served) / 2
+            if not gets_most_slots:
                 names.append(node.name)
     return names[:room]
 
@@ -69,7 +70,8 @@ def surplus_primaries(
     serving = [name for name in undeclared if name not in empty]
     # Primaries that have already given up most of their slots are the first to be demoted.
     shard_count = max(1, len(successors))
-    half_share = SLOT_COUNT // shard_count // 2
+    even_share = SLOT_COUNT // shard_count
+    half_share = even_share // 2
     drained = {name for name in serving if len(current[name].slots) < half_share}
     nodes = {node.name: node for node in topology.nodes}
     leader_of = {name: nodes[successors[name]] for name in serving}

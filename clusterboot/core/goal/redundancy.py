@@ -117,7 +117,8 @@ def _fatal_domains(places: Places, domains: Mapping[str, str]) -> Iterator[str]:
     owners = _replica_counts(places)
     owners_by_domain = Counter(domains[name] for name in owners if name in domains)
     for domain, count in owners_by_domain.items():
-        if 2 * count >= len(owners):
+        survivors = len(owners) - count
+        if survivors <= count:  # they are not a majority
             yield f"{domain}, which has {count} of {len(owners)} primaries"
     with_replica_elsewhere = set()
     for name, place in places.items():
@@ -170,7 +171,9 @@ def _keeping_edits(rule: _Rule, topology: Topology, before: Places, after: Place
                 working.append(edited)
                 break
     # An edit that lowers `replicas` gives up something else, so it comes last.
-    for edited in sorted(working, key=lambda edited: edited.replicas < topology.replicas):
+    keeping_replicas = [edited for edited in working if edited.replicas >= topology.replicas]
+    lowering_replicas = [edited for edited in working if edited.replicas < topology.replicas]
+    for edited in keeping_replicas + lowering_replicas:
         yield _describe_edit(topology, edited)
 
 

@@ -266,9 +266,11 @@ def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
     commands = (call_line(stricter, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE)
     staying = [name for name in stricter if name not in situation.topology.leaving]
     original_settings = {name: {"min-replicas-to-write": needed[name]} for name in staying}
-    extra_lines = (*commands, f"{when}, restore the setting:", *config_set_lines(original_settings))
+    extra_lines = list(commands)
+    extra_lines.append(f"{when}, restore the setting:")
+    extra_lines.extend(config_set_lines(original_settings))
     problem = refusal("writes-would-stop", message, blocked[0])
-    yield problem.with_hint(hint, server_steps=step, commands=commands, extra_lines=extra_lines)
+    yield problem.with_hint(hint, server_steps=step, commands=commands, extra_lines=tuple(extra_lines))
 
 
 def _fewest_replicas(situation: Situation, at_end: Counter[str]) -> dict[str, int]:

@@ -154,8 +154,13 @@ def _choose_successors(
     joining = sum(node.name not in current and declared_role(node) == "primary" for node in staying.nodes)
     remaining = shard_count - len(outgoing)
     missing = primary_count(staying) - remaining - joining - len(additional)
-    # First come the primaries that stay in the cluster, and then those that have a candidate in their shard.
-    by_need = sorted(outgoing, key=lambda primary: (primary in leaving, primary not in candidates.values()))
+
+    def staying_then_with_candidate(primary: str) -> tuple[bool, bool]:
+        is_leaving = primary in leaving
+        lacks_candidate = primary not in candidates.values()
+        return is_leaving, lacks_candidate
+
+    by_need = sorted(outgoing, key=staying_then_with_candidate)
     # These primaries need no replacement, because their slots can go to the other primaries.
     to_replace = max(0, missing)
     spare = set(by_need[to_replace:])

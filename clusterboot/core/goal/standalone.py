@@ -24,7 +24,8 @@ from clusterboot.core.safety.fence import fenced_problem, is_fenced
 from clusterboot.errors import Exit, Problem, node_problem, warning
 from clusterboot.topology import Node, Topology
 
-_CALLS = re.compile(r"^cmdstat_([^:\n]+):calls=(\d+)", re.MULTILINE)
+# For example, "cmdstat_get:calls=21,usec=175".
+_CALLS = re.compile(r"^cmdstat_(?P<command>[^:\n]+):calls=(?P<calls>\d+)", re.MULTILINE)
 # A cluster node rejects these commands.
 _DATABASE_COMMANDS = ("select", "swapdb", "move")
 # These cover only the node that runs them.
@@ -125,7 +126,8 @@ def _steps(node: Node, view: View, needed: Sequence[str], login: str, prompt: st
     up = "clusterboot up topology.yaml"
     has_custom_bus_port = node.bus_port is not None and node.bus_port != node.port + BUS_OFFSET
     if has_custom_bus_port:
-        if view.kind == "redis" and 0 < view.version.major < 7:  # an unknown version is 0
+        is_version_known = view.version.major > 0
+        if view.kind == "redis" and is_version_known and view.version.major < 7:
             yield (
                 f"before Redis 7.0, the bus port is always port + {BUS_OFFSET}. First upgrade the server, or "
                 "give it a port no higher than 55535 and omit the bus port"

@@ -145,11 +145,12 @@ class _Search:
         explained |= self._answering_clones().keys()
         explained |= {id_ for id_, view in self._by_id.items() if has_overflowed_links(view)}
         reconnecting = [pair for pair, times in self._connections.items() if len(times) > _MAX_CONNECTIONS]
-        # The reason may be at either end of the link.
-        if all(id_ in explained or self._views[observer].id in explained for observer, id_ in reconnecting):
-            return False
-        self._observers = self._filled_up(self._observers)
-        return await self.suspects_clones()
+        for observer, peer_id in reconnecting:
+            ends_of_link = {peer_id, self._views[observer].id}
+            if explained.isdisjoint(ends_of_link):
+                self._observers = self._filled_up(self._observers)
+                return await self.suspects_clones()
+        return False
 
     async def _poll_observer(self, observer: str) -> bool:
         lines = self._first_lines.pop(observer, ())

@@ -97,5 +97,6 @@ def _known_members(views: Iterable[View]) -> dict[str, Peer]:
     lines = []
     for view in views:
         lines += [peer for peer in view.peers if not peer.handshake]
-    lines.sort(key=lambda peer: bool(peer.ip))  # the last line about an ID wins
-    return {peer.id: peer for peer in lines}
+    without_address = {peer.id: peer for peer in lines if not peer.ip}
+    with_address = {peer.id: peer for peer in lines if peer.ip}
+    return without_address | with_address

@@ -110,10 +110,12 @@ async def find_reasons(
     suspects = []
     if any(name in answering for name in lacking):
         # Check the healthy nodes too, but last, because servers tell each other which nodes were forgotten.
-        suspects = sorted(answering, key=lambda name: name not in lacking)
+        suspects = [name for name in answering if name in lacking]
+        suspects += [name for name in answering if name not in lacking]
     investigation = _Investigation(fleet, bus, evidence, seconds=max(0.1, end - now()))
     for name, view in answering.items():
-        evidence.handshakes[name] = {*handshakes.get(name, ()), *handshake_addresses(view.peers)}
+        seen_earlier = set(handshakes.get(name, ()))
+        evidence.handshakes[name] = seen_earlier.union(handshake_addresses(view.peers))
     limit = investigation.seconds
     if unsynced:
         limit += _REPLICA_SECONDS

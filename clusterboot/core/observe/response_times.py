@@ -52,7 +52,9 @@ async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float)
     async def more_samples(name: str, limit: float) -> None:
         last_late = now()
         with suppress(NodeFailed):
-            while now() - last_late < _SUSPECT_SECONDS and not timings[name].is_often_late(limit):
+            while now() - last_late < _SUSPECT_SECONDS:
+                if timings[name].is_often_late(limit):
+                    return
                 await asyncio.sleep(_POLL_SECONDS)
                 _reply, seconds = await _time_command(fleet, name, _SAMPLE_COMMAND)
                 timing = timings[name]

@@ -64,6 +64,13 @@ _HISTORY_COMMANDS = {
 }
 _PROMOTING_COMMANDS = ("cluster|failover", "cluster|reset")
 _MIN_REPLICAS: Command = ("CONFIG", "GET", "min-replicas-to-write")
+# A line of a Sentinel's INFO, such as "master0:name=shop,status=ok,address=10.0.0.1:6379,slaves=2".
+_MONITORED_PRIMARY = r"""
+    ^master\d+:
+    name=(?P<service>\S+),
+    status=\w+,
+    address=(?P<host>[^,\s]+):(?P<port>\d{1,5}),
+"""
 
 
 async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[object]) -> View:
@@ -124,9 +131,7 @@ def sentinel_problem(name: str, info: Reply) -> Problem | None:
     fields = parsing.parse_fields(info)
     if "sentinel" not in (fields.get("redis_mode"), fields.get("server_mode")):
         return None
-    monitored = re.findall(
-        r"(?m)^master\d+:name=(\S+),status=\w+,address=([^,\s]+):(\d{1,5}),", as_text(info)
-    )
+    monitored = re.findall(_MONITORED_PRIMARY, as_text(info), re.MULTILINE | re.VERBOSE)
     primaries = [f"{Endpoint(host, int(port))} ({service})" for service, host, port in monitored]
     if primaries:
         which = "its primary" if len(primaries) == 1 else "one of its primaries"

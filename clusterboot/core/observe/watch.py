@@ -84,8 +84,8 @@ class Watch:
         else:
             look = await self._read_sample()
         # A node that did not answer counts as answering only now.
-        answered_at = median(self._answered_at.get(name, now()) for name in self.views)
-        self.answer_seconds = answered_at - self.started_at
+        answer_times = [self._answered_at.get(name, now()) for name in self.views]
+        self.answer_seconds = median(answer_times) - self.started_at
         is_sampled = not self.is_small
         if is_sampled and may_be_ready and self._all_may_be_complete:
             look = await self._read_in_full(self.views)

@@ -91,8 +91,10 @@ def moves_by_contents(
     `owned` holds every primary's slots, including primaries that are retiring or empty. `weights` holds the
     shares of the primaries that remain.
     """
-    owner_of = {slot: name for name, slots in owned.items() for slot in slots}
-    before = [owner_of.get(slot, "") for slot in range(SLOT_COUNT)]
+    before = [""] * SLOT_COUNT  # each slot's owner
+    for name, slots in owned.items():
+        for slot in slots:
+            before[slot] = name
     names = list(owned)
     tolerance = _TRIGGER_PERCENT[contents.by] / 100
     owners = before
@@ -240,7 +242,10 @@ class _Round:
             if size < min_size:
                 break
             name = self.owners[slot]
-            may_stay = name in weights and placed[name] + size <= self._unit_share * weights[name] * headroom
+            may_stay = False
+            if name in weights:
+                share = self._unit_share * weights[name]
+                may_stay = placed[name] + size <= share * headroom
             if not may_stay:
                 name = self._emptiest(placed, size)
             placed[name] += size
@@ -330,7 +335,10 @@ class _Round:
     def _ranges_added(self, low: int, high: int, target: str) -> int:
         """Return how many ranges a move adds: each end is cut from the source's, or joins the target's."""
         neighbors = [self.owners[slot] for slot in (low - 1, high + 1) if 0 <= slot < SLOT_COUNT]
-        return neighbors.count(self.owners[low]) - neighbors.count(target)
+        source = self.owners[low]
+        ends_cut = neighbors.count(source)
+        ends_joined = neighbors.count(target)
+        return ends_cut - ends_joined
 
     def _drain(self, remaining: Iterable[int]) -> None:
         """Move a retiring primary's last slots. Small slots go to the owner of the preceding slot."""

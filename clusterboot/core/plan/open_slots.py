@@ -418,7 +418,8 @@ class _Planner:
                 sources.add(source)
 
         def rank(name: str) -> tuple[bool, int, bool]:
-            keys = self._keys.get(name, {}).get(slot, 0)
+            keys_by_slot = self._keys.get(name, {})
+            keys = keys_by_slot.get(slot, 0)
             is_source_with_keys = keys > 0 and name in sources
             is_importing = slot in self._importing[name]
             return is_source_with_keys, keys, is_importing

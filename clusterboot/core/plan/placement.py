@@ -161,11 +161,16 @@ def _live_primaries(topology: Topology, current: Places, fresh: set[str], format
     candidates = [
         node for node in topology.nodes if node.name in replicated or declared_role(node) != "replica"
     ]
+
     # The primaries chosen for fresh nodes come first, so that an interrupted run continues as planned. A node
     # whose replica has taken over comes last, so that the failover is not undone if the node returns empty.
-    candidates.sort(
-        key=lambda node: (node.name in replaced, node.name not in declared, node.name not in fresh)
-    )
+    def drawbacks(node: Node) -> tuple[bool, bool, bool]:
+        was_replaced = node.name in replaced
+        is_undeclared = node.name not in declared
+        is_unplanned = node.name not in fresh
+        return was_replaced, is_undeclared, is_unplanned
+
+    candidates.sort(key=drawbacks)
     free = [node for node in candidates if node.name not in current]
     vacancies = max(0, primary_count(topology) - len(chosen))
     first = free[:vacancies]

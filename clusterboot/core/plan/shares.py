@@ -120,7 +120,8 @@ def _slots_to_give(slots: Slots, count: int) -> Slots:
     ranges = sorted(slots.ranges, key=shortest_then_highest)
     for low, high in ranges:
         size = high - low + 1
-        leaves_remainder = 0 < size - count <= _MAX_REMAINDER
+        remainder = size - count
+        leaves_remainder = 0 < remainder <= _MAX_REMAINDER
         is_last = (low, high) == ranges[-1]
         if leaves_remainder and not is_last:
             continue
@@ -285,12 +286,15 @@ def amounts_to_move(
     changes = dict(deficit)
     for name in flexible:
         changes[name] = 0
-    missing = sum(changes.values())  # positive: more sources are needed; negative: more targets
+    missing = sum(changes.values())
     furthest_first = sorted(flexible, key=lambda name: -abs(deficit[name]))  # ties keep their order
     for name in furthest_first:
-        if missing > 0 and deficit[name] < 0:
-            changes[name] = max(deficit[name], -missing)
-        elif missing < 0 and deficit[name] > 0:
+        needs_sources = missing > 0
+        needs_targets = missing < 0
+        if needs_sources and deficit[name] < 0:
+            surplus = -deficit[name]
+            changes[name] = -min(surplus, missing)
+        elif needs_targets and deficit[name] > 0:
             changes[name] = min(deficit[name], -missing)
         missing += changes[name]
     to_send = {name: -amount for name, amount in changes.items() if amount < 0}

@@ -56,9 +56,14 @@ def fill_level(counts: Iterable[int], more: int) -> tuple[int, int]:
     """
     heights = sorted(counts)
     total = more + sum(heights)
-    while total // len(heights) < heights[-1]:  # the average is below the highest count
-        total -= heights.pop()  # the other counts will not reach this one
-    return divmod(total, len(heights))
+    while True:
+        level, extra = divmod(total, len(heights))
+        highest = heights[-1]
+        if level >= highest:
+            return level, extra
+        # The other counts will not reach the highest one, so leave it out.
+        heights.pop()
+        total -= highest
 
 
 def assign_replicas(
@@ -169,12 +174,16 @@ def _assign_round_robin(
     queue = [(count[node.name], index) for index, node in enumerate(primaries)]
     heapify(queue)
     pairs: list[_Pair] = []
+
+    def furthest_then_fullest(stack: list[Node]) -> tuple[int, int, int]:
+        """Rank a domain for this turn's `primary`. Taking from the fullest leaves later ones a choice."""
+        next_replica = stack[-1]
+        return closeness(primary, next_replica), -len(stack), order[next_replica.name]
+
     while domains:
         existing, index = heappop(queue)
         primary = primaries[index]
-        # The most distant domain comes first. Among equals, take from the one with the most replicas left, so
-        # that the last primaries still have a choice, and then go by topology order.
-        domains.sort(key=lambda nodes: (closeness(primary, nodes[-1]), -len(nodes), order[nodes[-1].name]))
+        domains.sort(key=furthest_then_fullest)
         for nodes in domains:
             assigned = fit.try_assign(primary.name, nodes[-1].name, existing)
             if assigned:

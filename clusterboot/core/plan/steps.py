@@ -105,11 +105,12 @@ def detach_step(replica: str, primary: str, views: Views) -> Detach:
     """
     if views[replica].kind == "valkey" and views[replica].version >= (9, 1):
         return Detach(replica, primary, by="REPLICATE NO ONE")
-    # An unknown version is 0.0.0, and may have shard IDs.
-    without_shard_ids = all(view.version.major > 0 and view.version < (7, 2) for view in views.values())
-    if without_shard_ids:
-        return Detach(replica, primary, by="RESET SOFT")
-    return Detach(replica, primary, by="RESET HARD")
+    for view in views.values():
+        is_version_known = view.version.major > 0
+        may_have_shard_ids = not is_version_known or view.version >= (7, 2)
+        if may_have_shard_ids:
+            return Detach(replica, primary, by="RESET HARD")
+    return Detach(replica, primary, by="RESET SOFT")
 
 
 class BumpEpoch(NamedTuple):
