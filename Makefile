@@ -34,7 +34,7 @@ test: $(VENV)/.developing $(VENV)/.servers
 	@$(MAKE) --no-print-directory --jobs=2 check fast-tests
 
 fast-tests: $(VENV)/.compiled
-	CLUSTERBOOT_TEST_EXAMPLES=$(FEW_EXAMPLES) $(PYTEST) -m "not slow and not soak" -n 4 --dist worksteal
+	CLUSTERBOOT_TEST_EXAMPLES=$(FEW_EXAMPLES) $(PYTEST) -m "not slow and not soak" -n 3 --dist worksteal
 
 test-slow: $(VENV)/.servers
 	$(SLOW_TESTS)

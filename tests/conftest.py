@@ -88,6 +88,7 @@ def pytest_collection() -> Generator[None, object, object]:
         return (yield)
     finally:
         gc.freeze()
+        gc.set_threshold(20_000)  # the default of 700 objects makes it run many times in each test
         gc.enable()
 
 

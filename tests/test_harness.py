@@ -83,6 +83,7 @@ def test_two_documents_on_stdout_are_not_json() -> None:
     assert Outcome(("ls",), 0, '{"a": 1}\n', "").json() == {"a": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [("plan", "topologies/local.yaml"), ("validate", "/nope", "-o", "json")])
 def test_a_forked_command_has_the_same_outcome_as_a_started_command(words: tuple[str, ...]) -> None:
     started = clusterboot(*words, env={"PYTHONPATH": str(ROOT)}, cwd=ROOT)

@@ -82,6 +82,7 @@ def test_wrong_arguments_raise_a_usage_error(options, said):
     assert "canary" not in str(raised.value) + repr(raised.value.problems)
 
 
+@pytest.mark.slow
 def test_errors_have_the_problems_of_the_command_and_each_thread_names_its_own_file(tmp_path):
     files = [tmp_path / f"{number}.yaml" for number in range(3)]
     for file, port in zip(files, free_ports(3), strict=True):

@@ -488,6 +488,7 @@ def test_a_code_is_explained_with_the_entry_of_the_docs() -> None:
         assert not re.search(r"(?m)`|\*\*|\]\(|<br>|^[#>|]|  ", text), entry
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "unneeded"),
     [
@@ -514,6 +515,7 @@ def modules_after(statements: str) -> set[str]:
     return set(subprocess.check_output(line, text=True, cwd=ROOT, timeout=60).split())
 
 
+@pytest.mark.slow
 def test_status_starts_without_the_engine_of_up() -> None:
     loaded = modules_after("import clusterboot.cli.commands.status, clusterboot.runner.status")
     assert "clusterboot.core.up" not in loaded

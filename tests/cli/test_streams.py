@@ -121,6 +121,7 @@ def test_stdin_that_is_never_closed_ends_at_the_time_limit() -> None:
         assert "error: timed out while reading the topology file <stdin>" in process.stderr.read()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("flags", [(), ("-o", "json")])
 def test_a_result_that_nobody_reads_fails_at_the_time_limit(file: Path, flags: tuple[str, ...]) -> None:
     file.write_text(MANY)
@@ -131,6 +132,7 @@ def test_a_result_that_nobody_reads_fails_at_the_time_limit(file: Path, flags: t
         assert "error: cannot write the output: it was not read before the timeout." in said
 
 
+@pytest.mark.slow
 def test_without_a_limit_a_result_waits_for_its_reader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -73,6 +73,7 @@ def test_a_task_page_is_short_and_begins_with_what_to_type(page: str) -> None:
     assert len(PAGES[page].partition("```")[0].split()) <= 110
 
 
+@pytest.mark.slow
 def test_nothing_leads_to_a_place_or_a_package_that_is_not_published() -> None:
     """Anyone could register an unclaimed name, and readers of the docs would run their code."""
     unpublished = re.compile(

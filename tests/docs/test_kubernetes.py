@@ -55,6 +55,7 @@ def test_kubectl_renders_the_manifests_and_the_topology() -> None:
     assert rendered.keys() == MANIFESTS.keys()
 
 
+@pytest.mark.slow
 def test_the_manifests_are_valid_and_fit_together() -> None:
     for manifest in MANIFESTS.values():
         for version in ("1.29", kubernetes_validate.latest_version()):

@@ -85,6 +85,7 @@ def dead_references(text: str) -> list[str]:
     return [reference for reference in _REFERENCE.findall(text) if not _exists(reference)]
 
 
+@pytest.mark.slow
 def test_a_dead_reference_is_found() -> None:
     dead = ["observe.Asker", "core.groups", "views.parse_nodes", "forming/steps", "no_such_function"]
     text = " ".join(f"`{reference}`" for reference in (*dead, "ask.Asker", "plan/steps", "Problem.hint"))

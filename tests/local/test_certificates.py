@@ -30,6 +30,7 @@ def test_missing_files_are_created_once_and_the_key_of_the_ca_is_deleted(tmp_pat
         prepare_certificates(tls, ["127.0.0.3"], tmp_path)
 
 
+@pytest.mark.slow
 def test_files_that_cannot_work_are_refused_and_left_alone(tmp_path):
     pki = Pki(tmp_path)
     client_only = pki.issue("client", ips=["127.0.0.1"], usage="clientAuth")

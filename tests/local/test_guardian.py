@@ -75,6 +75,7 @@ def test_the_command_has_our_folder_descriptors_group_and_environment(
         assert marks == [0, 3]
 
 
+@pytest.mark.slow
 def test_background_processes_of_the_command_may_finish_before_they_are_killed(
     begin: Start, tmp_path: Path
 ) -> None:
@@ -170,6 +171,7 @@ def test_the_family_of_a_process_is_found_with_and_without_proc(monkeypatch: pyt
             os.killpg(shell.pid, signal.SIGKILL)
 
 
+@pytest.mark.slow
 def test_where_orphans_go_to_init_the_group_of_the_command_is_ended(tmp_path: Path) -> None:
     """As on macOS, this covers a process that was known before and one that is found only by its group."""
     code = f"""

@@ -256,6 +256,7 @@ def test_a_finished_run_leaves_only_its_warnings(width: int, color: bool) -> Non
     assert reporter.warnings[0] == WARNING
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("height", [5, 25])
 def test_an_interrupted_run_leaves_a_clean_screen(height: int) -> None:
     for end in range(len(story()) + 1):
@@ -304,6 +305,7 @@ events = [
 ]
 
 
+@pytest.mark.slow
 @given(
     st.lists(st.tuples(st.floats(0, 20), st.sampled_from(events)), max_size=25),
     st.sampled_from([80, 40, 10, 1]),

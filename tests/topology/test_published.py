@@ -82,6 +82,7 @@ def test_all_example_files_are_found() -> None:
     assert len(EXAMPLES) >= 7
 
 
+@pytest.mark.slow
 def test_helm_is_a_source_of_addresses(tmp_path: Path) -> None:
     """Uses the installed yq. Without `-o yaml`, helm prints a heading above the values."""
     if shutil.which("yq") is None:

@@ -7,6 +7,7 @@ import inspect
 import resource
 import socket
 import ssl
+import threading
 import time
 from collections.abc import Callable
 from typing import Any
@@ -338,13 +339,16 @@ def test_a_key_comes_back_byte_by_byte() -> None:
 )
 def test_a_greeting_answers_only_the_first_question(blocked: float, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("clusterboot.wire.client.ANSWER_SECONDS", 0.3)
+    importing = threading.Event()
 
     def late(connection: socket.socket) -> None:
-        time.sleep(0.1 if blocked and len(fake.asked) == 1 else 0)
+        if blocked:
+            importing.wait(20)
         connection.sendall(b"+PONG\r\n")
 
     async def work(fleet: Fleet) -> None:
         await fleet.prefetch(PING)
+        importing.set()
         time.sleep(blocked)  # noqa: ASYNC251 (as imports do)
         assert await fleet.ask("a", PING) == ["PONG"]
         assert len(fake.asked) == 1 + (blocked > 0)

@@ -97,6 +97,7 @@ def test_a_failover_while_a_cluster_grows_leads_to_a_new_plan_at_once() -> None:
     assert [node.primary for node in fleet.nodes.values()] == ["c", None, None, "b"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("server", ["redis", "valkey"])
 def test_a_newcomer_to_redis_sends_extra_meets_while_it_joins(server: str) -> None:
     """On Valkey they would cut the links that are being established."""

@@ -479,6 +479,7 @@ async def test_settings_that_cannot_be_held_are_a_warning_and_nothing_is_to_be_r
     assert boost.warnings[0].message == f"could not temporarily turn off replica migration on a: {why}."
 
 
+@pytest.mark.slow
 async def test_load_is_counted_until_the_node_is_released_and_then_as_before() -> None:
     fleet = serving("abc")
     fleet.nodes["a"].config[SLOT_STATS] = "net"
@@ -514,6 +515,7 @@ async def test_a_node_that_cannot_count_load_is_named() -> None:
     assert not_held.message.startswith("could not temporarily track load on a: a rejected CONFIG SET ")
 
 
+@pytest.mark.slow
 async def test_a_job_log_that_cannot_be_shortened_or_reverted_is_named() -> None:
     fleet = serving("ab")
     for node in fleet.nodes.values():

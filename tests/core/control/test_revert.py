@@ -176,6 +176,7 @@ def test_only_replicas_of_a_failing_primary_wait_until_no_node_finds_it_failing(
     assert fleet.when("d", NODE_TIMEOUT) >= fleet.when("d", NO_FAILOVER), "in one step with the rest"
 
 
+@pytest.mark.slow
 def test_a_node_whose_primary_is_unknown_waits_as_long_as_any_node_fails() -> None:
     fleet = Cluster(failing={"a": (0.0, 6.0)}, odd={"e": (0.0, 5.0)})
     restore(fleet)
@@ -240,6 +241,7 @@ def test_a_node_without_a_mark_is_not_touched() -> None:
     assert "b" not in {name for _, name, *_ in fleet.settings}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("by_hand", "then"), [({SYNC_DELAY: "2"}, OWN | {SYNC_DELAY: "2"}), (LOW, OWN)])
 def test_settings_that_a_user_changes_before_they_are_restored_stay(
     by_hand: Mapping[str, str], then: Mapping[str, str]
@@ -249,6 +251,7 @@ def test_settings_that_a_user_changes_before_they_are_restored_stay(
     assert fleet.nodes["d"].config == then
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "by_hand",
     [
@@ -284,6 +287,7 @@ def test_a_node_that_refuses_is_named_and_stays_marked(old: bool, key: str) -> N
     assert decode_mark(fleet.nodes["c"].config) == OWN, "the next run can still restore it"
 
 
+@pytest.mark.slow
 def test_a_node_whose_mark_is_gone_and_that_refuses_is_named() -> None:
     fleet = Cluster()
     fleet.nodes["c"].config[BARRIER] = "3"

@@ -18,6 +18,7 @@ from tests.harness.certs import Pki
 GOOD, OTHER_CA, SERVER_ONLY = Certificate(b"ca"), Certificate(b"other"), Certificate(b"ca", server_only=True)
 
 
+@pytest.mark.slow
 def test_usage_and_issuer_are_read_from_a_certificate(tmp_path: Path) -> None:
     pki = Pki(tmp_path)
     kinds = ("ca", "serverAuth"), ("ca", "critical,serverAuth,clientAuth"), ("other-ca", "")

@@ -138,6 +138,7 @@ def follow(world, top, hint):
     return top
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("afterward", [False, True])
 @pytest.mark.parametrize(
     ("change", "code", "edit"),

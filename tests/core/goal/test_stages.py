@@ -240,6 +240,7 @@ def strays(draw: st.DrawFn) -> tuple[World, Topology]:
     return world, topology(*nodes, replicas=replicas)
 
 
+@pytest.mark.slow
 @examples(150)
 @given(strays(), st.booleans())
 def test_a_rebalance_restores_roles_without_moving_slots(case: tuple[World, Topology], cut_off: bool) -> None:

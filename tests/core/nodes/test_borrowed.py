@@ -145,6 +145,7 @@ def test_counting_load_keeps_what_was_counted_before(counted: str, word: str, ex
     assert borrowed.with_cpu_stats(counted, word) == expected
 
 
+@pytest.mark.slow
 @given(ANY_CONFIG, st.booleans(), st.booleans(), st.booleans())
 def test_held_settings_are_restored_and_no_others_change(
     config: dict[str, str], elections: bool, migration: bool, counts: bool
@@ -247,6 +248,7 @@ BY_HAND = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(ANY_OWN, ANY_CONFIG, BY_HAND, st.booleans())
 @example(OWN, OWN, {NODE_TIMEOUT: "8000"}, False)
 def test_values_that_a_user_sets_during_a_run_stay(

@@ -151,6 +151,7 @@ def test_of_equal_runs_the_one_with_fewer_ranges_moves() -> None:
     assert step.slots.ranges[0][0] == 0  # a has no slots next to the last slots of c
 
 
+@pytest.mark.slow
 def test_slots_with_much_load_and_little_data_go_first() -> None:
     owned, weights, _ = three(0, 0, 0)
     load = dict.fromkeys(range(SLOT_COUNT), 1) | dict.fromkeys(range(1000, 1100), 40)

@@ -117,6 +117,7 @@ def test_no_fewer_slots_could_move(case: tuple[Owned, SlotsOrWeights], tolerance
         assert least <= sum(len(step.slots) for step in plan_moves(owned, wants, 0))
 
 
+@pytest.mark.slow
 @examples(60)
 @given(clusters(), st.data())
 def test_a_new_plan_moves_no_slot_again(case: tuple[Owned, SlotsOrWeights], data: st.DataObject) -> None:

@@ -35,6 +35,7 @@ def is_ready(top: Topology, world: World) -> bool:
     return verdict.ready
 
 
+@pytest.mark.slow
 @examples(30)
 @given(topologies())
 def test_after_any_first_steps_of_a_plan_the_others_are_planned_again(top: Topology) -> None:

@@ -20,6 +20,7 @@ from tests.models.scripted import Act
 MANY = [f"n{number}" for number in range(100)]
 
 
+@pytest.mark.slow
 async def test_many_nodes_get_the_high_timeout_even_above_their_own_and_get_their_own_back() -> None:
     fleet = Fleet(MANY)
     fleet.nodes["n5"].config[NODE_TIMEOUT] = "2000"

@@ -107,6 +107,7 @@ def test_a_problem_that_does_not_pass_ends_the_waiting_at_once_and_comes_first(c
     assert 9 < ended.seconds < 11
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("away", "wait", "least", "most"),
     [
@@ -183,6 +184,7 @@ async def test_waiting_for_a_node_stops_while_keys_are_being_lost(monkeypatch: p
     assert [*look.away] == ["b"]
 
 
+@pytest.mark.slow
 async def test_many_nodes_are_asked_a_hundred_times_a_second_at_most() -> None:
     names = [f"n{index}" for index in range(300)]
     fleet = Late({name: [(20, REFUSED)] for name in names[1:]}, names)

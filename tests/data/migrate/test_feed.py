@@ -21,6 +21,7 @@ COMMANDS = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("size", [997, 65_536, 10**7])
 async def test_commands_and_offsets_do_not_depend_on_the_chunks(size):
     encoded, chunks = [packed(*words) for words in COMMANDS * 2], asyncio.Queue()

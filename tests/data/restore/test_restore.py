@@ -132,6 +132,7 @@ async def test_it_fails_if_a_primary_may_have_lost_accepted_keys(
     assert (error.problems[0].code, error.partial_result.keys) == (code, 1)
 
 
+@pytest.mark.slow
 async def test_it_warns_about_a_replica_that_does_not_catch_up(world: KeyWorld) -> None:
     world["a"].offset += 1
     assert warning_codes(await world.restore("old")) == ["replica-behind"]

@@ -71,6 +71,7 @@ def test_many_keys_move_in_a_few_jobs_of_equal_size() -> None:
     assert max(others) - min(others) < 2_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("per_key", [1e-6, 2e-6, 9e-6, 5e-5])
 def test_jobs_block_their_source_for_a_fifth_of_a_second_however_slowly_it_deletes(per_key: float) -> None:
     jobs = jobs_for(20_000_000, lambda keys: 0.015 + keys * per_key)

@@ -84,6 +84,7 @@ def warnings(events: Iterable[Event]) -> list[Problem]:
     return [event.problem for event in events if isinstance(event, Warned)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("forbids_bumps", [False, True])
 def test_several_sources_can_move_slots_to_an_empty_target(forbids_bumps: bool) -> None:
     model, keys = filled(range(100), range(100, 200), ())
@@ -313,6 +314,7 @@ def test_a_slot_without_an_owner_ends_the_move(monkeypatch: pytest.MonkeyPatch) 
         run(model, ("n0", "n1", range(10)))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("ends", "most"), [(["01", "10"], 2), (["01", "12", "20"], 2), (["02", "13", "42"], 4)]
 )

@@ -85,7 +85,6 @@ def test_servers_that_have_info_and_config_renamed_are_ready(start: Start) -> No
 
 
 @pytest.mark.parametrize("server_kind", ["redis70"], indirect=True)
-@pytest.mark.smoke
 def test_a_user_with_only_the_documented_rules_moves_slots_and_retires_nodes(nodes: Take) -> None:
     three = nodes(3)
     three.up(three.file(nodes=three.entries(slots=["0-15399,15500-16383", "15400-15499", "none"])))

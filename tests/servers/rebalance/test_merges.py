@@ -72,7 +72,6 @@ def cluster_and_lone_copy(start: Start, kind: str) -> tuple[Nodes, Path]:
 
 
 @pytest.mark.about("clusterboot")
-@pytest.mark.smoke
 def test_a_merge_is_announced_and_lists_the_keys_that_it_adds(start: Start, server_kind: str) -> None:
     nodes, file = cluster_and_lone_copy(start, server_kind)
     [reason, *_] = problems(run("status", file, "-o", "json", exit=4), "reasons")

@@ -58,7 +58,6 @@ def retiring_source(nodes: Nodes, **keys: object):
 
 
 @pytest.mark.about("moving")
-@pytest.mark.smoke("valkey91")
 def test_a_retired_shard_is_on_the_disks_of_the_target_and_its_replica(
     start: Start, server_kind: str
 ) -> None:

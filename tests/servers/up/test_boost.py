@@ -74,7 +74,6 @@ def test_settings_are_lowered_on_all_nodes_in_one_step_and_restored(nodes: Take)
         *(pytest.param(name, range(1, 18), marks=pytest.mark.soak) for name in SIGNALS),
     ],
 )
-@pytest.mark.smoke
 def test_a_signal_at_any_command_restores_all(any_nodes: Take, name: str, moments: Sequence[int]) -> None:
     three = any_nodes(3)
     for k in moments:

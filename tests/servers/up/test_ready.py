@@ -44,7 +44,7 @@ def refused(nodes: Nodes) -> dict[str, str]:
 
 
 @pytest.mark.about("forming")
-@pytest.mark.smoke("redis62", "redis70", "valkey91")
+@pytest.mark.smoke("redis70", "valkey91")
 def test_each_step_is_sent_once_and_clients_can_use_the_cluster_when_up_ends(nodes: Take) -> None:
     six = nodes(6)
     file = six.file(replicas=1)

@@ -93,6 +93,7 @@ def test_logs_have_names_that_a_ci_artifact_may_have_and_no_two_the_same(tmp_pat
     assert logs["a+b.log"] == "10001"
 
 
+@pytest.mark.slow
 def test_ports_and_bus_ports_are_free_and_never_overlap() -> None:
     with occupied(free_ports(1)[0]) as listener:
         ports = free_ports(200, [12000])

@@ -119,6 +119,13 @@ def test_runs_at_the_same_time_end_as_their_commands_do_and_leave_nothing(at_onc
 
 
 @pytest.mark.smoke
+def test_one_run_gives_its_command_a_ready_cluster_and_leaves_nothing(start: Callable[..., Running]) -> None:
+    ended = start("--replicas", "0", "--", sys.executable, "-c", PROBE).end()
+    _, why_not_ready = json.loads(ended.out)
+    assert (ended.exit, why_not_ready) == (0, None)
+    ended.run.check_nothing_left()
+
+
 def test_the_command_finds_a_cluster_that_is_ready(at_once: dict[str, Ended]) -> None:
     for name, count in (("six", 6), ("topology", 3), ("redis62", 1)):
         if name not in at_once and os.environ.get("CLUSTERBOOT_REQUIRE_SERVERS") != "1":

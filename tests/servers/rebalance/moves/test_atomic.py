@@ -83,7 +83,7 @@ def refused(run: Callable[[], object]) -> str:
 
 @on_both
 @pytest.mark.parametrize("by_jobs", [True, False], ids=["jobs", "copy"])
-@pytest.mark.smoke
+@pytest.mark.smoke("valkey91")
 def test_slots_and_keys_of_all_databases_arrive(cluster: Cluster, by_jobs: bool) -> None:
     keys = keys_in(range(12), 20)
     moving = {key for key in keys if not 5 <= slot_of(key) < 8}
