@@ -44,42 +44,42 @@ async def count_unserved_keys(fleet: Asker, views: Iterable[View]) -> dict[str, 
 
 
 async def _count_on_node(fleet: Asker, view: View) -> int:
-    least = view.key_count
+    upper_bound = view.key_count
     used, limit = memory_and_limit(view)
     nearly_full = used and limit and used + _TRANSACTION_BYTES > limit
-    others = ALL_SLOTS - view.accessible_slots
-    has_most_slots = len(view.accessible_slots) > len(others)
+    other_slots = ALL_SLOTS - view.accessible_slots
+    has_most_slots = len(view.accessible_slots) > len(other_slots)
     if (nearly_full or has_most_slots) and not view.hides_unowned_keys:
         # The transaction in `_count_once` would make this node evict keys, or block it for milliseconds. So
         # count the other slots without a transaction, and run `_count_once` only if they have any keys.
-        least = sum(await node_keys.visible_counts(fleet, view, others))
+        upper_bound = sum(await node_keys.visible_counts(fleet, view, other_slots))
     for _ in range(_COUNT_ROUNDS):
-        if least:
+        if upper_bound:
             count = await _count_once(fleet, view)
-            least = min(least, count)
-    return least
+            upper_bound = min(upper_bound, count)
+    return upper_bound
 
 
 async def _count_once(fleet: Asker, view: View) -> int:
-    counts = node_keys.count_commands(view.accessible_slots)
+    count_commands = node_keys.count_commands(view.accessible_slots)
     size_command = DBSIZE if view.hides_info else node_keys.KEYSPACE
     hidden = 0
     for database in node_keys.used_databases(view):
         # Only Valkey has several databases in a cluster.
-        counting = node_keys.in_database(database, size_command, *counts)
-        state, *replies = await ask_atomically(fleet, view.name, CLUSTER_INFO, *counting)
+        commands = node_keys.in_database(database, size_command, *count_commands)
+        state, *replies = await ask_atomically(fleet, view.name, CLUSTER_INFO, *commands)
         raise_errors(view.name, state, *replies)
         if _is_migrating(parse_fields(state)):
             return 0
-        if database:
+        if database != 0:
             replies = replies[1:-1]  # without the replies to SELECT
-        size, *counted = replies
-        if isinstance(size, int):
-            keys = size
+        size_reply, *count_replies = replies
+        if isinstance(size_reply, int):
+            keys = size_reply
         else:
-            _, keys_by_database = parse_info(size)
+            _, keys_by_database = parse_info(size_reply)
             keys = keys_by_database.get(database, 0)
-        accessible = sum(reply for reply in counted if isinstance(reply, int))
+        accessible = sum(reply for reply in count_replies if isinstance(reply, int))
         hidden += max(0, keys - accessible)
     return hidden
 
@@ -94,11 +94,13 @@ def unserved_warnings(views: Views, unserved_keys: Mapping[str, int]) -> Iterato
     """Yield a warning for each node that has unreachable keys."""
     hint = f"run '{REBALANCE}' with this topology to recover or save these keys"
     for name, total in unserved_keys.items():
-        keys = f"{count_of(total, 'key')} that clients cannot reach, in slots that it does not own"
-        lost = ". It may delete such keys the next time it starts" if views[name].deletes_unowned_keys else ""
-        merged = "" if views[name].me.slots else f". {OLD_KEYS_CAUTION}"
-        message = f"{name} has {keys}{lost}."
-        yield warning("keys-unserved", message, name, hint=f"{hint}{merged}", kind=Kind.KEYS_UNSERVED)
+        keys_phrase = f"{count_of(total, 'key')} that clients cannot reach, in slots that it does not own"
+        deletion_note = ""
+        if views[name].deletes_unowned_keys:
+            deletion_note = ". It may delete such keys the next time it starts"
+        caution = "" if views[name].me.slots else f". {OLD_KEYS_CAUTION}"
+        message = f"{name} has {keys_phrase}{deletion_note}."
+        yield warning("keys-unserved", message, name, hint=f"{hint}{caution}", kind=Kind.KEYS_UNSERVED)
 
 
 def unchecked_warnings(failed: NodeFailed) -> Iterator[Problem]:
@@ -136,22 +138,24 @@ async def keys_elsewhere_problems(
                 if isinstance(reply, Rejected):
                     return [explain_reply(reply, node)]
                 if reply:
-                    keys = f"keys in slot {slot}, which is unassigned and would go to {new_owner}"
+                    keys_phrase = f"keys in slot {slot}, which is unassigned and would go to {new_owner}"
                     remedy = "assign the slot to the node that has its keys"
-                    return [_elsewhere_refusal(node, new_owner, keys, "would no longer find them", remedy)]
-        if not (foreign_slots and unserved_keys.get(node)):
+                    consequence = "would no longer find them"
+                    return [_elsewhere_refusal(node, new_owner, keys_phrase, consequence, remedy)]
+        if not foreign_slots or not unserved_keys.get(node):
             return []
         _, new_owner = foreign_slots[0]
-        keys = f"{count_of(unserved_keys[node], 'key')} in slots that it does not own, and unassigned slots "
-        keys += f"would go to {new_owner}"
+        keys_phrase = f"{count_of(unserved_keys[node], 'key')} in slots that it does not own, "
+        keys_phrase += f"and unassigned slots would go to {new_owner}"
         remedy = "find the keys' slots and preserve the keys"
-        return [_elsewhere_refusal(node, new_owner, keys, "might no longer find these keys", remedy)]
+        consequence = "might no longer find these keys"
+        return [_elsewhere_refusal(node, new_owner, keys_phrase, consequence, remedy)]
 
     problems_by_node = await asyncio.gather(*(check_node(node) for node in nodes))
     return [problem for problems in problems_by_node for problem in problems]
 
 
-def _elsewhere_refusal(node: str, new_owner: str, keys: str, consequence: str, remedy: str) -> Problem:
+def _elsewhere_refusal(node: str, new_owner: str, keys_phrase: str, consequence: str, remedy: str) -> Problem:
     hint = f"run '{REBALANCE}' with this topology to {remedy}"
-    message = f"{node} holds {keys}. Clients {consequence}."
-    return refusal("keys-elsewhere", message, node, new_owner, hint, commands=(REBALANCE,))
+    message = f"{node} holds {keys_phrase}. Clients {consequence}."
+    return refusal("keys-elsewhere", message, node=node, peer=new_owner, hint=hint, commands=(REBALANCE,))

@@ -68,7 +68,8 @@ def _reported_host(view: View) -> str:
     if not own_ip or view.shows_client_address(view.ip):
         return host
     # If CONFIG is refused: a node that has an address before it knows any other node is announcing it.
-    if ANNOUNCE_IP not in view.config and len(view.peers) == 1:
+    knows_only_itself = len(view.peers) == 1
+    if ANNOUNCE_IP not in view.config and knows_only_itself:
         return own_ip
     if is_loopback_address(host) and not is_loopback_address(own_ip):
         return own_ip
@@ -102,21 +103,23 @@ def _announce_refusals(node: Node, announce: Announce, view: View) -> Iterator[P
     bus_port = announce.bus_port or node.bus_port
     expected = {ANNOUNCE_IP: announce.host, ANNOUNCE_PORT: announce.port, ANNOUNCE_BUS_PORT: bus_port}
     announced = announced_values(view)
-    if announced[ANNOUNCE_IP] == "" and _may_be_equal(view.ip, announce.host):
+    announces_no_ip = announced[ANNOUNCE_IP] == ""
+    if announces_no_ip and _may_be_equal(view.ip, announce.host):
         del announced[ANNOUNCE_IP]  # other nodes use the source address of its packets
     wrong = {}
     for setting, value in announced.items():
         if value is None or not expected[setting]:
-            continue
+            continue  # the node's value is unknown, or the topology has none
         if not _may_be_equal(value, str(expected[setting])):
             wrong[setting] = value or "nothing"
     if wrong:
-        announces = ", ".join(f"{value} as {setting}" for setting, value in wrong.items())
-        says = ", ".join(str(expected[setting]) for setting in wrong)
+        announced_text = ", ".join(f"{value} as {setting}" for setting, value in wrong.items())
+        expected_text = ", ".join(str(expected[setting]) for setting in wrong)
         settings = {setting_name(setting, view): expected[setting] for setting in wrong}
         yield refusal(
             "announce-contradiction",
-            f"{node.name} announces {announces}, but the topology says {says}. The node's setting wins.",
+            f"{node.name} announces {announced_text}, but the topology says {expected_text}. "
+            "The node's setting wins.",
             node.name,
             hint=f"make {node.name} announce the topology's address (also in its config file), or correct "
             "'announce' in the topology",
@@ -147,8 +150,9 @@ def _announced_port(view: View, setting: str, listed_port: int) -> str | None:
 
 def setting_name(setting: str, view: View) -> str:
     """Return the name of `setting` on a node: the TLS client port has a separate setting."""
-    tls_clients = view.config.get("tls-port", "0") != "0" and view.me.port == peer_port(view, tls=True)
-    uses_tls = tls_clients or bus_has_tls(view)
+    has_tls_port = view.config.get("tls-port", "0") != "0"
+    clients_use_tls = has_tls_port and view.me.port == peer_port(view, tls=True)
+    uses_tls = clients_use_tls or bus_has_tls(view)
     if uses_tls and setting == ANNOUNCE_PORT:
         return "cluster-announce-tls-port"
     return setting
@@ -163,7 +167,7 @@ def _may_be_equal(value: str, other: str) -> bool:
     if not value or not other:
         return False
     if is_ip_address(value) != is_ip_address(other):
-        return True
+        return True  # a hostname and an IP address
     return is_ip_address(value) and ip_address(value) == ip_address(other)
 
 
@@ -171,13 +175,13 @@ def _bus_port_refusal(node: Node, wanted: int, view: View) -> Problem:
     # cluster-port was added in Redis 7.0; Valkey has always had it. Version 0 means unknown.
     if view.kind == "redis" and 0 < view.version.major < 7:
         default = node.port + BUS_OFFSET
-        instead = f". Before Redis 7.0, the bus port is always port + 10000, in this case {default}"
+        hint_ending = f". Before Redis 7.0, the bus port is always port + 10000, in this case {default}"
     else:
-        instead = (
+        hint_ending = (
             f", or set cluster-port {wanted} in the config file, run 'SHUTDOWN SAVE' and restart the node"
         )
     message = f"{node.name} uses bus port {view.me.bus_port}, but the topology says {wanted}."
-    hint = f"remove bus_port from the topology{instead}"
+    hint = f"remove bus_port from the topology{hint_ending}"
     return refusal("bus-port-contradiction", message, node.name, hint=hint)
 
 
@@ -234,11 +238,11 @@ def _public_addresses(node: Node, view: View) -> Iterator[_Address]:
         host = node.announce.host
         port = node.announce.port or port
         bus_port = node.announce.bus_port or bus_port
-    for_clients = view.shows_client_address(view.ip)
+    shows_client_address = view.shows_client_address(view.ip)
     me = view.me
     if host:
         hosts = (host, host)
-    elif for_clients:
+    elif shows_client_address:
         hosts = (view.ip, "")  # its own line does not show the address for other nodes
     else:
         hosts = (view.ip, me.ip)
@@ -246,7 +250,7 @@ def _public_addresses(node: Node, view: View) -> Iterator[_Address]:
         yield _Address(setting=ANNOUNCE_PORT, hosts=hosts, port=port)
     if bus_port:
         yield _Address(setting=ANNOUNCE_BUS_PORT, hosts=hosts, port=bus_port)
-    if for_clients:
+    if shows_client_address:
         yield _Address(setting=_CLIENT_IP, hosts=(me.ip, me.ip), port=me.port)
     if _prefers_hostnames(view) and me.hostname:
         yield _Address(setting=ANNOUNCE_HOSTNAME, hosts=(me.hostname, me.hostname), port=me.port)
@@ -258,7 +262,8 @@ def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Pr
         view = views[node.name]
         for address in _public_addresses(node, view):
             # A process or an ID that is listed twice is a separate problem.
-            nodes_at[address].setdefault(view.run_id or view.id, node)
+            process = view.run_id or view.id
+            nodes_at[address].setdefault(process, node)
     shared_addresses: defaultdict[tuple[Node, ...], list[_Address]] = defaultdict(list)
     for address, node_by_process in nodes_at.items():
         sharers = tuple(node_by_process.values())
@@ -269,10 +274,10 @@ def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Pr
         names = [node.name for node in sharers]
         settings = [address.setting for address in addresses]
         first = addresses[0]
-        what = "bus address" if first.setting == ANNOUNCE_BUS_PORT else "address"
+        address_kind = "bus address" if first.setting == ANNOUNCE_BUS_PORT else "address"
         yield refusal(
             "announce-unusable",
-            f"{join_few(names)} announce the same {what}, "
+            f"{join_few(names)} announce the same {address_kind}, "
             f"{Endpoint(first.hosts[0], first.port)}, but only one of them can be reached there.",
             node=names[0],
             peer=names[1],
@@ -283,23 +288,24 @@ def _shared_address_refusals(nodes: Iterable[Node], views: Views) -> Iterator[Pr
 def _unique_address_remedy(nodes: Sequence[Node], settings: Sequence[str], views: Views) -> Remedy:
     """Return the problem fields (hint, commands) that give each of `nodes` its own address."""
     view = views[nodes[-1].name]  # one node stands for all, because they announce the same address
-    ips = {node.name: {ANNOUNCE_IP: views[node.name].ip} for node in nodes}
+    ip_settings = {node.name: {ANNOUNCE_IP: views[node.name].ip} for node in nodes}
     if settings[0] == ANNOUNCE_HOSTNAME:
         hint = f"give each node its own {ANNOUNCE_HOSTNAME}, or redirect clients to IP addresses, "
         hint += _PERSIST_HINT
-        command = call_line(ips.keys(), f"CONFIG SET {ENDPOINT_TYPE} ip")
+        command = call_line(ip_settings.keys(), f"CONFIG SET {ENDPOINT_TYPE} ip")
         return {"hint": hint, "commands": (command,)}
     if settings[0] == _CLIENT_IP:
         return {"hint": f"give each node its own {_CLIENT_IP} or its own client port, {_PERSIST_HINT}"}
     reached_ips = {views[node.name].ip for node in nodes}
-    if view.config.get(ANNOUNCE_IP) and len(reached_ips) == len(nodes):
-        return {"hint": _ANNOUNCE_HINT, "commands": config_set_lines(ips)}
-    announced = {node.name: _corrected_ports(node, settings, views) for node in nodes}
-    if any(announced.values()):
-        return {"hint": _ANNOUNCE_HINT, "commands": config_set_lines(announced)}
+    have_distinct_ips = len(reached_ips) == len(nodes)
+    if view.config.get(ANNOUNCE_IP) and have_distinct_ips:
+        return {"hint": _ANNOUNCE_HINT, "commands": config_set_lines(ip_settings)}
+    port_settings = {node.name: _corrected_ports(node, settings, views) for node in nodes}
+    if any(port_settings.values()):
+        return {"hint": _ANNOUNCE_HINT, "commands": config_set_lines(port_settings)}
     if not is_loopback_address(view.ip):
         # The nodes are reached through published ports, as with containers.
-        published = {node.name: ips[node.name] | _topology_ports(node) for node in nodes}
+        published = {node.name: ip_settings[node.name] | _topology_ports(node) for node in nodes}
         commands = config_set_lines(published)
         return {"hint": _ANNOUNCE_HINT, "commands": commands, "server_steps": PUBLISH_BUS_PORTS}
     hint = f"set {ANNOUNCE_IP} on each node to an address that other nodes and clients can reach (with "

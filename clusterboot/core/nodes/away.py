@@ -43,13 +43,13 @@ class AwayNode(NamedTuple):
     @property
     def maybe_stopped(self) -> bool:
         """Whether it may be stopped, rather than just unreachable from this machine."""
-        unseen = bool(self.lines) and not any(line.healthy for line in self.lines)
-        return self.down or (self.problem.cause in Cause.MAYBE_DEAD and unseen)
+        no_peer_sees_it = bool(self.lines) and not any(line.healthy for line in self.lines)
+        return self.down or (self.problem.cause in Cause.MAYBE_DEAD and no_peer_sees_it)
 
     def advised(self, remedy: Remedy) -> Problem:
         """Return its problem with `remedy` as the advice."""
-        advised = self.problem.with_hint(**remedy)
-        return advised.with_remarks(*self.problem.remarks)  # `with_hint` has dropped them
+        with_remedy = self.problem.with_hint(**remedy)
+        return with_remedy.with_remarks(*self.problem.remarks)  # `with_hint` has dropped them
 
     def unserved_slots(self, views: Views) -> Slots:
         """Return its slots that no other node has taken over."""
@@ -101,13 +101,13 @@ class AwayNode(NamedTuple):
     def is_outdated(self, views: Views) -> bool:
         """Whether it is a replica that was in sync when it stopped, and its primary has kept running."""
         # The name is None if a line shows no primary, or one that has no view.
-        primaries = {views.name_by_id.get(line.primary_id or "") for line in self.lines}
-        if len(primaries) != 1:
+        primary_names = {views.name_by_id.get(line.primary_id or "") for line in self.lines}
+        if len(primary_names) != 1:
             return False  # the other nodes do not know it, or disagree
-        [name] = primaries
-        if name is None or not views[name].me.slots:
+        [primary_name] = primary_names
+        if primary_name is None or not views[primary_name].me.slots:
             return False
-        primary = views[name]
+        primary = views[primary_name]
         delay = to_int(primary.config.get(SYNC_DELAY, ""))
         # It must have outlived the primary's start by long enough to get a sync.
         uptime_at_last_contact = primary.last_heard.get(self.id, 0)

@@ -221,7 +221,7 @@ def boost_settings(node_count: int) -> dict[str, str]:
     pings would overload a large cluster. It gets a high timeout instead (`timeouts`), which is lowered only
     briefly to trigger a round of pings (`up/nudges`).
     """
-    timeout = high_timeout(node_count)
+    timeout = high_timeout(node_count)  # 0 if there are few enough nodes for a low timeout
     if not timeout:
         low_ms = 300 if node_count <= 16 else 900
         timeout = low_ms + TIMEOUT_SUFFIX
@@ -388,8 +388,8 @@ def mark_repair_values(original: Settings, config: Settings) -> dict[str, str]:
     # A lowered node's mark needs all timers. Any other mark stores only what is still pinned.
     to_store = original if NODE_TIMEOUT in original else to_revert
     mark = encode_mark({**to_store, BARRIER: config.get(BARRIER, "")})
-    needing_mark = to_revert.keys() - {BARRIER, SYNC_DELAY, DISKLESS_LOAD}
-    if mark and needing_mark:
+    settings_needing_mark = to_revert.keys() - {BARRIER, SYNC_DELAY, DISKLESS_LOAD}
+    if mark and settings_needing_mark:
         return {BARRIER: mark}
     return to_revert
 
@@ -413,9 +413,9 @@ def no_boost_reason(topology: Topology, views: Views, *, wanted: bool, replicas:
             return f"{name} rejects CONFIG GET"
         if replicas and NO_FAILOVER not in config:
             return f"{name} cannot turn off elections ({NO_FAILOVER} requires Redis 5.0)"
-        setting = oversized_setting(original_timers(view, config))
-        if setting:
-            return f"{name} has {setting} {config[setting]}, which is too high to save and restore"
+        oversized = oversized_setting(original_timers(view, config))
+        if oversized:
+            return f"{name} has {oversized} {config[oversized]}, which is too high to save and restore"
     return None
 
 
@@ -432,7 +432,7 @@ def mark_from_record(view: View, record: Settings) -> dict[str, str] | None:
         return None
     restarted = "run_id" in record and record["run_id"] != view.run_id
     if restarted and not is_boost_timeout(view.config.get(NODE_TIMEOUT, "")):
-        return {}
+        return {}  # it is no longer lowered, so there is nothing to set
     recorded_config = {**view.config, **record, BARRIER: view.config[BARRIER]}
     original = original_timers(view, recorded_config)
     return mark_repair_values(original, view.config)
@@ -469,5 +469,8 @@ def is_reverted(original: Settings, config: Settings) -> bool:
 
 def is_mark(barrier: str) -> bool:
     """Whether this barrier is a value that a run sets."""
+    if to_int(barrier) >= _LOWERED_MARK_BASE:
+        return True
     # A live node's mark always stores another setting besides the barrier.
-    return to_int(barrier) >= _LOWERED_MARK_BASE or len(_unpack(barrier)) > 1
+    stored_settings = _unpack(barrier)
+    return len(stored_settings) > 1

@@ -74,26 +74,26 @@ def same_id_refusal(
     copies = [str(address) for address in (*clones, *silent)]
     # If both have as many keys, keep the server that is in the topology. Uptime cannot decide, because an
     # original that has restarted has a lower uptime than its copy.
-    smaller = [address for address, view in clones.items() if view.key_count <= node.key_count]
-    stoppable = smaller + silent
+    no_larger = [address for address, view in clones.items() if view.key_count <= node.key_count]
+    stoppable = no_larger + silent
     if stoppable:
         client = redis_cli_line(stoppable[0].host, stoppable[0].port, auth, tls)
-        stop = f"{client} SHUTDOWN SAVE"
-        replacement = ""
+        stop_command = f"{client} SHUTDOWN SAVE"
+        topology_advice = ""
     else:
-        stop = call_line([node.name], "SHUTDOWN SAVE")
-        replacement = f"List {copies[0]} in its place. "
+        stop_command = call_line([node.name], "SHUTDOWN SAVE")
+        topology_advice = f"List {copies[0]} in its place. "
     return refusal(
         "same-id",
         f"{join_words(servers)} have the same node ID {node.id}, so other nodes and clients switch back and "
         "forth between them. This can happen when nodes.conf or a whole data directory is copied.",
         node=node.name,
         peer=copies[0],
-        hint=f"save and stop the copy, because clients may have written to both. {replacement}To inspect the "
-        "keys that only the copy has, start it on another port with '--cluster-enabled no'",
+        hint=f"save and stop the copy, because clients may have written to both. {topology_advice}"
+        "To inspect the keys that only the copy has, start it on another port with '--cluster-enabled no'",
         server_steps="make sure that the command below stops the copy (usually the server that started "
         "later), and that no service unit restarts it",
-        commands=(stop,),
+        commands=(stop_command,),
         urgency=Urgency.CLONE,
         hides=frozenset({"state-fail"}),
     )

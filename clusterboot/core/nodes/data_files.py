@@ -46,7 +46,8 @@ class Persistence(NamedTuple):
     @property
     def hides_persistence(self) -> bool:
         """Whether it may keep its keys in dump.rdb, but does not allow the commands that would tell."""
-        if self.has_aof or self.config.get("save") == "":
+        has_no_save_points = self.config.get("save") == ""
+        if self.has_aof or has_no_save_points:
             return False
         return "aof_enabled" not in self.info or "save" not in self.config
 
@@ -97,7 +98,8 @@ class Persistence(NamedTuple):
     def commands_after_earlier_reset(self) -> tuple[str, ...]:
         """The same for a node that an earlier run has reset, so that it is unknown whether it had keys."""
         # If it had keys, that run has at least tried SAVE. Otherwise its files may have the flushed keys.
-        if self.has_executed("flushall", "flushdb") and "cmdstat_save" not in self.info:
+        has_tried_save = "cmdstat_save" in self.info
+        if self.has_executed("flushall", "flushdb") and not has_tried_save:
             return self.commands_after_reset
         return (REWRITE_AOF,) if self.has_aof else (SAVE,)
 
@@ -120,7 +122,8 @@ def outdated_disk_warning(disk: Persistence, reason: str, tls: Tls | None = None
     view = disk.view
     message = f"{view.name} would load outdated data at its next start, because {reason}."
     problem = warning("disk-outdated", message, view.name, kind=Kind.KEYS_AT_RISK)
-    if not disk.has_aof and disk.config.get("save") == "":
+    has_no_save_points = disk.config.get("save") == ""
+    if not disk.has_aof and has_no_save_points:
         step = f"before {view.name} restarts, delete its dump.rdb if it has one"
         return problem.with_hint(server_steps=step)
     return with_admin_commands(problem, "before it restarts", [disk], tls)

@@ -26,8 +26,8 @@ class Dispute(NamedTuple):
 
 def find_disputes(views: Views) -> list[Dispute]:
     """Return the disputes that gossip will not resolve."""
-    old = [view for view in views.values() if view.version < _FIXED_SINCE]
-    if not old:
+    views_without_fix = [view for view in views.values() if view.version < _FIXED_SINCE]
+    if not views_without_fix:
         return []
     primaries = {view.id: view for view in views.primaries}
     dissenters_by_move: dict[tuple[str, str, Slots], set[str]] = {}
@@ -38,13 +38,13 @@ def find_disputes(views: Views) -> list[Dispute]:
         if line.slots == former.me.slots:
             continue
         for owner, slots in _rejected_owners(line, former, primaries.values()):
-            for view in old:
+            for view in views_without_fix:
                 if line in view.peers:
                     move = (owner.name, former.name, slots)
                     dissenters_by_move.setdefault(move, set()).add(view.name)
     disputes = []
     for (owner_name, former_name, slots), names in dissenters_by_move.items():
-        # Use the topology's order, so that equal looks give equal disputes.
+        # Use the topology's order, so that the same views always give equal disputes.
         dissenters = tuple(name for name in views if name in names)
         disputes.append(Dispute(owner=owner_name, former=former_name, slots=slots, dissenters=dissenters))
     return disputes

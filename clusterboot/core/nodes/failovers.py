@@ -23,25 +23,25 @@ def last_copy_reason(former: Collection[str], views: Views) -> str | None:
     Nodes do not record whose slots they got. But every new owner has a higher epoch than the former one, and
     the latest ones have the highest.
     """
-    epoch = min(line.epoch for line in views.lines if line.id in former)
+    former_epoch = min(line.epoch for line in views.lines if line.id in former)
     newest_first = sorted(views.lines, key=lambda line: -line.epoch)
-    newer_owners = [line.id for line in newest_first if line.slots and line.epoch > epoch]
+    newer_owners = [line.id for line in newest_first if line.slots and line.epoch > former_epoch]
     candidates = list(dict.fromkeys(newer_owners))  # without repeats, in order
     if any(node_id not in views.name_by_id for node_id in candidates):
         return "a node that may have replaced it is down"
-    latest = candidates[: len(former)]
+    successor_ids = candidates[: len(former)]  # at most one per former primary
     for view in views.values():
         # A replica counts too: it may have been the new primary, and have passed on what a restart left it.
-        if view.id in candidates or view.me.primary_id in latest:
+        if view.id in candidates or view.me.primary_id in successor_ids:
             heard_at = [view.last_heard[node_id] for node_id in former if node_id in view.last_heard]
             if any(seconds < _AT_START_SECONDS for seconds in heard_at):
                 return f"{view.name} has restarted since it last heard from it"
     candidate_views = [views[views.name_by_id[node_id]] for node_id in candidates]
     successors = candidate_views[: len(former)]
     reassigned = any("given_slots" in view.info for view in candidate_views)
-    too_few = len(successors) < len(former)
+    lacks_successor = len(successors) < len(former)
     have_data = all(took_over_with_data(view, views) for view in successors)
-    is_doubtful = reassigned or too_few or _is_suspiciously_empty(successors, views)
+    is_doubtful = reassigned or lacks_successor or _is_suspiciously_empty(successors, views)
     if have_data and not is_doubtful:
         return None
     return "no running node is known to have taken over its data"
@@ -91,16 +91,16 @@ def _has_empty_slots(primary: View, views: Views) -> bool:
 
     That is the only trace of slots that were given away with SETSLOT, or on Redis 6.2.
     """
-    slots = len(primary.me.slots)
+    slot_count = len(primary.me.slots)
     others = [view for view in views.primaries if view.me.slots and view is not primary]
     if not others:
         return False
     for other in others:
-        other_slots = len(other.me.slots)
-        has_more_slots = slots > _IMBALANCE_FACTOR * other_slots
-        # A density is the keys per slot. Both are scaled by `slots * other_slots`, to avoid a division.
-        density_with_margin = _IMBALANCE_FACTOR * primary.key_count * other_slots
-        other_density = other.key_count * slots
+        other_slot_count = len(other.me.slots)
+        has_more_slots = slot_count > _IMBALANCE_FACTOR * other_slot_count
+        # A density is the keys per slot. Both are multiplied by both slot counts, to avoid a division.
+        density_with_margin = _IMBALANCE_FACTOR * primary.key_count * other_slot_count
+        other_density = other.key_count * slot_count
         is_sparser = density_with_margin < other_density
         if not (has_more_slots and is_sparser):
             return False

@@ -14,9 +14,9 @@ from clusterboot.errors import Kind, Problem, warning
 
 def is_barred(view: View) -> bool:
     """Return whether the user has barred a node from elections. Servers still allow a manual failover."""
-    setting = borrowed.original_settings(view.config).get(NO_FAILOVER)
-    if setting:
-        return setting == "yes"
+    no_failover = borrowed.original_settings(view.config).get(NO_FAILOVER)
+    if no_failover:
+        return no_failover == "yes"
     # The flag in the node's own line (since Redis 5.0) covers users who are not allowed to run CONFIG.
     return "nofailover" in view.me.flags
 
@@ -68,24 +68,24 @@ def unmarked_setting_warnings(views: Views) -> Iterator[Problem]:
     lowered = [name for name, view in unmarked.items() if borrowed.is_lowered_without_mark(view.config)]
     if lowered:
         config = views[lowered[0]].config
-        defaults = [f"CONFIG SET {key} {value}" for key, value in DEFAULTS.items() if key in config]
+        default_commands = [f"CONFIG SET {key} {value}" for key, value in DEFAULTS.items() if key in config]
         yield warning(
             "lowered-timers-found",
             f"{with_verb(lowered, 'has')} {NODE_TIMEOUT} {config[NODE_TIMEOUT]} and elections off, left by "
             "an interrupted run of an earlier version. This machine has no record of the original values.",
             lowered[0],
             hint=f"if no run is active, set your own values on {join_words(lowered)}. For the defaults, use: "
-            f"{', '.join(defaults)}",
+            f"{', '.join(default_commands)}",
             kind=Kind.SETTINGS_LOWERED,
         )
     not_lowered = {name: view for name, view in unmarked.items() if name not in lowered}
     barred = [name for name, view in not_lowered.items() if is_barred(view)]
     if barred:
-        failure = "primary fails" if len(barred) == 1 else "primaries fail"
+        primary_fails = "primary fails" if len(barred) == 1 else "primaries fail"
         yield warning(
             "elections-off",
             f"{with_verb(barred, 'has')} {NO_FAILOVER} yes, so "
-            f"{inflect('it does not take over when its', barred)} {failure}.",
+            f"{inflect('it does not take over when its', barred)} {primary_fails}.",
             barred[0],
             hint=f"if this is unintended, run CONFIG SET {NO_FAILOVER} no on {join_words(barred)}, and make "
             "the same change in the config file",

@@ -110,12 +110,12 @@ def is_electable(view: View, views: Views) -> bool:
     if view.config.get("cluster-replica-no-failover") == "yes" or members_unaware_of(view, views):
         return False
     factor = to_int(view.config.get("cluster-replica-validity-factor", "10"))
-    if not factor:
+    if factor == 0:
         return True  # the age of its data does not matter
-    seconds = link_down_seconds(view)
+    data_age = link_down_seconds(view)
     # Servers subtract one timeout from the replica's data age, since detecting the failure takes that long.
     max_data_age = (factor + 1) * view.node_timeout + _PING_SECONDS
-    return seconds is not None and seconds <= max_data_age
+    return data_age is not None and data_age <= max_data_age
 
 
 def has_majority(views: Views, gone: int) -> bool:
@@ -143,13 +143,20 @@ def takeover_order(views: Views, dead: Collection[str]) -> Iterator[tuple[LostPr
     server may be answering at its address, because its replicas would sync from that server.
     """
     lost = list(find_lost_primaries(views))
-    # A node gets the flag noaddr when another server answers at its address. False sorts first.
-    lost.sort(key=lambda gone: ("noaddr" not in gone.line.flags, gone.slots.ranges))
-    voters = len(_voter_ids(views))
-    missing = len(lost)
+    lost.sort(key=_takeover_rank)
+    voter_count = len(_voter_ids(views))
+    lost_count = len(lost)
     for primary in lost:
         if primary.id in dead and primary.successor is not None:
-            can_be_elected = voters > missing
+            can_be_elected = voter_count > lost_count
             yield primary, can_be_elected
-            voters += 1
-            missing -= 1
+            # Its successor votes from now on.
+            voter_count += 1
+            lost_count -= 1
+
+
+def _takeover_rank(primary: LostPrimary) -> tuple[int, tuple[tuple[int, int], ...]]:
+    """Return the sort key for `takeover_order`: primaries without an address first, then by slots."""
+    # A node gets the flag noaddr when another server answers at its address.
+    address_rank = 0 if "noaddr" in primary.line.flags else 1
+    return address_rank, primary.slots.ranges

@@ -20,7 +20,7 @@ _Pairs = Mapping[str, str]  # by node name, the node that it syncs from, now or 
 # the topology may use that for clusterboot's own login.
 _AUTH_VARIABLE = "MASTERAUTH"
 # In the shell, "${NAME:?text}" stops with that text if the variable is not set.
-_FROM_VARIABLE = '"${' + _AUTH_VARIABLE + ':?set it to the password}"'
+_PASSWORD_FROM_VARIABLE = '"${' + _AUTH_VARIABLE + ':?set it to the password}"'
 
 
 def primary_by_replica(views: Views) -> dict[str, str]:
@@ -29,9 +29,10 @@ def primary_by_replica(views: Views) -> dict[str, str]:
     return {name: primary for name, primary in primaries.items() if primary is not None}
 
 
-def _lacks_auth(name: str, primary: str, views: Views) -> bool:
-    """Whether `primary` requires a password and the node `name`, which would replicate it, has none."""
-    return views[primary].config.get("requirepass") == "set" and views[name].config.get("masterauth") == ""
+def _lacks_auth(name: str, source: str, views: Views) -> bool:
+    """Whether `source` requires a password and the node `name`, which would replicate it, has none."""
+    requires_password = views[source].config.get("requirepass") == "set"
+    return requires_password and views[name].config.get("masterauth") == ""
 
 
 def _partners(pairs: _Pairs, views: Views) -> dict[str, str]:
@@ -71,28 +72,30 @@ def _login_remedy(partners: _Pairs, views: Views, nodes: Iterable[Node], user: s
     username = user or "default"
     passwords = {name: _shell_password(auth, username) for name, auth in logins.items()}
     # The logins for which the topology names no variable or file.
-    unnamed = {logins[name] for name, password in passwords.items() if password is None}
-    if len({auth.password for auth in unnamed}) > 1:  # one variable cannot hold several passwords
+    sourceless_logins = {logins[name] for name, password in passwords.items() if password is None}
+    distinct_passwords = {auth.password for auth in sourceless_logins}
+    if len(distinct_passwords) > 1:  # one variable cannot hold several passwords
         return {"hint": "set masterauth on each node to the password of the other nodes in its shard"}
     preparation = ""
-    if unnamed:
-        has_named_user = bool(user) or any(auth.username for auth in unnamed)
-        whose = f" of the user {username}" if has_named_user else ""
-        preparation = f"set the environment variable {_AUTH_VARIABLE} to the password{whose}, "
+    if sourceless_logins:
+        has_named_user = bool(user) or any(auth.username for auth in sourceless_logins)
+        of_user = f" of the user {username}" if has_named_user else ""
+        preparation = f"set the environment variable {_AUTH_VARIABLE} to the password{of_user}, "
     settings = []
     if user:
         for name in partners:
             settings.append((f"masteruser {quote(user)}", name))
     for name, password in passwords.items():
-        settings.append((f"masterauth {password or _FROM_VARIABLE}", name))
+        settings.append((f"masterauth {password or _PASSWORD_FROM_VARIABLE}", name))
     # If a node requires a password and answered without `auth` in the topology, the password was typed.
-    typed = any(name not in auths and views[name].config.get("requirepass") == "set" for name in partners)
-    which = "all" if len(partners) == len(views) else "these"
-    hint = f"{preparation}run this, and make the same change in the config files of {which} nodes:"
+    ask_pass = any(name not in auths and views[name].config.get("requirepass") == "set" for name in partners)
+    all_or_these = "all" if len(partners) == len(views) else "these"
+    hint = f"{preparation}run this, and make the same change in the config files of {all_or_these} nodes:"
     commands = []
     for setting, names in group_pairs(settings).items():
-        recipients = [] if len(names) == len(views) else names  # no names means all nodes
-        commands.append(call_line(recipients, f"CONFIG SET {setting}", ask_pass=typed))
+        is_for_all_nodes = len(names) == len(views)
+        recipients = [] if is_for_all_nodes else names  # no names means all nodes
+        commands.append(call_line(recipients, f"CONFIG SET {setting}", ask_pass=ask_pass))
     return {"hint": hint, "commands": tuple(commands)}
 
 
@@ -110,13 +113,16 @@ def masterauth_refusals(primary_of: _Pairs, views: Views, nodes: Iterable[Node])
     remedy = _missing_auth_remedy(primary_of, views, nodes)
     for name, primary in pairs.items():
         message = f"{name} has no masterauth, but its primary requires a password."
-        yield refusal("masterauth-missing", message, name, primary, kind=Kind.CANNOT_SYNC, **remedy)
+        yield refusal("masterauth-missing", message, node=name, peer=primary, kind=Kind.CANNOT_SYNC, **remedy)
 
 
 def masterauth_warnings(primary_of: _Pairs, views: Views, nodes: Iterable[Node]) -> Iterator[Problem]:
     """Yield a warning about primaries that could not replicate their replicas after a failover."""
     # After a failover, the roles are swapped.
-    pairs = {primary: name for name, primary in primary_of.items() if _lacks_auth(primary, name, views)}
+    pairs = {}
+    for replica, primary in primary_of.items():
+        if _lacks_auth(name=primary, source=replica, views=views):
+            pairs[primary] = replica
     if pairs:
         primaries = list(pairs)
         replicas = list(pairs.values())
@@ -124,4 +130,4 @@ def masterauth_warnings(primary_of: _Pairs, views: Views, nodes: Iterable[Node])
         message += f"{inflect('it', primaries)} cannot replicate {join_few(replicas)}, "
         message += f"which {inflect('requires', replicas)} a password."
         remedy = _missing_auth_remedy(primary_of, views, nodes)
-        yield warning("primary-without-masterauth", message, primaries[0], replicas[0], **remedy)
+        yield warning("primary-without-masterauth", message, node=primaries[0], peer=replicas[0], **remedy)

@@ -134,19 +134,20 @@ def uneven_memory_warnings(topology: Topology, views: Views) -> Iterator[Problem
         percent[view.name] = percent_full(used, limit)
     weights = {node.name: node.weight for node in topology.nodes if node.name in limits}
     used_per_weight = total_used / sum(weights.values())
-    if_balanced = max(percent_full(used_per_weight * weights[name], limits[name]) for name in weights)
+    balanced_percents = [percent_full(used_per_weight * weights[name], limits[name]) for name in weights]
+    highest_balanced_percent = max(balanced_percents)
     emptiest_first = sorted(percent, key=lambda name: percent[name])
     fullest = emptiest_first[-1]
     runner_up = emptiest_first[-2]
-    if percent[fullest] < NEARLY_FULL_PERCENT or if_balanced > SAFE_PERCENT:
+    if percent[fullest] < NEARLY_FULL_PERCENT or highest_balanced_percent > SAFE_PERCENT:
         return
     if is_full(views[fullest]):
         return  # a primary that already rejects writes is reported as not Ready instead, with the same hint
     hint = f"run '{REBALANCE}' to balance memory use"
     if topology.balance != "memory":
         explicit_slots = any(node.slots is not None for node in topology.nodes)
-        without = ", remove 'slots' from its nodes" if explicit_slots else ""
-        hint = f"set 'balance: memory' in the topology file{without}, then {hint}"
+        extra_step = ", remove 'slots' from its nodes" if explicit_slots else ""
+        hint = f"set 'balance: memory' in the topology file{extra_step}, then {hint}"
     usage = f"{fullest} uses {percent[fullest]}% of its maxmemory"
     message = f"{usage}, but no other primary uses more than {percent[runner_up]}%."
     yield warning("memory-uneven", message, fullest, hint=hint)

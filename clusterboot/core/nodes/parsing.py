@@ -125,9 +125,9 @@ def parse_nodes(text: str, cache: LineCache | None = None) -> tuple[Peer, ...]:
         peers.append(peer)
         if len(peers) > _MAX_LINES:
             raise ValueError(f"CLUSTER NODES has more than {_MAX_LINES} lines")
-    own_lines = sum("myself" in peer.flags for peer in peers)
-    if own_lines != 1:
-        raise ValueError(f"CLUSTER NODES has {own_lines} lines with the flag myself instead of one")
+    own_lines = [peer for peer in peers if "myself" in peer.flags]
+    if len(own_lines) != 1:
+        raise ValueError(f"CLUSTER NODES has {len(own_lines)} lines with the flag myself instead of one")
     if len({peer.id for peer in peers}) != len(peers):
         raise ValueError("CLUSTER NODES has two lines with the same node ID")
     return tuple(peers)
@@ -141,9 +141,10 @@ def with_unlinked(peers: tuple[Peer, ...], links: Iterable[object]) -> tuple[Pee
 
 def link_states(links: Iterable[object]) -> Iterator[tuple[str, bool]]:
     """Yield the peer ID of each of a node's links, and whether the link is established."""
-    for link in parse_links(links, "to"):
+    for link in parse_links(links, direction="to"):
         # An established link waits to read ("r"). One that is still connecting waits for no event.
-        yield link.get("node", ""), "r" in link.get("events", "")
+        is_established = "r" in link.get("events", "")
+        yield link.get("node", ""), is_established
 
 
 def parse_links(links: Iterable[object], direction: str) -> Iterator[dict[str, str]]:
@@ -174,15 +175,15 @@ def silent_ids(reply: str) -> set[str]:
 
     `reply` is a reply to CLUSTER NODES.
     """
-    overdue = _server_time(reply) - _MAX_PONG_MS
+    cutoff_ms = _server_time(reply) - _MAX_PONG_MS
     # The time of the ping is 0 once it has been answered.
-    return {id_ for id_, sent, _ in _PING_PONG.findall(reply) if 0 < int(sent) < overdue}
+    return {id_ for id_, sent, _ in _PING_PONG.findall(reply) if 0 < int(sent) < cutoff_ms}
 
 
 def recently_heard_ids(reply: str) -> set[str]:
     """Return the IDs of the nodes that have just sent a pong, according to CLUSTER NODES."""
-    recently = _server_time(reply) - _MAX_PONG_MS
-    return {id_ for id_, _, pong in _PING_PONG.findall(reply) if int(pong) >= recently}
+    cutoff_ms = _server_time(reply) - _MAX_PONG_MS
+    return {id_ for id_, _, pong in _PING_PONG.findall(reply) if int(pong) >= cutoff_ms}
 
 
 def _server_time(reply: str) -> int:
@@ -205,14 +206,14 @@ def last_pong_times(reply: str, view: View) -> dict[str, float]:
     The result is up to a second too high, because the uptime is the difference of two whole seconds.
     """
     lost = {peer.id for peer in view.peers if not peer.healthy}
-    clock = to_int(view.info.get("server_time_usec", "")) / 10**6
-    if not lost or not clock:
+    now_seconds = to_int(view.info.get("server_time_usec", "")) / 10**6  # 0 if INFO does not show it
+    if not lost or not now_seconds:
         return {}
-    started = int(clock) - view.uptime
+    started_at = int(now_seconds) - view.uptime
     pong_times = {}
     for id_, _, pong_ms in _PING_PONG.findall(reply):
         if id_ in lost:
-            pong_times[id_] = int(pong_ms) / 1000 - started
+            pong_times[id_] = int(pong_ms) / 1000 - started_at
     return pong_times
 
 
@@ -231,7 +232,7 @@ def with_disconnected(peers: tuple[Peer, ...], lost: Collection[str]) -> tuple[P
 def _parse_peer(fields: list[str]) -> Peer:
     if len(fields) < 8:
         raise ValueError(f"a line of CLUSTER NODES has {len(fields)} fields instead of 8")
-    node_id, address_field, flag_text, primary, _, _, epoch, link, *slot_fields = fields
+    node_id, address_field, flag_text, primary, _ping, _pong, epoch, link, *slot_fields = fields
     if not _ID.fullmatch(node_id):
         raise ValueError("a line of CLUSTER NODES does not start with a node ID")
     addresses, _, extras = address_field.partition(",")
@@ -272,8 +273,8 @@ def _lines(replies: Iterable[object]) -> list[str]:
 
 def parse_fields(*replies: object) -> dict[str, str]:
     """Return the `name:value` lines of INFO or CLUSTER INFO, skipping headings and malformed lines."""
-    lines = (line.partition(":") for line in _lines(replies))
-    return {name: value for name, colon, value in lines if colon}
+    split_lines = (line.partition(":") for line in _lines(replies))
+    return {name: value for name, colon, value in split_lines if colon}
 
 
 def has_succeeded(stats: Mapping[str, str], command: str) -> bool:

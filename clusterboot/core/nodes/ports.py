@@ -55,8 +55,10 @@ def bus_has_tls(node: View) -> bool:
 
 def default_bus_port(node: View, *, tls: bool) -> int:
     """Return the bus port that a node opens if it starts with or without tls-cluster; 0 if unknown."""
-    listening = _listening_port(node, tls=tls)
-    return listening + BUS_OFFSET if listening else 0
+    client_port = _listening_port(node, tls=tls)
+    if not client_port:
+        return 0
+    return client_port + BUS_OFFSET
 
 
 def redis_cli_line(host: str, port: int, auth: Auth | None, tls: Tls | None = None) -> str:
@@ -73,18 +75,19 @@ def redis_cli_line(host: str, port: int, auth: Auth | None, tls: Tls | None = No
 
 def cli_options(options: dict[str, object], tls: Tls | None) -> str:
     """Return shell-quoted redis-cli options, including TLS. None omits an option; "" gives a bare flag."""
+    bare_flag = ""
     if tls is not None:
         options |= {
-            "--tls": "",
+            "--tls": bare_flag,
             "--cacert": tls.ca,
             "--cert": tls.cert,
             "--key": tls.key,
-            "--insecure": None if tls.verify else "",
+            "--insecure": None if tls.verify else bare_flag,
             "--sni": tls.server_name,
         }
     words = []
     for flag, value in options.items():
-        if value == "":
+        if value == bare_flag:
             words.append(flag)
         elif value is not None:
             words += [flag, quote(str(value))]
@@ -108,7 +111,7 @@ def is_dialing(replica: View, node: View) -> bool:
     if not replica.me.is_replica or not is_same_host:
         return False
     is_port_unknown = port == 0
-    if is_port_unknown or port == dialed_port(replica, node, "replication"):
+    if is_port_unknown or port == dialed_port(caller=replica, node=node, link="replication"):
         return True
     # These are fallbacks for when CONFIG is refused.
     return port in (node.me.port, _listening_port(node, tls=False))
@@ -150,4 +153,4 @@ def dials_old_address(replica: View, primary: View) -> bool:
         # The port may be unknown. But a replica that uses TLS really dials port 0 if it started before its
         # primary had a tls-port.
         return replica.info.get("master_port") == "0" and to_int(primary.config.get("tls-port", "")) > 0
-    return port != dialed_port(replica, primary, "replication")
+    return port != dialed_port(caller=replica, node=primary, link="replication")

@@ -69,10 +69,12 @@ def started_without_aof(view: View) -> bool:
     if not has_new_aof or "stats_reset" in view.info:
         return False
     if view.config.get(AOF_PREAMBLE) == "no":
-        written = view.info.get("aof_current_size") != "0" or has_replicated(view)
-        if written or not view.config.get("save"):
+        may_have_data = view.info.get("aof_current_size") != "0" or has_replicated(view)
+        has_save_points = bool(view.config.get("save"))
+        if may_have_data or not has_save_points:
             return False
-    return len(view.peers) > 1 and not has_exchanged_meet(view)
+    knows_other_nodes = len(view.peers) > 1
+    return knows_other_nodes and not has_exchanged_meet(view)
 
 
 def is_in_sync_with(replica: Mapping[str, str], primary: Mapping[str, str]) -> bool:
