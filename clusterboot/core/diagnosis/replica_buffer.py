@@ -49,17 +49,20 @@ class BufferStats(NamedTuple):
         if match := _REPLICA_LIMITS.search(setting):
             limit = max(int(match["hard"]), int(match["soft"]))
         disconnections = to_int(stats[_COUNTER]) if _COUNTER in stats else None
-        rate, _, _fraction = stats.get("instantaneous_input_kbps", "").partition(".")
-        idle = bool(rate) and to_int(rate) < _IDLE_KILOBYTES_PER_SECOND
+        whole_kbps, _, _fraction = stats.get("instantaneous_input_kbps", "").partition(".")
+        rate_is_known = bool(whole_kbps)
+        idle = rate_is_known and to_int(whole_kbps) < _IDLE_KILOBYTES_PER_SECOND
         syncs = to_int(stats.get("sync_full", ""))
         partial_syncs = to_int(stats.get("sync_partial_ok", ""))
         psync_line = stats.get("cmdstat_psync", "")  # such as "calls=3,usec=90,failed_calls=0"
-        psync = dict(re.findall(r"(\w+)=(\d+)", psync_line))
-        requests = to_int(psync.get("calls", "")) - to_int(psync.get("failed_calls", ""))
+        psync_stats = dict(re.findall(r"(\w+)=(\d+)", psync_line))
+        requests = to_int(psync_stats.get("calls", "")) - to_int(psync_stats.get("failed_calls", ""))
         # With a separate channel for the RDB file, a full sync takes a second PSYNC.
         max_served_requests = partial_syncs + 2 * syncs
         abandoned = max(0, requests - max_served_requests)
-        return cls(primary, limit, syncs, disconnections, idle, abandoned)
+        return cls(
+            primary, limit=limit, syncs=syncs, disconnections=disconnections, idle=idle, abandoned=abandoned
+        )
 
     @property
     def attempts(self) -> int:
@@ -114,7 +117,8 @@ def raise_limit_remedy(buffer: BufferStats) -> Remedy:
 def overflow_remark(buffer: BufferStats, replicas: int) -> str:
     """Return a remark if a primary's counters suggest that the buffer has overflowed in earlier syncs.
 
-    This covers syncs that start over too rarely to be caught between two readings.
+    This covers syncs that start over too rarely to be caught between two readings. `replicas` is the
+    number of its connected replicas. Returns "" if there is nothing to remark.
     """
     # Each replica needs one full sync, and one extra sync is not unusual.
     usual_syncs = max(1, replicas) + 1

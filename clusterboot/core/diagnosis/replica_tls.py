@@ -21,27 +21,28 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
     setting = replica.config.get("tls-replication")
     if setting is None or "master_port" not in replica.info:
         return
-    tls = setting == "yes"
-    dialed = to_int(replica.info["master_port"])
+    uses_tls = setting == "yes"
+    dialed_port = to_int(replica.info["master_port"])
     has_tls_port = to_int(primary.config.get("tls-port", "")) > 0
-    right = peer_port(primary, tls=tls)
-    wrong = peer_port(primary, tls=not tls)
-    dials_wrong_port = dialed == wrong and dialed != right
+    right_port = peer_port(primary, tls=uses_tls)
+    wrong_port = peer_port(primary, tls=not uses_tls)
+    dials_wrong_port = dialed_port == wrong_port and dialed_port != right_port
     # The port is 0 if the primary has only a TLS port.
-    dials_absent_plaintext_port = has_tls_port and dialed == 0
-    stale = dials_wrong_port or (tls and dials_absent_plaintext_port)
+    dials_absent_plaintext_port = has_tls_port and dialed_port == 0
+    port_is_stale = dials_wrong_port or (uses_tls and dials_absent_plaintext_port)
     bus_chooses_plaintext = syncs_by_tls_cluster(replica) and not bus_has_tls(replica)
     remedy: Remedy
-    if replica.kind == "valkey" and stale:
-        address = Endpoint(replica.sync_source.host, dialed)
-        port_kind = "without TLS" if tls else "with TLS"
+    if replica.kind == "valkey" and port_is_stale:
+        address = Endpoint(replica.sync_source.host, dialed_port)
+        port_kind = "without TLS" if uses_tls else "with TLS"
         detail = (
             f"Its tls-replication was changed to {setting} without a restart, so it still connects to "
             f"{address}, the port {port_kind}"
         )
         edit = f"add the TLS settings of {name} to its config file, including 'tls-replication {setting}'"
         remedy = _restart_remedy(name, edit, views, evidence)
-    elif not tls and has_tls_port and dialed in (0, wrong):
+    elif not uses_tls and has_tls_port and dialed_port in (0, wrong_port):
+        # It dials either the absent plaintext port (0) or the TLS port.
         detail = f"It has 'tls-replication no', but {primary.name} expects TLS"
         # Primaries need the setting too, because a failover turns them into replicas.
         edit = "add 'tls-replication yes' to all config files"
@@ -51,7 +52,7 @@ def setting_problems(replica: View, primary: View, views: Views, evidence: Evide
             remedy = _restart_remedy(name, edit, views, evidence)
             remedy["hint"] = f"set it at runtime too; {evidence.rerun}"
             remedy["commands"] = (command,)
-    elif tls and bus_chooses_plaintext and dials_wrong_port:
+    elif uses_tls and bus_chooses_plaintext and dials_wrong_port:
         detail = "It uses TLS on the plaintext port, because before Redis 7.2 tls-cluster chooses the port"
         remedy = enable_tls_remedy(views, old={}, evidence=evidence)
     else:
@@ -71,10 +72,10 @@ def certificate_problems(replica: View, primary: View, evidence: Evidence) -> It
     if replica.config.get("tls-replication") != "yes":
         return
     primary_settings = evidence.tls_settings.get(primary.name, {})
-    verifies = primary_settings.get("tls-auth-clients") in ("yes", "optional")
+    verifies_clients = primary_settings.get("tls-auth-clients") in ("yes", "optional")
     line = replica.line_for(primary.id)
-    trusted = bus_has_tls(replica) and line is not None and line.healthy
-    if verifies and replica.name in certificates.server_only_nodes(evidence):
+    tls_works_on_bus = bus_has_tls(replica) and line is not None and line.healthy
+    if verifies_clients and replica.name in certificates.server_only_nodes(evidence):
         yield certificates.server_only_problem(evidence)
-    elif not trusted and certificates.issuers_differ(replica.name, primary.name, evidence):
+    elif not tls_works_on_bus and certificates.issuers_differ(replica.name, primary.name, evidence):
         yield certificates.issuers_problem(replica.name, primary.name, evidence)

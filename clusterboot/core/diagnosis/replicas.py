@@ -30,10 +30,10 @@ from clusterboot.errors import Kind, Lasting, Problem, Urgency, join_steps, not_
 from clusterboot.topology import Node
 
 _LOAD_STEP = (
-    "make {0} load the same modules as the other nodes (loadmodule in its config), and start it again"
+    "make {name} load the same modules as the other nodes (loadmodule in its config), and start it again"
 )
 _UNCOMPARED_STEP = (
-    "the sync may delete keys that only {0} has, so run SAVE on it and copy its data directory now"
+    "the sync may delete keys that only {name} has, so run SAVE on it and copy its data directory now"
 )
 # The maximum uptime, in seconds, of a server that crashes on every sync and is restarted by its supervisor.
 _CRASH_LOOP_SECONDS = 10
@@ -46,14 +46,14 @@ def sync_problems(findings: Findings, evidence: Evidence, nodes: Collection[Node
     for name, primary in findings.unsynced_replicas():
         replica = _Replica(views[name], primary, views, evidence, nodes)
         problem = _first_problem(replica)
-        source = replica.primary_view
+        primary_view = replica.primary_view
         # A sync cannot finish while another server has the primary's ID, and cannot start while the primary
         # is unable to save. Both are reported as problems of the primary.
-        blocked = primary in cloned or (source is not None and not source.writable)
-        has_more_keys = source is not None and views[name].key_count > source.key_count
+        blocked = primary in cloned or (primary_view is not None and not primary_view.writable)
+        has_more_keys = primary_view is not None and views[name].key_count > primary_view.key_count
         if has_more_keys and views[name].compare_error:
             # All other advice leads to the sync.
-            steps = join_steps(_UNCOMPARED_STEP.format(name), problem.server_steps or "")
+            steps = join_steps(_UNCOMPARED_STEP.format(name=name), problem.server_steps or "")
             problem = problem._replace(server_steps=steps)
         if problem.transient or not blocked:
             yield problem
@@ -71,11 +71,11 @@ def with_sync_crash_advice(problem: Problem, views: Views) -> Problem:
     message = f"{problem.message.removesuffix('.')}. Most likely it exited during its first sync"
     if modules := missing_modules(view, views.values()):
         message += f" because it lacks the {modules}."
-        return problem._replace(message=message).with_hint(server_steps=_LOAD_STEP.format(name))
+        return problem._replace(message=message).with_hint(server_steps=_LOAD_STEP.format(name=name))
     if not view.me.is_replica:
         return problem
-    cause = f"fix the cause shown in the log of {name}, such as too little memory"
-    return problem._replace(message=f"{message}.").with_hint(server_steps=f"{cause}, and start {name} again")
+    fix = f"fix the cause shown in the log of {name}, such as too little memory"
+    return problem._replace(message=f"{message}.").with_hint(server_steps=f"{fix}, and start {name} again")
 
 
 class _Replica:
@@ -89,34 +89,37 @@ class _Replica:
         self.evidence = evidence
         self.nodes = nodes
         self.name = view.name
-        self.peer = primary  # its primary's name, if known
+        self.known_primary = primary  # its primary's name, or None if unknown
         self.primary = primary or "its primary"  # the same, for messages
         self.primary_view = views.get(self.primary)
         self.info = {**view.info, **evidence.replication.get(view.name, {})}
         self.link = self.info.get("master_link_status", "unknown")  # to its primary: up, down, …
         address = Endpoint(self.info.get("master_host", ""), to_int(self.info.get("master_port", "")))
-        # Where it connects to its primary.
+        # The address at which it connects to its primary, or the primary's name if that address is unknown.
         self.dialed = str(address) if address.host and address.port else self.primary
         primary_info = evidence.replication.get(self.primary, {})
-        self.state = sync_state(view, primary_info, views)  # its state according to its primary
+        # Its state according to its primary, or "" if the primary does not list it.
+        self.state = sync_state(view, primary_info, views)
+        is_listed = bool(self.state)
         # A primary lists only the replicas that it has accepted. If it lists this replica, the errors that it
         # has counted came from another one.
-        refused = self.link == "down" and not self.state
+        refused = self.link == "down" and not is_listed
         self.auth_error = evidence.denied.get(self.primary, "") if refused else ""
+        # The start of a `detail`, to be followed by what the primary has rejected.
         self.rejected_prefix = (
             f". Its link to {self.dialed} is down (INFO replication), and {self.primary} has rejected"
         )
         # Whether full syncs keep restarting. One initial sync per replica is normal, even in parallel.
-        replicas = to_int(primary_info.get("connected_slaves", ""))
-        self.sync_repeats = evidence.syncs.get(self.primary, 0) > max(1, replicas)
+        replica_count = to_int(primary_info.get("connected_slaves", ""))
+        self.syncs_keep_restarting = evidence.syncs.get(self.primary, 0) > max(1, replica_count)
         self.buffers = evidence.buffers.get(self.primary)
         asked_for_sync = False
         self.overflow_remark = ""
         if self.buffers:
             earlier, later = self.buffers
             asked_for_sync = later.attempts > earlier.attempts
-            self.overflow_remark = overflow_remark(later, replicas)
-        self.accepted = bool(self.state) or asked_for_sync  # whether it gets past the login
+            self.overflow_remark = overflow_remark(later, replica_count)
+        self.accepted = is_listed or asked_for_sync  # whether it gets past the login
 
     @property
     def latest_buffer(self) -> BufferStats | None:
@@ -127,15 +130,17 @@ class _Replica:
         return later
 
     def problem(self, code: str, message: str, hint: str | None, **fields: Any) -> Problem:
-        return not_ready(code, message, self.name, self.peer, hint, **fields)
+        return not_ready(code, message, self.name, self.known_primary, hint, **fields)
 
     def sync_problem(self, code: str, detail: str, hint: str | None, **fields: Any) -> Problem:
         message = f"{self.name} is not in sync with {self.primary}{detail}."
         return self.problem(code, message, hint, **fields)
 
-    def lag_problem(self, cause: str, hint: str | None, *, transient: bool = False, **fields: Any) -> Problem:
+    def lag_problem(
+        self, detail: str, hint: str | None, *, transient: bool = False, **fields: Any
+    ) -> Problem:
         lasting = Lasting.TRANSIENT if transient else Lasting.NETWORK
-        return self.sync_problem("replica-out-of-sync", cause, hint, lasting=lasting, **fields)
+        return self.sync_problem("replica-out-of-sync", detail, hint, lasting=lasting, **fields)
 
 
 def _first_problem(replica: _Replica) -> Problem:
@@ -172,22 +177,22 @@ def _just_synced(replica: _Replica) -> Iterator[Problem]:
 
 def _old_primary_address(replica: _Replica) -> Iterator[Problem]:
     view = replica.view
-    source = replica.primary_view
-    if source is not None and view.me.primary_id == source.id:
+    primary_view = replica.primary_view
+    if primary_view is not None and view.me.primary_id == primary_view.id:
         # Valkey may list a different address for clients.
-        current_hosts = (source.ip, source.me.ip, source.config.get("cluster-announce-ip"))
+        current_hosts = (primary_view.ip, primary_view.me.ip, primary_view.config.get("cluster-announce-ip"))
         host = replica.info.get("master_host")
         dials_old_host = host and host not in current_hosts
-        if dials_old_host or dials_old_address(view, source):
+        if dials_old_host or dials_old_address(view, primary_view):
             detail = f" because it still connects to the primary's old address, {replica.dialed}"
             hint = f"run '{UP}' to give {replica.name} the new address"
             yield replica.lag_problem(detail, hint, commands=(UP,))
 
 
 def _tls_settings(replica: _Replica) -> Iterator[Problem]:
-    if source := replica.primary_view:
+    if primary_view := replica.primary_view:
         view = replace(replica.view, info=replica.info)
-        yield from replica_tls.setting_problems(view, source, replica.views, replica.evidence)
+        yield from replica_tls.setting_problems(view, primary_view, replica.views, replica.evidence)
 
 
 def _certificate_rejected(replica: _Replica) -> Iterator[Problem]:
@@ -206,7 +211,7 @@ def _lacks_module(replica: _Replica) -> Iterator[Problem]:
     can_sync = replica.link == "down" and not replica.auth_error and primary not in evidence.failed_saves
     if modules and restarted and can_sync:
         detail = f". It lacks the {modules}, and it exits whenever a sync includes data from such a module"
-        yield replica.lag_problem(detail, hint=None, server_steps=_LOAD_STEP.format(replica.name))
+        yield replica.lag_problem(detail, hint=None, server_steps=_LOAD_STEP.format(name=replica.name))
 
 
 def _primary_cannot_save(replica: _Replica) -> Iterator[Problem]:
@@ -217,7 +222,7 @@ def _primary_cannot_save(replica: _Replica) -> Iterator[Problem]:
         detail = f". Syncs fail because {primary} cannot save its data ({symptom})"
         hint = f"{failed_syncs.disk_advice(primary)}; {replica.evidence.rerun}"
         is_retrying = failed_saves[primary]
-        yield replica.lag_problem(detail, hint, transient=is_retrying and not replica.sync_repeats)
+        yield replica.lag_problem(detail, hint, transient=is_retrying and not replica.syncs_keep_restarting)
 
 
 def _buffer_overflows(replica: _Replica) -> Iterator[Problem]:
@@ -229,7 +234,7 @@ def _buffer_overflows(replica: _Replica) -> Iterator[Problem]:
 
 
 def _syncs_fail(replica: _Replica) -> Iterator[Problem]:
-    if not replica.sync_repeats:
+    if not replica.syncs_keep_restarting:
         return
     name = replica.name
     primary = replica.primary
@@ -259,18 +264,18 @@ def _syncs_have_failed(replica: _Replica) -> Iterator[Problem]:
     is_on_hold = delay > HOLD_MIN_SECONDS
     if stats is None or not logs_in or is_on_hold:
         return
-    waits = info.get("master_sync_in_progress") != "1"
+    is_waiting = info.get("master_sync_in_progress") != "1"
     extra_in_run = failed_syncs.extra_syncs(stats, replica.views, since=evidence.first_syncs.get(primary))
     extra_in_total = failed_syncs.extra_syncs(stats, replica.views)
     # One extra sync is not unusual, so it counts only if the replica shows a trace of the failure.
-    repeats = extra_in_run > 1
-    retries = waits and extra_in_total > 0
-    frozen = retries and (replica.name in evidence.frozen or failed_syncs.has_frozen(info, delay))
+    repeated_in_run = extra_in_run > 1
+    is_retrying = is_waiting and extra_in_total > 0
+    frozen = is_retrying and (replica.name in evidence.frozen or failed_syncs.has_frozen(info, delay))
     # A connection that breaks once or twice leaves the same trace as a full disk.
-    dropped = waits and extra_in_total > 2 and failed_syncs.has_dropped_data(info)
-    keeps_failing = (repeats or dropped) and not stats.may_overflow
+    dropped_data = is_waiting and extra_in_total > 2 and failed_syncs.has_dropped_data(info)
+    keeps_failing = (repeated_in_run or dropped_data) and not stats.may_overflow
     if frozen or keeps_failing:
-        lasts = repeats and waits
+        lasts = repeated_in_run and is_waiting
         yield failed_syncs.failed_syncs_problem(replica.name, primary, evidence.rerun, lasts=lasts)
 
 
@@ -315,15 +320,15 @@ def _waits_for_sync(replica: _Replica) -> Iterator[Problem]:
         return
     name = replica.name
     primary = replica.primary
-    source = replica.primary_view
-    rejects_config = source is not None and not source.config
+    primary_view = replica.primary_view
+    rejects_config = primary_view is not None and not primary_view.config
     delay = replica.evidence.sync_delay.get(primary, 0)
     sooner = ""
     if delay:
         cause = f"delays each sync by {delay} s (repl-diskless-sync-delay)"
         # Do not suggest an earlier sync if the replica is ahead of its primary, which may have come back with
         # less data. The sync would delete the replica's newer writes.
-        if source and bytes_ahead(replica.view, source) <= 0:
+        if primary_view and bytes_ahead(replica.view, primary_view) <= 0:
             sooner = f", or start it immediately with CONFIG SET repl-diskless-sync-delay 0 on {primary}"
     elif rejects_config:
         cause = "has not started the sync"
@@ -353,7 +358,8 @@ def _with_hold_advice(problem: Problem, views: Views) -> Problem:
     held = next(hold_warnings(views), None)
     if held is None:
         return problem
-    problem = problem.with_hint(**held.remedy)._replace(kind=held.kind, lasting=Lasting.UNTIL_FIXED)
+    problem = problem.with_hint(**held.remedy)
+    problem = problem._replace(kind=held.kind, lasting=Lasting.UNTIL_FIXED)
     # While the hold has to stay, other problems come first. Keys are compared once the cluster is up.
     if held.kind is not Kind.RELEASES_HOLD:
         problem = problem._replace(urgency=Urgency.SYMPTOM)
@@ -371,7 +377,8 @@ def _connections_rejected(replica: _Replica) -> Iterator[Problem]:
 
 
 def _link_down(replica: _Replica) -> Iterator[Problem]:
-    never = " and has never been up" if replica.info.get("master_link_down_since_seconds") == "-1" else ""
+    was_never_up = replica.info.get("master_link_down_since_seconds") == "-1"
+    never = " and has never been up" if was_never_up else ""
     link = f"Its link to {replica.dialed} is {replica.link}{never}"
     detail = f". {link}, and no sync is in progress (INFO replication)"
     hint = f"check that {replica.name} can connect to {replica.dialed}; if it can, its log shows the cause"
@@ -412,7 +419,7 @@ def sync_state(view: View, primary_info: Mapping[str, str], views: Views) -> str
     happens behind NAT. In that case, use the first replica line whose state is not online, provided that
     there are at least as many such lines as out-of-sync replicas.
     """
-    waiting = []
+    waiting_states = []
     for key, line in primary_info.items():
         is_replica_line = key.startswith("slave") and key.removeprefix("slave").isdigit()
         if is_replica_line:
@@ -427,9 +434,9 @@ def sync_state(view: View, primary_info: Mapping[str, str], views: Views) -> str
             if same_port and same_host:
                 return state
             if state != "online":
-                waiting.append(state)
+                waiting_states.append(state)
     siblings = (other for other in views.values() if other.me.primary_id == view.me.primary_id)
     unsynced = [other for other in siblings if not other.in_sync]
-    if unsynced and len(waiting) >= len(unsynced):
-        return waiting[0]
+    if unsynced and len(waiting_states) >= len(unsynced):
+        return waiting_states[0]
     return ""

@@ -55,7 +55,7 @@ def usual_times(timings: Mapping[str, Timing]) -> dict[str, float]:
     by_zone = group_pairs((timing.zone, timing.response) for timing in timings.values() if timing.zone)
     medians = {zone: median_low(responses) for zone, responses in by_zone.items() if len(responses) > 1}
 
-    def usual(timing: Timing) -> float:
+    def baseline(timing: Timing) -> float:
         if timing.zone in medians:
             return medians[timing.zone]
         # The only node in a zone may simply be far away, so use its fastest reply as its baseline.
@@ -63,7 +63,7 @@ def usual_times(timings: Mapping[str, Timing]) -> dict[str, float]:
             return max(overall, min(timing.replies))
         return overall
 
-    return {name: usual(timing) for name, timing in timings.items()}
+    return {name: baseline(timing) for name, timing in timings.items()}
 
 
 def late_threshold(usual: float) -> float:
@@ -84,16 +84,21 @@ def nodes_to_resample(timings: Mapping[str, Timing]) -> dict[str, float]:
 
     def is_suspect(name: str) -> bool:
         timing = timings[name]
-        # The first threshold excludes a node that is just far away: even with TLS and login, a look takes
-        # fewer than `LATE_RATIO` round trips. The second excludes a busy machine, where all looks are slow
-        # and vary widely.
-        threshold = max(late_threshold(timing.response), 2 * usual_look)
+        # This excludes a node that is just far away: even with TLS and login, a look takes fewer than
+        # `LATE_RATIO` round trips.
+        distance_allowance = late_threshold(timing.response)
+        # This excludes a busy machine, where all looks are slow and vary widely.
+        load_allowance = 2 * usual_look
+        threshold = max(distance_allowance, load_allowance)
         extra_seconds = timing.look - usual_look
         slow_look = extra_seconds >= threshold
         return timing.response >= limits[name] or timing.slow_command or slow_look
 
+    def response_time(name: str) -> float:
+        return timings[name].response
+
     suspects = [name for name in timings if is_suspect(name)]
-    slowest_first = sorted(suspects, key=lambda name: timings[name].response, reverse=True)
+    slowest_first = sorted(suspects, key=response_time, reverse=True)
     return {name: limits[name] for name in slowest_first[:_MAX_SUSPECTS]}
 
 

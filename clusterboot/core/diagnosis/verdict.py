@@ -72,13 +72,14 @@ class Verdict(NamedTuple):
     @property
     def ready_count(self) -> int:
         """The number of nodes with nothing wrong."""
-        return sum(health.ready for health in self.nodes.values())
+        return sum(1 for health in self.nodes.values() if health.ready)
 
 
 def failed_slots(views: Views) -> Slots:
     """Return the slots whose owners are flagged as failed by their peers, and that no other node serves."""
     served = union(peer.slots for peer in views.lines if "fail" not in peer.flags)
-    return union(peer.slots for peer in views.lines if "fail" in peer.flags) - served
+    failed = union(peer.slots for peer in views.lines if "fail" in peer.flags)
+    return failed - served
 
 
 def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[str, bool]) -> Slots | None:
@@ -98,6 +99,7 @@ def served_slots(views: Views, nodes: Mapping[str, NodeHealth], away: Mapping[st
         if view.lacks_replicas or is_full(view) or rejects_writes:
             return None  # only reads succeed
     for peer in views.lines:
+        # A true value in `away` means that the node is silent or not listening.
         dead = "fail" in peer.flags or (away.get(peer.id) and not peer.healthy)
         owner_without_view = peer.slots and peer.id not in views.name_by_id
         if owner_without_view and not dead:
@@ -194,6 +196,7 @@ class Judge:
                 lines[id(peer)] = line
             if not line.fine:
                 wrong.append(line)
+        # Equal lengths mean that the view has a line for every node in the topology.
         if not wrong and len(peers) == len(self.ids):
             return NodeHealth()
         seen: set[str | None] = set()
@@ -208,7 +211,7 @@ class Judge:
             # Sorted, because servers list nodes in arbitrary order.
             unlisted=tuple(sorted(peer.id for peer in unknown if not peer.handshake)),
             stale=tuple(name for name in self.ids if name in stale) if stale else (),
-            handshakes=sum(peer.handshake for peer in unknown),
+            handshakes=sum(1 for peer in unknown if peer.handshake),
         )
 
     def _compare_line(self, peer: Peer) -> _PeerCheck:
@@ -227,13 +230,20 @@ class Judge:
     def verdict(self, views: Views, away: Collection[str] = ()) -> Verdict:
         """Return the verdict on `views`, without reasons. `away` holds the nodes that did not answer."""
         nodes = {name: self.health(view) for name, view in views.items() if name in self.ids}
-        others = len(self.ids) - 1
+        links_per_node = len(self.ids) - 1
         links = 0
         for name, health in nodes.items():
-            links += others - len(health.unseen)
+            links += links_per_node - len(health.unseen)
             if name in health.unseen:  # a node has no link to itself that could be missing
                 links += 1
         mesh = not away and len(nodes) == len(self.ids) and all(node.meshed for node in nodes.values())
         ready = mesh and all(health.ready for health in nodes.values())
-        total_links = len(self.ids) * others
-        return Verdict(ready, mesh, nodes, links, total_links, covered=views.served_slots)
+        total_links = len(self.ids) * links_per_node
+        return Verdict(
+            ready=ready,
+            mesh=mesh,
+            nodes=nodes,
+            links=links,
+            total_links=total_links,
+            covered=views.served_slots,
+        )

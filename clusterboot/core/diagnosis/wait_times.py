@@ -29,8 +29,8 @@ def seconds_to_confirm_any(reasons: Sequence[Problem]) -> float:
     """
     # A problem that normally needs `up` may still clear while a node is unreachable, because another node may
     # take over from that node.
-    away = any(reason.exit is Exit.NODE for reason in reasons)
+    has_unreachable_node = any(reason.exit is Exit.NODE for reason in reasons)
     seconds = dict(_CONFIRM_SECONDS)
-    if not away:
+    if not has_unreachable_node:
         seconds[Lasting.UNTIL_UP] = seconds[Lasting.UNTIL_FIXED]
     return min((seconds.get(reason.lasting, inf) for reason in reasons), default=inf)

@@ -82,9 +82,9 @@ def source_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence
         f"{with_verb(names, 'connects')} to {join_few(nodes)} from {join_few(hosts)}. "
         f"Because {ANNOUNCE_IP} is not set, {with_verb(nodes, 'dials')} back to that address, "
         "which is wrong (CLUSTER NODES).",
-        names[0],
-        nodes[0],
-        f"{_ANNOUNCE_HINT}; {evidence.rerun}",
+        node=names[0],
+        peer=nodes[0],
+        hint=f"{_ANNOUNCE_HINT}; {evidence.rerun}",
         commands=_announce_commands(bus),
         # Any handshake is with the node itself, or with an address where nothing is listening.
         hides=frozenset({"state-fail", "not-seen", "roles-disagree", "handshake"}),
@@ -108,7 +108,7 @@ def ambiguous_gap_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence)
     name = gaps[0].peer
     address = gaps[0].address
     nodes = [gap.node for gap in gaps]
-    node = nodes[0] if len(nodes) == 1 else None
+    only_node = nodes[0] if len(nodes) == 1 else None
     message = (
         f"{cannot_reach_phrase(bus, gaps)} {name} on its bus port {address}: {symptom_text(gaps, evidence)}. "
         f"From this machine, the port accepts connections, so most likely {name} connects to "
@@ -117,7 +117,9 @@ def ambiguous_gap_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence)
     )
     fallback = f"If the problem persists, open TCP port {address.port} on {name} to the other nodes"
     hint = f"{_ANNOUNCE_HINT}; {evidence.rerun}. {fallback}"
-    return bus_problem("bus-unreachable", message, name, node, hint, commands=_announce_commands(bus))
+    return bus_problem(
+        "bus-unreachable", message, node=name, peer=only_node, hint=hint, commands=_announce_commands(bus)
+    )
 
 
 def _announce_commands(bus: BusView) -> tuple[str, ...]:
@@ -134,8 +136,8 @@ def is_port_mapped(bus: BusView, gap: Gap) -> bool:
     """Return whether the peer gives other nodes its own port, but clusterboot reaches it on another port."""
     node = bus.nodes[gap.peer]
     view = bus.views[gap.peer]
-    own = _announces_own_port(view) and view.me.port != node.port
-    return own and node.announce is None and gap.address == bus.bus_endpoint(gap.peer)
+    announces_inner_port = _announces_own_port(view) and view.me.port != node.port
+    return announces_inner_port and node.announce is None and gap.address == bus.bus_endpoint(gap.peer)
 
 
 def _announces_own_port(view: View) -> bool:
@@ -194,16 +196,18 @@ def _real_bus_address(bus: BusView, name: str) -> Endpoint | None:
     topology has an `announce` for the node.
     """
     view = bus.views[name]
-    announced = to_int(view.config.get(ANNOUNCE_BUS_PORT, ""))
-    if not announced:
+    announced_port = to_int(view.config.get(ANNOUNCE_BUS_PORT, ""))
+    if not announced_port:
         return None
     may_be_intended = not _announces_own_port(view) or bus.nodes[name].announce
     if may_be_intended:
         return None
-    real = to_int(view.config.get("cluster-port", "")) or default_bus_port(view, tls=bus_has_tls(view))
-    if real in (0, announced):
+    configured_port = to_int(view.config.get("cluster-port", ""))
+    real_port = configured_port or default_bus_port(view, tls=bus_has_tls(view))
+    is_unknown = real_port == 0
+    if is_unknown or real_port == announced_port:
         return None
-    return Endpoint(view.ip, real)
+    return Endpoint(view.ip, real_port)
 
 
 def wrong_bus_port_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
@@ -265,7 +269,8 @@ def _has_banned(bus: BusView, evidence: Evidence, node: str, peer: str) -> bool:
 def forgotten_problem(bus: BusView, evidence: Evidence, peer: str, nodes: Sequence[str]) -> Problem:
     """Return the problem for a `peer` that `nodes` reject, including the evidence."""
     dropping = [node for node in nodes if (node, peer) in evidence.dropped]
-    if dropping == list(nodes):
+    all_are_dropping = dropping == list(nodes)
+    if all_are_dropping:
         drops = inflect("drops", nodes)
         symptom = f"{with_verb(nodes, 'lists')} {peer} and then {drops} it again (CLUSTER NODES)"
     else:
@@ -322,11 +327,12 @@ def reset_nodes(bus: BusView) -> dict[str, list[str]]:
         return {}
     views = [bus.views[name] for name in bus.names]
     # Peers simply reconnect when such a node closes its links, so they never stop listing it.
-    members = [view for view in views if len(view.peers) > 1]
+    members = [view for view in views if len(view.peers) > 1]  # every node also lists itself
     listed_ids = {peer.id for view in members for peer in view.peers}
     by_cause: dict[str, list[str]] = {}
     for view in views:
-        if len(view.peers) > 1 or view.id not in listed_ids:
+        knows_other_nodes = len(view.peers) > 1
+        if knows_other_nodes or view.id not in listed_ids:
             continue
         if cause := _reset_cause(view):
             by_cause.setdefault(cause, []).append(view.name)
@@ -341,8 +347,8 @@ def _reset_cause(view: View) -> str | None:
 
     was_pinged = counter("cluster_stats_messages_ping_received") > 0
     has_pinged = counter("cluster_stats_messages_ping_sent") > 0
-    meets = counter("cluster_stats_messages_meet_sent") + counter("cluster_stats_messages_meet_received")
-    if was_pinged and not has_pinged and not meets:
+    meet_count = counter("cluster_stats_messages_meet_sent") + counter("cluster_stats_messages_meet_received")
+    if was_pinged and not has_pinged and meet_count == 0:
         return "nodes.conf listed no other node at startup"
     if counter("cluster_current_epoch") > counter("cluster_my_epoch"):
         return "CLUSTER RESET was run"

@@ -45,11 +45,11 @@ def adopt_cluster(
     `contents` describes what all slots contain, if known.
     """
     situation = Situation(topology, views, leavers, contents, rebalance=rebalance)
-    problems, unconfirmed = topology_refusals(situation)
+    refusals, unconfirmed = topology_refusals(situation)
     target = situation.target
     if topology.slots != "none":
         target = target._replace(warnings=_warnings(situation))
-    return Adoption(target, refusals=problems, stages=situation.stages, unconfirmed=unconfirmed)
+    return Adoption(target, refusals=refusals, stages=situation.stages, unconfirmed=unconfirmed)
 
 
 def _warnings(situation: Situation) -> tuple[Problem, ...]:
@@ -58,9 +58,10 @@ def _warnings(situation: Situation) -> tuple[Problem, ...]:
     formats = situation.formats
     before = situation.final.placement.primary_of
     with_better_hint = {}
-    for domain, problem in shared_domain_warnings(topology.without_leaving, before, formats).items():
+    warning_by_domain = shared_domain_warnings(topology.without_leaving, before, formats)
+    for domain, problem in warning_by_domain.items():
         rebalanced = final_target(topology, situation.current, formats, rebalance=True)
-        hint = rebalance_hint(domain, topology, before, after=rebalanced.placement.primary_of)
+        hint = rebalance_hint(domain, topology, before=before, after=rebalanced.placement.primary_of)
         if hint:
             with_better_hint[problem] = problem.with_hint(hint)
     return tuple(with_better_hint.get(problem, problem) for problem in difference_warnings(situation))

@@ -39,19 +39,20 @@ def describe_cluster(answers: Answers) -> Topology:
     primary_of = {id_: peer.primary_id for id_, peer in members.items() if peer.primary_id in members}
     roots = {id_: root_primary(id_, primary_of) for id_ in by_address}
     order = _in_shard_order(by_address, members, roots)
-    slots = {id_: members[id_].slots for id_ in order if not members[id_].is_replica}
-    shares = _slots_to_declare(slots)
+    slots_by_primary = {id_: members[id_].slots for id_ in order if not members[id_].is_replica}
+    declared_slots = _slots_to_declare(slots_by_primary)
     for id_, root in roots.items():
-        if id_ in slots:
-            nodes[id_] = nodes[id_]._replace(slots=shares[id_])
+        is_primary = id_ in slots_by_primary
+        if is_primary:
+            nodes[id_] = nodes[id_]._replace(slots=declared_slots[id_])
         else:
-            primary = nodes[root].name if root in slots else None
+            primary = nodes[root].name if root in slots_by_primary else None
             nodes[id_] = nodes[id_]._replace(role="replica", replica_of=primary)
     silent = [nodes[id_].name for id_ in order if id_ not in answers]
     return Topology(
         nodes=tuple(nodes[id_] for id_ in order),
         replicas=_replicas_per_primary(nodes.values()),
-        slots="auto" if any(slots.values()) else "none",
+        slots="auto" if any(slots_by_primary.values()) else "none",
         retire=tuple(RetireEntry(name=id_, id=id_) for id_ in gone),
         warnings=tuple(_warnings(silent, gone)),
     )
@@ -64,10 +65,10 @@ def _in_shard_order(ids: Sequence[str], members: Mapping[str, Peer], roots: Mapp
     without_slots = [id_ for id_ in ids if not members[id_].slots]
     rank = {id_: index for index, id_ in enumerate(with_slots + without_slots)}
 
-    def shard_then_role(id_: str) -> tuple[int, bool]:
+    def shard_then_role(id_: str) -> tuple[int, int]:
         primary = roots[id_]
-        is_replica = id_ != primary
-        return rank[primary], is_replica
+        position_in_shard = 0 if id_ == primary else 1
+        return rank[primary], position_in_shard
 
     return sorted(ids, key=shard_then_role)
 
@@ -87,6 +88,7 @@ def describe_with_access(topology: Topology, views: Views, directory: Path) -> T
         if view.name in listed:
             node = listed[view.name]
             answers[view.id] = (Endpoint(node.host, node.port), view)
+    # `variable_for` adds each new password, so nodes with the same password share one variable.
     variables: dict[Secret, str] = {}
 
     def absolute(path: Path | None) -> Path | None:
@@ -130,10 +132,10 @@ def _member_lines(answers: Answers) -> tuple[dict[str, Peer], list[str]]:
             if not peer.handshake:
                 reports_by_id[peer.id].append(peer)
     members = {}
-    primaries = {view.me.primary_id for _, view in answers.values()}
+    followed_ids = {view.me.primary_id for _, view in answers.values()}
     for id_, reports in reports_by_id.items():
         best = max(reports, key=_reliability)
-        was_replaced = "fail" in best.flags and not best.slots and id_ not in primaries
+        was_replaced = "fail" in best.flags and not best.slots and id_ not in followed_ids
         if id_ in answers:
             _, view = answers[id_]
             members[id_] = view.me._replace(ip=best.ip, port=best.port, bus_port=best.bus_port)
@@ -142,17 +144,22 @@ def _member_lines(answers: Answers) -> tuple[dict[str, Peer], list[str]]:
             members[id_] = best._replace(flags=best.flags | {"slave"})
         else:
             members[id_] = best
-    per_address = Counter(peer.address for peer in members.values())
+    members_per_address = Counter(peer.address for peer in members.values())
     silent = {id_: peer for id_, peer in members.items() if id_ not in answers}
-    gone = [id_ for id_, peer in silent.items() if not peer.ip or per_address[peer.address] > 1]
+    gone = [id_ for id_, peer in silent.items() if not peer.ip or members_per_address[peer.address] > 1]
     for id_ in gone:
         del members[id_]
     return members, gone
 
 
 def _reliability(line: Peer) -> tuple[bool, bool, bool, int]:
-    """Rank the lines about one member: prefer an address, then a healthy link, then another node's report."""
-    return bool(line.ip), line.healthy, not line.myself, line.epoch
+    """Rank the lines about one member, so that the most reliable line has the highest rank.
+
+    Prefer an address, then a healthy link, then another node's report, then the latest epoch.
+    """
+    has_address = bool(line.ip)
+    is_from_other_node = not line.myself
+    return has_address, line.healthy, is_from_other_node, line.epoch
 
 
 def _member_as_node(peer: Peer, answer: tuple[Endpoint, View] | None) -> Node:
@@ -186,11 +193,12 @@ def _replicas_per_primary(nodes: Collection[Node]) -> int:
 
     A dead primary that has been replaced is a replica without `replica_of`. It fills a gap in any shard.
     """
-    replicas = Counter(node.replica_of for node in nodes)
-    counts = [replicas[node.name] for node in nodes if node.role != "replica"]
-    if not counts:
+    replica_counts = Counter(node.replica_of for node in nodes)
+    counts = [replica_counts[node.name] for node in nodes if node.role != "replica"]
+    primary_count = len(counts)
+    if primary_count == 0:
         return 0
-    shard_size = len(nodes) // len(counts)
+    shard_size = len(nodes) // primary_count
     average = shard_size - 1
     return average if all(count <= average for count in counts) else 0
 
@@ -202,7 +210,8 @@ def _slots_to_declare(owned: Mapping[str, Slots]) -> Mapping[str, Slots | None]:
     # Each owner gets a weight of 1, and the other primaries keep having no slots.
     equal_weights = {id_: 1.0 if slots else NO_SLOTS for id_, slots in owned.items()}
     complete = _without_gaps(owned)  # a topology must also give unassigned slots to some node
-    if plan_moves(complete, equal_weights):
+    moves_to_even_out = plan_moves(complete, equal_weights)
+    if moves_to_even_out:
         return complete
     return {id_: None if slots else NO_SLOTS for id_, slots in owned.items()}
 

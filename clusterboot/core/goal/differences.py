@@ -78,19 +78,21 @@ def _primary_count_differs(situation: Situation) -> Iterator[Problem]:
     topology = situation.topology.without_leaving
     current = situation.staying
     fresh = situation.fresh
-    wanted = sum(place.role == "primary" for place in fresh.places.values())
+    wanted = sum(1 for place in fresh.places.values() if place.role == "primary")
     if topology.primaries:
-        serving = sum(situation.after_run.places[node.name].role == "primary" for node in topology.nodes)
+        roles = [situation.after_run.places[node.name].role for node in topology.nodes]
+        serving = roles.count("primary")
     else:
-        serving = sum(place.role == "primary" for place in current.values())
-        unplaced = len(fresh.places) - len(current)
-        if serving < wanted and unplaced:
+        serving = sum(1 for place in current.values() if place.role == "primary")
+        unplaced_count = len(fresh.places) - len(current)
+        if serving < wanted and unplaced_count:
             return  # nodes that have no place yet can still become the missing primaries
     if situation.mid_failover or not current or serving == wanted:
         return
-    old = primaries_value(topology, serving)
-    new = primaries_value(topology, wanted)
-    key_can_express_both = old - new == serving - wanted
+    old_value = primaries_value(topology, serving)
+    new_value = primaries_value(topology, wanted)
+    # The differences are unequal if a number had to be replaced by the nearest valid value.
+    key_can_express_both = old_value - new_value == serving - wanted
     if topology.primaries:
         hint = f"run '{REBALANCE}' to change the number of primaries"
         # Count as the key does, without the primaries that have `slots: none`.
@@ -98,10 +100,10 @@ def _primary_count_differs(situation: Situation) -> Iterator[Problem]:
         serving -= uncounted
         wanted -= uncounted
     elif key_can_express_both:
-        hint = f"to stay at {old}, set 'primaries: {old}' in the topology. To change to {new}, set "
-        hint += f"'primaries: {new}' and run '{REBALANCE}'"
+        hint = f"to stay at {old_value}, set 'primaries: {old_value}' in the topology. "
+        hint += f"To change to {new_value}, set 'primaries: {new_value}' and run '{REBALANCE}'"
     else:  # the topology's roles rule out the current number
-        hint = f"set 'primaries: {new}' in the topology and run '{REBALANCE}'"
+        hint = f"set 'primaries: {new_value}' in the topology and run '{REBALANCE}'"
     verb = "is" if serving == 1 else "are"
     primaries = count_of(serving, "primary", "primaries")
     message = f"there {verb} {primaries}, but the topology calls for {wanted}. The current number is kept."
@@ -150,32 +152,33 @@ def role_warnings(
     topology: Topology, fresh: Placement, current: Places, formats: RdbFormats
 ) -> Iterator[Problem]:
     """Yield warnings where the `current` roles differ from those that `fresh` nodes would get."""
-    primaries = (node.name for node in topology.nodes if declared_role(node) == "primary")
-    promoted = {current.get(name, FRESH).primary for name in primaries}  # those that replaced them
+    listed_as_primary = (node.name for node in topology.nodes if declared_role(node) == "primary")
+    # If such a node is now a replica, its current primary was promoted in its place.
+    promoted = {current.get(name, FRESH).primary for name in listed_as_primary}
     problems: list[Problem] = []
     for node in topology.nodes:
         # If two nodes have swapped roles, the warning about the new replica names both.
         if node.name not in promoted:
             problems += _node_role_warnings(topology, node, current)
     yield from problems
-    at_risk = list(_majority_at_risk(topology, current, formats))
-    named = {problem.node for problem in problems}
+    majority_warnings = list(_majority_at_risk(topology, current, formats))
+    already_reported = {problem.node for problem in problems}
     for name, place in current.items():
         primary = place.primary
-        if primary is None or name in named:
+        if primary is None or name in already_reported:
             continue
         if primary not in fresh.places:
             continue  # a retiring primary has no place in the fresh layout
         swapped = fresh.places[primary].primary == name
         # An upgrade promotes the newer node, and the older one should not take over again.
-        upgraded = not rdb_readable(formats.get(primary), formats.get(name))
+        upgraded = not rdb_readable(sent=formats.get(primary), reader=formats.get(name))
         if swapped and not upgraded:
             fact = f"{name} is a replica of {primary}, but would be its primary in a new cluster"
             hint = f"run CLUSTER FAILOVER on {name} to swap the roles back"
-            if not at_risk:
+            if not majority_warnings:
                 hint += " (optional)"
-            yield _failover_warning(fact, name, primary, hint)
-    yield from at_risk
+            yield _failover_warning(fact, name, peer=primary, hint=hint)
+    yield from majority_warnings
 
 
 def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iterator[Problem]:
@@ -193,7 +196,7 @@ def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iter
             if not topology.primaries:
                 hint = f"{more_primaries_hint(topology, current)}, then {hint}"
         fact = f"{name} is a replica of {place.primary}, but the topology lists it as a primary"
-        yield _failover_warning(fact, name, place.primary, hint)
+        yield _failover_warning(fact, name, peer=place.primary, hint=hint)
     elif place.primary and wanted:
         successor_of_wanted = current.get(wanted, FRESH).primary
         if place.primary in (wanted, successor_of_wanted):
@@ -204,7 +207,7 @@ def _node_role_warnings(topology: Topology, node: Node, current: Places) -> Iter
     elif place.role == "primary" and role == "replica":
         hint = f"'{REBALANCE}' swaps the roles or drains the node; or change the topology"
         fact = f"{name} is a primary, but the topology lists it as a replica"
-        yield _failover_warning(fact, name, wanted, hint)
+        yield _failover_warning(fact, name, peer=wanted, hint=hint)
 
 
 def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) -> Iterator[Problem]:
@@ -214,12 +217,13 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
     """
     nodes = {node.name: node for node in topology.nodes}
     # With only two zones, one of them always has at least half of the primaries.
-    zoned = len({node.zone for node in topology.nodes}) > 2
+    zones_matter = len({node.zone for node in topology.nodes}) > 2
 
     def domains(name: str) -> set[str]:
+        """Return a node's failure domains, worded for the message."""
         node = nodes[name]
         phrases = set()
-        if zoned and node.zone is not None:
+        if zones_matter and node.zone is not None:
             phrases.add(f"in zone {node.zone}")
         if not is_loopback(node.host):
             phrases.add(f"on host {node.host}")
@@ -245,15 +249,15 @@ def _majority_at_risk(topology: Topology, current: Places, formats: RdbFormats) 
             continue
         if primary in declared or declared_role(nodes[replica]) == "replica":
             continue  # the topology specifies these roles
-        source = domains(primary) - domains(replica)
-        target = domains(replica) - domains(primary)
-        relieves = any(counts[domain] > limit for domain in source)
-        has_room = all(counts[domain] < limit for domain in target)
-        if relieves and has_room and rdb_readable(formats.get(replica), formats.get(primary)):
+        vacated = domains(primary) - domains(replica)
+        entered = domains(replica) - domains(primary)
+        relieves = any(counts[domain] > limit for domain in vacated)
+        has_room = all(counts[domain] < limit for domain in entered)
+        if relieves and has_room and rdb_readable(sent=formats.get(replica), reader=formats.get(primary)):
             primaries.remove(primary)
             to_promote.append(replica)
-            counts.update(target)
-            counts.subtract(source)
+            counts.update(entered)
+            counts.subtract(vacated)
     if max(counts.values()) <= limit:
         message = (
             f"{crowd_size} of {total} primaries are {crowded}. If they fail together, the remaining "
@@ -322,18 +326,18 @@ def share_warnings(owned: Mapping[str, Slots], wanted: SlotsOrWeights) -> Iterat
     The arguments are those of `plan_moves`. Retiring members have their own warning, so they are not named.
     """
     steps = plan_moves(owned, wanted)
-    goal = slot_shares(wanted)
-    concerned = {name for step in steps for name in (step.node, step.peer)}
-    differing = [name for name in wanted if name in concerned]
+    wanted_counts = slot_shares(wanted)
+    involved = {name for step in steps for name in (step.node, step.peer)}
+    differing = [name for name in wanted if name in involved]
     if not differing:
         return
     texts = []
     for name in differing:
-        if len(owned[name]) == goal[name]:
-            foreign = sum(len(step.slots) for step in steps if step.node == name)
-            texts.append(f"{name} has {count_of(foreign, 'slot')} meant for other nodes")
+        if len(owned[name]) == wanted_counts[name]:
+            foreign_count = sum(len(step.slots) for step in steps if step.node == name)
+            texts.append(f"{name} has {count_of(foreign_count, 'slot')} meant for other nodes")
         else:
-            texts.append(f"{name} has {count_of(len(owned[name]), 'slot')} instead of {goal[name]}")
+            texts.append(f"{name} has {count_of(len(owned[name]), 'slot')} instead of {wanted_counts[name]}")
     message = f"slot distribution differs from the topology: {join_few(texts)}."
     hint = f"run '{REBALANCE}' to move the slots"
     yield warning("shares-differ", message, differing[0], hint=hint)

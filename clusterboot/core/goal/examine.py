@@ -78,9 +78,9 @@ def examine(
     the previous look. `contents` describes what all slots contain, if known.
     """
     mesh_only = mesh_only or topology.slots == "none"
-    drops: tuple[Step, ...] = ()
+    drop_steps: tuple[Step, ...] = ()
     if rebalance:
-        views, drops = plan_slot_drops(views)
+        views, drop_steps = plan_slot_drops(views)
     if away:
         adopted = Adoption(place_nodes(topology))
     elif topology.retire or not views.fresh:
@@ -96,12 +96,13 @@ def examine(
     if rebalance:
         refusals += tuple(leaving.removal_refusals)
     # A node that is listed twice also looks like two clusters, so report only the cause.
-    if not any(problem.urgency is Urgency.CLONE for problem in refusals):
+    has_clone = any(problem.urgency is Urgency.CLONE for problem in refusals)
+    if not has_clone:
         to_confirm = adopted.unconfirmed.difference(seen_before)
         refusals += tuple(problem for problem in adopted.refusals if problem not in to_confirm)
         if away or not mesh_only:
             refusals += preflight.replication_refusals(primary_of, views, topology.nodes)
-    if not (away or views.fresh):
+    if not away and not views.fresh:
         urgent = rescue.urgent_problems(views, ids={})
         # If a replica is about to take over, wait for it.
         lasting = tuple(problem for problem in urgent if not problem.transient)
@@ -109,12 +110,12 @@ def examine(
     refusals = tuple(with_merge_caution(problem, views) for problem in refusals)
 
     plan = _NO_STEPS
-    if not (refusals or away):
+    if not refusals and not away:
         plan = plan_steps(topology, target, views)
         if mesh_only:
             plan = plan._replace(steps=plan.meets)
         else:
-            plan = plan._replace(steps=drops + plan.steps)
+            plan = plan._replace(steps=drop_steps + plan.steps)
         refusals = preflight.loopback_refusals(topology, plan.meets, views)
     ids = {**views.id_by_name, **away}
     judge = Judge(target, ids, mesh_only=mesh_only or bool(away), gone=topology.gone)

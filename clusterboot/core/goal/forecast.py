@@ -48,10 +48,13 @@ def forecast_run(
     after, steps = _play_stages(topology, current, views, usage)
     after_first_plan = apply_steps(formed, chain.from_iterable(goal.stages))
     slots_known = contents is not None or not balances_by_contents(topology, views)
-    more_steps = True
     if slots_known:
         more_steps = any(after_first_plan[name] != place for name, place in after.items())
-    return Forecast(before, after, down, steps, slots_known=slots_known, more_steps=more_steps)
+    else:
+        more_steps = True  # the slots in `after` are only an estimate, so a comparison would prove nothing
+    return Forecast(
+        before, after=after, down=down, steps=steps, slots_known=slots_known, more_steps=more_steps
+    )
 
 
 def forecast_takeover(
@@ -65,6 +68,7 @@ def forecast_takeover(
     before, down = _members(views, names)
     places = apply_steps(before, takeovers)
     places |= {name: FRESH for name in down if not places[name].slots}
+    # A member without a name appears in `before` under its ID.
     gone = set(topology.gone)
     gone |= {names[id_] for id_ in topology.gone if id_ in names}
     unlisted = tuple(name for name in before if name not in topology.names and name not in gone)
@@ -78,10 +82,11 @@ def forecast_takeover(
     follows_lost_node = any(name not in views for name in current)
     if follows_lost_node:
         return only_takeovers
-    after, later_steps = _play_stages(topology, current, views, SlotUsage(topology.balance, keys={}))
+    unmeasured = SlotUsage(topology.balance, keys={})
+    after, later_steps = _play_stages(topology, current, views, unmeasured)
     steps = (*takeovers, *later_steps)
     slots_known = not balances_by_contents(topology, views)
-    return Forecast(before, after, down, steps, slots_known=slots_known, more_steps=True)
+    return Forecast(before, after=after, down=down, steps=steps, slots_known=slots_known, more_steps=True)
 
 
 def forecast_roll(planned: RollResult) -> Forecast:
@@ -107,13 +112,18 @@ def _members(views: Views, known_names: Mapping[str, str]) -> tuple[dict[str, Pl
         if name in views:  # a node that came back empty has taken this member's name
             names[id_] = id_
     names |= views.name_by_id
-    lines = [view.me for view in views.values() if len(view.peers) > 1 or view.me.slots]
+    lines = []
+    for view in views.values():
+        knows_other_nodes = len(view.peers) > 1
+        if knows_other_nodes or view.me.slots:
+            lines.append(view.me)
     lines += [peer._replace(slots=peer.slots - views.served_slots) for peer in absent.values()]
     places = {}
     for line in lines:
         name = names[line.id]
         if line.primary_id:
-            places[name] = Place("replica", names.get(line.primary_id, line.primary_id))
+            primary = names.get(line.primary_id, line.primary_id)  # its ID if it has no name
+            places[name] = Place("replica", primary)
         else:
             places[name] = Place("primary", slots=line.slots)
     down = frozenset(names[id_] for id_, peer in absent.items() if not peer.healthy)
@@ -126,7 +136,7 @@ def _play_stages(
     """Return the places of the nodes that stay after --rebalance, and the steps that lead there."""
     formats = mixed_formats(views)
     done: list[Step] = []
-    retiring = bool(topology.leaving or topology.gone)
+    removal_pending = bool(topology.leaving or topology.gone)
     for _ in range(_MAX_STAGES):
         final = final_target(topology, current, formats, rebalance=True)
         # As in a real run, new nodes join and the first stage follows without a new plan.
@@ -142,8 +152,8 @@ def _play_stages(
                 steps = failovers
             places = apply_steps(places, steps)
             done += steps
-        elif retiring:
-            retiring = False  # removing members changes no place, but a new plan follows
+        elif removal_pending:
+            removal_pending = False  # removing members changes no place, but a new plan follows
         else:
             break
         current = fixed_places(topology, places)

@@ -27,8 +27,8 @@ def additional_primaries(topology: Topology, current: Places, shards: int) -> li
     if not topology.primaries:
         return []
     declared = declared_primaries(topology)
-    joining = len(declared - current.keys())
-    room = primary_count(topology) - shards - joining
+    joining_count = len(declared - current.keys())
+    room = primary_count(topology) - shards - joining_count
     if room <= 0:
         return []
     names = []
@@ -54,17 +54,17 @@ def surplus_primaries(
     shards that are being dissolved anyway. `planned` has the primaries in the layout for fresh nodes.
     """
     declared = declared_primaries(topology)
-    promoted = _replicas_to_promote(topology, current, successors)
-    too_many = len(successors) + len(promoted) - primary_count(topology)
+    to_promote = _replicas_to_promote(topology, current, successors)
+    too_many = len(successors) + len(to_promote) - primary_count(topology)
     undeclared = [name for name, successor in successors.items() if successor not in declared]
     # A primary without slots gives way to a new node that is listed as a primary, even without `primaries`.
-    waiting = len(declared - current.keys())
-    too_many_once_joined = max(0, too_many + waiting)
-    to_demote = min(waiting, too_many_once_joined)
+    joining_count = len(declared - current.keys())
+    too_many_once_joined = max(0, too_many + joining_count)
+    demote_count = min(joining_count, too_many_once_joined)
     if topology.primaries:
-        to_demote = max(to_demote, too_many)
+        demote_count = max(demote_count, too_many)
     slotless = [name for name in undeclared if not current[name].slots]
-    empty = slotless[:to_demote]
+    empty = slotless[:demote_count]
     if not topology.primaries or too_many <= len(empty):
         return empty
     serving = [name for name in undeclared if name not in empty]
@@ -75,11 +75,16 @@ def surplus_primaries(
     drained = {name for name in serving if len(current[name].slots) < half_share}
     nodes = {node.name: node for node in topology.nodes}
     leader_of = {name: nodes[successors[name]] for name in serving}
-    serving.sort(key=lambda name: (name in drained, _rank(leader_of[name], planned)))
+
+    def best_first(name: str) -> tuple[int, tuple[float, int]]:
+        drained_penalty = 1 if name in drained else 0
+        return drained_penalty, _rank(leader_of[name], planned)
+
+    serving.sort(key=best_first)
     fixed = [node for node in topology.nodes if node.name in declared]
     leaders = [leader_of[name] for name in serving]
-    to_keep = len(undeclared) - too_many
-    kept = {node.name for node in pick_evenly(leaders, taken=fixed, count=to_keep)}
+    keep_count = len(undeclared) - too_many
+    kept = {node.name for node in pick_evenly(leaders, taken=fixed, count=keep_count)}
     return empty + [name for name in serving if successors[name] not in kept]
 
 
@@ -92,21 +97,24 @@ def spare_replicas(
     """
     if not topology.primaries:
         return []
-    fixed = _replicas_to_promote(topology, current, successors)
-    primaries = {*successors.values(), *fixed}
+    to_promote = _replicas_to_promote(topology, current, successors)
+    primaries = {*successors.values(), *to_promote}
     eligible = [node for node in topology.nodes if declared_role(node) != "replica"]
     taken = [node for node in eligible if node.name in primaries or node.name not in current]
     others = current.keys() - primaries
     spare = [node for node in eligible if node.name in others and current[node.name].primary]
     spare.sort(key=lambda node: _rank(node, planned))
-    replicas = Counter(current[node.name].primary for node in topology.nodes if node.name in others)
-    count = primary_count(topology) - len(taken)
+    replica_counts = Counter(current[node.name].primary for node in topology.nodes if node.name in others)
+    missing_count = primary_count(topology) - len(taken)
     # Use only as many barred replicas as it takes.
     barred_worst_first = [node for node in reversed(spare) if node.name in topology.barred]
-    excess = max(0, len(spare) - count)
+    excess = max(0, len(spare) - missing_count)
     unwanted = barred_worst_first[:excess]
     candidates = [node for node in spare if node not in unwanted]
-    return [*fixed, *_pick_spares(candidates, taken, count, current, replicas)]
+    picked = _pick_spares(
+        candidates, taken=taken, count=missing_count, current=current, replica_counts=replica_counts
+    )
+    return [*to_promote, *picked]
 
 
 def primaries_key_text(topology: Topology, places: Places) -> str:
@@ -114,7 +122,7 @@ def primaries_key_text(topology: Topology, places: Places) -> str:
 
     If that number is not valid for this topology, the nearest valid value is used.
     """
-    primaries = sum(place.role == "primary" for place in places.values())
+    primaries = sum(1 for place in places.values() if place.role == "primary")
     return f"'primaries: {primaries_value(topology, primaries)}' in the topology"
 
 
@@ -128,7 +136,7 @@ def more_primaries_hint(topology: Topology, places: Places) -> str:
 
 def primaries_value(topology: Topology, primaries: int) -> int:
     """Return the value of the `primaries` key for this many primaries, or the nearest valid value."""
-    maximum = sum(declared_role(node) != "replica" for node in topology.nodes)
+    maximum = sum(1 for node in topology.nodes if declared_role(node) != "replica")
     declared = declared_primaries(topology)
     given = [node.slots for node in topology.nodes if node.slots is not None]
     minimum = len(declared)
@@ -136,13 +144,15 @@ def primaries_value(topology: Topology, primaries: int) -> int:
     if all_have_fixed_slots and union(given) != ALL_SLOTS:
         minimum += 1  # some primary has to take the slots that the topology does not assign
     valid = min(max(primaries, minimum), maximum)
-    slotless = sum(node.slots == NO_SLOTS for node in topology.nodes)  # the key does not count these
-    return max(1, valid - slotless)
+    # The key does not count primaries with `slots: none`.
+    slotless_count = sum(1 for node in topology.nodes if node.slots == NO_SLOTS)
+    return max(1, valid - slotless_count)
 
 
-def _rank(node: Node, planned: Collection[str]) -> tuple[float, bool]:
+def _rank(node: Node, planned: Collection[str]) -> tuple[float, int]:
     """Sort the best primaries first: by weight, then those that are primaries in the fresh layout."""
-    return -node.weight, node.name not in planned
+    unplanned_penalty = 0 if node.name in planned else 1
+    return -node.weight, unplanned_penalty
 
 
 def _replicas_to_promote(topology: Topology, current: Places, successors: Mapping[str, str]) -> list[str]:
@@ -154,7 +164,7 @@ def _replicas_to_promote(topology: Topology, current: Places, successors: Mappin
 
 
 def _pick_spares(
-    spare: list[Node], taken: Sequence[Node], count: int, current: Places, replicas: Counter[str | None]
+    spare: list[Node], taken: Sequence[Node], count: int, current: Places, replica_counts: Counter[str | None]
 ) -> Iterator[str]:
     """Yield the names of `count` replicas from `spare` to promote.
 
@@ -165,17 +175,17 @@ def _pick_spares(
 
     def rank(node: Node) -> tuple[int, int, int]:
         primary = current[node.name].primary
-        return zones[node.zone], hosts[node.zone, node.host], -replicas[primary]
+        return zones[node.zone], hosts[node.zone, node.host], -replica_counts[primary]
 
     for _ in range(min(count, len(spare))):
         ranks = {node.name: rank(node) for node in spare}
         lowest = min(ranks.values())
         best = [node for node in spare if ranks[node.name] == lowest]
         # Pick from the host with the fewest candidates first, because later picks may leave it with none.
-        choices = Counter((node.zone, node.host) for node in best)
-        picked = min(best, key=lambda node: choices[node.zone, node.host])
+        candidates_per_host = Counter((node.zone, node.host) for node in best)
+        picked = min(best, key=lambda node: candidates_per_host[node.zone, node.host])
         spare.remove(picked)
         zones[picked.zone] += 1
         hosts[picked.zone, picked.host] += 1
-        replicas[current[picked.name].primary] -= 1
+        replica_counts[current[picked.name].primary] -= 1
         yield picked.name
