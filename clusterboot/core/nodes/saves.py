@@ -18,7 +18,7 @@ _MIN_BYTES_PER_SECOND = 10_000_000
 
 def is_saving(persistence: Mapping[str, str]) -> bool:
     """Return whether a node is saving or rewriting its AOF. A full sync has to wait for either."""
-    return any(persistence.get(running) == "1" for running in _CHILD_PROCESS_FIELDS)
+    return any(persistence.get(running_field) == "1" for running_field in _CHILD_PROCESS_FIELDS)
 
 
 def is_writing_aof(persistence: Mapping[str, str]) -> bool:
@@ -57,9 +57,9 @@ def save_progress(node: View, persistence: Mapping[str, str]) -> list[int]:
     used_memory, _ = memory_and_limit(node)
     max_seconds = (used_memory or 0) // _MIN_BYTES_PER_SECOND
     counters: list[int] = []
-    for running, age in _CHILD_PROCESS_FIELDS.items():
-        if persistence.get(running) == "1":
-            seconds = min(to_int(persistence.get(age, "")), max_seconds)
+    for running_field, age_field in _CHILD_PROCESS_FIELDS.items():
+        if persistence.get(running_field) == "1":
+            seconds = min(to_int(persistence.get(age_field, "")), max_seconds)
             counters += [keys, seconds]
         else:
             counters += [0, 0]  # each counter keeps its position

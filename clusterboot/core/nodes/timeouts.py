@@ -35,14 +35,14 @@ def high_timeout(node_count: int) -> int:
         return 0
     links = node_count**2
     # All links must be open within half of the timeout.
-    return _clamp(2 * links // _LINKS_PER_MS)
+    return _clamp_with_suffix(2 * links // _LINKS_PER_MS)
 
 
 def raised_timeout(timeout: int, answer_seconds: float) -> int | None:
     """Return a higher timeout if the nodes' replies are too slow for `timeout`, otherwise None."""
     half_timeout_seconds = timeout / 2000
     if answer_seconds > max(half_timeout_seconds, _MIN_HANDSHAKE_SECONDS):
-        return _clamp(4 * timeout)
+        return _clamp_with_suffix(4 * timeout)
     return None
 
 
@@ -54,7 +54,8 @@ def expected_answer_seconds(node_count: int, lowering_seconds: float) -> float:
     return node_count * lowering_seconds / _LINKS_PER_LOWERING
 
 
-def _clamp(timeout: int) -> int:
+def _clamp_with_suffix(timeout: int) -> int:
+    """Return `timeout` within the range of a high timeout, cut to whole seconds, plus `TIMEOUT_SUFFIX`."""
     clamped = min(max(timeout, _MIN_TIMEOUT_MS), _MAX_TIMEOUT_MS)
     whole_seconds = clamped // 1000
     return whole_seconds * 1000 + TIMEOUT_SUFFIX

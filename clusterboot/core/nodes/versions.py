@@ -138,8 +138,8 @@ def bus_incompatibility(reader: View, sender: View) -> str:
     if sender.kind != "redis" or is_reader_unknown:
         return ""
     if reader.kind == "redis":
-        extended = any(first <= sender.version <= last for first, last in _SENDS_EXTENSIONS)
-        if extended and reader.version[:2] < _READS_EXTENSIONS_SINCE:
+        sends_extensions = any(first <= sender.version <= last for first, last in _SENDS_EXTENSIONS)
+        if sends_extensions and reader.version[:2] < _READS_EXTENSIONS_SINCE:
             return "drops"
     elif sender.version[:2] >= _SENDS_SECRET_SINCE and reader.version[:2] >= _READS_CLIENT_ADDRESS_SINCE:
         return "redirects clients to wrong addresses because it misreads"
@@ -156,8 +156,8 @@ def bus_version_problems(views: Views, *, members: bool = False) -> Iterator[Pro
     for reader_version, sender_version in permutations(by_version, 2):
         readers = by_version[reader_version]
         senders = by_version[sender_version]
-        fault = bus_incompatibility(readers[0], senders[0])
-        if not fault:
+        mishandles = bus_incompatibility(readers[0], senders[0])  # a verb phrase, such as "drops"
+        if not mishandles:
             continue
         for reader in readers:
             known = {peer.id for peer in reader.peers}
@@ -168,7 +168,7 @@ def bus_version_problems(views: Views, *, members: bool = False) -> Iterator[Pro
             if not misread:
                 continue
             sender = min(misread, key=lambda view: view.id).name
-            reason = f"{reader_version} {fault} bus messages from {sender_version}"
+            reason = f"{reader_version} {mishandles} bus messages from {sender_version}"
             message = f"{reader.name} and {sender} cannot be in the same cluster: {reason}."
             if members:
                 yield warning("versions-cannot-meet", message, reader.name, sender, hint=_HINT_MEMBERS)
@@ -211,7 +211,8 @@ def _replica_version_refusal(pairs: Sequence[_Pair], views: Views, hint: str) ->
         what = f"{len(pairs)} nodes cannot replicate their primaries"
         pairings = [f"{replica} with primary {source}" for replica, source in pairs]
         details = f" ({join_few(pairings)})"
-    message = f"{what}: {_incompatibility(views[primary], views[name])}{details}."
+    reason = _incompatibility(sender=views[primary], reader=views[name])
+    message = f"{what}: {reason}{details}."
     return refusal("versions-cannot-replicate", message, name, primary, hint=hint, kind=Kind.CANNOT_SYNC)
 
 
@@ -220,17 +221,17 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
 
     An older replica of a newer primary keeps working after a failover, until it needs a full sync.
     """
-    newer: list[_Pair] = []
-    older: list[_Pair] = []
+    with_newer_replica: list[_Pair] = []
+    with_older_replica: list[_Pair] = []
     for name, source in primary_of.items():
         replica = views[name]
         primary = views[source]
         if not can_replicate(primary, replica):
             if _shard_id(replica) == _shard_id(primary) and replica.in_sync:
-                older.append((name, source))
+                with_older_replica.append((name, source))
         elif not can_replicate(primary=replica, replica=primary):  # the roles after a failover
-            newer.append((name, source))
-    for group in _group_by_versions(newer, views):
+            with_newer_replica.append((name, source))
+    for group in _group_by_versions(with_newer_replica, views):
         name, source = group[0]
         sources = list(dict.fromkeys(source for _, source in group))  # without repeats, in order
         successors = name if len(group) == 1 else "the newer replicas"
@@ -239,7 +240,7 @@ def failover_warnings(primary_of: Mapping[str, str], views: Views) -> Iterator[P
         message = f"after a failover {what}: {reason}."
         hint = "finish the upgrade soon: run CLUSTER FAILOVER on the newer node, then upgrade the older one"
         yield warning("failover-not-followed", message, node=source, peer=name, hint=hint)
-    for group in _group_by_versions(older, views):
+    for group in _group_by_versions(with_older_replica, views):
         name, source = group[0]
         names = [replica for replica, _ in group]
         primaries = source if len(group) == 1 else "their newer primaries"
@@ -304,7 +305,8 @@ def non_atomic_reason(source: View, target: View, members: Iterable[View] = ()) 
             is_bystander = view not in (source, target)
             if is_bystander:
                 return f"{view.name} runs {_release(view)}, and atomic moves need Redis 8.4 on all members"
-            subject = _release(view) if view.version.major else view.name
+            is_version_known = view.version.major != 0
+            subject = _release(view) if is_version_known else view.name
             return f"{subject} cannot move slots atomically"
         modules = view.info.get("module", "").splitlines()
         if view.kind == "valkey" and not all(_ATOMIC_MOVE_FLAG in module for module in modules):

@@ -204,14 +204,15 @@ class View:
         """
         good = self.info.get("min_slaves_good_slaves")
         if good is None or not self.me.slots:
-            return 0, 0
-        return to_int(good), to_int(self.config.get("min-replicas-to-write", "1"))
+            return 0, 0  # it needs no replicas
+        required = self.config.get("min-replicas-to-write", "1")
+        return to_int(good), to_int(required)
 
     @property
     def lacks_replicas(self) -> bool:
         """Whether it rejects all writes because too few replicas are keeping up with it."""
-        good, wanted = self.replica_quorum
-        return good < wanted
+        good, required = self.replica_quorum
+        return good < required
 
     @property
     def repl_offset(self) -> int:
@@ -301,7 +302,8 @@ class View:
         It reports a link as connected as soon as it dials (cluster_legacy.c, clusterNodeCron), and takes 1.5
         times its cluster-node-timeout to notice that nothing answers.
         """
-        if len(self.peers) <= 1:
+        remembers_others = len(self.peers) > 1
+        if not remembers_others:
             return False
         uptime = self.uptime
         is_uptime_known = uptime >= 0
@@ -346,7 +348,8 @@ class Views(dict[str, View]):
     def fresh(self) -> bool:
         """Whether no node knows another one or has slots or keys, so there is nothing to keep."""
         for view in self.values():
-            if len(view.peers) != 1:
+            is_alone = len(view.peers) == 1  # it lists only itself
+            if not is_alone:
                 return False
             if view.me.slots or view.key_count:
                 return False

@@ -25,8 +25,9 @@ def has_hold_delay(view: View) -> bool:
 
 def has_syncs_on_hold(view: View) -> bool:
     """Whether a node's full syncs are effectively on hold."""
-    unlimited = view.config.get(SYNC_MAX_REPLICAS, "0") == "0"
-    return has_hold_delay(view) and view.config.get(DISKLESS_SYNC) == "yes" and unlimited
+    # Any other value ends the delay as soon as that many replicas are waiting.
+    waits_full_delay = view.config.get(SYNC_MAX_REPLICAS, "0") == "0"
+    return has_hold_delay(view) and view.config.get(DISKLESS_SYNC) == "yes" and waits_full_delay
 
 
 def rejects_reads(view: View) -> bool:
@@ -72,17 +73,18 @@ def is_superseded(replica: View, primary: View) -> bool:
     every failover. The exception is a restarted primary that kept serving until the operator put full syncs
     on hold and promoted its replica: the hold protects the writes that it took.
     """
+    never_connected = link_down_seconds(replica) is None
     # The uptimes are whole seconds, and a rolling restart can do both nodes within one.
-    restarted_later = link_down_seconds(replica) is None and primary.uptime >= replica.uptime - 1
+    restarted_later = never_connected and primary.uptime >= replica.uptime - 1
     has_extra_keys = bool(replica.shard_keys or replica.reassigned_keys)
-    follows = replica.me.primary_id == primary.id and not has_extra_keys
+    follows_primary = replica.me.primary_id == primary.id
     elected = history.VOTES in primary.cluster
     by_operator = "told_to_fail_over" in primary.info or not elected
     has_served_syncs = replica.info.get("sync_full") != "0"  # as a primary, since its restart
     protected = has_hold_delay(primary) and by_operator and has_served_syncs
     if protected:
         return False
-    return follows and restarted_later and history.took_over(primary)
+    return follows_primary and not has_extra_keys and restarted_later and history.took_over(primary)
 
 
 def is_unchanged_since_load(view: View) -> bool:
@@ -105,6 +107,7 @@ def is_contained_in(replica: View, source: View) -> bool:
     """
     if bytes_ahead(replica, source) <= 0:
         return True
+    # Where each node switched from its second replication ID to its current ID; 0 if it has no second ID.
     replica_offset = to_int(replica.info.get("second_repl_offset", ""))
     source_offset = to_int(source.info.get("second_repl_offset", ""))
     same_origin = replica.info.get("master_replid2") == source.info.get("master_replid2")

@@ -51,23 +51,23 @@ async def _address_warnings(fleet: Asker, topology: Topology, views: Views, chai
         # The views may be from a moment when new nodes did not know their own address yet.
         again = await look_at(fleet, views)
         redirects = addresses.find_redirects(topology, again.views)
-    warnings: list[Problem] = []
+    tls_warnings: list[Problem] = []
     tls = topology.tls
     if tls:
-        verified = {}
+        verified_certificates = {}
         if tls.verify and not tls.server_name:  # only then are the names in a certificate checked
-            verified = {name: chain[0] for name, chain in chains.items() if chain}
-        warnings += addresses.tls_address_warnings(redirects, verified)
+            verified_certificates = {name: chain[0] for name, chain in chains.items() if chain}
+        tls_warnings += addresses.tls_address_warnings(redirects, verified_certificates)
         redirects = [redirect for redirect in redirects if not redirect.is_plaintext]
     reachable = await _reachable(list(addresses.addresses_to_probe(redirects)))
-    reached = {redirect.node.name: redirect.reached for redirect in redirects if redirect.is_suspect}
-    replies, _away = await ask_all(reached, lambda name: fleet.ask(name, ("CLIENT", "INFO")))
+    dialed = {redirect.node.name: redirect.reached for redirect in redirects if redirect.is_suspect}
+    replies, _away = await ask_all(dialed, lambda name: fleet.ask(name, ("CLIENT", "INFO")))
     # A node is reached directly if its end of the connection (laddr) has the address that was dialed.
     direct = set()
     for name, [client_info] in replies.items():
-        if f" laddr={reached[name]} " in as_text(client_info):
+        if f" laddr={dialed[name]} " in as_text(client_info):
             direct.add(name)
-    return [*addresses.address_warnings(redirects, reachable, direct), *warnings]
+    return [*addresses.address_warnings(redirects, reachable, direct), *tls_warnings]
 
 
 async def _reachable(endpoints: Sequence[Endpoint]) -> set[Endpoint]:
@@ -88,7 +88,8 @@ async def _reachable(endpoints: Sequence[Endpoint]) -> set[Endpoint]:
 async def _session_chains(fleet: Asker, views: Views) -> Chains:
     """Return the certificates of clusterboot's own connections, which costs no further handshake."""
     chains = {name: fleet.certificates(name) for name in views}
-    if not any(expiry_warnings(chains, time.time())):
+    has_expiry_warning = any(expiry_warnings(chains, time.time()))
+    if not has_expiry_warning:
         return chains
     # A connection keeps its certificate when the node loads a new one, and --watch keeps its connections.
     with fleet.separate_connections() as fresh:
@@ -107,7 +108,7 @@ async def _tls_port_chains(views: Views) -> Chains:
     context = unverified_context()
     gate = asyncio.Semaphore(_MAX_PROBES)
 
-    async def read(name: str) -> None:
+    async def record_chain(name: str) -> None:
         async with gate:
             certificate = await read_certificate(context, views[name].ip, ports[name])
             if certificate:
@@ -115,5 +116,5 @@ async def _tls_port_chains(views: Views) -> Chains:
 
     with suppress(TimeoutError):
         async with asyncio.timeout(_PROBE_SECONDS):
-            await asyncio.gather(*(read(name) for name in names))
-    return {name: chains[name] for name in names if name in chains}
+            await asyncio.gather(*(record_chain(name) for name in names))
+    return {name: chains[name] for name in names if name in chains}  # in the order of `views`

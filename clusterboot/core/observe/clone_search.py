@@ -59,6 +59,7 @@ async def find_clones(fleet: Asker, topology: Topology, views: Views) -> tuple[P
     Takes up to a second if there is any doubt, and longer only if a node keeps reconnecting.
     """
     listed = (node.name for node in topology.nodes if node.name in views)
+    # Leave out the nodes that list only themselves.
     members = Views({name: views[name] for name in listed if len(views[name].peers) > 1})
     if not members:
         return ()
@@ -92,7 +93,7 @@ class _Search:
         # When each observer has accepted connections from each ID.
         self._connections: defaultdict[tuple[str, str], set[str]] = defaultdict(set)
         self._observers = self._first_observers()
-        # These are recent enough for the first look.
+        # The CLUSTER NODES lines in `views` are recent enough for the first poll of each observer.
         self._first_lines = {name: views[name].peers for name in self._observers}
 
     def _first_observers(self) -> list[str]:
@@ -104,12 +105,12 @@ class _Search:
             return list(views)[:_OBSERVERS]
         witnesses = []
         for name, view in views.items():
-            listed = set(map(id, view.peers))
+            listed = set(map(id, view.peers))  # object identities, not node IDs
             if listed & unexpected:
                 witnesses.append(name)
-        return self._filled_up(witnesses)
+        return self._with_more_observers(witnesses)
 
-    def _filled_up(self, observers: list[str]) -> list[str]:
+    def _with_more_observers(self, observers: list[str]) -> list[str]:
         """Return `observers` followed by other nodes, up to the higher number of observers."""
         chosen = set(observers)
         others = [name for name in self._views if name not in chosen]
@@ -141,6 +142,7 @@ class _Search:
         While a node and its clone connect at the same instant, only the second one's address is ever listed.
         Their timers drift apart within seconds.
         """
+        # The IDs of the nodes that have a known reason to reconnect.
         explained = {id_ for id_, addresses in self._silent_clones().items() if addresses}
         explained |= self._answering_clones().keys()
         explained |= {id_ for id_, view in self._by_id.items() if has_overflowed_links(view)}
@@ -148,14 +150,16 @@ class _Search:
         for observer, peer_id in reconnecting:
             ends_of_link = {peer_id, self._views[observer].id}
             if explained.isdisjoint(ends_of_link):
-                self._observers = self._filled_up(self._observers)
+                self._observers = self._with_more_observers(self._observers)
                 return await self.suspects_clones()
         return False
 
     async def _poll_observer(self, observer: str) -> bool:
+        """Record what an observer lists, and query suspect addresses; return whether it suggests a clone."""
         lines = self._first_lines.pop(observer, ())
+        is_first_poll = bool(lines)
         try:
-            if lines:
+            if is_first_poll:
                 links, info = await self._fleet.ask(observer, *_LINK_QUERIES)
             else:
                 links, info, nodes = await self._fleet.ask(observer, *_LINK_QUERIES, CLUSTER_NODES)
@@ -167,12 +171,12 @@ class _Search:
             if link.get("node") in self._by_id:
                 self._connections[observer, link["node"]].add(link.get("create-time", ""))
         linked = None
-        if isinstance(links, list):
+        if isinstance(links, list):  # otherwise, the observer has rejected CLUSTER LINKS
             linked = stable_link_ids(links, parse_fields(info))
         suspects = [line.id for line in lines if self._suggests_clone(observer, line, linked)]
         for id_ in suspects:
             for at in self._history[observer, id_]:
-                self._start_query(at)
+                self._query_if_new(at)
         return bool(suspects)
 
     def _suggests_clone(self, observer: str, line: Peer, linked: frozenset[str] | None) -> bool:
@@ -203,7 +207,8 @@ class _Search:
         view = self._view_at[at]
         return view is None or view.id != id_
 
-    def _start_query(self, at: Endpoint) -> None:
+    def _query_if_new(self, at: Endpoint) -> None:
+        """Start querying a new address in the background, unless `_MAX_ADDRESSES` is reached."""
         is_new = at not in self._view_at and at not in self._queries
         if is_new and len(self._queries) < _MAX_ADDRESSES:
             self._queries[at] = asyncio.ensure_future(self._query(at))
@@ -226,12 +231,13 @@ class _Search:
     def _answering_clones(self) -> defaultdict[str, dict[Endpoint, View]]:
         """Return the other servers that answer with a node's ID, by that ID and their address."""
         clones: defaultdict[str, dict[Endpoint, View]] = defaultdict(dict)
-        run_ids = {view.run_id for view in self._views.values()}
+        # A server counts only once, even if it answers at several addresses.
+        seen_run_ids = {view.run_id for view in self._views.values()}
         for at, view in self._view_at.items():
             if view is None or not view.run_id:
                 continue
-            if view.id in self._by_id and view.run_id not in run_ids:
-                run_ids.add(view.run_id)
+            if view.id in self._by_id and view.run_id not in seen_run_ids:
+                seen_run_ids.add(view.run_id)
                 clones[view.id][at] = view
         return clones
 
@@ -239,7 +245,7 @@ class _Search:
         """Return the addresses that an ID keeps switching to, but where no cluster node has answered."""
         silent: defaultdict[str, set[Endpoint]] = defaultdict(set)
         for (_, id_), listed in self._history.items():
-            # A node that has merely moved is never listed at its former address again.
+            # A node that has merely moved has two entries: it is never listed at its former address again.
             if len(listed) > 2:
                 other_addresses = set(listed) - self._addresses[id_]
                 silent[id_] |= {at for at in other_addresses if not self._view_at.get(at)}

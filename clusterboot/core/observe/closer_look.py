@@ -35,9 +35,9 @@ async def find_urgent_problems(
 
     `ids` maps the names of the nodes that are `away` to their IDs.
     """
-    merged = await _check_cluster_merge(fleet, topology, views, ids, until=until)
-    if merged:
-        return merged
+    merge_problems = await _check_cluster_merge(fleet, topology, views, ids, until=until)
+    if merge_problems:
+        return merge_problems
     return rescue.urgent_problems(views, ids, away)
 
 
@@ -70,9 +70,12 @@ async def examine_closely(
 
 
 async def _check_cluster_merge(
-    fleet: Asker, topology: Topology, views: Views, away: Mapping[str, str], *, until: float
+    fleet: Asker, topology: Topology, views: Views, ids: Mapping[str, str], *, until: float
 ) -> tuple[Problem, ...]:
-    """Return a problem if members that are not in the topology belong, or may belong, to another cluster."""
+    """Return a problem if members that are not in the topology belong, or may belong, to another cluster.
+
+    `ids` maps the names of the nodes that are away to their IDs.
+    """
     auth = topology.nodes[0].auth
     # The primaries whose next sync may replace keys on our nodes.
     sync_sources = {view.me.primary_id for view in views.values() if view.key_count and not view.in_sync}
@@ -83,10 +86,10 @@ async def _check_cluster_merge(
             old_primaries = await home_shards(fleet, unlisted)
         else:
             old_primaries = {}
-        merged = rescue.merged_cluster_problems(
-            views, unlisted, at_risk, away=away, auth=auth, tls=topology.tls, old_primaries=old_primaries
+        merge_problems = rescue.merged_cluster_problems(
+            views, unlisted, at_risk, away=ids, auth=auth, tls=topology.tls, old_primaries=old_primaries
         )
-        problems = tuple(merged)
+        problems = tuple(merge_problems)
         if problems:
             return problems
         unchecked = [problem for id_, problem in silent.items() if id_ in sync_sources]
@@ -105,9 +108,9 @@ async def _look_at_unlisted(
     silent: dict[str, Problem] = {}
     asked: set[str] = set()
 
-    def is_unrelated(line: Peer) -> bool:
-        """Whether an unlisted node neither replicates one of our nodes nor is about to sync to one."""
-        return line.id not in sync_sources and line.primary_id not in views.name_by_id
+    def is_related(line: Peer) -> bool:
+        """Whether an unlisted node is about to sync to one of our nodes, or replicates one."""
+        return line.id in sync_sources or line.primary_id in views.name_by_id
 
     while len(asked) < SMALL_CLUSTER:  # unlisted nodes may know more unlisted nodes
         outside = views.with_views(unlisted).outside_lines
@@ -118,7 +121,9 @@ async def _look_at_unlisted(
                     unasked[line.address] = line
         if not unasked:
             break
-        related_first = sorted(unasked.values(), key=is_unrelated)
+        related = [line for line in unasked.values() if is_related(line)]
+        unrelated = [line for line in unasked.values() if not is_related(line)]
+        related_first = related + unrelated
         room = SMALL_CLUSTER - len(asked)
         batch = {line.address: line for line in related_first[:room]}
         asked |= batch.keys()

@@ -53,30 +53,30 @@ async def reach_members(
     while True:
         reached = [view for _, view in answers.values()]
         members = _known_members([*views, *reached])
-        addresses: dict[str, Endpoint] = {}
+        next_addresses: dict[str, Endpoint] = {}  # by member ID
         for id_, peer in members.items():
             is_wanted = id_ not in answers and id_ not in skipped
             if not is_wanted or not peer.port:
                 continue
             untried = [address for address in _addresses_to_try(peer, first, host) if address not in asked]
             if untried:
-                addresses[id_] = untried[0]
-        if not addresses:
+                next_addresses[id_] = untried[0]
+        if not next_addresses:
             return answers, {id_: problem for id_, problem in problems.items() if id_ not in answers}
-        asked.update(addresses.values())
-        named = {str(address): address for address in addresses.values()}
-        for name, address in named.items():
+        asked.update(next_addresses.values())
+        address_by_name = {str(address): address for address in next_addresses.values()}
+        for name, address in address_by_name.items():
             fleet.add(Node(name, host=address.host, port=address.port))
-        look = await look_at(fleet, named, until=until)
+        look = await look_at(fleet, address_by_name, until=until)
         for name, view in look.views.items():
             if view.id in members and view.id not in skipped:
-                answers.setdefault(view.id, (named[name], view))
-        away = {}
-        for id_, address in addresses.items():
+                answers.setdefault(view.id, (address_by_name[name], view))
+        new_problems = {}
+        for id_, address in next_addresses.items():
             problem = look.away.get(str(address))
             if problem is not None:
-                away[id_] = problem
-        problems = away | problems  # keep the problem of a member's first address
+                new_problems[id_] = problem
+        problems = new_problems | problems  # keep the problem of a member's first address
 
 
 def _addresses_to_try(member: Peer, first: View, host: str) -> list[Endpoint]:
@@ -85,8 +85,8 @@ def _addresses_to_try(member: Peer, first: View, host: str) -> list[Endpoint]:
     if is_loopback_address(member.ip) and not is_loopback_address(first.ip):
         hosts.append(host)
     hosts += [member.ip, member.hostname]
-    own_ip = first.me.ip  # empty until another node has contacted it
-    behind_nat = own_ip != "" and own_ip != first.ip
+    knows_own_ip = first.me.ip != ""  # only once another node has contacted it
+    behind_nat = knows_own_ip and first.me.ip != first.ip
     if behind_nat or member.ip == first.ip:
         hosts.append(host)
     return [Endpoint(name, member.port) for name in hosts if name]

@@ -105,13 +105,13 @@ async def find_reasons(
     answering = findings.usable_views
     bus = BusView(topology, answering, met)
     unsynced = [name for name, _ in findings.unsynced_replicas()]
-    nodes = findings.verdict.nodes.items()
-    lacking = {name for name, health in nodes if health.unseen or health.stale or health.handshakes}
+    healths = findings.verdict.nodes.items()
+    unhealthy = {name for name, health in healths if health.unseen or health.stale or health.handshakes}
     suspects = []
-    if any(name in answering for name in lacking):
+    if any(name in answering for name in unhealthy):
         # Check the healthy nodes too, but last, because servers tell each other which nodes were forgotten.
-        suspects = [name for name in answering if name in lacking]
-        suspects += [name for name in answering if name not in lacking]
+        suspects = [name for name in answering if name in unhealthy]
+        suspects += [name for name in answering if name not in unhealthy]
     investigation = _Investigation(fleet, bus, evidence, seconds=max(0.1, end - now()))
     for name, view in answering.items():
         seen_earlier = set(handshakes.get(name, ()))
@@ -171,7 +171,7 @@ async def _explain_silence(
     if primary:
         with suppress(NodeFailed, TimeoutError):
             stats = await asyncio.wait_for(replica_buffer(fleet, primary), seconds)
-            extra = extra_syncs(stats, views, evidence.first_syncs.get(primary))
+            extra = extra_syncs(stats, views, since=evidence.first_syncs.get(primary))
             if extra > 0 and not stats.may_overflow:
                 return failed_syncs_problem(view.name, primary, evidence.rerun, lasts=extra > 1)
     return problem
@@ -299,10 +299,11 @@ class _Investigation:
             info, nodes, links, tls = await self._fleet.ask(name, *queries)
             # A server built without TLS has no such setting and replies with an empty list.
             if isinstance(tls, list):
-                self.evidence.tls[name] = len(tls) == 2 and tls[1] == "yes"
+                has_setting = len(tls) == 2  # its name and its value
+                self.evidence.tls[name] = has_setting and tls[1] == "yes"
             lines = parse_nodes(as_text(nodes))
             self.evidence.handshakes[name] |= handshake_addresses(lines)
-            if isinstance(links, list):
+            if isinstance(links, list):  # otherwise, the node has rejected CLUSTER LINKS
                 lines = with_unlinked(lines, links)
             elif self._views[name].just_restarted:
                 lines = with_silent(lines, as_text(nodes), parse_fields(info))
@@ -332,14 +333,14 @@ class _Investigation:
                     self.evidence.frozen.add(name)
                 raise
             replication[name] = parse_fields(*info)
-            if isinstance(user, list) and len(user) == 2:
+            if isinstance(user, list) and len(user) == 2:  # the setting's name and value
                 self.evidence.masteruser[name] = str(user[1])
             primary_fields = {}
             if primary is not None:
                 primary_fields = await self._read_fields(primary, ask.INFO_REPLICATION)
                 replication[primary] = primary_fields
             syncing = replication[name].get("master_sync_in_progress") == "1"
-            queued = sync_state(self._views[name], primary_fields, self._views)
+            queued = sync_state(self._views[name], primary_fields, self._views) != ""
             is_linked = replication[name].get("master_link_status") == "up"
             return not (syncing or queued or is_linked)
 
@@ -354,8 +355,9 @@ class _Investigation:
             delay, saves, *counters = await self._fleet.ask(name, *queries)
             persistence = parse_fields(saves)
             if persistence.get("rdb_last_bgsave_status") == "err":
-                self.evidence.failed_saves[name] = persistence.get("rdb_bgsave_in_progress") == "1"
-            if isinstance(delay, list) and len(delay) == 2:
+                is_retrying = persistence.get("rdb_bgsave_in_progress") == "1"
+                self.evidence.failed_saves[name] = is_retrying
+            if isinstance(delay, list) and len(delay) == 2:  # the setting's name and value
                 self.evidence.sync_delay[name] = to_int(str(delay[1]))
             before = parse_fields(*counters)
             await self._watch_syncs(name, until)
@@ -374,10 +376,10 @@ class _Investigation:
         sections = await self._fleet.ask(name, *queries)
         return parse_fields(*sections)
 
-    async def _watch_syncs(self, name: str, end: float) -> None:
+    async def _watch_syncs(self, name: str, until: float) -> None:
         """Count the syncs that start on a primary.
 
-        If a replica's output buffer has ever overflowed, keep watching until `end` for another overflow.
+        If a replica's output buffer has ever overflowed, watch for another overflow up to the time `until`.
         """
         first = await replica_buffer(self._fleet, name)
         await asyncio.sleep(self.seconds * 0.7)
@@ -387,9 +389,9 @@ class _Investigation:
             self.evidence.syncs[name] = last.syncs - first.syncs
             # A replica's next attempt shows whether it gets as far as asking for a sync.
             awaits_attempt = first.attempts > 1 and last.attempts == first.attempts
-            suspect = last.disconnections or awaits_attempt
-            is_undecided = suspect and not has_overflowed(first, last)
-            if not is_undecided or now() >= end:
+            has_disconnected_clients = bool(last.disconnections)
+            is_undecided = (has_disconnected_clients or awaits_attempt) and not has_overflowed(first, last)
+            if not is_undecided or now() >= until:
                 return
             await asyncio.sleep(0.1)
 
@@ -437,8 +439,8 @@ def _sample(values: Iterable[T]) -> list[T]:
 
 def _has_only_old_rejections(before: Mapping[str, str], later: Mapping[str, str]) -> bool:
     """Whether a primary had rejected commands, or connections, but has rejected no more of them since."""
-    for count in (_rejected_commands, _rejected_connections):
-        if count(before) > 0 and count(later) == count(before):
+    for rejections_in in (_rejected_commands, _rejected_connections):
+        if rejections_in(before) > 0 and rejections_in(later) == rejections_in(before):
             return True
     return False
 

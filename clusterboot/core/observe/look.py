@@ -118,13 +118,15 @@ async def look_at(
             break
         away = await _wait_for_any(fleet, away, report, end)
     if wait and now() >= end:
-        waited = f"clusterboot waited {duration(now() - start)} for it"
+        remark = f"clusterboot waited {duration(now() - start)} for it"
         for name, problem in away.items():
             if problem.cause in Cause.MAY_CLEAR:
-                away[name] = problem.with_remarks(waited)
+                away[name] = problem.with_remarks(remark)
     order = [name for name in names if name in away]
     if wait:
-        order.sort(key=lambda name: away[name].cause in Cause.MAY_CLEAR)  # persistent problems come first
+        persistent = [name for name in order if away[name].cause not in Cause.MAY_CLEAR]
+        temporary = [name for name in order if away[name].cause in Cause.MAY_CLEAR]
+        order = persistent + temporary
     return look._replace(away={name: away[name] for name in order})
 
 
@@ -179,7 +181,7 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
     start = now()
     seconds: dict[str, float] = {}
 
-    async def view(name: str) -> View:
+    async def fetch_view(name: str) -> View:
         try:
             async with asyncio.timeout_at(until), first_gate:
                 surveyed = await survey(fleet, name, full_gate)
@@ -196,12 +198,12 @@ async def _look_once(fleet: Asker, names: Iterable[str], until: float | None) ->
             problem = permission_problem(name, denied) if denied else error.problems[0]
             raise NodeFailed(problem) from error
 
-    look = await look_with(names, view)
+    look = await look_with(names, fetch_view)
     views = await _with_default_users(fleet, look.views, until)
-    silent = sum(problem.cause is Cause.SILENT for problem in look.away.values())
+    silent = [name for name, problem in look.away.items() if problem.cause is Cause.SILENT]
     if silent and len(views) <= SMALL_CLUSTER:
         end = inf if until is None else until
-        views = await disconnect_silent_peers(fleet, views, silent, until=end)
+        views = await disconnect_silent_peers(fleet, views, len(silent), until=end)
     if any(view.key_count for view in views.values()):
         views = await with_shard_keys(fleet, views)
         views = await with_copy_of(fleet, views)
@@ -223,7 +225,7 @@ async def _with_default_users(fleet: Asker, views: Views, until: float | None) -
         return views
     corrected = dict(views)
 
-    async def ask(name: str, view: View) -> None:
+    async def correct_requirepass(name: str, view: View) -> None:
         with suppress(NodeFailed):
             (user,) = await fleet.ask(name, ("ACL", "GETUSER", "default"))
             match user:
@@ -234,7 +236,8 @@ async def _with_default_users(fleet: Asker, views: Views, until: float | None) -
 
     with suppress(TimeoutError):
         async with asyncio.timeout_at(until):
-            await asyncio.gather(*(ask(name, view) for name, view in views.items() if view.config))
+            corrections = (correct_requirepass(name, view) for name, view in views.items() if view.config)
+            await asyncio.gather(*corrections)
     return Views(corrected)
 
 

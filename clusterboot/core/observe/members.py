@@ -48,9 +48,9 @@ async def find_members(
     for node in nodes:
         fleet.add(node)
     look = await look_at(fleet, [node.name for node in nodes], until=until)
-    addresses = {node.name: fleet.ip(node.name) for node in nodes if node.name in look.away}
+    away_ips = {node.name: fleet.ip(node.name) for node in nodes if node.name in look.away}
     leaving = find_leaving(
-        topology, views, retiring=look.views, addresses=addresses, away=look.away, gone=gone
+        topology, views, retiring=look.views, addresses=away_ips, away=look.away, gone=gone
     )
     extended = leaving.extend(topology)
     all_away = frozenset(away).union(look.away)

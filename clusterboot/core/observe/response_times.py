@@ -38,18 +38,18 @@ async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float)
     look_seconds = look.seconds if len(zones) <= SMALL_CLUSTER else {}
     timings: dict[str, Timing] = {}
 
-    async def first_sample(name: str) -> None:
+    async def take_first_sample(name: str) -> None:
         with suppress(NodeFailed):
             # This also reconnects if necessary, so that the sample does not include the time to connect.
-            log, waited = await _time_command(fleet, name, _SLOW_LOG)
+            log, log_seconds = await _time_command(fleet, name, _SLOW_LOG)
             _reply, seconds = await _time_command(fleet, name, _SAMPLE_COMMAND)
             slow_command = _has_slow_command(log, look.views[name])
-            waited += look_seconds.get(name, 0.0)
+            look_total = log_seconds + look_seconds.get(name, 0.0)
             timings[name] = Timing(
-                replies=(seconds,), look=waited, slow_command=slow_command, zone=zones[name]
+                replies=(seconds,), look=look_total, slow_command=slow_command, zone=zones[name]
             )
 
-    async def more_samples(name: str, limit: float) -> None:
+    async def take_more_samples(name: str, limit: float) -> None:
         last_late = now()
         with suppress(NodeFailed):
             while now() - last_late < _SUSPECT_SECONDS:
@@ -67,10 +67,10 @@ async def time_nodes(fleet: Asker, topology: Topology, look: Look, until: float)
         async with asyncio.timeout_at(end):
             async with asyncio.TaskGroup() as group:
                 for name in zones:
-                    sampling = group.create_task(first_sample(name))
+                    sampling = group.create_task(take_first_sample(name))
                     await asyncio.wait([sampling], timeout=_STAGGER_SECONDS)
             limits = nodes_to_resample(timings)
-            await asyncio.gather(*(more_samples(name, limit) for name, limit in limits.items()))
+            await asyncio.gather(*(take_more_samples(name, limit) for name, limit in limits.items()))
     return {name: timings[name] for name in zones if name in timings}  # in topology order
 
 
@@ -83,6 +83,7 @@ async def _time_command(fleet: Asker, name: str, command: Command) -> tuple[Repl
     timer: asyncio.TimerHandle
 
     def tick() -> None:
+        """Add this timer's lateness to `stalled`, and schedule the next tick."""
         nonlocal stalled, timer
         overdue = now() - timer.when()
         stalled += max(0.0, overdue - _TICK_SECONDS)  # a delay of up to one tick is normal

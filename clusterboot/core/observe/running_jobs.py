@@ -184,12 +184,14 @@ def running_job_warnings(jobs: Iterable[Job], views: Views) -> list[Problem]:
 
 def _describe_jobs(jobs: Iterable[Job], views: Views) -> Iterator[tuple[str, str, str]]:
     """Yield each job's target, what it moves and, on Redis, how to cancel it (on the target first)."""
-
-    def is_listed_by_source(job: Job) -> bool:
-        return job.exports
-
-    targets_first = sorted(jobs, key=is_listed_by_source)
-    entries_by_id = group_pairs((job.id, job) for job in targets_first)
+    on_targets = []
+    on_sources = []
+    for job in jobs:
+        if job.exports:
+            on_sources.append(job)
+        else:
+            on_targets.append(job)
+    entries_by_id = group_pairs((job.id, job) for job in on_targets + on_sources)
     for job_id, entries in entries_by_id.items():
         job = entries[0]
         source = views.name_by_id.get(job.source, job.source)
