@@ -68,7 +68,7 @@ def parse_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:
             for pattern in patterns:
                 for host, port, bus_port in pattern.addresses():
                     name = str(Endpoint(host, port))
-                    nodes.append(Node(name, host, port, bus_port))
+                    nodes.append(Node(name=name, host=host, port=port, bus_port=bus_port))
             if all(_has_valid_bus_port(node) for node in nodes):
                 return tuple(nodes)
     # The topology loader can say what is wrong with an address, and what to write instead.
@@ -93,10 +93,12 @@ def load_generated(text: str, file: str, option: str = "") -> Topology:
     except TopologyError as error:
         problems = []
         for problem in error.problems:
-            is_about_address = bool(problem.node) or not file
+            has_only_addresses = not file
+            is_about_address = bool(problem.node) or has_only_addresses
             prefix = option if is_about_address else ""
             reworded = _reword_problem(problem, hints={})
-            problems.append(reworded._replace(message=f"{prefix}{reworded.message}.", location=None))
+            prefixed = reworded._replace(message=f"{prefix}{reworded.message}.", location=None)
+            problems.append(prefixed)
         raise UsageError(*problems) from None
 
 
@@ -121,7 +123,7 @@ def _reword_problem(problem: Problem, hints: Mapping[str, str]) -> Problem:
 
 def chosen_nodes(arguments: Sequence[str], topology: Topology) -> list[str]:
     """Return the names of the nodes given with --node, or of all nodes. Unknown nodes raise UsageError."""
-    names: dict[str, str] = {}  # by name and by address
+    names: dict[str, str] = {}  # maps both a node's name and its address to its name
     for node in topology.nodes:
         names[node.name] = node.name
         names[node.address] = node.name
@@ -132,12 +134,12 @@ def chosen_nodes(arguments: Sequence[str], topology: Topology) -> list[str]:
         if entry.node:
             names[entry.node.address] = entry.name
     wanted = [client_address(argument) for argument in arguments]
-    unknown = [mask_node(word) for word in wanted if word not in names]
+    unknown = [mask_node(argument) for argument in wanted if argument not in names]
     if unknown:
         message = f"the topology has no node {join_words(unknown)}."
         hint = f"give --node one name or address from the topology, such as {topology.nodes[0].name}"
         raise usage_error(message, hint)
-    return _without_repeats(names[word] for word in wanted)
+    return _without_repeats(names[argument] for argument in wanted)
 
 
 def _without_repeats(names: Iterable[str]) -> list[str]:

@@ -48,10 +48,14 @@ Wait = Annotated[
         minimum=0.0,
     ),
 ]
-Username = Annotated[str | None, option("--username", "With HOST:PORT: the ACL user to log in as.", "NAME")]
+Username = Annotated[
+    str | None, option("--username", "With HOST:PORT: the ACL user to log in as.", metavar="NAME")
+]
 PasswordEnv = Annotated[
     str | None,
-    option("--password-env", "With HOST:PORT: the environment variable that holds the password.", "NAME"),
+    option(
+        "--password-env", "With HOST:PORT: the environment variable that holds the password.", metavar="NAME"
+    ),
 ]
 AskPass = Annotated[
     bool, flag("--ask-pass", "Prompt for a password, for nodes that have none in the topology.")

@@ -25,8 +25,9 @@ _CHUNK_BYTES = 64 * 1024
 # The program that reads the output gets at least this long per chunk, even after the deadline.
 _MIN_CHUNK_SECONDS = 1.0
 
+# `set_output_timeout` sets these two. While `_seconds_left` is None, writes have no time limit.
 _seconds_left: Callable[[], float] | None = None
-_results_untimed = False
+_lift_timeout_for_result = False
 # The signals that `_interrupt` handled.
 _caught_signals: list[int] = []
 
@@ -34,7 +35,8 @@ _caught_signals: list[int] = []
 def without_option(arguments: Sequence[str], name: str) -> list[str]:
     """Return the arguments of a command line without an option and its value."""
     for index, word in enumerate(arguments):
-        if word.partition("=")[0] == name:
+        option, _, _value = word.partition("=")
+        if option == name:
             length = 1 if "=" in word else 2  # --name=value is one word, and --name value is two
             return [*arguments[:index], *arguments[index + length :]]
     return list(arguments)
@@ -47,9 +49,9 @@ def set_output_timeout(seconds_left: Callable[[], float] | None, *, results: boo
     a terminal paused with Ctrl-S would block a command forever. If `results` is false, the limit is lifted
     when the result is printed, so that a slow reader cannot make a command fail after its work is done.
     """
-    global _seconds_left, _results_untimed
+    global _seconds_left, _lift_timeout_for_result
     _seconds_left = seconds_left
-    _results_untimed = not results
+    _lift_timeout_for_result = not results
 
 
 class _TimedOutput(io.FileIO):
@@ -59,7 +61,7 @@ class _TimedOutput(io.FileIO):
 
     def write(self, data: Any, /) -> int:
         if _seconds_left is None:
-            return super().write(data)
+            return super().write(data)  # an ordinary write, without a time limit
         chunk = bytes(data[:_CHUNK_BYTES])
         if not self._timed_out:
             try:
@@ -81,20 +83,24 @@ def open_streams() -> None:
     for fd, name, flags in streams:
         try:
             os.fstat(fd)
-        except OSError:
+        except OSError:  # the descriptor is closed
             replacement = os.open(os.devnull, flags)  # this gets the lowest free number, which is `fd`
             os.set_inheritable(replacement, True)
         if getattr(sys, name) is None:
             mode = "r" if name == "stdin" else "w"
-            setattr(sys, name, open(fd, mode, closefd=False))  # noqa: SIM115
+            stream = open(fd, mode, closefd=False)  # noqa: SIM115
+            setattr(sys, name, stream)
     sys.stdout = _with_time_limit(sys.stdout)
     sys.stderr = _with_time_limit(sys.stderr)
 
 
 def _with_time_limit(stream: TextIO) -> TextIO:
     """Return a copy of `stream` that honors `set_output_timeout`."""
-    raw = io.BufferedWriter(_TimedOutput(stream.fileno(), "w", closefd=False))
-    return io.TextIOWrapper(raw, stream.encoding, stream.errors, line_buffering=bool(stream.line_buffering))
+    raw = _TimedOutput(stream.fileno(), "w", closefd=False)
+    buffered = io.BufferedWriter(raw)
+    return io.TextIOWrapper(
+        buffered, encoding=stream.encoding, errors=stream.errors, line_buffering=bool(stream.line_buffering)
+    )
 
 
 def write_stdout(text: str) -> None:
@@ -113,7 +119,7 @@ def write_unguarded(text: str) -> None:
 @contextmanager
 def guard_stdout() -> Iterator[None]:
     """Turn a stdout error, such as a full disk, into UsageError. A broken pipe is ignored."""
-    if _results_untimed:
+    if _lift_timeout_for_result:
         set_output_timeout(None)
     try:
         with ignoring_closed_pipe():
@@ -133,7 +139,9 @@ def ignoring_closed_pipe() -> Iterator[None]:
                 try:
                     stream.flush()
                 except BrokenPipeError:
-                    os.dup2(os.open(os.devnull, os.O_WRONLY), stream.fileno())
+                    # Discard the rest of this stream's output, so that later writes do not fail.
+                    devnull = os.open(os.devnull, os.O_WRONLY)
+                    os.dup2(devnull, stream.fileno())
 
 
 @contextmanager
@@ -145,9 +153,11 @@ def guard_stderr() -> Iterator[None]:
 
 def output_error(error: OSError) -> OutOfTime | UsageError:
     """Return the error for a failed write to stdout: OutOfTime if the output was not read in time."""
-    kind = OutOfTime if isinstance(error, TimeoutError) else UsageError
+    error_class = OutOfTime if isinstance(error, TimeoutError) else UsageError
     hint = "anything that the command did remains in effect; redirect its output elsewhere"
-    return kind.of("output-unwritable", f"cannot write the output: {error.strerror or error}.", hint=hint)
+    return error_class.of(
+        "output-unwritable", f"cannot write the output: {error.strerror or error}.", hint=hint
+    )
 
 
 def is_reader_gone() -> bool:
@@ -203,10 +213,10 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
     if _caught_signals:
         main.close()  # otherwise Python warns that it was never awaited
     check_interrupted()
-    caught: list[signal.Signals] = []
-    handlers = {signum: signal.getsignal(signum) for signum in stop_signals()}
+    caught: list[signal.Signals] = []  # `stop` adds the first signal that arrives, and no other
+    previous_handlers = {signum: signal.getsignal(signum) for signum in stop_signals()}
 
-    async def guarded() -> T:
+    async def run_until_signal() -> T:
         loop = asyncio.get_running_loop()
         task = asyncio.current_task()
         assert task is not None
@@ -216,17 +226,18 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
                 caught.append(signum)
                 task.cancel()
 
-        for signum in handlers:
+        for signum in previous_handlers:
             loop.add_signal_handler(signum, stop, signum)
         return await main
 
     try:
-        return asyncio.run(guarded())
+        return asyncio.run(run_until_signal())
     except asyncio.CancelledError:
         if not caught:
             raise
         raise interrupted_error(caught[0]) from None
     except Interrupted as error:
+        # `main` turned its cancellation into this error, which does not name the signal yet.
         stopped = interrupted_error(caught[0], error.problems, error.activity)
         stopped.warnings = error.warnings
         stopped.partial_result = error.partial_result
@@ -234,7 +245,7 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
     finally:
         # The event loop resets the handlers to their defaults, so the next signal would kill the process
         # without any cleanup.
-        for signum, handler in handlers.items():
+        for signum, handler in previous_handlers.items():
             signal.signal(signum, signal.SIG_IGN if caught else handler)
 
 
@@ -243,11 +254,13 @@ def interrupted_error(signum: int, problems: Sequence[Problem] = (), activity: s
 
     `activity` is what the run was doing at the time. `problems` lists anything that the cleanup left behind.
     """
-    unreverted = any(problem.kind is Kind.NOT_REVERTED for problem in problems)
-    reverted = "" if unreverted else "; no node settings were left changed"
-    how = signal_and_activity(signum, activity)
+    has_unreverted = any(problem.kind is Kind.NOT_REVERTED for problem in problems)
+    settings_note = "" if has_unreverted else "; no node settings were left changed"
+    cause = signal_and_activity(signum, activity)
     hint = "rerun the same command to resume"
-    problem = Problem("interrupted", f"stopped by {how}{reverted}.", hint=hint, exit=Exit(128 + signum))
+    problem = Problem(
+        "interrupted", f"stopped by {cause}{settings_note}.", hint=hint, exit=Exit(128 + signum)
+    )
     error = Interrupted(problem, *problems)
     error.activity = activity
     return error

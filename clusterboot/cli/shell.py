@@ -155,7 +155,7 @@ class Shell:
         if self.json:
             try:
                 failure = document or render.json.failure(command, problems)
-                failure["changed"] |= self.changed
+                failure["changed"] |= self.changed  # either one may know of a change
                 self.print_document(failure)
             except ClusterbootError as error:
                 # The command may have failed with this same error.
@@ -190,15 +190,15 @@ class Shell:
                 traceback.print_exc(file=_safe_stderr())
             if isinstance(error, Interrupted):
                 # After an interrupt, do not wait for a slow reader of the output.
-                process.set_output_timeout(lambda: 0.0)
+                process.set_output_timeout(seconds_left=lambda: 0.0)
             status = self.fail(command, _problems_of(error))
             if error_status is not None and status not in SIGNAL_EXITS:
                 status = error_status
         if self.log_file is not None:
             self.log_file.log_exit(status)
-            if lost := self.log_file.loss_reason():
+            if loss_reason := self.log_file.loss_reason():
                 with suppress(OSError):
-                    print(f"clusterboot: the log is incomplete: {lost}", file=sys.stderr)
+                    print(f"clusterboot: the log is incomplete: {loss_reason}", file=sys.stderr)
         return status
 
     def _start_tracing(self, command: str) -> None:
@@ -210,7 +210,8 @@ class Shell:
             from clusterboot.disk.log import LogFile
 
             log_file = LogFile(self.log, os.getpid())
-            log_file.log_start([command, *_loggable_arguments(sys.argv[1:])])
+            arguments = _loggable_arguments(sys.argv[1:])
+            log_file.log_start([command, *arguments])
             self.log_file = log_file
             listeners.append(log_file)
 
@@ -228,7 +229,8 @@ def _safe_stderr() -> TextIO | words.CiSafeStream:
 def _error_line(problems: Sequence[Document]) -> str:
     """Return a document's first problem as one line, with a count of the remaining problems."""
     first, *others = problems
-    place = ":".join(str(first[key]) for key in ("file", "line", "column") if first[key] is not None)
+    place_parts = [first[key] for key in ("file", "line", "column") if first[key] is not None]
+    place = ":".join(str(part) for part in place_parts)
     message, _, _quoted_server_log = first["message"].strip("\n").partition("\n")
     if place:
         message = f"{place}: {message}"
@@ -272,6 +274,8 @@ def flush_and_exit(status: int) -> NoReturn:
         # A failed command has already reported its error.
         if status == Exit.DONE:
             # A new shell prints text to stderr, whatever the options were, so it needs no command's name.
-            status = Shell().fail(command="", problems=process.output_error(error).problems)
+            shell = Shell()
+            problems = process.output_error(error).problems
+            status = shell.fail(command="", problems=problems)
     # Avoid sys.exit, because threads that are waiting for DNS must not delay the exit.
     os._exit(status)

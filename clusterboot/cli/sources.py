@@ -23,9 +23,10 @@ from clusterboot.topology import MAX_NODES, Auth, Node, Topology
 from clusterboot.topology.address import AddressError, parse
 
 # A Path keeps only one of a URL's two slashes.
-_SERVER_SCHEME = r"(redis|valkey)s?:/"  # rediss://host
-_ADDRESS_WITH_DATABASE = r"[^/]+:\d+/\d+$"  # 10.0.0.9:6379/2
-_SERVER_URL = re.compile(f"{_SERVER_SCHEME}|{_ADDRESS_WITH_DATABASE}")
+_SERVER_URL = re.compile(
+    r"(redis|valkey)s?:/"  # a scheme: rediss://host
+    r"|[^/]+:\d+/\d+$"  # or an address with a database: 10.0.0.9:6379/2
+)
 _FILE_URL = re.compile(r"[a-z][a-z\d]+:/")  # s3://bucket/dump.rdb
 
 
@@ -58,7 +59,8 @@ def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
                 f"name the directory {source.parent}, and then the topology file of the cluster to write to"
             )
             raise UsageError.of("backup-unreadable", f"cannot read {source}: it holds no keys.", hint=hint)
-        if source.name == manifest.TOPOLOGY_FILE and os.path.lexists(source.parent / manifest.MANIFEST_FILE):
+        is_named_like_backup_topology = source.name == manifest.TOPOLOGY_FILE
+        if is_named_like_backup_topology and os.path.lexists(source.parent / manifest.MANIFEST_FILE):
             message = f"{source} is part of a backup, but using it as a source would read the live cluster."
             hint = f"to restore the backup, name {source.parent}; to read the live cluster, use another file"
             raise usage_error(message, hint)
@@ -85,7 +87,8 @@ def check_live_arguments(paths: Sequence[Path], login: Login, *, target_is_file:
         if _SERVER_URL.match(str(path)) and not os.path.lexists(path):
             hint = "for a password, add --password-env VARIABLE; for TLS, name a topology file"
             raise usage_error("a server must be given as HOST:PORT or a topology file, not as a URL.", hint)
-        if is_node_address(path) and len(_parse_addresses(path)) > 1:
+        names_several_servers = is_node_address(path) and len(_parse_addresses(path)) > 1
+        if names_several_servers:
             raise usage_error(
                 "an address stands for several servers.", "name one; a member stands for its cluster"
             )
@@ -103,7 +106,8 @@ def live_access(path: Path, options: ConnectOptions, login: Login) -> SourceAcce
             "--ask-pass is only for a target with a topology file.", "use --password-env for HOST:PORT"
         )
     [source] = live_sources([path], options, login)
-    source.access.deadline.seconds = options.limits.seconds_for(source.access.topology)
+    access = source.access
+    access.deadline.seconds = options.limits.seconds_for(access.topology)
     return source
 
 
@@ -130,7 +134,7 @@ def parse_selection(databases: Sequence[int] | None, patterns: Sequence[str] | N
         raise usage_error("the pattern for --match has unprintable characters.", "use '?' for each such byte")
     database = databases[0] if databases else None
     pattern = patterns[0] if patterns else None
-    return Selection(database, pattern)
+    return Selection(database=database, pattern=pattern)
 
 
 def live_sources(sources: Sequence[Path], options: ConnectOptions, login: Login) -> Iterator[SourceAccess]:
@@ -147,7 +151,7 @@ def live_sources(sources: Sequence[Path], options: ConnectOptions, login: Login)
 
 
 def _address_access(address: Endpoint, login: Login) -> Access:
-    auth = Auth(login.username, password_env=login.password_env) if login.password_env else None
+    auth = Auth(username=login.username, password_env=login.password_env) if login.password_env else None
     node = Node(name=str(address), host=address.host, port=address.port, auth=auth)
     topology = Topology(nodes=(node,))
     with reword_for_options({"no-password": "export the variable, and give its name without '$'"}):
@@ -159,7 +163,7 @@ def _parse_addresses(source: Path) -> list[Endpoint]:
         pattern = parse(str(source))
         if pattern.count > MAX_NODES:
             raise AddressError(f"it expands to more than {MAX_NODES:,} servers")
-        return [Endpoint(host, port) for host, port, _ in pattern.addresses()]
+        return [Endpoint(host, port) for host, port, _bus_port in pattern.addresses()]
     except AddressError as error:
         # Do not echo the address, which may contain a password.
         hint = "use the form 10.0.0.9:6379; for a password, add --password-env; for TLS, name a topology file"

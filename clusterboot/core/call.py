@@ -53,12 +53,12 @@ def match_command(command: Sequence[str], names: Iterable[str]) -> str | None:
 
 async def nodes_with_role(fleet: Asker, names: Sequence[str], role: str) -> tuple[list[str], list[Problem]]:
     """Return the nodes that report this role, and the problems of those that do not answer."""
-    word = _ROLE_WORDS[role]
+    role_word = _ROLE_WORDS[role]
     by_node, problems = await ask_all(names, lambda name: ask_or_raise(fleet, name, ROLE))
     nodes = []
     for name, [reply] in by_node.items():
         fields = as_list(reply)
-        if fields and fields[0] == word:
+        if fields and fields[0] == role_word:
             nodes.append(name)
     return nodes, list(problems.values())
 
@@ -72,7 +72,7 @@ def _rejection_problems(nodes: Sequence[str], command: Command, reply: Rejected)
     first = explained[0]
     is_temporary = first.cause in (Cause.BUSY | Cause.LOADING)
     remedy = first.remedy if is_temporary else {}
-    return [node_problem("call-refused", message, nodes[0], **remedy)]
+    return [node_problem("call-refused", message, node=nodes[0], **remedy)]
 
 
 async def _ask(fleet: Asker, name: str, command: Command, seconds: float) -> Reply:
@@ -95,20 +95,20 @@ async def _ask(fleet: Asker, name: str, command: Command, seconds: float) -> Rep
 
 async def call(fleet: Asker, names: Sequence[str], command: Command, seconds: float) -> CallResult:
     """Send a command to nodes and return their replies, grouping nodes with the same reply or error."""
-    by_node, silent = await ask_all(names, lambda name: _ask(fleet, name, command, seconds))
-    problems = list(silent.values())
+    ungrouped, failures = await ask_all(names, lambda name: _ask(fleet, name, command, seconds))
+    problems = list(failures.values())
     answers: list[Answer] = []
-    while by_node:  # each round takes out the first reply and all that are equal to it
-        first = next(iter(by_node.values()))
+    while ungrouped:  # each round takes out the first reply and all that are equal to it
+        first = next(iter(ungrouped.values()))
         # Compare the types too, because an error (`Rejected`) equals a string with the same text.
-        nodes = [name for name, reply in by_node.items() if reply == first and type(reply) is type(first)]
+        nodes = [name for name, reply in ungrouped.items() if reply == first and type(reply) is type(first)]
         if isinstance(first, Rejected):
             problems += _rejection_problems(nodes, command, first)
         else:
             answers.append(Answer(nodes=tuple(nodes), reply=first))
-        by_node = {name: reply for name, reply in by_node.items() if name not in nodes}
+        ungrouped = {name: reply for name, reply in ungrouped.items() if name not in nodes}
     # A node that did not answer may still have run the command.
-    lost_reply = any(problem.cause in (Cause.SILENT | Cause.HUNG_UP) for problem in silent.values())
-    may_have_run = bool(answers) or lost_reply
+    is_reply_lost = any(problem.cause in (Cause.SILENT | Cause.HUNG_UP) for problem in failures.values())
+    may_have_run = bool(answers) or is_reply_lost
     changed = may_have_run and not is_read_only(command)
     return CallResult(answers=tuple(answers), errors=tuple(problems), changed=changed)

@@ -27,10 +27,10 @@ from clusterboot.errors import Problem, Remedy, warning
 from clusterboot.topology import Node, Topology
 
 _HOST_SETTINGS = (ANNOUNCE_IP, "cluster-announce-client-ipv4", "cluster-announce-client-ipv6")
-_CLIENT_PORTS = ("cluster-announce-client-port", "cluster-announce-client-tls-port")
-_NO_HOST = ("", "0.0.0.0", "::")  # noqa: S104 - nothing binds to it
+_CLIENT_PORT_SETTINGS = ("cluster-announce-client-port", "cluster-announce-client-tls-port")
+_UNSPECIFIED_HOSTS = ("", "0.0.0.0", "::")  # noqa: S104 - nothing binds to it
 _VALID_HOSTNAME = re.compile(r"[A-Za-z0-9.-]+")  # isValidAnnouncedHostname in config.c
-_CHOOSE = (
+_CHOOSE_ADDRESS_HINT = (
     f"set {ANNOUNCE_IP} on each node to an address that both clients and nodes can reach. In containers, "
     "publish the bus port too, and set cluster-announce-port and cluster-announce-bus-port to the published "
     "ports"
@@ -62,41 +62,44 @@ class Redirect(NamedTuple):
         """Whether the address neither is known to work nor has been declared."""
         host, port = self.address
         config = self.view.config
-        if host in _NO_HOST:
+        if host in _UNSPECIFIED_HOSTS:
             return True
-        declared_ports = [config.get(setting) for setting in _CLIENT_PORTS]
+        declared_ports = [config.get(setting) for setting in _CLIENT_PORT_SETTINGS]
         if self.node.announce or str(port) in declared_ports:
             return False
         declared_hosts = [config.get(setting) for setting in _HOST_SETTINGS]
-        declared = host == self.view.me.hostname or host in declared_hosts
-        if host in (self.view.ip, self.node.host):
-            listens = str(port) in (self.view.info.get("tcp_port"), config.get("tls-port"))
-            is_intended = declared and listens
+        is_host_declared = host == self.view.me.hostname or host in declared_hosts
+        is_reached_host = host in (self.view.ip, self.node.host)
+        if is_reached_host:
+            listening_ports = (self.view.info.get("tcp_port"), config.get("tls-port"))
+            listens_on_port = str(port) in listening_ports
+            is_intended = is_host_declared and listens_on_port
             return port != self.node.port and not is_intended
-        return is_ip_address(host) and not declared
+        return is_ip_address(host) and not is_host_declared
 
 
 def find_redirects(topology: Topology, views: Views) -> list[Redirect]:
     """Return every address that any node gives to clients. A node that is alone redirects nobody."""
     answering = [node for node in topology.without_leaving.nodes if node.name in views]
-    nodes = {views[node.name].id: node for node in answering}
-    members = (view for view in views.values() if len(view.peers) > 1)
-    by_type = group_pairs((view.config.get(ENDPOINT_TYPE, "ip"), view.name) for view in members)
-    giving_ips = set(by_type.get("ip", []))
-    giving_hostnames = set(by_type.get("hostname", []))
-    by_ip = views.only(giving_ips).lines
-    by_name = views.only(giving_hostnames).lines
-    if not all(line.healthy for line in (*by_ip, *by_name)):
+    nodes_by_id = {views[node.name].id: node for node in answering}
+    # A node's `peers` include the node itself.
+    not_alone = (view for view in views.values() if len(view.peers) > 1)
+    names_by_type = group_pairs((view.config.get(ENDPOINT_TYPE, "ip"), view.name) for view in not_alone)
+    nodes_giving_ips = set(names_by_type.get("ip", []))
+    nodes_giving_hostnames = set(names_by_type.get("hostname", []))
+    ip_lines = views.only(nodes_giving_ips).lines
+    hostname_lines = views.only(nodes_giving_hostnames).lines
+    if not all(line.healthy for line in (*ip_lines, *hostname_lines)):
         return []  # The bus has to be fixed first, and that may change the addresses.
-    addresses = {(line.id, Endpoint(line.ip, line.port)) for line in by_ip}
-    addresses |= {(line.id, Endpoint(line.hostname, line.port)) for line in by_name if line.hostname}
-    by_id = group_pairs(sorted(addresses))
+    addresses = {(line.id, Endpoint(line.ip, line.port)) for line in ip_lines}
+    addresses |= {(line.id, Endpoint(line.hostname, line.port)) for line in hostname_lines if line.hostname}
+    addresses_by_id = group_pairs(sorted(addresses))
     redirects = []
-    for node_id, node in nodes.items():
+    for node_id, node in nodes_by_id.items():
         view = views[node.name]
-        for address in by_id.get(node_id, []):
+        for address in addresses_by_id.get(node_id, []):
             if address.port:  # `nodes/addressing` refuses port 0, and missing hostnames
-                redirects.append(Redirect(node, view, address))
+                redirects.append(Redirect(node=node, view=view, address=address))
     return redirects
 
 
@@ -113,37 +116,39 @@ def address_warnings(
 
     `direct` has the nodes that clusterboot reached at an address of their own, without NAT or a tunnel.
     """
-    faults: dict[str, list[Redirect]] = {}
+    suspects_by_fault: dict[str, list[Redirect]] = {}
     suspects = [redirect for redirect in redirects if redirect.is_suspect]
     for suspect in suspects:
         fault = _evident_fault(suspect, redirects)
         if not fault and suspect.address not in reachable:
             fault = "which this machine cannot reach"
         if fault:
-            faults.setdefault(fault, []).append(suspect)
-    for fault, group in faults.items():
-        safe = all(suspect.node.name in direct and _peers_can_follow(suspect, redirects) for suspect in group)
-        remedy = _announce_remedy(group) if safe else Remedy(hint=_CHOOSE)
+            suspects_by_fault.setdefault(fault, []).append(suspect)
+    for fault, group in suspects_by_fault.items():
+        can_announce = all(
+            suspect.node.name in direct and _peers_can_follow(suspect, redirects) for suspect in group
+        )
+        remedy = _announce_remedy(group) if can_announce else Remedy(hint=_CHOOSE_ADDRESS_HINT)
         yield _warning(group, fault, remedy)
 
 
 def _evident_fault(suspect: Redirect, redirects: Sequence[Redirect]) -> str:
     """Return what is wrong with an address even if it accepts connections from this machine, or ""."""
-    if suspect.address.host in _NO_HOST:
+    if suspect.address.host in _UNSPECIFIED_HOSTS:
         return "which names no host"
-    remote = any(not is_loopback_address(redirect.view.ip) for redirect in redirects)
-    if remote and is_loopback_address(suspect.address.host):
+    has_remote_node = any(not is_loopback_address(redirect.view.ip) for redirect in redirects)
+    if has_remote_node and is_loopback_address(suspect.address.host):
         return "a loopback address that other machines cannot use"
-    taken = any(suspect.address == other.reached for other in redirects)
-    return "where another node answers" if taken else ""
+    is_taken = any(suspect.address == other.reached for other in redirects)
+    return "where another node answers" if is_taken else ""
 
 
 def _peers_can_follow(suspect: Redirect, redirects: Sequence[Redirect]) -> bool:
     """Whether other nodes can use the host at which it was reached. If not, announcing it breaks the bus."""
     hosts = {redirect.address.host for redirect in redirects if redirect.node is suspect.node}
-    on_one_machine = all(host in _NO_HOST or is_loopback_address(host) for host in hosts)
-    in_use = suspect.view.ip in hosts or suspect.node.host in hosts
-    return on_one_machine or (in_use and not is_loopback_address(suspect.view.ip))
+    on_one_machine = all(host in _UNSPECIFIED_HOSTS or is_loopback_address(host) for host in hosts)
+    announces_reached_host = suspect.view.ip in hosts or suspect.node.host in hosts
+    return on_one_machine or (announces_reached_host and not is_loopback_address(suspect.view.ip))
 
 
 def _announce_remedy(group: Sequence[Redirect]) -> Remedy:
@@ -174,9 +179,9 @@ def tls_address_warnings(
     redirects: Sequence[Redirect], verified: Mapping[str, Certificate]
 ) -> Iterator[Problem]:
     """Yield the warnings for clients that use TLS. `verified` has the certificates whose names they check."""
-    if plain := [redirect for redirect in redirects if redirect.is_plaintext]:
+    if plaintext_redirects := [redirect for redirect in redirects if redirect.is_plaintext]:
         hint = "upgrade to Redis 7.2 or later, or turn on tls-cluster as docs/security.md describes"
-        yield _warning(plain, "a port without TLS", Remedy(hint=hint))
+        yield _warning(plaintext_redirects, "a port without TLS", Remedy(hint=hint))
     uncovered = []
     for redirect in redirects:
         certificate = verified.get(redirect.node.name)
@@ -213,4 +218,4 @@ def _warning(group: Sequence[Redirect], fault: str, remedy: Remedy) -> Problem:
     message = f"clients that need {first} are sent to {group[0].address}, {fault}."
     if others:
         message += f" The same goes for {join_few(others)}."
-    return warning("address-unusable", message, first, **remedy)
+    return warning("address-unusable", message, node=first, **remedy)

@@ -15,14 +15,16 @@ def odd_groups(values: Mapping[str, Hashable], views: Views) -> Iterator[tuple[l
     """
 
     def weight(names: list[str]) -> tuple[int, ...]:
-        """Return how many of the nodes hold a shard and, to break ties, own slots, and how many there are."""
+        """Rank a group by its shard holders. Ties go to more slot owners, and then to more nodes."""
         owners = [name for name in names if views[name].me.slots]
         replicas = [name for name in names if views[name].me.is_replica]
         holder_count = len(owners) + len(replicas)
         return holder_count, len(owners), len(names)
 
-    groups = group_pairs((value, name) for name, value in values.items()).values()
-    if len(groups) > 1:
+    names_by_value = group_pairs((value, name) for name, value in values.items())
+    groups = names_by_value.values()
+    values_differ = len(groups) > 1
+    if values_differ:
         usual = max(groups, key=weight)
         for names in groups:
             if names is not usual:
@@ -31,4 +33,6 @@ def odd_groups(values: Mapping[str, Hashable], views: Views) -> Iterator[tuple[l
 
 def name_group(names: Sequence[str]) -> str:
     """Return "a and b" or "a and 4 other nodes", for nodes that serve only as a comparison."""
-    return join_words(names) if len(names) <= 2 else f"{names[0]} and {len(names) - 1} other nodes"
+    if len(names) <= 2:
+        return join_words(names)
+    return f"{names[0]} and {len(names) - 1} other nodes"

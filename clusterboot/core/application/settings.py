@@ -79,15 +79,15 @@ class _Nodes:
         """
         values = {name: self.settings[name][setting] for name in names if setting in self.settings[name]}
         comparable = {name: key(value) for name, value in values.items()}
-        for group, others in odd_groups(comparable, self.views):
+        for group, usual in odd_groups(comparable, self.views):
             odd = [name for name in group if name not in self.layout.leaving]
             if not odd:
                 continue
             old = values[odd[0]]
-            new = values[others[0]]
-            message = f"{with_verb(odd, 'has')} {setting} {show_value(old)}, unlike {name_group(others)} "
+            new = values[usual[0]]
+            message = f"{with_verb(odd, 'has')} {setting} {show_value(old)}, unlike {name_group(usual)} "
             message += f"({show_value(new)}), so {effect}."
-            problem = warning("settings-differ", message, odd[0], others[0])
+            problem = warning("settings-differ", message, node=odd[0], peer=usual[0])
             if harmless(old, new):
                 commands = config_set_lines({name: {setting: new} for name in odd})
                 hint = "run this, then make the same change in the config file"
@@ -114,26 +114,29 @@ def persistence_of(settings: Mapping[str, str]) -> str:
 
 def _persistence(nodes: _Nodes) -> Iterator[Problem]:
     layout = nodes.layout
-    kinds = {name: persistence_of(settings) for name, settings in nodes.settings.items()}
-    owners = [name for name in kinds if name in layout.owners]
-    with_aof = [name for name in owners if kinds[name] == "appendonly"]
-    fsync = {name: nodes.settings[name].get("appendfsync", "") for name in kinds}
+    persistence = {name: persistence_of(settings) for name, settings in nodes.settings.items()}
+    owners = [name for name in persistence if name in layout.owners]
+    with_aof = [name for name in owners if persistence[name] == "appendonly"]
+    fsync = {name: nodes.settings[name].get("appendfsync", "") for name in persistence}
     if _shards_differ(fsync, layout):
         yield from nodes.compare("appendfsync", with_aof, "a power failure loses more writes in some shards")
-    if not _shards_differ(kinds, layout):
+    if not _shards_differ(persistence, layout):
         return
-    shared = shares_a_directory(nodes.views)
+    may_share_files = shares_a_directory(nodes.views)
     setting = "appendonly" if with_aof else "save"
 
     def is_off(value: str) -> bool:
-        return value in ("", "no")
+        return value in ("", "no")  # save "", or appendonly no
+
+    def turns_on_safely(old: str, new: str) -> bool:
+        return is_off(old) and not may_share_files
 
     yield from nodes.compare(
         setting,
         owners,
         "some shards lose writes in a restart",
         key=is_off,
-        harmless=lambda old, new: is_off(old) and not shared,
+        harmless=turns_on_safely,
         caution="persistence needs a writable directory with free space, and separate files for each node",
     )
 
@@ -143,9 +146,9 @@ def _shards_differ(values: Mapping[str, str], layout: Layout) -> bool:
 
     If only replicas persist, a failover makes the primaries differ, but all shards still have the same mix.
     """
-    shards = group_pairs((layout.shard_of(name), value) for name, value in values.items())
+    values_by_shard = group_pairs((layout.shard_of(name), value) for name, value in values.items())
     primaries = [layout.shard_of(name) for name in values if name in layout.owners]
-    mixes = {frozenset(shards[primary]) for primary in primaries}
+    mixes = {frozenset(values_by_shard[primary]) for primary in primaries}
     return len(mixes) > 1
 
 
@@ -171,9 +174,14 @@ def _notifications(nodes: _Nodes) -> Iterator[Problem]:
 
 
 def _node_timeout(nodes: _Nodes) -> Iterator[Problem]:
-    known = (name for name, settings in nodes.settings.items() if not is_lowered_without_mark(settings))
+    def always(old: str, new: str) -> bool:
+        return True
+
+    with_own_timeout = (
+        name for name, settings in nodes.settings.items() if not is_lowered_without_mark(settings)
+    )
     effect = "they disagree on when a node has failed"
-    return nodes.compare(NODE_TIMEOUT, known, effect, harmless=lambda old, new: True)
+    return nodes.compare(NODE_TIMEOUT, with_own_timeout, effect, harmless=always)
 
 
 def _full_coverage(nodes: _Nodes) -> Iterator[Problem]:

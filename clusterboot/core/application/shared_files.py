@@ -35,7 +35,8 @@ def shared_file_warnings(views: Views) -> Iterator[Problem]:
 
 def shares_a_directory(views: Views) -> bool:
     """Return whether any two nodes may have the same data directory."""
-    return any(_by_directory(views))
+    groups = _by_directory(views)
+    return any(groups)  # a group is never empty
 
 
 def _by_directory(views: Views) -> Iterator[list[View]]:
@@ -50,8 +51,8 @@ def _by_directory(views: Views) -> Iterator[list[View]]:
     for group in views_by_place.values():
         process_ids = [view.info.get("process_id") for view in group]
         # Redis 6.2 does not show this setting.
-        locks = [view.config.get("cluster-config-file") for view in group]
-        in_containers = _are_known_and_equal(process_ids) or _are_known_and_equal(locks)
+        locked_files = [view.config.get("cluster-config-file") for view in group]
+        in_containers = _are_known_and_equal(process_ids) or _are_known_and_equal(locked_files)
         if len(group) > 1 and not in_containers:
             yield group
 
@@ -64,18 +65,21 @@ def _shared_files(neighbors: list[View]) -> Iterator[tuple[tuple[str, ...], str,
     """Yield the names of nodes that share a file, with its path and the setting that names it."""
     by_rdb_path = group_pairs((_path(view, "dbfilename"), view) for view in neighbors)
     for path, group in by_rdb_path.items():
+        is_shared = len(group) > 1
         # A full sync writes this file even without save points.
-        if len(group) > 1 and any(view.config.get("save") or view.me.is_replica for view in group):
+        if is_shared and any(view.config.get("save") or view.me.is_replica for view in group):
             names = tuple(view.name for view in group)
             yield names, path, "dbfilename"
     with_aof = (view for view in neighbors if view.config.get("appendonly") == "yes")
     by_aof_path = group_pairs((_path(view, "appenddirname", "appendfilename"), view) for view in with_aof)
     for path, group in by_aof_path.items():
-        if len(group) > 1:
+        is_shared = len(group) > 1
+        if is_shared:
             names = tuple(view.name for view in group)
             yield names, path, "appendfilename"
 
 
 def _path(view: View, *settings: str) -> str:
+    """Return the node's directory joined with the values of `settings`, as far as the node has them."""
     parts = [view.config.get(setting, "") for setting in settings]
     return join(view.config["dir"], *parts)

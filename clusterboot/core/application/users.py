@@ -15,11 +15,11 @@ from clusterboot.core.nodes.views import Views, group_pairs, to_int
 from clusterboot.errors import Problem, refusal, warning
 from clusterboot.topology import Auth, Node, Topology
 
-_ANY_LOGIN = "nopass"
+_ANY_LOGIN = "nopass"  # a user with this flag accepts any password
 # The payload flags depend on how a user was created, and do not limit what it may do.
 _FLAGS = {"on", "off", "sanitize-payload", "skip-sanitize-payload"}
 # What monitoring, replicas and administrators send. CLIENT LIST shows NULL before a client's first command.
-_NOT_DATA = {
+_NON_DATA_COMMANDS = {
     "null", "auth", "hello", "ping", "echo", "select", "readonly", "readwrite", "reset", "quit", "time",
     "info", "role", "dbsize", "lastsave", "slowlog", "commandlog", "latency", "memory", "monitor",
     "acl", "client", "cluster", "command", "config", "debug", "function", "module", "pubsub", "script",
@@ -28,9 +28,17 @@ _NOT_DATA = {
 # The flags in CLIENT LIST for a primary, a replica and MONITOR.
 _NOT_APPLICATION_FLAGS = {"M", "S", "O"}
 # What client libraries send on connecting. Redis 7.0 shows NULL after CLIENT SETINFO, which it lacks.
-_HANDSHAKE = {"null", "auth", "hello", "readonly", "client|setinfo", "cluster|slots", "cluster|shards"}
+_HANDSHAKE_COMMANDS = {
+    "null",
+    "auth",
+    "hello",
+    "readonly",
+    "client|setinfo",
+    "cluster|slots",
+    "cluster|shards",
+}
 # Connections that have moved keys stay open for a while.
-_MOVING_KEYS = {"migrate", "restore-asking"}
+_KEY_MOVING_COMMANDS = {"migrate", "restore-asking"}
 # Long enough for the pooled connections of a quiet application, but not for a forgotten redis-cli.
 _MAX_IDLE_SECONDS = 300
 
@@ -40,6 +48,7 @@ class User(NamedTuple):
 
     enabled: bool
     passwords: frozenset[str]
+    # A set for the main rules, and a set for each selector (see `_comparable_rules`).
     rules: frozenset[frozenset[object]]
 
     def grants(self, signs: str) -> set[str]:
@@ -59,6 +68,8 @@ class User(NamedTuple):
 Users = Mapping[str, User]
 # The nodes on which a user differs, a verb for how, and the other nodes.
 _Difference = tuple[tuple[str, ...], str, tuple[str, ...]]
+# Takes the place of the verb if the rules differ, which has a message of its own.
+_RULES_DIFFER = ""
 
 
 def parse_users(lines: Sequence[str]) -> dict[str, User]:
@@ -66,8 +77,8 @@ def parse_users(lines: Sequence[str]) -> dict[str, User]:
     users = {}
     for line in lines:
         name, _, definition = line.removeprefix("user ").partition(" ")
-        first, *selectors = definition.split(" (")
-        words = first.split()
+        main_part, *selectors = definition.split(" (")
+        words = main_part.split()
         passwords = frozenset(word for word in words if word.startswith("#") or word == _ANY_LOGIN)
         main_rules = [word for word in words if word not in passwords and word not in _FLAGS]
         rules = {_comparable_rules(main_rules)}
@@ -79,12 +90,15 @@ def parse_users(lines: Sequence[str]) -> dict[str, User]:
 
 
 def _comparable_rules(rules: Sequence[str]) -> frozenset[object]:
-    """Return the rules without their order, except where a category may override an earlier rule."""
+    """Return the rules without their order, except where a category may override an earlier rule.
+
+    The set has every rule as a string, and also a pair (earlier, later) wherever the order matters.
+    """
     comparable: set[object] = set(rules)
     command_rules = [rule for rule in rules if rule[0] in "+-"]
     for earlier, later in combinations(command_rules, 2):
         opposite_signs = earlier[0] != later[0]
-        if opposite_signs and later.startswith(("+@", "-@")):
+        if opposite_signs and later.startswith(("+@", "-@")):  # @ marks a category
             comparable.add((earlier, later))
     return frozenset(comparable)
 
@@ -92,7 +106,7 @@ def _comparable_rules(rules: Sequence[str]) -> frozenset[object]:
 def is_data_command(command: str) -> bool:
     """Return whether a command, as CLIENT LIST and INFO name it, works with keys or messages."""
     name, _, _subcommand = command.lower().partition("|")
-    return name not in _NOT_DATA
+    return name not in _NON_DATA_COMMANDS
 
 
 def is_from_application(line: str) -> bool:
@@ -100,11 +114,11 @@ def is_from_application(line: str) -> bool:
     client = parse_client(line)
     flags = set(client.get("flags", ""))
     command = client.get("cmd", "null").lower()
-    if flags & _NOT_APPLICATION_FLAGS or command in _MOVING_KEYS:
+    if flags & _NOT_APPLICATION_FLAGS or command in _KEY_MOVING_COMMANDS:
         return False
     kept_alive = command == "ping" and bool(client.get("lib-name"))
     is_subscriber = "P" in flags
-    return is_subscriber or kept_alive or command in _HANDSHAKE or is_data_command(command)
+    return is_subscriber or kept_alive or command in _HANDSHAKE_COMMANDS or is_data_command(command)
 
 
 def active_users(client_list: str) -> set[str]:
@@ -114,10 +128,12 @@ def active_users(client_list: str) -> set[str]:
         client = parse_client(line)
         flags = set(client.get("flags", ""))
         has_data_command = is_data_command(client.get("cmd", "null"))
-        recent = "b" in flags or to_int(client.get("idle", "")) <= _MAX_IDLE_SECONDS  # b: blocked
-        # P is a subscriber, and M the stream of writes from a primary.
-        works_with_keys = has_data_command and recent and "M" not in flags
-        if "P" in flags or works_with_keys:
+        is_blocked = "b" in flags
+        is_subscriber = "P" in flags
+        is_link_from_primary = "M" in flags
+        is_in_use = is_blocked or to_int(client.get("idle", "")) <= _MAX_IDLE_SECONDS
+        works_with_keys = has_data_command and is_in_use and not is_link_from_primary
+        if is_subscriber or works_with_keys:
             active.add(client.get("user", ""))
     return active
 
@@ -135,7 +151,8 @@ def locked_out(source: Users, target: Users) -> dict[str, Lockout]:
     """Return the users who can work on `source` but not on `target`, each with the reason."""
     faults = {}
     for name, user in source.items():
-        if not (user.enabled and user.passwords):
+        can_log_in = user.enabled and bool(user.passwords)
+        if not can_log_in:
             continue
         if name not in target:
             faults[name] = Lockout.MISSING
@@ -156,7 +173,8 @@ def _accepts_a_password(user: User, passwords: frozenset[str]) -> bool:
 def declared_users(nodes: Collection[Node]) -> set[str]:
     """Return the users that may differ between `nodes`, because the topology gives them different logins."""
     logins = {node.auth or Auth() for node in nodes}
-    if len(logins) <= 1:
+    logins_differ = len(logins) > 1
+    if not logins_differ:
         return set()
     return {auth.username or "default" for auth in logins}
 
@@ -176,7 +194,7 @@ def user_warnings(topology: Topology, views: Views, users: Mapping[str, Users]) 
     """Yield the warnings about users that differ. `users` has the nodes that could be asked."""
     for difference, names in _users_by_difference(topology, views, users).items():
         odd, verb, others = difference
-        if verb:
+        if verb != _RULES_DIFFER:
             message = f"{with_verb(odd, verb)} {name_users(names)}, unlike {name_group(others)}, so "
             message += "logins may work on only some nodes."
         else:
@@ -184,8 +202,10 @@ def user_warnings(topology: Topology, views: Views, users: Mapping[str, Users]) 
             message += f"{name_group(others)}."
         hint = "give all nodes the same users, with ACL SETUSER "
         hint += "and in the config file or aclfile. To see the definitions, run:"
-        lines = (call_line((others[0], odd[0]), "ACL LIST"),)
-        yield warning("users-differ", message, odd[0], others[0], hint=hint, extra_lines=lines)
+        acl_list_line = call_line((others[0], odd[0]), "ACL LIST")
+        yield warning(
+            "users-differ", message, node=odd[0], peer=others[0], hint=hint, extra_lines=(acl_list_line,)
+        )
 
 
 def _users_by_difference(
@@ -202,10 +222,11 @@ def _users_by_difference(
             # Such a user has to be the same only on nodes with the same login.
             groups = list(by_login.values())
         else:
-            groups = [list(users)]
+            all_nodes = list(users)
+            groups = [all_nodes]
         for group in groups:
-            user_on = {name: users[name].get(user) for name in group}
-            for odd, verb, others in _differences(user_on, views):
+            user_by_node = {name: users[name].get(user) for name in group}
+            for odd, verb, others in _differences(user_by_node, views):
                 staying = tuple(name for name in odd if name not in topology.leaving)
                 if staying:
                     difference = (staying, verb, tuple(others))
@@ -214,12 +235,12 @@ def _users_by_difference(
 
 
 def _differences(
-    user_on: Mapping[str, User | None], views: Views
+    user_by_node: Mapping[str, User | None], views: Views
 ) -> Iterator[tuple[list[str], str, list[str]]]:
-    """Yield the nodes on which a user differs, a verb for how ("" for its rules), and the other nodes."""
-    present = {name: user for name, user in user_on.items() if user}
+    """Yield the nodes on which a user differs, a verb for how (or _RULES_DIFFER), and the other nodes."""
+    present = {name: user for name, user in user_by_node.items() if user}
     if present:
-        lacking = [name for name in user_on if name not in present]
+        lacking = [name for name in user_by_node if name not in present]
         yield lacking, "lacks", list(present)
     is_enabled = {name: user.enabled for name, user in present.items()}
     for odd, others in odd_groups(is_enabled, views):
@@ -232,15 +253,15 @@ def _differences(
         verb = "requires no password for" if is_open else "has a different password for"
         yield odd, verb, others
     # Each version prints equal rules in its own way.
-    known = (view for view in views.only(enabled).values() if not view.hides_info)
+    with_known_version = (view for view in views.only(enabled).values() if not view.hides_info)
     by_version: dict[object, list[str]] = {}
-    for view in known:
+    for view in with_known_version:
         version = (view.kind, view.version)
         by_version.setdefault(version, []).append(view.name)
     for names in by_version.values():
         rules = {name: enabled[name].rules for name in names}
         for odd, others in odd_groups(rules, views):
-            yield odd, "", others
+            yield odd, _RULES_DIFFER, others
 
 
 def missing_user_refusal(target: str, source: str, user: str, fault: Lockout) -> Problem:
@@ -249,4 +270,4 @@ def missing_user_refusal(target: str, source: str, user: str, fault: Lockout) ->
     message += "over slots."
     hint = "give it the same user, with ACL SETUSER and in its config file or aclfile, then rerun the same "
     hint += f"command. '{definitions_line(source)}' shows the definition"
-    return refusal("user-missing", message, target, source, hint)
+    return refusal("user-missing", message, node=target, peer=source, hint=hint)

@@ -19,7 +19,7 @@ from clusterboot.wire.replies import Command, Rejected, explain_reply
 
 # Max commands per pipeline. The node that sends all MEETs in a 1,000-node cluster needs ten pipelines.
 _MAX_PIPELINED = 100
-_WITHOUT_ARGUMENTS = {steps.BumpEpoch: "BUMPEPOCH", steps.Failover: "FAILOVER", steps.Reset: "RESET HARD"}
+_FIXED_SUBCOMMANDS = {steps.BumpEpoch: "BUMPEPOCH", steps.Failover: "FAILOVER", steps.Reset: "RESET HARD"}
 
 
 def command_for(step: steps.CommandStep, views: Mapping[str, View]) -> Command:
@@ -45,12 +45,13 @@ def command_for(step: steps.CommandStep, views: Mapping[str, View]) -> Command:
         case steps.Forget(id=node_id):
             words = ["FORGET", node_id]
         case _:
-            words = _WITHOUT_ARGUMENTS[type(step)].split()
+            words = _FIXED_SUBCOMMANDS[type(step)].split()
     return ("CLUSTER", *words)
 
 
 def _add_slots_arguments(slots: Slots, view: View) -> list[str]:
-    if view.kind == "valkey" or view.version.major >= 7:
+    accepts_ranges = view.kind == "valkey" or view.version.major >= 7
+    if accepts_ranges:
         words = ["ADDSLOTSRANGE"]
         for first, last in slots.ranges:
             words += [str(first), str(last)]
@@ -90,7 +91,8 @@ class Actor:
         are ignored.
         """
         by_node = group_pairs((step.node, step) for step in plan)
-        refused: set[steps.CommandStep] = set()
+        # `send_to` fills these two, for all nodes.
+        rejected_for_now: set[steps.CommandStep] = set()
         fatal: list[Problem] = []
         permissions_unchecked = again or extra
 
@@ -111,7 +113,7 @@ class Actor:
                         self.done.append(step_done)
                         self._report(step_done)
                     elif reply.transient or (permissions_unchecked and reply.denied_or_unknown):
-                        refused.add(step)
+                        rejected_for_now.add(step)
                         self.rejections[step] = explain_reply(reply, node)
                     else:
                         fatal.append(explain_reply(reply, node))
@@ -119,4 +121,4 @@ class Actor:
         await asyncio.gather(*(send_to(node, planned) for node, planned in by_node.items()))
         if fatal:
             raise NodeFailed(*fatal)
-        return refused
+        return rejected_for_now

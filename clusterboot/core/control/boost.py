@@ -34,6 +34,8 @@ _EARLY_REVERT_SECONDS = 5.0
 _SET_TIMEOUT_SECONDS = 5.0
 # Max seconds for a new primary to keep its low timeout.
 _REJOIN_WAIT_SECONDS = 0.3
+# What `_set_timeout` returns instead of a timeout if the node rejected it, or was left unchanged.
+_TIMEOUT_NOT_SET = 0
 
 
 class Helper(Protocol):
@@ -68,7 +70,8 @@ class Boost:
         self._left_lowered: dict[str, bool] = {}
         self._reverted: set[str] = set()
         self._low_values: dict[str, str] = {}  # the values of the lowered timers
-        self.high_timeout_ms = 0  # for large or busy clusters, even if a node's original timeout is lower
+        # The timeout for large or busy clusters, even if a node's original is lower. 0 if none is in use.
+        self.high_timeout_ms = 0
         self._too_low: set[str] = set()  # nodes whose timeout may be below `high_timeout_ms`
         self._last_timeout: dict[str, str] = {}  # the timeout last set on each node
         self._reason: str | None = None  # why a node was not lowered
@@ -91,7 +94,8 @@ class Boost:
 
     def handshake_seconds(self, minimum: float) -> float:
         """Return the lifetime of a handshake: `minimum` seconds, or longer once timeouts have been raised."""
-        return max(minimum, borrowed.handshake_seconds(self.high_timeout_ms / 1000))
+        high_timeout_seconds = self.high_timeout_ms / 1000
+        return max(minimum, borrowed.handshake_seconds(high_timeout_seconds))
 
     async def _start_helper(self) -> str | None:
         """Start the helper, if there is one. Return the reason if it cannot start, otherwise None."""
@@ -112,14 +116,14 @@ class Boost:
         if reason:
             self._reason = reason
             return max(view.node_timeout for view in views.values())
-        linked = len(views) if linking else 0
-        self._low_values = borrowed.boost_settings(linked)
-        self.high_timeout_ms = timeouts.high_timeout(linked)
-        timeout = int(self._low_values[NODE_TIMEOUT])
+        linking_count = len(views) if linking else 0
+        self._low_values = borrowed.boost_settings(linking_count)
+        self.high_timeout_ms = timeouts.high_timeout(linking_count)
+        timeout_ms = int(self._low_values[NODE_TIMEOUT])
         start = now()
 
         async def lower_node(view: View) -> tuple[float, float]:
-            node_timeout = await self._lower(view, self._lowered, timeout)
+            node_timeout = await self._lower(view, self._lowered, timeout_ms)
             duration = now() - start
             return node_timeout, duration
 
@@ -127,7 +131,7 @@ class Boost:
         in_effect = [node_timeout for node_timeout, _ in outcomes]
         durations = [duration for _, duration in outcomes]
         # Raise the timeout now. Once nodes flag each other as failing, raising it only prolongs the flags.
-        answer_seconds = timeouts.expected_answer_seconds(linked, median(durations))
+        answer_seconds = timeouts.expected_answer_seconds(linking_count, median(durations))
         await self.adapt_timeouts(answer_seconds, away=())
         if not any(DISKLESS_LOAD in original for original in self._lowered.values()):
             del self._low_values[DISKLESS_LOAD]  # the report lists only what was changed
@@ -136,16 +140,16 @@ class Boost:
     async def lower_again(self, views: Iterable[View]) -> None:
         """Lower the timers on nodes that have restarted; do nothing if no node was lowered."""
         if self._lowered:
-            timeout = int(self._low_values[NODE_TIMEOUT])
-            await asyncio.gather(*(self._lower(view, self._lowered, timeout) for view in views))
+            timeout_ms = int(self._low_values[NODE_TIMEOUT])
+            await asyncio.gather(*(self._lower(view, self._lowered, timeout_ms) for view in views))
 
-    async def _lower(self, view: View, originals: dict[str, Settings], max_timeout: float) -> float:
+    async def _lower(self, view: View, originals: dict[str, Settings], timeout_ms: float) -> float:
         """Lower one node and record it in `originals`; return its node timeout now in effect, in seconds."""
         try:
             # Read all values in one command and set them in one, because another run may be changing them.
             current, _ = await self._configurator.read(view.name)
             original = borrowed.original_timers(view, current)
-            wanted = borrowed.lowered_values(original, max_timeout, self.high_timeout_ms)
+            wanted = borrowed.lowered_values(original, timeout_ms, high=self.high_timeout_ms)
             if wanted is None:
                 # Either a value is too large for the mark, or the node does not show its timeout.
                 key = borrowed.oversized_setting(original) or NODE_TIMEOUT
@@ -154,13 +158,14 @@ class Boost:
                 return view.node_timeout
             self._last_timeout[view.name] = wanted[NODE_TIMEOUT]
             wanted = borrowed.pins_to_revert(current) | wanted
-            refused = await self._override(originals, view.name, original, wanted)
+            refused = await self._override(originals, view.name, original=original, wanted=wanted)
         except NodeFailed as error:
             self._reason = error.problems[0].message
             return view.node_timeout
         if refused:
             self._reason = refused
-        if view.name not in originals:
+        is_lowered = view.name in originals  # `_override` removes a node on which nothing took effect
+        if not is_lowered:
             return view.node_timeout
         return int(wanted[NODE_TIMEOUT]) / 1000
 
@@ -219,20 +224,20 @@ class Boost:
         if self.high_timeout_ms:
             return None
         current_ms = int(self._low_values.get(NODE_TIMEOUT, "0"))
-        timeout = timeouts.relaxed_timeout(current_ms)
-        low = []
+        relaxed_ms = timeouts.relaxed_timeout(current_ms)
+        below_original = []
         for name, original in self._lowered.items():
             if to_int(original[NODE_TIMEOUT]) > current_ms:
-                low.append(name)
-        in_effect = await self._set_timeouts(low, timeout)
-        if not any(in_effect):  # no node took the new timeout
+                below_original.append(name)
+        in_effect = await self._set_timeouts(below_original, relaxed_ms)
+        if all(ms == _TIMEOUT_NOT_SET for ms in in_effect):
             return None
-        self._low_values[NODE_TIMEOUT] = str(timeout)
+        self._low_values[NODE_TIMEOUT] = str(relaxed_ms)
         return max(in_effect) / 1000
 
-    async def _set_timeouts(self, names: Collection[str], timeout: int) -> list[int]:
+    async def _set_timeouts(self, names: Collection[str], timeout_ms: int) -> list[int]:
         """Call `_set_timeout` for several nodes; return the results from those that answered."""
-        in_effect = await asyncio.gather(*(self._set_timeout(name, timeout) for name in names))
+        in_effect = await asyncio.gather(*(self._set_timeout(name, timeout_ms) for name in names))
         answered = {name: ms for name, ms in zip(names, in_effect, strict=True) if ms is not None}
         self._too_low -= answered.keys()
         return list(answered.values())
@@ -248,7 +253,8 @@ class Boost:
         skip_reason = self._reason
         helper_error = await self._start_helper()
         if helper_error is None:
-            await asyncio.gather(*(self._lower(view, self._borrowed, max_timeout=inf) for view in primaries))
+            # A timeout is capped at the node's original value, so `inf` does not lower it.
+            await asyncio.gather(*(self._lower(view, self._borrowed, timeout_ms=inf) for view in primaries))
         self._reason = skip_reason  # the report still has to say why the boost itself was skipped
         return [view.name for view in primaries if view.name in self._borrowed]
 
@@ -268,17 +274,17 @@ class Boost:
             await poll_while(is_down, seconds=_REJOIN_WAIT_SECONDS, pause=FAST_POLL_SECONDS)
         reverted_ms = await self._set_timeout(name, original_ms)
         # Without a reply (None), the low timeout may well have been set.
-        was_rejected = lowered_ms == 0
+        was_rejected = lowered_ms == _TIMEOUT_NOT_SET
         return reverted_ms == original_ms and not was_rejected
 
-    async def _set_timeout(self, name: str, timeout: int) -> int | None:
-        """Set a new timeout and return it: 0 if it was rejected or left unchanged, None if there is no reply.
+    async def _set_timeout(self, name: str, timeout_ms: int) -> int | None:
+        """Set a new timeout. Return that timeout, or _TIMEOUT_NOT_SET, or None if there is no reply.
 
         The timeout is changed only if a run set the current one. Otherwise another run may have reverted the
         node, and that must not be undone.
         """
         original = self._lowered.get(name) or self._borrowed[name]
-        wanted = borrowed.lowered_values(original, timeout, self.high_timeout_ms)
+        wanted = borrowed.lowered_values(original, timeout_ms, high=self.high_timeout_ms)
         assert wanted is not None, "it was lowered before"
         # Skip the delay: it is already low, or the user has put full syncs on hold (`safety/held_syncs`).
         wanted.pop(borrowed.SYNC_DELAY, None)
@@ -288,10 +294,10 @@ class Boost:
                 current_ms = current.get(NODE_TIMEOUT, "")
                 set_by_a_run = borrowed.is_boost_timeout(current_ms) or current_ms == self._last_timeout[name]
                 if decode_mark(current) is None or not set_by_a_run:
-                    return 0
+                    return _TIMEOUT_NOT_SET
                 self._last_timeout[name] = wanted[NODE_TIMEOUT]
                 _, refused = await self._configurator.write(name, wanted)
-                return 0 if refused else int(wanted[NODE_TIMEOUT])
+                return _TIMEOUT_NOT_SET if refused else int(wanted[NODE_TIMEOUT])
         return None
 
     async def skip(self, reason: str, views: Mapping[str, View]) -> float:
@@ -310,7 +316,8 @@ class Boost:
             self._record_reverted(reverter)
             for name in reverter.reverted:
                 original = decode_mark(views[name].config) or {}
-                in_effect.append(to_int(original.get(NODE_TIMEOUT, "")) / 1000)
+                original_ms = to_int(original.get(NODE_TIMEOUT, ""))
+                in_effect.append(original_ms / 1000)
         return max(in_effect)
 
     async def borrow(
@@ -353,17 +360,17 @@ class Boost:
             return  # there is nothing to override
         wanted = borrowed.pinned_values(original, current, slot_stats)
         if not current:
-            refused: str | None = "it does not answer CONFIG GET"
+            refusal_reason: str | None = "it does not answer CONFIG GET"
         elif wanted is None:
-            refused = f"it has {BARRIER} {original[BARRIER]}, which is too high to save and restore"
+            refusal_reason = f"it has {BARRIER} {original[BARRIER]}, which is too high to save and restore"
         else:
             earlier_original = self._borrowed.get(name)
-            refused = await self._override(self._borrowed, name, original, wanted)
-            refused_while_pinned = refused is not None and name in self._borrowed
+            refusal_reason = await self._override(self._borrowed, name, original=original, wanted=wanted)
+            refused_while_pinned = refusal_reason is not None and name in self._borrowed
             if refused_while_pinned and earlier_original is not None:
                 self._borrowed[name] = earlier_original  # the earlier pins are still the ones to revert
-        if refused is not None and not options["sync_delay"]:  # the delay only costs time
-            self.warnings.append(not_borrowed_warning(name, refused, slot_stats, options))
+        if refusal_reason is not None and not options["sync_delay"]:  # the delay only costs time
+            self.warnings.append(not_borrowed_warning(name, refusal_reason, slot_stats, options))
 
     async def revert_borrowed(self, names: Iterable[str], *, after_sync: bool = True) -> None:
         """Undo `borrow` on the nodes in `names`. For `after_sync`, see `Reverter`.
@@ -403,8 +410,8 @@ class Boost:
         reasons = reverter.not_reverted
         if reasons:
             self._reason = next(iter(reasons.values()))
-            retries = self._helper is not None and self._has_own_changes()
-            self.revert_problem = not_reverted_problem(reasons, self._borrowed, helper_retries=retries)
+            helper_retries = self._helper is not None and self._has_own_changes()
+            self.revert_problem = not_reverted_problem(reasons, self._borrowed, helper_retries=helper_retries)
             return
         for name in reverter.names:
             if name in self._left_lowered:
@@ -440,7 +447,7 @@ class Boost:
         nodes = set(lowered) if lowered else set(self._left_lowered)
         settings = {}
         marks = {borrowed.encode_mark(original) for original in lowered.values()}
-        marks.discard(None)
+        marks.discard(None)  # from values that do not fit into a mark
         if marks:
             mark = str(marks.pop()) if len(marks) == 1 else "different on each node"
             settings = {**self._low_values, BARRIER: mark}

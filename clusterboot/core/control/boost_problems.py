@@ -19,11 +19,11 @@ def no_helper_warning(reason: str) -> Problem:
 
 def not_borrowed_warning(name: str, reason: str, slot_stats: str, options: Mapping[str, bool]) -> Problem:
     """Return the warning that a node rejected the settings that `Boost.borrow` asked for."""
-    what = _describe_borrowing(slot_stats, options)
+    action = _describe_borrowing(slot_stats, options)
     hint = f"after this run, check the cluster with '{STATUS}'"
     if options["stale_reads"]:
         hint = f"until it has synced, it tells READONLY clients that keys are missing; {hint}"
-    return warning("not-held", f"could not temporarily {what} on {name}: {reason}.", name, hint=hint)
+    return warning("not-held", f"could not temporarily {action} on {name}: {reason}.", node=name, hint=hint)
 
 
 def _describe_borrowing(slot_stats: str, options: Mapping[str, bool]) -> str:
@@ -45,7 +45,7 @@ def reverted_for_others_warning(names: Sequence[str]) -> Problem:
     """Return the warning that this run has reverted another run's settings."""
     message = f"{count_of(len(names), 'node')} had temporary settings from another run (active or "
     message += f"interrupted). Restored the original values on {join_few(names)}."
-    return warning("lowered-timers-found", message, names[0], kind=Kind.SETTINGS_LOWERED)
+    return warning("lowered-timers-found", message, node=names[0], kind=Kind.SETTINGS_LOWERED)
 
 
 def not_reverted_problem(
@@ -55,10 +55,12 @@ def not_reverted_problem(
     name, reason = next(iter(reasons.items()))
     hint = f"run '{UP}' to restore the settings"
     if helper_retries:
-        wait = f"wait while a helper process retries; if '{STATUS}' still reports the problem afterward"
-        hint = f"{wait}, {hint}"
+        advice_to_wait = (
+            f"wait while a helper process retries; if '{STATUS}' still reports the problem afterward"
+        )
+        hint = f"{advice_to_wait}, {hint}"
     # A node that is not among the `originals` was lowered. Only the setting's name matters for the phrase.
     original = originals.get(name, {NODE_TIMEOUT: ""})
-    what = describe_borrowed(original)
-    message = f"{join_few(list(reasons))} may still have {what}: {reason}."
-    return node_problem("not-given-back", message, name, hint=hint, kind=Kind.NOT_REVERTED)
+    leftovers = describe_borrowed(original)
+    message = f"{join_few(list(reasons))} may still have {leftovers}: {reason}."
+    return node_problem("not-given-back", message, node=name, hint=hint, kind=Kind.NOT_REVERTED)

@@ -23,6 +23,7 @@ def on_early_exit(add_outcome: Callable[[ClusterbootError], None]) -> Iterator[N
     except (ClusterbootError, asyncio.CancelledError) as raised:
         error = raised if isinstance(raised, ClusterbootError) else Interrupted()
         add_outcome(error)
+        # `error` may be `raised` itself, so keep the earlier cause.
         raise error from raised.__cause__
 
 
@@ -66,7 +67,8 @@ async def revert_within_grace(boost: Boost) -> None:
 
     Afterward, `boost.revert_problem` is the problem for any settings that could not be reverted.
     """
-    if boost.revert_problem is not None:
+    has_already_failed = boost.revert_problem is not None
+    if has_already_failed:
         return
     if not boost.must_revert:
         boost.stop_idle_helper()  # it starts before the first setting is lowered
@@ -82,10 +84,11 @@ async def revert_within_grace(boost: Boost) -> None:
 def with_revert_problem(boost: Boost, error: BaseException) -> BaseException:
     """Return the exception to raise instead of `error`, so that unreverted settings are always reported."""
     problem = boost.revert_problem
-    already_reported = getattr(error, "problems", ())
-    if problem is None or problem in already_reported:
+    reported_problems = getattr(error, "problems", ())  # only a ClusterbootError has any
+    if problem is None or problem in reported_problems:
         return error
     if isinstance(error, asyncio.CancelledError):
         return Interrupted(problem)
+    # The error keeps its own exit status, so the problem becomes a warning.
     boost.warnings.append(problem._replace(exit=Exit.DONE))
     return error

@@ -48,16 +48,17 @@ def main() -> None:
         signal.signal(signum, signal.SIG_IGN)
     os.write(_STDOUT, READY)
     try:
-        parent_path, seconds, pickled = marshal.load(sys.stdin.buffer)  # noqa: S302 (from our own parent)
+        parent_sys_path, seconds, pickled = marshal.load(sys.stdin.buffer)  # noqa: S302 (from our own parent)
     except EOFError:
         return  # clusterboot exited before it lowered anything
-    sys.path[:] = parent_path
-    revert = None
+    sys.path[:] = parent_sys_path
+    revert = None  # until it is prepared
     has_exited = _wait_for_eof(_SHORT_RUN_SECONDS)
     if not has_exited:
         with suppress(Exception):  # retried below
             revert = _prepare_revert(pickled)
-        _wait_for_eof(min(seconds, _MAX_WAIT_SECONDS))  # an exit and a silence both mean that it is dead
+        max_silence_seconds = min(seconds, _MAX_WAIT_SECONDS)
+        _wait_for_eof(max_silence_seconds)  # an exit and a silence both mean that clusterboot is dead
     if revert is None:
         revert = _prepare_revert(pickled)
     revert()
@@ -70,7 +71,7 @@ def _wait_for_eof(seconds: float) -> bool:
         if not readable:
             return False
         received = os.read(_STDIN, len(HEARTBEAT))
-        if not received:
+        if not received:  # end of file
             return True
 
 

@@ -45,10 +45,11 @@ class HelperClient:
         With `heartbeats`, this process counts as dead only once its event loop has not run for `seconds`. A
         run can then take any amount of time, and the helper still notices if it is suspended.
         """
-        self._arguments = (topology, dict(credentials), on_exchange)
-        self._seconds = seconds
+        self._fleet_arguments = (topology, dict(credentials), on_exchange)
+        self._max_silence_seconds = seconds
         self._heartbeats = heartbeats
         self._heartbeat_task: asyncio.Task[None] | None = None
+        # The helper is in `_launched` from `launch` until `start`, and in `_process` once it is ready.
         self._process: subprocess.Popen[bytes] | None = None
         self._launched: subprocess.Popen[bytes] | None = None
 
@@ -75,14 +76,14 @@ class HelperClient:
         assert process.stdin is not None
         assert process.stdout is not None
         try:
-            with process.stdout as ready:
-                await _wait_readable(ready.fileno())
-                answer = ready.read(len(READY))
+            with process.stdout as output:
+                await _wait_readable(output.fileno())
+                answer = output.read(len(READY))
                 if answer != READY:
                     raise OSError("it never became ready")
             # Send passwords only through the pipe, because other users can read arguments and environment.
-            pickled = pickle.dumps(self._arguments)
-            marshal.dump((sys.path, self._seconds, pickled), process.stdin)
+            pickled = pickle.dumps(self._fleet_arguments)
+            marshal.dump((sys.path, self._max_silence_seconds, pickled), process.stdin)
             process.stdin.flush()
         except BaseException:
             process.kill()
@@ -90,13 +91,14 @@ class HelperClient:
             raise
         self._process = process
         if self._heartbeats:
-            self._heartbeat_task = asyncio.create_task(self._send_heartbeats(process.stdin.fileno()))
+            descriptor = process.stdin.fileno()
+            self._heartbeat_task = asyncio.create_task(self._send_heartbeats(descriptor))
 
     async def _send_heartbeats(self, descriptor: int) -> None:
         """Send heartbeats to the helper until it exits."""
         with suppress(OSError):
             while True:
-                await asyncio.sleep(min(_HEARTBEAT_SECONDS, self._seconds / 4))
+                await asyncio.sleep(min(_HEARTBEAT_SECONDS, self._max_silence_seconds / 4))
                 os.write(descriptor, HEARTBEAT)
 
     def stop(self) -> None:
