@@ -33,6 +33,7 @@ else:
         from importlib import import_module
 
         if name in __all__:
+            # The order matters: `errors` has an internal class that is also named `Problem`.
             for module_name in ("api.results", "errors", "api.cluster", "api.functions"):
                 module = import_module(f"clusterboot.{module_name}")
                 if hasattr(module, name):

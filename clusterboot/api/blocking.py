@@ -21,17 +21,17 @@ def run_blocking(work: Coroutine[Any, Any, T]) -> T:
     done = threading.Event()
     task = loop.create_task(work)
 
-    async def finish() -> None:
-        await asyncio.wait([task])
+    async def wait_for_task() -> None:
+        await asyncio.wait([task])  # does not raise the task's error, which is left for the caller's thread
 
-    def run() -> None:
+    def run_loop() -> None:
         try:
             with runner:
-                runner.run(finish())
+                runner.run(wait_for_task())
         finally:
             done.set()
 
-    thread = threading.Thread(target=run, name="clusterboot", daemon=True)
+    thread = threading.Thread(target=run_loop, name="clusterboot", daemon=True)
     try:
         thread.start()
         done.wait()  # an interrupted `join` would mark the thread as finished

@@ -82,7 +82,7 @@ class RedisCluster:
 
         names = self._running_names()
         with hints_for(self.topology):
-            self._run(lambda fleet, _: flush(fleet, names))
+            self._run(lambda fleet, _deadline: flush(fleet, names))
 
     def close(self) -> None:
         """Close every client."""
@@ -115,7 +115,7 @@ class RedisCluster:
             with suppress(ClusterbootError):  # the block's own error matters more
                 self._apply("move", key, target)
             raise
-        with suppress(Refused):
+        with suppress(Refused):  # a node is down, so the move is left to `heal`
             self._apply("move", key, target)
 
     def kill(self, node: str) -> None:
@@ -136,24 +136,26 @@ class RedisCluster:
 
     def heal(self) -> None:
         """Return once every server runs, no slot is open, and the cluster is Ready."""
-        self._apply("heal", subject="")
+        self._apply("heal", subject="")  # it is about no particular key or node
 
     def _apply(self, verb: str, subject: object, to: str | None = None) -> str:
-        """Apply a fault, and return the address of the node that it was about."""
+        """Apply a fault, and return the address of the node that it was about, or "" if there is none."""
         from clusterboot.local.own_servers import own_servers
         from clusterboot.testing.faults.fault import Fault, apply_fault
 
-        with hints_for(self.topology):
+        file = self.topology
+        with hints_for(file):
             if not self.environment:  # only a throwaway cluster has one
                 message = "faults are refused on the cluster of redis_cluster_topology."
                 hint = "remove that option, so that the fixtures start a cluster of their own"
                 raise Refused.of("not-a-test-cluster", message, hint=hint)
-            own_servers(self.topology, self._topology, self._credentials)  # raises if it was removed
+            own_servers(file, self._topology, self._credentials)  # raises if it was removed
             text = subject.decode(errors="surrogateescape") if isinstance(subject, bytes) else subject
             if not isinstance(text, str) or not isinstance(to, str | None):
                 raise usage_error("a key or a node must be a string.", "for a node, use an entry of .nodes")
             fault = Fault(verb, subject=text, to=to)
-            result = self._run(partial(apply_fault, fault, self.topology, self._topology, self._credentials))
+            work = partial(apply_fault, fault, file, self._topology, self._credentials)
+            result = self._run(work)
             return result.address or ""
 
     def _run(self, work: Callable[[Asker, Deadline], Awaitable[T]]) -> T:
@@ -161,7 +163,11 @@ class RedisCluster:
 
         deadline = Deadline(TimeLimits().seconds_for(self._topology))
         access = Access(self._topology, self._credentials, deadline)
-        return run_blocking(access.with_fleet(lambda fleet: work(fleet, deadline), on_exchange=None))
+
+        def work_with_deadline(fleet: Asker) -> Awaitable[T]:
+            return work(fleet, deadline)
+
+        return run_blocking(access.with_fleet(work_with_deadline, on_exchange=None))
 
     def _running_names(self) -> list[str]:
         """Return the nodes that are not known to be down. A new client would hang on a paused node."""
@@ -169,16 +175,17 @@ class RedisCluster:
 
         if not self.environment:  # not a throwaway cluster, so the state of its servers is unknown
             return list(self._topology.names)
-        with hints_for(self.topology):
-            servers = own_servers(self.topology, self._topology, self._credentials)
+        file = self.topology
+        with hints_for(file):
+            servers = own_servers(file, self._topology, self._credentials)
         return [name for name, server in servers.items() if server.state == "running"]
 
     def _tls_options(self, tls: Tls, address: str, options: Mapping[str, Any]) -> dict[str, Any]:
         from clusterboot.wire.tls import tls_context
 
-        has_own_options = any(name.startswith("ssl") for name in options)
+        caller_sets_tls_options = any(name.startswith("ssl") for name in options)
         needs_our_context = tls.server_name is not None or tls.min_version is not None
-        if has_own_options and not needs_our_context:
+        if caller_sets_tls_options and not needs_our_context:
             # For clients that need different TLS options, such as another user's certificate.
             return {
                 "ssl": True,
@@ -202,6 +209,7 @@ def _tls_pool_class(context: SSLContext, server_name: str | None) -> type[Connec
     from redis import connection
 
     class Connection(connection.SSLConnection):
+        # Overrides the method in which redis-py builds a context of its own.
         def _wrap_socket_with_ssl(self, sock: Any) -> Any:
             return context.wrap_socket(sock, server_hostname=server_name or self.host)
 

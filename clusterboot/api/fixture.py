@@ -47,7 +47,7 @@ class FixtureOptions(NamedTuple):
     @property
     def describes_servers(self) -> bool:
         """Whether an option is given that applies only to a throwaway cluster."""
-        return any((self.primaries, self.replicas, self.server, self.config, self.tls, self.auth))
+        return bool(self.primaries or self.replicas or self.server or self.config or self.tls or self.auth)
 
 
 @contextmanager
@@ -69,11 +69,16 @@ def ready_cluster(options: FixtureOptions) -> Iterator[tuple[RedisCluster, Fixtu
     with hints_for(None):
         primaries = _parse_int("primaries", options.primaries or "3")
         replicas = _parse_int("replicas", options.replicas or "1")
-        parsed = parse_settings(options.config, "redis_cluster_config")
+        parsed = parse_settings(options.config, option="redis_cluster_config")
         settings = with_module_paths(parsed, options.directories)
-    option = "--redis-cluster-server PATH"
     with start_cluster(
-        primaries, replicas, options.server, settings, tls=options.tls, auth=options.auth, option=option
+        primaries=primaries,
+        replicas=replicas,
+        server=options.server,
+        settings=settings,
+        tls=options.tls,
+        auth=options.auth,
+        option="--redis-cluster-server PATH",
     ) as cluster:
         yield cluster, None
 
@@ -103,15 +108,17 @@ def _running_cluster(file: Path) -> tuple[RedisCluster, FixtureLock]:
         raise usage_error(message, f"run '{STATUS}'") from None
     if not result.ready:
         hint = f"run '{STATUS}' for the next step"
-        head = not_ready("not-ready", "the topology's cluster is not Ready.", hint=hint)
+        headline = not_ready("not-ready", "the topology's cluster is not Ready.", hint=hint)
         # Drop the reasons' hints. They include commands to paste, which only the command line shows.
         reasons = [reason.with_hint(None) for reason in result.verdict.reasons]
-        raise error_from([head, *reasons])
+        raise error_from([headline, *reasons])
     first_primary = next(row.address for row in result.nodes if row.role == "primary")
     scheme = "redis" if access.topology.tls is None else "rediss"
     # Identify the cluster by node ID, because other files and runs may use other names for the same nodes.
-    lock = FixtureLock(min(row.id for row in result.nodes if row.id))
+    lowest_node_id = min(row.id for row in result.nodes if row.id)
+    lock = FixtureLock(cluster_id=lowest_node_id)
     url = f"{scheme}://{first_primary}"
+    # The empty environment marks it as not a throwaway cluster, so faults are refused.
     cluster = RedisCluster(file, access.topology, access.credentials, url, environment={})
     return cluster, lock
 
@@ -144,7 +151,7 @@ class FixtureLock:
         except OSError as error:
             hint = "set TMPDIR to a directory that you own, the same for all tests that use this cluster"
             raise usage_error(f"tests cannot take turns on the running cluster: {error}.", hint) from None
-        self._mode: int | None = None
+        self._mode: int | None = None  # LOCK_SH or LOCK_EX while the lock is held
 
     def acquire(self, *, exclusive: bool, notify: Callable[[str], None] | None = None) -> None:
         """Wait until this process may use the cluster. With `exclusive`, wait for exclusive access.
@@ -182,11 +189,11 @@ class FixtureLock:
 @contextmanager
 def _notify_if_slow(notify: Callable[[str], None]) -> Iterator[None]:
     line = "waiting for a test in another pytest run that uses the same cluster"
-    notice = threading.Timer(_NOTICE_SECONDS, notify, args=[line])
-    notice.daemon = True
-    notice.start()
+    timer = threading.Timer(_NOTICE_SECONDS, notify, args=[line])
+    timer.daemon = True
+    timer.start()
     try:
         yield
     finally:
-        notice.cancel()
-        notice.join()  # leave no thread running, because tests may fork
+        timer.cancel()
+        timer.join()  # leave no thread running, because tests may fork

@@ -41,8 +41,9 @@ def up(
 
     file = _as_file(topology)
     with hints_for(file):
-        limits = _time_limits(wait, timeout)
-        access = load_access(file, limits, check=check_rebalance if rebalance else None)
+        limits = _time_limits(wait=wait, timeout=timeout)
+        check = check_rebalance if rebalance else None
+        access = load_access(file, limits, check=check)
         job = new_job(access, limits, rebalance=rebalance, dry_run=dry_run)
         result = run_blocking(run_up(job))
         return from_document(UpResult, render.json.up(result))
@@ -60,9 +61,11 @@ def status(
 
     file = _as_file(topology)
     with hints_for(file):
-        access = load_access(file, _time_limits(wait, timeout))
+        limits = _time_limits(wait=wait, timeout=timeout)
+        access = load_access(file, limits)
         reader = StatusReader(access)
-        result = run_blocking(reader.connect_and_look(access.deadline.remaining(), wait))
+        seconds = access.deadline.remaining()
+        result = run_blocking(reader.connect_and_look(seconds, wait=wait))
         return from_document(StatusResult, render.json.status(result))
 
 
@@ -82,7 +85,7 @@ def _time_limits(wait: object, timeout: object) -> TimeLimits:
         return TimeLimits(wait=wait)
     if not (isinstance(timeout, int | float) and 0 < timeout < inf):
         raise usage_error("timeout must be a number of seconds above 0.", "use a number such as 60, or None")
-    return TimeLimits(timeout, wait)
+    return TimeLimits(timeout=timeout, wait=wait)
 
 
 def throwaway_cluster(
@@ -110,10 +113,17 @@ def throwaway_cluster(
         if tls not in (True, False) or auth not in (True, False):
             hint = "pass True; the password and the certificates are then in .environment"
             raise usage_error("tls and auth must be True or False.", hint)
-        lines = [] if settings is None else list(_setting_lines(settings))
-    binary = None if server is None else os.fspath(server)
+        setting_lines = [] if settings is None else list(_setting_lines(settings))
+    server_text = None if server is None else os.fspath(server)
     return start_cluster(
-        primaries, replicas, binary, lines, tls=tls, auth=auth, port=port, option="server=PATH"
+        primaries=primaries,
+        replicas=replicas,
+        server=server_text,
+        settings=setting_lines,
+        tls=tls,
+        auth=auth,
+        port=port,
+        option="server=PATH",
     )
 
 
@@ -154,17 +164,24 @@ def start_cluster(
 
     with ExitStack() as stack:
         with hints_for(None):
-            shape = new_topology(primaries, replicas)
-            checked = server_settings(defaults=(), overrides=settings)
+            planned_topology = new_topology(primaries, replicas)
+            checked_settings = server_settings(defaults=(), overrides=settings)
             binary = find_server(server, option=option)
-            config = with_module_paths(checked, [Path()])
+            working_directory = Path()
+            resolved_settings = with_module_paths(checked_settings, [working_directory])
             servers = ThrowawayCluster(
-                topology=shape, binary=binary, settings=config, tls=tls, auth=auth, first_port=port
+                topology=planned_topology,
+                binary=binary,
+                settings=resolved_settings,
+                tls=tls,
+                auth=auth,
+                first_port=port,
             )
             stack.enter_context(servers)
-            one_second_per_node = len(shape.nodes)
+            one_second_per_node = len(planned_topology.nodes)
             timeout = max(60.0, one_second_per_node)
             servers.wait(timeout)
+            # Imported only now, so that it does not delay the start of the servers.
             from clusterboot.api.blocking import run_blocking
 
             try:

@@ -101,17 +101,18 @@ class UpResult(_Result):
 
 def from_document(kind: type[T], document: Mapping[str, Any]) -> T:
     """Return the object for a JSON document, or for one of its nodes or problems."""
-
-    def convert(name: str, value: Any) -> Any:
-        if name == "nodes":
-            return tuple(from_document(Node, node) for node in value)
-        if name in ("warnings", "reasons"):
-            return tuple(from_document(Problem, problem) for problem in value)
-        return tuple(value) if isinstance(value, list) else value
-
     names = [field.name for field in fields(kind) if field.name in document]
-    values = {name: convert(name, document[name]) for name in names}
+    values = {name: _field_value(name, document[name]) for name in names}
     return kind(**values)
+
+
+def _field_value(name: str, value: Any) -> Any:
+    """Return a JSON value as the field `name` holds it: lists as tuples, nodes and problems as objects."""
+    if name == "nodes":
+        return tuple(from_document(Node, node) for node in value)
+    if name in ("warnings", "reasons"):
+        return tuple(from_document(Problem, problem) for problem in value)
+    return tuple(value) if isinstance(value, list) else value
 
 
 @contextmanager
@@ -123,7 +124,8 @@ def hints_for(file: Path | None) -> Iterator[None]:
         except errors.ClusterbootError as error:
             # A new error has none of the inner frames, whose arguments pytest would print with any password.
             problems = [_public_problem(problem) for problem in error.problems]
-            public = type(error)(*problems)
+            error_class = type(error)
+            public = error_class(*problems)
             public.warnings = tuple(_public_problem(problem) for problem in error.warnings)
             text = "\n".join(str(problem) for problem in public.problems)
             public.args = (text,)  # what `str(public)` shows
@@ -131,4 +133,5 @@ def hints_for(file: Path | None) -> Iterator[None]:
 
 
 def _public_problem(problem: errors.Problem) -> Any:
-    return from_document(Problem, {**render.json.problem(problem), "exit": problem.exit})
+    document = {**render.json.problem(problem), "exit": problem.exit}
+    return from_document(Problem, document)

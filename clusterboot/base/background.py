@@ -17,6 +17,7 @@ from typing import TypeVar
 
 T = TypeVar("T")
 
+# The real code is passed in the variable START, which keeps it off the command line.
 _START_CODE = "import os; exec(os.environ.pop('START'))"
 # GitHub and Azure runners (JobExtension.cs) and Jenkins (ProcessTree.java) find the processes to kill by
 # these environment variables.
@@ -68,4 +69,4 @@ def call_with_timeout(seconds: float | None, work: Callable[[], T]) -> T:
         Thread(target=run_work, daemon=True).start()
     except RuntimeError:  # the process limit is reached
         return work()
-    return future.result(min(seconds, TIMEOUT_MAX))
+    return future.result(timeout=min(seconds, TIMEOUT_MAX))

@@ -38,7 +38,8 @@ def call_lines(commands: Mapping[str, Iterable[str]], *, all_nodes: bool = False
             names_by_command.setdefault(command, []).append(name)
     lines = []
     for command, names in names_by_command.items():
-        if all_nodes and len(names) == len(commands):
+        goes_to_every_node = all_nodes and len(names) == len(commands)
+        if goes_to_every_node:
             lines.append(call_line(names=(), command=command))
         else:
             lines.append(call_line(names, command))

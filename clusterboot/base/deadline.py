@@ -34,9 +34,9 @@ class Deadline:
     def __init__(self, seconds: float = inf, *, bounded: bool = True, long_pause: float = inf) -> None:
         self.seconds = seconds
         self.bounded = bounded
-        self._max_gap = long_pause
-        self._highest: dict[object, tuple[float, ...]] = {}  # the records of `note_progress`, by key
-        self._furthest: dict[object, int] = {}  # the records of `note_work`, by key
+        self._long_pause = long_pause
+        self._highest_counters: dict[object, tuple[float, ...]] = {}  # for `note_progress`, by key
+        self._furthest_work: dict[object, int] = {}  # for `note_work`, by key
         self._timeout: Timeout | None = None
         self._extension = 0.0
         self.restart()
@@ -82,16 +82,17 @@ class Deadline:
         now = time.monotonic()
         advanced = True
         if counters:
-            before = self._highest.get(key)
-            highest = counters
-            if before is not None:
-                highest = tuple(map(max, counters, before))  # each counter, or its record if that is higher
-            self._highest[key] = highest
-            after_long_pause = now - self._last_report > self._max_gap
-            advanced = highest != before or after_long_pause
+            old_highest = self._highest_counters.get(key)
+            if old_highest is None:
+                new_highest = counters
+            else:
+                new_highest = tuple(map(max, counters, old_highest))  # the higher value of every pair
+            self._highest_counters[key] = new_highest
+            after_long_pause = now - self._last_report > self._long_pause
+            advanced = new_highest != old_highest or after_long_pause
         self._last_report = now
         if advanced:
-            self._furthest.clear()
+            self._furthest_work.clear()
             self._advance()
         return advanced
 
@@ -100,11 +101,12 @@ class Deadline:
 
         Any progress clears these records, because a run that has advanced may have to repeat its checks.
         """
-        if amount > self._furthest.get(key, 0):
-            self._furthest[key] = amount
+        if amount > self._furthest_work.get(key, 0):
+            self._furthest_work[key] = amount
             self._advance()
 
     def _advance(self) -> None:
+        """Record that there is progress now, which restarts the countdown unless the limit is `bounded`."""
         self._last_progress = time.monotonic()
         if not self.bounded:
             self._countdown_start = self._last_progress
@@ -126,14 +128,14 @@ class Deadline:
         if self.seconds < inf:
             end = time.monotonic() + self.remaining()
             self._countdown_start = end - self.seconds
-        outer = _enforced.set(self)
+        reset_token = _enforced.set(self)
         try:
             async with asyncio.timeout_at(self.end) as timeout:
                 self._timeout = timeout
                 yield
         finally:
             self._timeout = None  # a task that the block started may still report progress
-            _enforced.reset(outer)
+            _enforced.reset(reset_token)
 
     @contextmanager
     def extended(self, seconds: float) -> Iterator[None]:
@@ -147,6 +149,7 @@ class Deadline:
             self._reschedule()
 
     def _reschedule(self) -> None:
+        """Move the timeout of the `enforced` block to the current end, if such a block is still running."""
         if self._timeout is not None and not self._timeout.expired():
             self._timeout.reschedule(self.end + self._extension)
 

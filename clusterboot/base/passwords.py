@@ -50,11 +50,11 @@ def mask_password(argument: str) -> str:
     """Return an argument with asterisks for any password, as in user:password@host or 'host -a password'."""
     if _PLAIN_ADDRESS.fullmatch(argument):
         return argument
-    login, at, rest = argument.rpartition("@")
+    login, at_sign, rest = argument.rpartition("@")
     if PASSWORD_AFTER_KEYWORD.search(login):  # the @ may be part of the password
         return "*****"
     masked_rest = PASSWORD_AFTER_KEYWORD.sub(r"\1*****", rest)
-    return f"*****@{masked_rest}" if at else masked_rest
+    return f"*****@{masked_rest}" if at_sign else masked_rest
 
 
 def mask_command(argv: Sequence[str], passwords: Iterable[str]) -> str:
@@ -69,6 +69,7 @@ def mask_command(argv: Sequence[str], passwords: Iterable[str]) -> str:
         if _PASSWORD_OPTION.search(two_words_before):
             words[index] = "*****"
         else:
+            # Keep the text before the secret. Only one of the two groups matches, and the other is empty.
             masked = _PASSWORD_IN_WORD.sub(r"\1\2*****", word)
             words[index] = PASSWORD_AFTER_KEYWORD.sub(r"\1*****", masked)
     return shlex.join(words)

@@ -78,10 +78,10 @@ class Slots:
     def __contains__(self, slot: int) -> bool:
         # Only the last range that starts at or before the slot can contain it.
         # SLOT_COUNT makes the pair sort after any range that starts at the slot.
-        ranges_before = bisect_right(self.ranges, (slot, SLOT_COUNT))
-        if ranges_before == 0:
+        candidate_index = bisect_right(self.ranges, (slot, SLOT_COUNT)) - 1
+        if candidate_index < 0:  # every range starts after the slot
             return False
-        _, high = self.ranges[ranges_before - 1]
+        _, high = self.ranges[candidate_index]
         return slot <= high
 
     def __iter__(self) -> Iterator[int]:
@@ -134,16 +134,17 @@ class Slots:
 
     def take(self, count: int) -> tuple[Slots, Slots]:
         """Return the lowest `count` slots of this set, and the rest."""
-        count = max(0, count)
+        left_to_take = max(0, count)
         for index, (low, high) in enumerate(self.ranges):
-            if count <= high - low:  # the cut is in this range, or just before it
-                cut = low + count  # the first slot of the rest
+            range_size = high - low + 1
+            if left_to_take < range_size:  # the cut is in this range, or just before it
+                cut = low + left_to_take  # the first slot of the rest
                 taken = self.ranges[:index]
-                if count:
+                if left_to_take > 0:
                     taken = (*taken, (low, cut - 1))
                 rest = ((cut, high), *self.ranges[index + 1 :])
                 return Slots(taken), Slots(rest)
-            count -= high - low + 1
+            left_to_take -= range_size
         return self, Slots()
 
 
@@ -203,11 +204,11 @@ def slots_of(keys: Sequence[bytes]) -> list[int]:
 
 def slot_of_bytes(data: bytes) -> int:
     """Return a key's slot. If there is text between the first { and the next }, only that text is hashed."""
-    start = data.find(b"{")
-    if start >= 0:
-        tag_start = start + 1
+    brace_index = data.find(b"{")
+    if brace_index >= 0:
+        tag_start = brace_index + 1
         tag_end = data.find(b"}", tag_start)
-        if tag_end > tag_start:
+        if tag_end > tag_start:  # the tag is closed, and not empty
             data = data[tag_start:tag_end]
     return crc_hqx(data, 0) % SLOT_COUNT
 

@@ -26,11 +26,11 @@ def duration(seconds: float) -> str:
 
 def milliseconds(seconds: float) -> str:
     """Return a short time as text: "0.3 ms", "1,200 ms"."""
-    shown = max(0.1, 1000 * seconds)
+    shown_ms = max(0.1, 1000 * seconds)
     rounds_below_10_ms = seconds < 0.00995
     if rounds_below_10_ms:
-        return f"{shown:,.1f} ms"
-    return f"{shown:,.0f} ms"
+        return f"{shown_ms:,.1f} ms"
+    return f"{shown_ms:,.0f} ms"
 
 
 def megabytes(size: float) -> str:
@@ -40,8 +40,10 @@ def megabytes(size: float) -> str:
 
 def truncate_with_note(text: str, length: int) -> str:
     """Return `text` cut to `length` characters, with a note on how many were left out, if any."""
-    more = len(text) - length
-    return f"{text[:length]}… ({more:,} more characters)" if more > 0 else text
+    excess = len(text) - length
+    if excess > 0:
+        return f"{text[:length]}… ({excess:,} more characters)"
+    return text
 
 
 def quoted_key(key: bytes) -> str:
@@ -52,6 +54,7 @@ def quoted_key(key: bytes) -> str:
 
 def escape_ci_commands(json: str) -> str:
     """Return equivalent JSON with "##[" and "##name[" escaped, because CI runners treat them as commands."""
+    # The replacement keeps the text before the bracket, and adds the JSON escape for "[".
     return re.sub(r"(##\w*)\[", r"\1\\u005b", json)
 
 
@@ -63,7 +66,7 @@ def join_words(words: Sequence[str]) -> str:
     last = words[-1]
     if not all_but_last:
         return last
-    if not last:
+    if not last:  # an empty word must not leave a trailing "and"
         return all_but_last
     return f"{all_but_last} and {last}"
 
@@ -103,7 +106,8 @@ def os_error_text(error: OSError | ValueError) -> str:
 
 def introduce(role: str, name: str, sentence: str) -> str:
     """Return a sentence with the role of `name`: "the source a is down", "in the source a, b is down"."""
-    starts_with_name = re.match(rf"{re.escape(name)}(?!\w)", sentence)
+    whole_name = re.escape(name) + r"(?!\w)"  # not the start of a longer word
+    starts_with_name = re.match(whole_name, sentence)
     if starts_with_name:
         return f"the {role} {sentence}"
     return f"in the {role} {name}, {sentence}"

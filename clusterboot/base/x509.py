@@ -36,12 +36,12 @@ def parse_certificate(der: bytes) -> Certificate:
     body, *_signature = _values(certificate)
     fields = [(tag, content) for tag, content in _elements(body) if tag != _VERSION_TAG]
     _serial, _algorithm, issuer_field, validity_field, *later_fields = fields
-    _, issuer = issuer_field
+    _, issuer_name = issuer_field
     _, validity = validity_field
     content_by_tag = dict(later_fields)
     extensions = _parse_extensions(content_by_tag.get(_EXTENSIONS_TAG, b""))
     # A script that is run once per host creates CAs with the same name, which only their keys tell apart.
-    issuer += extensions.get(_AUTHORITY_KEY, b"")
+    issuer = issuer_name + extensions.get(_AUTHORITY_KEY, b"")
     # The extension holds one list of usages. A certificate without it can be used for anything.
     usage_lists = _values(extensions.get(_EXTENDED_USAGE, b""))
     server_only = any(_CLIENT_AUTH not in _values(usages) for usages in usage_lists)
@@ -50,7 +50,7 @@ def parse_certificate(der: bytes) -> Certificate:
     addresses = frozenset(str(ip_address(name)) for tag, name in names if tag == _IP_ADDRESS_TAG)
     _not_before, not_after = _values(validity)
     expires = _unix_time(not_after.decode())
-    return Certificate(issuer, server_only, expires, addresses)
+    return Certificate(issuer=issuer, server_only=server_only, expires=expires, addresses=addresses)
 
 
 def _parse_extensions(der: bytes) -> dict[bytes, bytes]:
@@ -92,12 +92,14 @@ def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
     while der:
         tag, length = der[:2]  # one byte each
         start = 2  # of the content
+        # If the top bit is set, the other seven bits tell how many of the next bytes hold the real length.
         has_long_length = length & 0x80
         if has_long_length:
             length_byte_count = length & 0x7F
             start += length_byte_count
             length = int.from_bytes(der[2:start])
-        if start + length > len(der):
+        end = start + length
+        if end > len(der):
             raise ValueError("the certificate is truncated")
-        yield tag, der[start : start + length]
-        der = der[start + length :]
+        yield tag, der[start:end]
+        der = der[end:]

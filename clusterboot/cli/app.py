@@ -79,18 +79,19 @@ class ConvertingCommand(TyperCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Fill `ctx.params`, and return the words that are left. Raises BadParameter for a wrong value."""
-        given, rest, _ = self.make_parser(ctx).parse_args(args)
+        given, left_over, _order = self.make_parser(ctx).parse_args(args)
         # The group and the command share `meta`, so the command also sees the options before its name.
         ctx.meta.update(given)
         ctx._opt_prefixes.add("-")  # completion recognizes options by this
         global_kinds = get_type_hints(ctx.find_root().command.callback)
         kinds = global_kinds | get_type_hints(self.callback)
-        eager_first = sorted(ctx.command.get_params(ctx), key=lambda param: param.is_eager, reverse=True)
-        for param in eager_first:
-            if param.is_eager:  # --help and --version
-                asked = param.name in given and not ctx.resilient_parsing
-                param.callback(ctx, param, asked)
-                continue
+        params = ctx.command.get_params(ctx)
+        eager_params = [param for param in params if param.is_eager]  # --help and --version
+        other_params = [param for param in params if not param.is_eager]
+        for param in eager_params:
+            asked = param.name in given and not ctx.resilient_parsing
+            param.callback(ctx, param, asked)
+        for param in other_params:
             value, source = param.consume_value(ctx, ctx.meta)
             ctx.set_parameter_source(param.name, source)
             try:
@@ -100,11 +101,11 @@ class ConvertingCommand(TyperCommand):
                 # Only the command rejects a value, because it may override one that the group saw.
                 is_command = ctx.parent is not None
                 if is_command and not ctx.resilient_parsing:
-                    name = param.get_error_hint()
-                    if source.name != "ENVIRONMENT":
-                        name, _, _variable = name.partition(" (env var")
-                    raise typer.BadParameter(str(error), param_hint=name) from error
-        return rest
+                    label = param.get_error_hint()
+                    if source.name != "ENVIRONMENT":  # name the variable only if the value came from it
+                        label, _, _variable = label.partition(" (env var")
+                    raise typer.BadParameter(str(error), param_hint=label) from error
+        return left_over
 
 
 def _convert(value: Any, kind: Any, minimum: float | None) -> Any:
@@ -119,13 +120,14 @@ def _convert(value: Any, kind: Any, minimum: float | None) -> Any:
             raise ValueError(f"{mask_password(value)!r} is not one of {choices}")
         return value
     if get_args(kind):  # list[X] or X | None
-        return _convert(value, get_args(kind)[0], minimum)
+        inner_kind = get_args(kind)[0]
+        return _convert(value, inner_kind, minimum)
     if kind is Path and os.access(value, os.F_OK) and not os.access(value, os.R_OK):
         raise ValueError(f"Path {mask_password(value)!r} is not readable")
     if kind is bool:
         return _convert_boolean(value)
     if kind is int:
-        value = value.removesuffix(".0")
+        value = value.removesuffix(".0")  # accept "3.0" as 3
     try:
         converted = kind(value)
     except ValueError:
@@ -172,9 +174,12 @@ class Group(TyperGroup, ConvertingCommand):
         """Find the command; `help [COMMAND]` and `version` stand for the equivalent options."""
         name, *rest = args
         if name == "help":
+            # Bypass typer's group parser, which would take the first topic out of the words it returns.
             topics = ConvertingCommand.parse_args(self, ctx, rest)
-            names_command = bool(topics) and topics[0] not in ("help", "version")
-            name = topics[0] if names_command else "--help"
+            if topics and topics[0] not in ("help", "version"):
+                name = topics[0]
+            else:
+                name = "--help"
             rest = ["--help"]
         # The name is masked, because an error repeats it.
         ctx.invoked_subcommand = "--version" if name == "version" else mask_password(name)
@@ -225,9 +230,9 @@ class Command(ConvertingCommand):
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         """Parse the command's own words, and store the user's command, unchanged, in `ctx.obj`."""
-        cut = args.index("--") if "--" in args else len(args)
-        user_command = args[cut + 1 :]
-        own_words = args[:cut] if self.name in TAKES_USER_COMMAND else args
+        dashes_index = args.index("--") if "--" in args else len(args)
+        user_command = args[dashes_index + 1 :]
+        own_words = args[:dashes_index] if self.name in TAKES_USER_COMMAND else args
         left_over = super().parse_args(ctx, own_words)
         if self.name == "up" and user_command:
             # The words are a command only if all are left over. In 'up -- FILE', the first is the topology.
@@ -237,7 +242,7 @@ class Command(ConvertingCommand):
             else:
                 user_command = []
         ctx.obj = user_command
-        ctx.args = left_over
+        ctx.args = left_over  # `invoke` rejects these
         return []
 
     def invoke(self, ctx: Any) -> NoReturn:
@@ -252,8 +257,10 @@ class Command(ConvertingCommand):
             ctx.fail(f"unexpected argument: {first_word}.")
         apply_global_options(ctx)
         work = partial(super().invoke, ctx)
-        # For 'run', stdout and the exit status belong to the user's command.
-        status = work() if self.name == "run" else shell.run_command(ctx.info_name, work)
+        if self.name == "run":  # stdout and the exit status belong to the user's command
+            status = work()
+        else:
+            status = shell.run_command(ctx.info_name, work)
         flush_and_exit(status)
 
     def get_help(self, ctx: Any) -> str:
@@ -283,7 +290,7 @@ def _missing_argument_error(ctx: Any, metavar: str | None) -> UsageError:
     path = ctx.params.get("file")
     if not path or is_topology(path):
         return usage_error(f"Missing argument '{metavar}'.", _ARGUMENT_HINTS[ctx.info_name])
-    selection = parse_selection(ctx.params.get("database"), ctx.params.get("match"))
+    selection = parse_selection(databases=ctx.params.get("database"), patterns=ctx.params.get("match"))
     flags = selection.flags
     if ctx.params.get("dry_run"):
         flags += " --dry-run"
@@ -296,12 +303,12 @@ def command(*examples: str) -> Callable[[Work], Work]:
     Its parameters are the command's arguments and options, apart from two that it may ask for: `shell`, and
     `user_command`, which has the words after '--'.
     """
-    shown = "\n".join(f"  {example}" for example in examples)
+    examples_text = "\n".join(f"  {example}" for example in examples)
 
     def declare(work: Work) -> Work:
         name = work.__name__
         output_option = "" if name == "run" else "-o/--output text|json, "
-        epilog = _EPILOG.format(output_option=output_option, examples=shown)
+        epilog = _EPILOG.format(output_option=output_option, examples=examples_text)
         own_app = typer.Typer(add_completion=False, rich_markup_mode=None)
         add_command = own_app.command(name, cls=Command, help=work.__doc__, epilog=epilog)
         add_command(_typer_callback(work))
@@ -322,10 +329,11 @@ def _typer_callback(work: Callable[..., int]) -> Callable[..., int]:
             values["user_command"] = context.obj
         return work(**values)
 
-    visible = [
-        inspect.Parameter("context", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=typer.Context)
-    ]
-    visible += [param for param in parameters.values() if param.name not in ("shell", "user_command")]
+    context_param = inspect.Parameter(
+        "context", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=typer.Context
+    )
+    cli_params = [param for param in parameters.values() if param.name not in ("shell", "user_command")]
+    visible = [context_param, *cli_params]
     callback.__signature__ = inspect.Signature(visible)  # type: ignore[attr-defined]
     callback.__annotations__ = {param.name: param.annotation for param in visible}
     return callback

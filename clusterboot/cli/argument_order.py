@@ -15,10 +15,10 @@ from clusterboot.errors import Exit, Problem, UsageError, usage_error
 from clusterboot.runner.file_or_address import is_node_address
 
 _TOPOLOGY_SUFFIXES = (".yaml", ".yml", ".json")
-_NAME_OR_IPV4 = r"[\w.-]+"  # 10.0.0.9
-_BRACKETED_IPV6 = r"\[[\w:.]+\]"  # [::1]
-_PORT_OR_RANGE = r"[0-9-]+"  # 7001-7006
-_HOST_AND_PORT = re.compile(f"({_NAME_OR_IPV4}|{_BRACKETED_IPV6}):{_PORT_OR_RANGE}")
+_HOST_AND_PORT = re.compile(
+    r"([\w.-]+|\[[\w:.]+\])"  # redis-1, 10.0.0.9 or [::1]
+    r":[0-9-]+"  # :7001 or :7001-7006
+)
 _SWAPPED = "the arguments are swapped"
 
 
@@ -36,7 +36,7 @@ def missing_topology_error(command: str, path: Path, flags: str) -> UsageError:
         line = f"clusterboot restore {_quoted(path)} TARGET.yaml{flags}"
         return _error("the target is missing.", hint, line)
     if is_node_address(path):
-        return _backup_of_address_error(path, Path("DIR"))
+        return _backup_of_address_error(address=path, directory=Path("DIR"))
     hint = "name the cluster to back up first:"
     return _error("the topology file is missing.", hint, f"clusterboot backup TOPOLOGY {_quoted(path)}")
 
@@ -44,7 +44,7 @@ def missing_topology_error(command: str, path: Path, flags: str) -> UsageError:
 def check_backup_order(file: Path, directory: Path, flags: str) -> None:
     """Raise UsageError if the topology is not the first argument. `flags` are the options to repeat."""
     if is_node_address(file):
-        raise _backup_of_address_error(file, directory)
+        raise _backup_of_address_error(address=file, directory=directory)
     if is_topology(file) or os.path.isfile(file):
         return
     if is_topology(directory) or os.path.isfile(directory):
@@ -58,29 +58,31 @@ def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None
     """Raise UsageError if the last argument can only be a source. `flags` are the options to repeat."""
     topologies = [path for path in sources if is_topology(path)]
     others = [path for path in sources if not is_topology(path)]
-    swapped = f"clusterboot restore {_quoted(*others, file, *topologies)}{flags}"
+    # A single topology among the sources may be the intended target.
+    can_swap = len(topologies) == 1
+    swapped_line = f"clusterboot restore {_quoted(*others, file, *topologies)}{flags}"
     if is_node_address(file):
         message = "the target, which comes last, must be a topology file, not an address."
         hint = (
             f"to write to {_quoted(file)}, run '{_init_line(file, 'target.yaml')}', and name that file last"
         )
-        if len(topologies) != 1:
+        if not can_swap:
             raise usage_error(message, hint)
         # Either side could be the intended target, so the command for the other direction must not write.
         hint += f". To write to {_quoted(*topologies)} instead, swap the arguments:"
-        if not swapped.endswith(" --dry-run"):
-            swapped += " --dry-run"
-        raise _error(message, hint, swapped)
+        if not swapped_line.endswith(" --dry-run"):
+            swapped_line += " --dry-run"
+        raise _error(message, hint, swapped_line)
     if os.path.isdir(file):
         is_backup = os.path.lexists(file / MANIFEST_FILE)
     elif file.name.endswith((".rdb", ".rdb.gz")) or file.name == MANIFEST_FILE:
         is_backup = True
     else:
-        return
-    if is_backup and len(topologies) == 1:
+        return  # it may be a topology file
+    if is_backup and can_swap:
         message = f"{_SWAPPED}: the source comes first, and the target last."
         verb = "preview writing" if flags.endswith("--dry-run") else "write"
-        raise _error(message, f"to {verb} to {_quoted(*topologies)}, run:", swapped)
+        raise _error(message, f"to {verb} to {_quoted(*topologies)}, run:", swapped_line)
     message = f"the last argument must be the target's topology file, but it is {_quoted(file)}."
     raise usage_error(message, "name the sources first, and then the file of the cluster to write to")
 
@@ -104,7 +106,9 @@ def _quoted(*paths: Path) -> str:
 def _without_password(path: Path) -> str:
     if is_node_address(path):
         return str(path) if _HOST_AND_PORT.fullmatch(str(path)) else "HOST:PORT"
-    return str(path) if os.path.lexists(path) else mask_password(str(path))
+    if os.path.lexists(path):  # a real file name is shown even if it looks like a login
+        return str(path)
+    return mask_password(str(path))
 
 
 def _error(message: str, hint: str, *lines: str) -> UsageError:

@@ -33,11 +33,12 @@ def backup(
     from clusterboot.data.results import BackupResult
     from clusterboot.data.session import Session
 
-    check_backup_order(file, directory, flags=" --ask-pass" if ask_pass else "")
+    flags = " --ask-pass" if ask_pass else ""
+    check_backup_order(file, directory, flags=flags)
     if str(directory) == "-":
         message = "a backup has several files, so it cannot be written to stdout."
         raise usage_error(message, "name a directory")
-    access = load_access(file, ConnectOptions(timeout, ask_pass))
+    access = load_access(file, ConnectOptions(timeout=timeout, ask_pass=ask_pass))
     if timeout is None:
         limit_only_stalls(access.deadline)
 

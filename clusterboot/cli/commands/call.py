@@ -47,7 +47,7 @@ def call(
     primaries: Annotated[bool, flag("--primaries", "Send only to the current primaries.")] = False,
     replicas: Annotated[bool, flag("--replicas", "Send only to the current replicas.")] = False,
     nodes: Annotated[
-        list[str] | None, option("--node", "Send only to this node; can be repeated.", "NAME")
+        list[str] | None, option("--node", "Send only to this node; can be repeated.", metavar="NAME")
     ] = None,
     timeout: parameters.Timeout = None,
     ask_pass: parameters.AskPass = False,
@@ -67,8 +67,9 @@ def call(
         role = "primary"
     elif replicas:
         role = "replica"
-    wanted = nodes or []
-    access = load_access(file, ConnectOptions(timeout, ask_pass), check=partial(chosen_nodes, wanted))
+    wanted = nodes or []  # without --node, `chosen_nodes` chooses every node
+    options = ConnectOptions(timeout=timeout, ask_pass=ask_pass)
+    access = load_access(file, options, check=partial(chosen_nodes, wanted))
     note_default_file(shell.note, file, access.topology)
 
     async def work(fleet: Fleet) -> CallResult:
@@ -78,18 +79,22 @@ def call(
             # Also accept retiring nodes, because they are still members and hints may name them with --node.
             members = await _add_retiring_nodes(fleet, access.topology)
             chosen_nodes(wanted, members)  # raises for a node that has already left
-        silent: list[Problem] = []
+        role_errors: list[Problem] = []
         if role is not None:
-            names, silent = await operation.nodes_with_role(fleet, names, role)
-        answered = await operation.call(fleet, names, tuple(user_command), access.deadline.remaining())
-        return answered._replace(errors=(*silent, *answered.errors))
+            names, role_errors = await operation.nodes_with_role(fleet, names, role)
+        outcome = await operation.call(fleet, names, tuple(user_command), access.deadline.remaining())
+        return outcome._replace(errors=(*role_errors, *outcome.errors))
 
     result = run_async(access.with_fleet(work, on_exchange=shell.on_exchange))
     if not (result.answers or result.errors):
         shell.note(f"no node is currently a {role}")
     secrets = access.passwords
-    answers = [answer._replace(reply=_mask_secrets(secrets, answer.reply)) for answer in result.answers]
-    _print_result(shell, result._replace(answers=tuple(answers)), user_command)
+    masked_answers = []
+    for answer in result.answers:
+        masked_reply = _mask_secrets(secrets, answer.reply)
+        masked_answers.append(answer._replace(reply=masked_reply))
+    masked_result = result._replace(answers=tuple(masked_answers))
+    _print_result(shell, masked_result, user_command)
     return worst_exit(error.exit for error in result.errors)
 
 
@@ -108,20 +113,20 @@ async def _add_retiring_nodes(fleet: Fleet, topology: Topology) -> Topology:
 def _print_result(shell: Shell, result: CallResult, command: Sequence[str]) -> None:
     from clusterboot.core import call as operation
 
-    name = [word.upper() for word in command[:2]]
-    closed = operation.match_command(command, operation.SHUTDOWN_COMMANDS) is not None
-    slow_log = name == ["SLOWLOG", "GET"]
-    text = partial(render.text.call, result=result, closed=closed, slow_log=slow_log)
+    name_words = [word.upper() for word in command[:2]]
+    ends_server = operation.match_command(command, operation.SHUTDOWN_COMMANDS) is not None
+    is_slow_log = name_words == ["SLOWLOG", "GET"]
+    text = partial(render.text.call, result=result, closed=ends_server, slow_log=is_slow_log)
     shell.show(document=lambda: render.json.call(result), text=text)
     if result.errors:
         if not shell.json:
             shell.fail("call", result.errors)
-    elif name == ["CONFIG", "SET"]:
-        names_and_values = command[len(name) :]
+    elif name_words == ["CONFIG", "SET"]:
+        names_and_values = command[len(name_words) :]
         settings = names_and_values[::2]
         temporary = any(setting.lower() in _TEMPORARY_SETTINGS for setting in settings)
-        rewrite = "" if temporary else "; CONFIG REWRITE makes it permanent"
-        shell.note(f"this change lasts until a server restarts{rewrite}")
+        rewrite_advice = "" if temporary else "; CONFIG REWRITE makes it permanent"
+        shell.note(f"this change lasts until a server restarts{rewrite_advice}")
 
 
 def _check_command(command: Sequence[str]) -> None:
@@ -148,6 +153,7 @@ def _mask_secrets(secrets: Iterable[str], reply: object) -> object:
     from clusterboot.wire.replies import hide_secrets
 
     def mask(value: object) -> object:
+        """Mask a string, or the items of a list. It calls itself, because a reply can have nested lists."""
         if isinstance(value, str):
             return hide_secrets(secrets, value)
         if not isinstance(value, list):

@@ -38,20 +38,22 @@ def compare(
     from clusterboot.data.results import CompareResult
     from clusterboot.disk.topology_file import display_name
 
-    login = Login(username, password_env)
+    login = Login(username=username, password_env=password_env)
     check_live_arguments([source, target], login)
-    sides = load_sides([source, target], ConnectOptions(timeout, ask_pass), login)
+    options = ConnectOptions(timeout=timeout, ask_pass=ask_pass)
+    sides = load_sides([source, target], options, login)
 
     async def work() -> CompareResult:
-        async with open_sides(shell, sides) as (_, run, sessions):
+        async with open_sides(shell, sides) as (_report, run_session, sessions):
             source_session, target_session = sessions
-            return await operation.compare(run, source_session, target_session)
+            return await operation.compare(run_session, source_session, target_session)
 
     result = run_async(work())
     shell.show(
         document=lambda: render.json.compare(result, str(source), str(target)),
         text=lambda page: render.transfers.compare(page, result, display_name(source), display_name(target)),
     )
-    if result.counts:
-        shell.print_reasons([Problem("keys-differ", f"{words.differing_keys(result)}.", exit=Exit.MISSING)])
+    if result.counts:  # of differences, by kind
+        problem = Problem("keys-differ", f"{words.differing_keys(result)}.", exit=Exit.MISSING)
+        shell.print_reasons([problem])
     return result.exit

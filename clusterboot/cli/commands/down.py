@@ -72,29 +72,30 @@ def down(
     from clusterboot.local.spawned import cluster_key, record_key_by_name
 
     _check_options(reset=reset, yes=yes, flush=flush, keep_data=keep_data)
-    options = ConnectOptions(timeout, ask_pass)
+    options = ConnectOptions(timeout=timeout, ask_pass=ask_pass)
     topology = None
-    reset_nodes: tuple[str, ...] = ()
+    fresh_nodes: tuple[str, ...] = ()
     if reset:
         access = load_access(file, options)
         topology = access.topology
         deadline = access.deadline
-        reset_nodes = _reset(shell, file, access, yes=yes, flush=flush)
+        fresh_nodes = _reset(shell, file, access, yes=yes, flush=flush)
     elif str(file) == STDIN or not _is_missing(file):
         topology, deadline = read_with_deadline(file, options)
-    if topology is None:
+    if topology is None:  # there is no such file, so the argument may be a spawned cluster's name
         key = record_key_by_name(str(file))
         seconds = timeout or _DEFAULT_TIMEOUT
     else:
         key = cluster_key(file, topology.all_nodes)
         seconds = deadline.remaining()
     save_timeout = seconds if keep_data else None  # without one, nothing is saved
-    outcome = stop(key, wait=min(_LOCK_SECONDS, seconds), save_timeout=save_timeout)
-    if outcome is not None:
+    lock_seconds = min(_LOCK_SECONDS, seconds)
+    outcome = stop(key, wait=lock_seconds, save_timeout=save_timeout)
+    if outcome is not None:  # there was a spawned cluster
         stopped, gone = outcome
-        result = DownResult(stopped, gone, reset=reset_nodes, kept=keep_data)
+        result = DownResult(stopped=stopped, gone=gone, reset=fresh_nodes, kept=keep_data)
     elif reset:
-        result = DownResult(reset=reset_nodes)
+        result = DownResult(reset=fresh_nodes)
     elif topology is not None:
         result = DownResult(left=tuple(node.name for node in topology.nodes))
     else:
@@ -145,6 +146,7 @@ def _reset(shell: Shell, file: Path, access: Access, *, yes: bool, flush: bool) 
     deadline = access.deadline
 
     async def work(*, confirmed: bool) -> int:
+        """Check the nodes, reset them only if `confirmed`, and return the number of keys."""
         with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet) as report:
             async with open_fleet(access, deadline.remaining(), on_exchange=shell.on_exchange) as fleet:
                 recorded = records.lowered_settings(topology) if confirmed else None
@@ -163,12 +165,14 @@ def _reset(shell: Shell, file: Path, access: Access, *, yes: bool, flush: bool) 
 
     if not yes:
         # Report any refusal before asking for confirmation.
-        keys = run_async(work(confirmed=False))
+        key_count = run_async(work(confirmed=False))
         names = [node.name for node in topology.nodes]
         their = inflect("its", names)
         change = f"This removes {join_words(names)} ({display_name(file)}) from {their} cluster"
         if flush:
-            change += f" and deletes all {their} data: {words.large_count(keys, 'key')} and any functions"
+            change += (
+                f" and deletes all {their} data: {words.large_count(key_count, 'key')} and any functions"
+            )
         agreed = render.page.confirm(shell.console(stderr=True), f"{change}. Continue?")
         if not agreed:
             raise Refused.of("not-confirmed", "nothing was changed.")
