@@ -35,10 +35,10 @@ def redundancy_warnings(topology: Topology, forecast: Forecast) -> Iterator[Prob
         is_listed_with_primary = name in listed and primary in listed
         if is_listed_with_primary and name not in forecast.down:
             before[name] = place
-    served = sum(len(place.slots) for place in before.values())
-    assigned = union(place.slots for place in forecast.before.values())
+    served_count = sum(len(place.slots) for place in before.values())
+    assigned_slots = union(place.slots for place in forecast.before.values())
     # Unless each assigned slot has exactly one working owner, the cluster is failing over.
-    if not served or served != len(assigned):
+    if not served_count or served_count != len(assigned_slots):
         return
     for rule, purpose in _RULES.items():
         problem = rule(topology, before, forecast.after)
@@ -56,39 +56,43 @@ def _replica_counts(places: Places) -> dict[str, int]:
 
 
 def _too_few_primaries(_: Topology, before: Places, after: Places) -> Problem | None:
-    old = len(_replica_counts(before))
-    new = len(_replica_counts(after))
-    drops_below_minimum = old >= _MIN_PRIMARIES and new < _MIN_PRIMARIES
+    old_count = len(_replica_counts(before))
+    new_count = len(_replica_counts(after))
+    drops_below_minimum = old_count >= _MIN_PRIMARIES and new_count < _MIN_PRIMARIES
     if not drops_below_minimum:
         return None
-    few = count_of(new, "primary", "primaries")
-    message = f"this change gives up automatic failover: it leaves {few} with slots, and a failover needs 3."
+    primaries_left = count_of(new_count, "primary", "primaries")
+    message = (
+        f"this change gives up automatic failover: it leaves {primaries_left} with slots, and a failover "
+        "needs 3."
+    )
     return warning("few-primaries", message, kind=Kind.FEW_PRIMARIES)
 
 
 def _too_few_replicas(topology: Topology, before: Places, after: Places) -> Problem | None:
-    old = _replica_counts(before)
-    new = _replica_counts(after)
+    old_replicas = _replica_counts(before)
+    new_replicas = _replica_counts(after)
     wanted = max(1, topology.replicas)
     # A new shard gets its keys from the existing ones, so it is compared with them.
-    most = max(old.values())
+    highest_old_count = max(old_replicas.values())
     lacking = []
-    for name, count in new.items():
+    for name, count in new_replicas.items():
         former_primary = before.get(name, FRESH).primary or name
-        former_count = old.get(former_primary, most)
+        former_count = old_replicas.get(former_primary, highest_old_count)
         if count < min(wanted, former_count):
             lacking.append(name)
     if not lacking:
         return None
-    bare = [name for name in lacking if not new[name]]
-    names = bare or lacking
-    if len(names) == len(new) and len(new) > 2:
-        who = f"all {len(new)} primaries"
+    without_replica = [name for name in lacking if not new_replicas[name]]
+    names = without_replica or lacking  # report only the worse case
+    affects_all_primaries = len(names) == len(new_replicas)
+    if affects_all_primaries and len(new_replicas) > 2:
+        who = f"all {len(new_replicas)} primaries"
     else:
         who = join_few(names)
     how = f"with fewer replicas than 'replicas: {wanted}' calls for"
-    if bare:
-        how = f"without a replica, so {inflect('its', bare)} keys have no second copy"
+    if without_replica:
+        how = f"without a replica, so {inflect('its', without_replica)} keys have no second copy"
     message = f"this change leaves {who} {how}."
     return warning("replicas-given-up", message, names[0])
 
@@ -105,9 +109,11 @@ def _single_point_of_failure(topology: Topology, before: Places, after: Places) 
             continue
         if any(_fatal_domains(before, domains)):
             continue  # the weakness already exists
-        fatal = next(_fatal_domains(after, domains), None)
-        if fatal:
-            message = f"after this change, the cluster no longer survives the loss of {kind} {fatal}."
+        domain_with_reason = next(_fatal_domains(after, domains), None)
+        if domain_with_reason:
+            message = (
+                f"after this change, the cluster no longer survives the loss of {kind} {domain_with_reason}."
+            )
             return warning("single-point-of-failure", message)
     return None
 
@@ -142,25 +148,27 @@ def _keeping_edits(rule: _Rule, topology: Topology, before: Places, after: Place
     old_replicas = _replica_counts(before)
     old_count = len(old_replicas)
     new_count = len(_replica_counts(after))
-    least = min(old_count, _MIN_PRIMARIES)
-    enough = max(new_count, least)  # a number of primaries that gives up no failover
-    shard_size = len(after) // enough
+    fewest_primaries = min(old_count, _MIN_PRIMARIES)
+    enough_primaries = max(new_count, fewest_primaries)  # a number that gives up no failover
+    shard_size = len(after) // enough_primaries
     replicas_that_fit = max(0, shard_size - 1)
     with_same_nodes = [
-        topology._replace(primaries=enough),
+        topology._replace(primaries=enough_primaries),
         topology._replace(primaries=old_count),
-        topology._replace(primaries=enough, replicas=replicas_that_fit),
+        topology._replace(primaries=enough_primaries, replicas=replicas_that_fit),
     ]
 
     replicas = topology.replicas
     if any(old_replicas.values()):
         replicas = max(1, replicas)
-    missing = enough * (1 + replicas) - len(after)
+    missing_nodes = enough_primaries * (1 + replicas) - len(after)
     with_more_nodes = []
-    if missing > 0:
-        added = [Node(f"new node {number}", host=f"new host {number}", port=1) for number in range(missing)]
+    if missing_nodes > 0:
+        added = [
+            Node(f"new node {number}", host=f"new host {number}", port=1) for number in range(missing_nodes)
+        ]
         bigger = topology._replace(nodes=(*topology.nodes, *added))
-        with_more_nodes = [bigger, bigger._replace(primaries=enough)]
+        with_more_nodes = [bigger, bigger._replace(primaries=enough_primaries)]
 
     working = []
     for options in (with_same_nodes, with_more_nodes):
@@ -180,16 +188,19 @@ def _keeping_edits(rule: _Rule, topology: Topology, before: Places, after: Place
 def _satisfies(rule: _Rule, edited: Topology, before: Places, after: Places, *, wanted_replicas: int) -> bool:
     """Whether the `edited` topology is valid, and satisfies `rule` both before the run and after it."""
     staying = edited.without_leaving
-    if edited.primaries and primaries_value(staying, edited.primaries) != edited.primaries:
-        return False
+    if edited.primaries:
+        nearest_valid = primaries_value(staying, edited.primaries)
+        if nearest_valid != edited.primaries:
+            return False
     if_edited_before = _outcome(edited, before)
     if_edited_after = _outcome(staying, after)
     if not if_edited_before or not if_edited_after:
-        return False
+        return False  # some slots would have no owner
     if edited.leaving:
         fewest_replicas = min(_replica_counts(if_edited_before).values())
         if fewest_replicas < edited.replicas:
             return False  # retiring nodes is refused if it leaves too few replicas
+    # Judge by the original `replicas`, so that merely lowering it does not satisfy the rule.
     wanted = edited._replace(replicas=wanted_replicas)
     for outcome in (if_edited_before, if_edited_after):
         if rule(wanted, before, outcome) or _too_few_primaries(wanted, before, outcome):

@@ -132,8 +132,8 @@ def _busy_slots(situation: Situation) -> Iterator[Problem]:
 
 def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
     views = situation.views
-    served = any(peer.slots for peer in views.lines)
-    if served and situation.rebalance:
+    any_slot_served = any(peer.slots for peer in views.lines)
+    if any_slot_served and situation.rebalance:
         return  # once all nodes have met, the keys are moved to the slot owners or compared with theirs
     for name, view in views.items():
         may_have_keys = view.me.slots or view.me.is_replica or view.me.has_open_slots
@@ -141,7 +141,7 @@ def _keys_without_slots(situation: Situation) -> Iterator[Problem]:
             continue
         keys = count_of(view.key_count, "key")
         message = f"{name} has {keys} but owns no slots, so its keys would be lost or unreachable."
-        if served:
+        if any_slot_served:
             hint = f"run '{REBALANCE}' with this topology to merge its keys into the cluster"
             yield refusal("keys-without-slots", message, name, hint=hint, commands=(REBALANCE,))
         else:
@@ -181,7 +181,10 @@ def _failing_members(situation: Situation) -> Iterator[Problem]:
     if not situation.stages:
         return
     # Members that have lost each other's addresses flag each other until the run's MEETs, which come first.
-    if len(connected_groups(views)) > len(connected_groups(views, connected=False)):
+    groups_with_links = connected_groups(views)
+    groups_ignoring_links = connected_groups(views, connected=False)
+    needs_meets = len(groups_with_links) > len(groups_ignoring_links)
+    if needs_meets:
         return
     reporters_of: defaultdict[str, list[str]] = defaultdict(list)
     for view in views.values():
@@ -190,8 +193,8 @@ def _failing_members(situation: Situation) -> Iterator[Problem]:
                 failing = views.name_by_id[peer.id]
                 reporters_of[failing].append(view.name)
     for name, reporters in reporters_of.items():
-        report = with_verb(reporters, "reports")
-        message = f"{report} {name} as failing. Nothing is moved while a member may be down."
+        who_reports = with_verb(reporters, "reports")
+        message = f"{who_reports} {name} as failing. Nothing is moved while a member may be down."
         hint = "wait until it recovers, or list it under 'retire' if it is gone, then rerun the same command"
         yield refusal("member-failing", message, reporters[0], peer=name, hint=hint)
 
@@ -204,18 +207,19 @@ def _too_many_leave(situation: Situation) -> Iterator[Problem]:
     drained = situation.final.drained
     owners = [name for name, place in situation.current.items() if place.slots]
     leaving = [name for name in owners if name in topology.leaving or name in drained]
-    excess = len(leaving) - len(owners) // 2
+    max_leaving = len(owners) // 2
+    excess = len(leaving) - max_leaving
     if excess <= 0:
         return
     verb = "leave or become replicas"
-    key = primaries_key_text(topology.without_leaving, situation.after_run.places)
-    hint = f"set {key} to drain them in stages"
+    primaries_setting = primaries_key_text(topology.without_leaving, situation.after_run.places)
+    hint = f"set {primaries_setting} to drain them in stages"
     if drained.issubset(topology.leaving):
         verb = "leave"
-        later = join_words(leaving[-excess:])
-        hint = f"use two runs, and in the first, list {later} under 'nodes' instead of 'retire'; or {hint}"
-    serving = count_of(len(owners), "primary that serves", "primaries that serve")
-    message = f"{join_few(leaving)} would {verb}. That is more than half of the {serving} slots."
+        deferred = join_words(leaving[-excess:])
+        hint = f"use two runs, and in the first, list {deferred} under 'nodes' instead of 'retire'; or {hint}"
+    primaries_that_serve = count_of(len(owners), "primary that serves", "primaries that serve")
+    message = f"{join_few(leaving)} would {verb}. That is more than half of the {primaries_that_serve} slots."
     yield refusal("retire-too-many", message, leaving[0], hint=hint)
 
 
@@ -252,18 +256,18 @@ def _writes_would_stop(situation: Situation) -> Iterator[Problem]:
     blocked = [name for name in fewest if fewest[name] < needed[name] and not views[name].lacks_replicas]
     if not blocked:
         return
-    least = min(fewest[name] for name in blocked)
+    new_minimum = min(fewest[name] for name in blocked)
     # Include replicas, because any of them may be promoted.
-    stricter = [name for name in views if needed[name] > least]
+    stricter = [name for name in views if needed[name] > new_minimum]
     message = f"{join_few(blocked)} would drop below min-replicas-to-write and reject all writes."
     step = "if every write has to reach a replica, add nodes to the topology instead, and stop here"
     if any(at_end[name] < needed[name] for name in blocked):
-        hint = f"lower min-replicas-to-write to {least}, and make the same change in the config files"
+        hint = f"lower min-replicas-to-write to {new_minimum}, and make the same change in the config files"
         when = "only after you have added enough replicas"
     else:
-        hint = f"lower min-replicas-to-write to {least} for this run:"
+        hint = f"lower min-replicas-to-write to {new_minimum} for this run:"
         when = "afterward"
-    commands = (call_line(stricter, f"CONFIG SET min-replicas-to-write {least}"), REBALANCE)
+    commands = (call_line(stricter, f"CONFIG SET min-replicas-to-write {new_minimum}"), REBALANCE)
     staying = [name for name in stricter if name not in situation.topology.leaving]
     original_settings = {name: {"min-replicas-to-write": needed[name]} for name in staying}
     extra_lines = list(commands)
@@ -283,7 +287,8 @@ def _fewest_replicas(situation: Situation, at_end: Counter[str]) -> dict[str, in
     fewest: dict[str, int] = {}
     for node in situation.topology.without_leaving.nodes:
         name = node.name
-        if node.slots != NO_SLOTS and final.placement.places[name].role == "primary":
+        may_own_slots = node.slots != NO_SLOTS
+        if may_own_slots and final.placement.places[name].role == "primary":
             if name in losing_replicas:
                 fewest[name] = min(at_end[name], midway[name])
             else:

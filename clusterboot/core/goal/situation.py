@@ -74,7 +74,9 @@ class Situation:
     def mid_failover(self) -> bool:
         """Whether two nodes own the same slot, because a former primary does not yet know it was replaced."""
         owned = [place.slots for place in self.current.values()]
-        return sum(len(slots) for slots in owned) > len(union(owned))
+        claim_count = sum(len(slots) for slots in owned)
+        distinct_slots = union(owned)
+        return claim_count > len(distinct_slots)
 
 
 def _keep_primaries_with_keys(target: Placement, views: Views) -> Placement:
@@ -96,6 +98,7 @@ def current_places(topology: Topology, views: Views) -> tuple[dict[str, Place], 
     clusterboot never promotes such a replica. `preflight` refuses replicas of nodes outside the topology.
     """
     replicas = (view for view in views.values() if view.me.is_replica)
+    # A replica maps to None if its primary is unknown or has no view.
     primary_of = {view.name: views.name_by_id.get(view.me.primary_id or "") for view in replicas}
     places = {view.name: Place("primary", slots=view.me.slots) for view in views.primaries if view.me.slots}
     for name, slots in nodes_from_backups(views).values():
@@ -137,7 +140,10 @@ def _line_of_primary(replica: View) -> Peer | None:
 
 
 def root_primary(name: str, primaries: Mapping[str, str | None]) -> str:
-    """Return the primary at the top of a replica chain; `primaries` maps each replica to its primary."""
+    """Return the primary at the top of a replica chain; `primaries` maps each replica to its primary.
+
+    If the chain is a loop, or a replica in it maps to None, return its last replica instead.
+    """
     visited = {name}
     root = name
     while True:

@@ -91,8 +91,8 @@ def final_target(topology: Topology, current: Places, formats: RdbFormats, *, re
         for name in spares:
             places[name] = FRESH
         places |= _reassigned_replicas(staying, places)
-    elsewhere = union(current[name].slots for name in drained)
-    placement = place_nodes(staying, places, formats, elsewhere)
+    drained_slots = union(current[name].slots for name in drained)
+    placement = place_nodes(staying, places, formats, elsewhere=drained_slots)
     if rebalance:
         placement = _spread_replicas(staying, placement, formats)
 
@@ -111,15 +111,16 @@ def _places_after_failovers(
     current: Places, successors: Mapping[str, str], unplaced: Collection[str]
 ) -> dict[str, Place]:
     """Return the places once `successors` have taken over, without `unplaced` nodes and their replicas."""
-    replaces = {new: old for old, new in successors.items()}
+    predecessors = {new: old for old, new in successors.items()}
     places: dict[str, Place] = {}
     for name, place in current.items():
         if name in unplaced:
             continue
         old_primary = place.primary or name
         new_primary = successors.get(old_primary, old_primary)
-        if name in replaces:
-            places[name] = Place("primary", slots=current[replaces[name]].slots)
+        if name in predecessors:
+            predecessor = predecessors[name]
+            places[name] = Place("primary", slots=current[predecessor].slots)
         elif name == new_primary:
             places[name] = Place("primary", slots=place.slots)
         elif new_primary not in unplaced:
@@ -143,7 +144,8 @@ def _choose_successors(
     staying = topology.without_leaving
     leaving = topology.leaving
     declared = declared_primaries(staying)
-    shard_count = sum(place.role == "primary" for place in current.values())
+    current_primaries = [name for name, place in current.items() if place.role == "primary"]
+    shard_count = len(current_primaries)
     additional = additional_primaries(staying, current, shard_count) if rebalance else ()
     candidates: dict[str, str] = {}  # the replicas that may take over, each with its current primary
     for node in staying.nodes:
@@ -151,32 +153,35 @@ def _choose_successors(
         may_take_over = declared_role(node) != "replica" and node.name not in additional
         if current_primary and may_take_over:
             candidates[node.name] = current_primary
-    joining = sum(node.name not in current and declared_role(node) == "primary" for node in staying.nodes)
-    remaining = shard_count - len(outgoing)
-    missing = primary_count(staying) - remaining - joining - len(additional)
+    new_nodes = [node for node in staying.nodes if node.name not in current]
+    joining = [node for node in new_nodes if declared_role(node) == "primary"]
+    remaining_count = shard_count - len(outgoing)
+    shortfall = primary_count(staying) - remaining_count - len(joining) - len(additional)
 
     def staying_then_with_candidate(primary: str) -> tuple[bool, bool]:
         is_leaving = primary in leaving
         lacks_candidate = primary not in candidates.values()
-        return is_leaving, lacks_candidate
+        return is_leaving, lacks_candidate  # False sorts first
 
     by_need = sorted(outgoing, key=staying_then_with_candidate)
+    replacement_count = max(0, shortfall)
     # These primaries need no replacement, because their slots can go to the other primaries.
-    to_replace = max(0, missing)
-    spare = set(by_need[to_replace:])
-    pairs = _ranked_successions(topology, current, formats, candidates, outgoing, spare, rebalance=rebalance)
+    dispensable = set(by_need[replacement_count:])
+    pairs = _ranked_successions(
+        topology, current, formats, candidates, outgoing, dispensable, rebalance=rebalance
+    )
     successors: dict[str, str] = {}
     for replica, primary in pairs:
         if replica not in candidates or primary in successors:
             continue
         swaps_roles = candidates[replica] == primary and primary not in leaving
-        # With `primaries`, this shard may be surplus, in which case `missing` decides.
+        # With `primaries`, this shard may be surplus, in which case `shortfall` decides.
         keeps_shard = swaps_roles and not topology.primaries
-        if replica in declared or keeps_shard or missing > 0:
+        if replica in declared or keeps_shard or shortfall > 0:
             successors[primary] = replica
             del candidates[replica]
             if primary in outgoing:
-                missing -= 1
+                shortfall -= 1
     return successors
 
 
@@ -186,7 +191,7 @@ def _ranked_successions(
     formats: RdbFormats,
     candidates: Mapping[str, str],
     outgoing: Sequence[str],
-    spare: Collection[str],
+    dispensable: Collection[str],
     *,
     rebalance: bool,
 ) -> list[tuple[str, str]]:
@@ -216,15 +221,15 @@ def _ranked_successions(
             other_replicas = replica_counts[primary]
             if same_shard:
                 other_replicas -= 1
-            # The lowest rank is the best, and False is lower than True.
+            # The lowest rank is the best, and False is lower than True. So this prefers, in order:
             ranks[replica, primary] = (
-                not is_declared,
-                -len(assigned_slots),
-                nodes[primary].replica_of != replica,
-                primary in spare,
-                not same_shard,
-                replica in topology.barred,
-                other_replicas,
+                not is_declared,  # a replica that the topology lists as a primary
+                -len(assigned_slots),  # the primary with the most slots that are assigned to the replica
+                nodes[primary].replica_of != replica,  # a primary that is listed as its replica
+                primary in dispensable,  # a primary that needs a replacement
+                not same_shard,  # the replica's own primary
+                replica in topology.barred,  # a replica that is not barred
+                other_replicas,  # the primary with the fewest other replicas
             )
     return sorted(ranks, key=lambda pair: ranks[pair])
 
@@ -250,11 +255,11 @@ def _spread_replicas(topology: Topology, placed: Placement, formats: RdbFormats)
     """
     nodes = {node.name: node for node in topology.nodes}
     primaries = [nodes[name] for name, place in placed.places.items() if place.role == "primary"]
-    free = {name: primary for name, primary in placed.primary_of.items() if nodes[name].replica_of is None}
-    fixed = Counter(primary for name, primary in placed.primary_of.items() if name not in free)
-    pairs = [(nodes[name], nodes[primary]) for name, primary in free.items()]
-    best = improved_pairs(pairs, primaries, fixed, formats)
-    moved = {name: Place("replica", primary) for name, primary in best.items() if primary != free[name]}
+    movable = {name: primary for name, primary in placed.primary_of.items() if nodes[name].replica_of is None}
+    fixed_counts = Counter(primary for name, primary in placed.primary_of.items() if name not in movable)
+    pairs = [(nodes[name], nodes[primary]) for name, primary in movable.items()]
+    best = improved_pairs(pairs, primaries, fixed_counts, formats)
+    moved = {name: Place("replica", primary) for name, primary in best.items() if primary != movable[name]}
     if not moved:
         return placed
     return placement_of(topology, {**placed.places, **moved}, formats)
@@ -264,13 +269,13 @@ def next_target(topology: Topology, current: Places, final: FinalTarget) -> Plac
     """Return the next target: existing nodes keep their places, and new nodes go to their final places."""
     served = union(place.slots for place in current.values())
     at_end = final.placement.places
-    replaces = {new: old for old, new in final.successors.items()}
+    predecessors = {new: old for old, new in final.successors.items()}
     unserved: dict[str, Slots] = {}
     for name, place in at_end.items():
         if place.slots:
             # Replicas are promoted only once all slots are served, so their primary gets their share.
             current_primary = current.get(name, FRESH).primary or name
-            owner = replaces.get(name, current_primary)
+            owner = predecessors.get(name, current_primary)
             unserved[owner] = unserved.get(owner, NO_SLOTS) | (place.slots - served)
     places: dict[str, Place] = {}
     for node in topology.nodes:
@@ -283,7 +288,7 @@ def next_target(topology: Topology, current: Places, final: FinalTarget) -> Plac
             place = at_end[name]
         if name not in current and place.primary is not None:
             # If a new replica's final primary has yet to take over, attach it to the shard's current primary.
-            predecessor = replaces.get(place.primary, place.primary)
+            predecessor = predecessors.get(place.primary, place.primary)
             current_primary = current.get(predecessor, FRESH).primary or predecessor
             place = Place("replica", current_primary)
         if place.role == "primary":
@@ -305,10 +310,11 @@ def plan_stages(
 
     If slots are balanced by their `contents` and those are not yet known, the plan ends before slots move.
     """
+    # A successor can take over only if it already replicates the primary that it replaces.
     ready = {old: new for old, new in final.successors.items() if current[new].primary == old}
-    failovers = [Failover(new, old) for old, new in ready.items() if current[old].slots]
+    failovers = [Failover(node=new, peer=old) for old, new in ready.items() if current[old].slots]
     stages: list[Sequence[Step]] = [[failover] for failover in failovers]  # each is a stage of its own
-    syncs = [Replicate(new, old) for old, new in final.successors.items() if old not in ready]
+    syncs = [Replicate(node=new, primary=old) for old, new in final.successors.items() if old not in ready]
     if syncs:
         # Nothing else can be planned until these replicas have synced from the primaries that they replace.
         stages.append(syncs)
@@ -325,7 +331,8 @@ def plan_stages(
     if contents is None and balances_by_contents(topology, views):
         return _without_empty(stages)
     moves: tuple[MoveSlots, ...] = ()
-    if owned:
+    owners_are_known = bool(owned)
+    if owners_are_known:
         moves = _move_steps(owned, wanted, contents)
         after_moves += _demotions(current, final)
     dead: list[Leaver] = []
@@ -364,12 +371,12 @@ def _move_stages(
 
     Only primaries with slots vote, and the remaining ones must be able to keep the cluster up on their own.
     """
-    owners = sum(1 for slots in owned.values() if slots)
+    owner_count = sum(1 for slots in owned.values() if slots)
     waiting = [name for name in owned if name in drained]
     while steps:
-        half = max(1, owners // 2)
+        half = max(1, owner_count // 2)
         waiting = waiting[half:]  # these are drained in later stages
-        owners -= half
+        owner_count -= half
         yield tuple(step for step in steps if step.node not in waiting)
         steps = [step for step in steps if step.node in waiting]
 
@@ -391,25 +398,27 @@ def _replicate_steps(current: Places, final: FinalTarget) -> tuple[list[Replicat
     tie, the replica that joins the smallest shard goes first, so that even an interrupted run makes progress.
     """
     counts = Counter(place.primary for place in current.values())
-    first: list[Replicate] = []
-    later: list[Replicate] = []
+    before_moves: list[Replicate] = []
+    after_moves: list[Replicate] = []
     for name, primary in final.placement.primary_of.items():
-        before = current.get(name, FRESH).primary
-        if before is None:
+        current_primary = current.get(name, FRESH).primary
+        if current_primary is None:
             continue
-        if primary == final.successors.get(before, before):
+        if primary == final.successors.get(current_primary, current_primary):
             continue  # it stays in its shard
-        if before in final.drained:
-            later.append(Replicate(name, primary))
+        if current_primary in final.drained:
+            after_moves.append(Replicate(name, primary))
         else:
-            first.append(Replicate(name, primary))
+            before_moves.append(Replicate(name, primary))
 
     def rank(step: Replicate) -> tuple[int, int]:
         old_primary = current[step.node].primary
-        return -counts[old_primary], counts[step.primary]
+        replicas_in_old_shard = counts[old_primary]
+        replicas_in_new_shard = counts[step.primary]
+        return -replicas_in_old_shard, replicas_in_new_shard
 
-    first.sort(key=rank)
-    return first, later
+    before_moves.sort(key=rank)
+    return before_moves, after_moves
 
 
 def slots_owned_and_wanted(
@@ -447,8 +456,9 @@ def slots_owned_and_wanted(
 def _retire_steps(topology: Topology, leavers: Sequence[Leaver], views: Views) -> tuple[Step, ...]:
     """Return steps that FORGET retiring members everywhere, then immediately RESET them, replicas first."""
     staying = [views[node.name] for node in topology.without_leaving.nodes]
-    replicas_first = sorted(leavers, key=lambda leaver: not leaver.replica)
-    resets = [Reset(leaver.name, id=leaver.id) for leaver in replicas_first if leaver.node is not None]
+    replicas = [leaver for leaver in leavers if leaver.replica]
+    primaries = [leaver for leaver in leavers if not leaver.replica]
+    resets = [Reset(leaver.name, id=leaver.id) for leaver in replicas + primaries if leaver.node is not None]
     return (*_forget_steps(staying, leavers), *resets)
 
 

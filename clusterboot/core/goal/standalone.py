@@ -90,8 +90,8 @@ def conversion_report(
         return StandaloneResult(topology, nodes=(row,), reasons=(fenced,))
     needed = [f"'{setting}'" for setting in _needed_settings(view)]
     message = f"{name} is a standalone server, not a cluster node."
-    prompt = " --ask-pass" if ask_pass else ""
-    hint, *later_steps = _steps(node, view, needed, login, prompt)
+    ask_pass_option = " --ask-pass" if ask_pass else ""
+    hint, *later_steps = _steps(node, view, needed, login=login, ask_pass_option=ask_pass_option)
     problem = node_problem("cluster-disabled", message, name, hint=hint, extra_lines=tuple(later_steps))
     if is_replica:
         return StandaloneResult(topology, nodes=(row,), reasons=(problem,))
@@ -103,7 +103,7 @@ def conversion_report(
 def _needed_settings(view: View) -> Iterator[str]:
     """Yield the settings that every cluster node needs, given this server's version and databases."""
     yield "cluster-enabled yes"
-    if view.highest_database and _has_databases(view):
+    if view.highest_database != 0 and _supports_databases(view):
         # Clients may select any database that the server has, even one that is currently empty.
         configured = to_int(view.config.get("databases", ""))
         yield f"cluster-databases {max(configured, view.highest_database + 1)}"
@@ -116,9 +116,9 @@ def _needed_settings(view: View) -> Iterator[str]:
         yield f"{BUS_PROTECTED_MODE} no"
 
 
-def _steps(node: Node, view: View, needed: Sequence[str], login: str, prompt: str) -> Iterator[str]:
+def _steps(node: Node, view: View, needed: Sequence[str], login: str, ask_pass_option: str) -> Iterator[str]:
     if view.info.get("role") == "slave":
-        status = f"clusterboot status {view.sync_source}{login}{prompt}"
+        status = f"clusterboot status {view.sync_source}{login}{ask_pass_option}"
         yield f"start with its primary: run '{status}' for the steps"
         return
     settings = list(needed)
@@ -140,32 +140,35 @@ def _steps(node: Node, view: View, needed: Sequence[str], login: str, prompt: st
     volatile = view.config.get("save") == "" and view.config.get("appendonly") == "no"
     reason = "its keys are only in memory" if volatile else "this keeps its keys"
     yield f"run 'SHUTDOWN SAVE' on it ({reason}), and start it again"
-    yield f"run 'clusterboot init {address}{login}', then '{up}{prompt}'. Clients get errors until you do"
+    yield (
+        f"run 'clusterboot init {address}{login}', then '{up}{ask_pass_option}'. Clients get errors until "
+        "you do"
+    )
     yield (
         f"to grow the cluster, start empty servers with {join_words(needed)}. Add them to topology.yaml, set "
-        f"'replicas' there, and run '{up} --rebalance{prompt}'"
+        f"'replicas' there, and run '{up} --rebalance{ask_pass_option}'"
     )
 
 
-def _has_databases(view: View) -> bool:
+def _supports_databases(view: View) -> bool:
     """Return whether a cluster node of this version may have several databases (cluster-databases)."""
     return view.kind == "valkey" and view.version.major >= 9
 
 
 def _start_problems(node: Node, view: View) -> Iterator[Problem]:
     """Yield the reasons why the server would not start as a cluster node."""
-    others = view.key_count - view.databases.get(0, 0)
-    if others and not _has_databases(view):
+    other_key_count = view.key_count - view.databases.get(0, 0)
+    if other_key_count and not _supports_databases(view):
         databases = sorted(number for number, keys in view.databases.items() if number != 0 and keys > 0)
-        client = f"{redis_cli_line(node.host, node.port, node.auth)} -n"
+        client = redis_cli_line(node.host, node.port, node.auth)
         moves = (
-            f"{client} {number} --scan | sed 's/.*/MOVE \"&\" 0/' | {client} {number} | sort | uniq -c"
+            f"{client} -n {number} --scan | sed 's/.*/MOVE \"&\" 0/' | {client} -n {number} | sort | uniq -c"
             for number in databases
         )
         hint = "first delete them, or move them (MOVE replies 0 if the name is taken):"
-        noun = "key" if others == 1 else "keys"
+        noun = "key" if other_key_count == 1 else "keys"
         database_names = join_words([f"db{number}" for number in databases])
-        other_keys = f"{others:,} {noun} outside database 0 (in {database_names})"
+        other_keys = f"{other_key_count:,} {noun} outside database 0 (in {database_names})"
         message = f"{view.name} would not start as a cluster node, because it has {other_keys}."
         yield node_problem("other-databases", message, view.name, hint=hint, extra_lines=tuple(moves))
 
@@ -174,16 +177,16 @@ def _setup_warnings(server: Standalone, view: View, needed: Sequence[str]) -> It
     """Yield warnings about what else depends on the server, and what every node will need."""
     name = view.name
     if server.sentinels:
-        watch = count_of(server.sentinels, "Sentinel monitors", "Sentinels monitor")
-        message = f"{watch} {name} and would promote a replica while {name} restarts."
+        sentinels_monitor = count_of(server.sentinels, "Sentinel monitors", "Sentinels monitor")
+        message = f"{sentinels_monitor} {name} and would promote a replica while {name} restarts."
         hint = "first run 'SENTINEL REMOVE' with the primary's name on each Sentinel; a cluster needs none"
         yield warning("sentinel-watches", message, name, hint=hint)
-    replicas = to_int(view.info.get("connected_slaves", ""))
-    if replicas:
-        follow = count_of(replicas, "replica", "replicas")
-        message = f"{follow} will keep replicating {name} from outside the cluster."
-        start = f"restart each replica empty, with {join_words(needed)} but without 'replicaof'"
-        yield warning("replicas-stay", message, name, hint=f"{start}, and add it to 'nodes'")
+    replica_count = to_int(view.info.get("connected_slaves", ""))
+    if replica_count:
+        replicas = count_of(replica_count, "replica", "replicas")
+        message = f"{replicas} will keep replicating {name} from outside the cluster."
+        restart_advice = f"restart each replica empty, with {join_words(needed)} but without 'replicaof'"
+        yield warning("replicas-stay", message, name, hint=f"{restart_advice}, and add it to 'nodes'")
     if view.modules:
         message = f"{name} has loaded modules: {join_few(list(view.modules))}."
         hint = "load the same modules on every node, and ask their vendors whether they work in a cluster"
@@ -198,22 +201,23 @@ def _setup_warnings(server: Standalone, view: View, needed: Sequence[str]) -> It
 def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
     """Yield warnings about commands that clients use and that a cluster supports only in part."""
     calls = command_calls(server.info)
-    unclear = []
+    maybe_from_copying = []
     if any(name in calls for name in _COPY_COMMANDS):
-        unclear = [name for name in _SENT_WHILE_COPYING if name in calls]
-    calls = {name: count for name, count in calls.items() if name not in unclear}
-    multi_key = {str(row[0]) for row in server.commands if isinstance(row, list) and _is_multi_key(row)}
-    databases = "there is only database 0"
-    if _has_databases(view):
-        databases = "the number of databases is set by 'cluster-databases', and defaults to one"
+        maybe_from_copying = [name for name in _SENT_WHILE_COPYING if name in calls]
+    calls = {name: count for name, count in calls.items() if name not in maybe_from_copying}
+    multi_key_rows = [row for row in server.commands if isinstance(row, list) and _is_multi_key(row)]
+    multi_key_commands = {str(row[0]) for row in multi_key_rows}  # a row starts with the command's name
+    database_limit = "there is only database 0"
+    if _supports_databases(view):
+        database_limit = "the number of databases is set by 'cluster-databases', and defaults to one"
     # Each row has some commands, what limits them in a cluster, and a hint.
     limits = (
         (
-            multi_key | {"multi"},
+            multi_key_commands | {"multi"},
             "all keys in one command or transaction must be in the same hash slot",
             "give related keys the same hash tag, as in {user1}:name",
         ),
-        (_DATABASE_COMMANDS, databases, "separate keys by name instead of by database"),
+        (_DATABASE_COMMANDS, database_limit, "separate keys by name instead of by database"),
         (_NODE_COMMANDS, "each primary handles only its own keys", "send these commands to every primary"),
     )
     for commands, limit, hint in limits:
@@ -223,11 +227,11 @@ def _command_warnings(view: View, server: Standalone) -> Iterator[Problem]:
             listed = join_few([_with_call_count(name, calls[name]) for name in limited])
             message = f"clients use {listed}. In a cluster, {limit}."
             yield warning("commands-limited", message, view.name, hint=hint)
-    if unclear:
-        listed = join_words([name.upper() for name in unclear])
+    if maybe_from_copying:
+        listed = join_words([name.upper() for name in maybe_from_copying])
         message = f"the {listed} calls on {view.name} may all come from 'restore' or from moving keys."
         hint = "check whether your application sends them too. "
-        hint += f"In a cluster, SCAN covers one node, and {databases}"
+        hint += f"In a cluster, SCAN covers one node, and {database_limit}"
         yield warning("commands-limited", message, view.name, hint=hint)
 
 

@@ -40,8 +40,8 @@ _TIMINGS = 3
 # Below these sizes, the bytes of a key, or of all keys together, make no difference to the pace of a copy.
 _SMALL_KEY_BYTES = 256
 _TINY_DATASET_BYTES = 4_000_000
-# The sizes of so many keys are read in one request: few if the node is near, so that its clients hardly wait,
-# and otherwise as many as take about one round trip.
+# How many key sizes are read in one request: few if the node is near, so that its clients hardly wait, and
+# otherwise as many as take about one round trip.
 _MIN_BATCH_KEYS = 500
 _MAX_BATCH_KEYS = 8000
 _SECONDS_PER_SIZE = 3e-6
@@ -85,19 +85,19 @@ async def measure_key(fleet: Asker, name: str, database: int, key: str) -> KeyCo
     if not isinstance(size, int):
         return KeyCost(key)
     if as_text(kind) not in _MEMBER_COSTS:
-        return KeyCost(key, size)
+        return KeyCost(key, size=size)
     count_command, seconds_per_member = _MEMBER_COSTS[as_text(kind)]
     [members] = await ask_in_db(fleet, name, database, (count_command, key))
     if not isinstance(members, int):
         members = 0
     if members < _SAMPLES:
-        return KeyCost(key, size, members, seconds_per_member)
+        return KeyCost(key, size=size, members=members, seconds_per_member=seconds_per_member)
     round_trip = await best_time("TYPE", key)
     with_sampling = await best_time("MEMORY", "USAGE", key, "SAMPLES", str(_SAMPLES))
     seconds_sampling = with_sampling - round_trip
     measured_per_sample = seconds_sampling / _SAMPLES
     slowness = max(1.0, measured_per_sample / _SECONDS_PER_SAMPLE)
-    return KeyCost(key, size, members, seconds_per_member, slowness)
+    return KeyCost(key, size=size, members=members, seconds_per_member=seconds_per_member, slowness=slowness)
 
 
 class KeySizes(NamedTuple):
@@ -116,11 +116,11 @@ async def measure_keys(
     """
     safe_bytes = node_timeout / 2 / MAX_SECONDS_PER_BYTE
     reported_bytes = to_int(source.info.get("used_memory_dataset", ""))
-    dataset = reported_bytes if reported_bytes else inf  # if unknown, it may be huge
-    if not keys or dataset < min(safe_bytes, _TINY_DATASET_BYTES):
+    dataset_bytes = reported_bytes if reported_bytes else inf  # if unknown, it may be huge
+    if not keys or dataset_bytes < min(safe_bytes, _TINY_DATASET_BYTES):
         return KeySizes()
     totals: Counter[int] = Counter()
-    biggest = KeyCost(key="")
+    slowest = KeyCost(key="")  # a placeholder that takes no time
     note_progress = progress_counter("measure", source.name, slots)
     try:
         for database in used_databases(source):
@@ -130,26 +130,27 @@ async def measure_keys(
                     totals[slot_of(key)] += size
                     if size > safe_bytes:
                         cost = await measure_key(fleet, source.name, database, key)
-                        biggest = max(biggest, cost, key=lambda cost: cost.seconds)
+                        if cost.seconds > slowest.seconds:
+                            slowest = cost
                         note_progress()
     except NodeFailed as failed:
         tolerated_causes = Cause.FORBIDDEN | Cause.CLUSTER_DOWN
-        if dataset >= safe_bytes or failed.problems[0].cause not in tolerated_causes:
+        if dataset_bytes >= safe_bytes or failed.problems[0].cause not in tolerated_causes:
             raise
         # No key of so small a dataset can be too big, and the pace can do with an estimate.
-        average_bytes = dataset / source.key_count
+        average_bytes = dataset_bytes / source.key_count
         return KeySizes(key_bytes=dict.fromkeys(keys, average_bytes))
     key_bytes = {slot: total / keys.get(slot, 1) for slot, total in totals.items()}
     refusals = []
-    if biggest.seconds > node_timeout / 2:
-        refusals.append(slow_key_refusal(source, biggest, node_timeout))
-    return KeySizes(key_bytes, refusals)
+    if slowest.seconds > node_timeout / 2:
+        refusals.append(slow_key_refusal(source, slowest, node_timeout))
+    return KeySizes(key_bytes=key_bytes, refusals=refusals)
 
 
 async def iter_key_sizes(
     fleet: Asker, name: str, database: int, slots: Slots, keys: Mapping[int, int], min_bytes: int = 0
 ) -> AsyncIterator[list[tuple[str, int]]]:
-    """Yield batches of the keys in `slots` of one database that have `min_bytes`, with their sizes."""
+    """Yield batches of the keys in `slots` of one database that have at least `min_bytes`, with sizes."""
     round_trip = await round_trip_seconds(fleet, name)
     sizes_per_round_trip = int(round_trip / _SECONDS_PER_SIZE)
     batch_keys = min(_MIN_BATCH_KEYS + sizes_per_round_trip, _MAX_BATCH_KEYS)
@@ -193,7 +194,8 @@ def bulk_limit_refusal(source: View, target: View, cost: KeyCost, max_bytes: int
     if limit > _QUERY_BUFFER_BYTES:
         hint += "client-query-buffer-limit must be at least as high; "
     hint += "then rerun the same command to resume"
-    return refusal("key-too-big", f"{_describe(source, cost)}, {excess}.", source.name, target.name, hint)
+    description = _describe(source, cost)
+    return refusal("key-too-big", f"{description}, {excess}.", source.name, peer=target.name, hint=hint)
 
 
 def current_timeout(view: View) -> str:

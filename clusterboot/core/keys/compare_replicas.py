@@ -42,15 +42,16 @@ async def with_replica_diffs(fleet: Asker, views: Views, until: float) -> Views:
         if not has_syncs_on_hold(source):
             budget = min(_QUICK_COMPARE_SECONDS, budget)
         end = now() + budget
-        best = newest_replica(replicas)
+        newest = newest_replica(replicas)
 
         async def compare(replica: View) -> View:
             difference = await _compare(fleet, replica, source, end)
-            covered = replica is best or bytes_ahead_of_replica(replica, best) <= 0
+            covered = replica is newest or bytes_ahead_of_replica(replica, newest) <= 0
             if not covered:
-                difference_to_best = await _compare(fleet, replica, best, end)
-                covered = difference_to_best.harmless
-            return replace(replica, difference=difference._replace(covered_by_newest=covered))
+                difference_to_newest = await _compare(fleet, replica, newest, end)
+                covered = difference_to_newest.harmless
+            difference = difference._replace(covered_by_newest=covered)
+            return replace(replica, difference=difference)
 
         # Compare one replica at a time, because all comparisons query the same source and newest replica.
         return [await compare(replica) for replica in replicas]
@@ -109,13 +110,13 @@ class _Comparison:
                 ask_or_raise(fleet, replica.name, ("READONLY",)),
                 ask_or_raise(fleet, other.name, ("READONLY",)),
             )
-        for database, sizes in counts.items():
-            occupied = Slots.from_numbers(sizes)
-            async for keys in iter_keys(fleet, replica.name, database, occupied, sizes):
+        for database, keys_per_slot in counts.items():
+            occupied = Slots.from_numbers(keys_per_slot)
+            async for keys in iter_keys(fleet, replica.name, database, occupied, keys_per_slot):
                 await self._compare_batch(database, keys)
-        shared = self.result.compared - self.result.missing
+        shared_count = self.result.compared - self.result.missing
         other_counts = await visible_counts(fleet, other, slots)
-        source_only = max(0, sum(other_counts) - shared)
+        source_only = max(0, sum(other_counts) - shared_count)
         self.result = self.result._replace(source_only=source_only, complete=True)
 
     async def _compare_batch(self, database: int, keys: list[str]) -> None:
@@ -125,11 +126,11 @@ class _Comparison:
         # A replica keeps expired keys until its primary deletes them, but reports that they do not exist.
         on_replica = await ask_per_key(fleet, replica.name, database, "EXISTS", keys)
         on_other = await ask_per_key(fleet, other.name, database, "EXISTS", keys)
-        other_has = {}
+        exists_on_other = {}  # for each key that exists on the replica
         for key, replica_reply, other_reply in zip(keys, on_replica, on_other, strict=True):
             if replica_reply == 1:
-                other_has[key] = other_reply == 1
-        shared = [key for key, exists in other_has.items() if exists]
+                exists_on_other[key] = other_reply == 1
+        shared = [key for key, exists in exists_on_other.items() if exists]
         same = await small_equal_keys(fleet, replica, other, database, shared)
         changed = []
         for key in shared:
@@ -138,8 +139,10 @@ class _Comparison:
             is_equal = await has_same_value(fleet, replica, other, database, key)
             if not is_equal:
                 changed.append(key)
+        compared_count = len(exists_on_other)
+        missing_count = compared_count - len(shared)
         self.result = self.result._replace(
-            compared=self.result.compared + len(other_has),
-            missing=self.result.missing + len(other_has) - len(shared),
+            compared=self.result.compared + compared_count,
+            missing=self.result.missing + missing_count,
             changed=self.result.changed + len(changed),
         )

@@ -28,7 +28,7 @@ _UNREADABLE = "^(WRONGTYPE|NOGROUP|NOPERM|ERR) "
 # The reply to TYPE for a missing key, and for one that has just moved away (see `ask_in_db`).
 _NO_KEY = (b"none", None)
 # The results of a check that mean that both copies are equal, or that at most one is left.
-_NO_CONFLICT = ("", differences.ONLY_IN_SOURCE, differences.ONLY_IN_TARGET)
+_NO_CONFLICT = (differences.NO_DIFFERENCE, differences.ONLY_IN_SOURCE, differences.ONLY_IN_TARGET)
 
 
 async def small_equal_keys(
@@ -54,7 +54,7 @@ async def small_equal_keys(
     equal = []
     for key, source_dump, target_dump in zip(small, source_dumps, target_dumps, strict=True):
         if source_dump is None:
-            continue
+            continue  # the key has just expired, or moved away
         if differences.same_dump(_as_bytes(source_dump), _as_bytes(target_dump)):
             equal.append(key)
     return frozenset(equal)
@@ -107,6 +107,7 @@ class _Comparison:
             for command, reply in zip(commands, replies, strict=True):
                 if isinstance(reply, Rejected):
                     return False
+                # A node that got no command has no reply either, so its None means nothing.
                 if command and reply is None:
                     return True  # the key has just expired, or moved away
             try:
@@ -130,8 +131,10 @@ class _Comparison:
             return _as_bytes(reply)
 
         for_source, for_target = commands
-        source, target = await asyncio.gather(ask(self.source, for_source), ask(self.target, for_target))
-        return source, target
+        source_reply, target_reply = await asyncio.gather(
+            ask(self.source, for_source), ask(self.target, for_target)
+        )
+        return source_reply, target_reply
 
 
 def _as_text(word: bytes | int) -> str:

@@ -1,7 +1,7 @@
 """Decides whether a key has the same value on two servers, whatever their versions and encodings. Pure.
 
 A check is a generator. It yields a command for each side, is sent both replies, and returns how the values
-differ, or "" if they do not. So many checks share one pipeline, and big values are read in pieces.
+differ, or NO_DIFFERENCE. This lets many checks share one pipeline, and read big values in pieces.
 """
 
 from __future__ import annotations
@@ -19,6 +19,8 @@ Check = _Reads[str]
 MISSING = -2
 # What they reply for one that never expires.
 NO_TTL = -1
+# The results of a check. Only NO_DIFFERENCE is false.
+NO_DIFFERENCE = ""
 ONLY_IN_SOURCE = "only in the source"
 ONLY_IN_TARGET = "only in the target"
 VALUE_DIFFERS = "the value differs"
@@ -52,15 +54,16 @@ class Key(NamedTuple):
 
 def ttl_difference(source: int, target: int, tolerance: int) -> str:
     """Return how two replies to PTTL differ. A key that is about to expire may be missing on one side."""
-    if all(ttl == MISSING or 0 <= ttl <= tolerance for ttl in (source, target)):
-        return ""
+    both_gone_or_expiring = all(ttl == MISSING or 0 <= ttl <= tolerance for ttl in (source, target))
+    if both_gone_or_expiring:
+        return NO_DIFFERENCE
     if target == MISSING:
         return ONLY_IN_SOURCE
     if source == MISSING:
         return ONLY_IN_TARGET
     if NO_TTL in (source, target):
-        return "" if source == target else TTL_DIFFERS
-    return "" if abs(source - target) <= tolerance else TTL_DIFFERS
+        return NO_DIFFERENCE if source == target else TTL_DIFFERS
+    return NO_DIFFERENCE if abs(source - target) <= tolerance else TTL_DIFFERS
 
 
 def is_read_in_pieces(kind: bytes) -> bool:
@@ -70,11 +73,12 @@ def is_read_in_pieces(kind: bytes) -> bool:
 
 def check_value(key: Key) -> Check:
     """Compare a key that at least one side had a moment ago."""
-    kind, other_kind = yield from _ask_both(b"TYPE", key.name)
-    if kind == other_kind:
-        check = _CHECKS.get(kind, _check_dump)
+    source_kind, target_kind = yield from _ask_both(b"TYPE", key.name)
+    if source_kind == target_kind:
+        check = _CHECKS.get(source_kind, _check_dump)
         difference = yield from check(key)
-    elif {kind, other_kind} == {b"hash", b"none"}:  # a hash may linger after its last field has expired
+    elif {source_kind, target_kind} == {b"hash", b"none"}:
+        # A hash may linger after its last field has expired.
         difference = yield from _check_hash(key)
     else:
         difference = "the type differs"
@@ -101,11 +105,11 @@ def _ask_target(*words: bytes | int) -> _Reads[Any]:
 
 def _with_sides_swapped(check: Check) -> Check:
     """Run a check with the target in the role of the source."""
-    for_source, for_target = next(check)
+    for_target, for_source = next(check)
     while True:
-        source, target = yield for_target, for_source
+        source_reply, target_reply = yield for_source, for_target
         try:
-            for_source, for_target = check.send((target, source))
+            for_target, for_source = check.send((target_reply, source_reply))
         except StopIteration as done:
             return str(done.value)
 
@@ -130,7 +134,7 @@ def _check_string(key: Key) -> Check:
         if source != target:
             return VALUE_DIFFERS
         if is_last:
-            return ""
+            return NO_DIFFERENCE
         start += PIECE_BYTES
 
 
@@ -149,8 +153,9 @@ def _check_list(key: Key) -> Check:
         source, target = yield from _ask_both(b"LRANGE", key.name, start, start + count - 1)
         if source != target:
             return VALUE_DIFFERS
-        if len(source) < count:
-            return ""
+        is_last = len(source) < count
+        if is_last:
+            return NO_DIFFERENCE
         start += count
 
 
@@ -163,8 +168,9 @@ def _check_sorted_set(key: Key) -> Check:
         target_members = target[::2]
         if members != target_members or _scores(source) != _scores(target):
             return VALUE_DIFFERS
-        if len(members) < count:
-            return ""
+        is_last = len(members) < count
+        if is_last:
+            return NO_DIFFERENCE
         start += count
 
 
@@ -189,7 +195,7 @@ def _check_set(key: Key) -> Check:
             break
     source, target = yield from _ask_both(b"SCARD", key.name)
     # A member that the source got after the scan must not make up for one that only the target has.
-    return VALUE_DIFFERS if source != target or listed < target else ""
+    return VALUE_DIFFERS if source != target or listed < target else NO_DIFFERENCE
 
 
 def _check_hash(key: Key) -> Check:
@@ -200,11 +206,12 @@ def _check_hash(key: Key) -> Check:
             return difference
         on_source, on_target = key.field_ttls
         swapped_key = key._replace(field_ttls=(on_target, on_source))
-        return (yield from _with_sides_swapped(_check_fields(swapped_key)))
-    source, target = yield from _ask_both(b"HLEN", key.name)
-    if source != target:
+        reverse_check = _with_sides_swapped(_check_fields(swapped_key))
+        return (yield from reverse_check)
+    source_count, target_count = yield from _ask_both(b"HLEN", key.name)
+    if source_count != target_count:
         return VALUE_DIFFERS
-    return (yield from _check_fields(key, min_fields=target))
+    return (yield from _check_fields(key, min_fields=target_count))
 
 
 def _check_fields(key: Key, min_fields: int = 0) -> Check:
@@ -221,14 +228,14 @@ def _check_fields(key: Key, min_fields: int = 0) -> Check:
             if difference:
                 return difference
         if cursor == b"0":
-            return VALUE_DIFFERS if listed < min_fields else ""
+            return VALUE_DIFFERS if listed < min_fields else NO_DIFFERENCE
 
 
 def _check_field_values(key: Key, fields: list[bytes], values: list[bytes]) -> Check:
     """Compare some of the source's fields, with their TTLs, to those of the target."""
     target_values = yield from _ask_target(b"HMGET", key.name, *fields)
     if not any(key.field_ttls):
-        return VALUE_DIFFERS if values != target_values else ""
+        return VALUE_DIFFERS if values != target_values else NO_DIFFERENCE
     ttls, target_ttls = yield from _read_field_ttls(key, fields)
     for value, target_value, ttl, target_ttl in zip(values, target_values, ttls, target_ttls, strict=True):
         if target_value is None:
@@ -239,7 +246,7 @@ def _check_field_values(key: Key, fields: list[bytes], values: list[bytes]) -> C
         has_other_value = target_value is not None and target_value != value
         if difference or has_other_value:
             return VALUE_DIFFERS
-    return ""
+    return NO_DIFFERENCE
 
 
 def _read_field_ttls(key: Key, fields: list[bytes]) -> _Reads[tuple[list[int], list[int]]]:
@@ -255,7 +262,8 @@ def _read_field_ttls(key: Key, fields: list[bytes]) -> _Reads[tuple[list[int], l
 def _check_stream(key: Key) -> Check:
     """Compare entries, the last ID, the groups' positions, and which consumer has which entry pending."""
     count = yield from _piece_length(key, b"XLEN")
-    same_entries = yield from _same_entries(partial(_entries_query, key.name), count)
+    entries_query = partial(_entries_query, key.name)
+    same_entries = yield from _same_entries(entries_query, count)
     if not same_entries:
         return VALUE_DIFFERS
     source_info, target_info = yield from _ask_both(b"XINFO", b"STREAM", key.name)
@@ -264,16 +272,17 @@ def _check_stream(key: Key) -> Check:
     if source[b"last-generated-id"] != target[b"last-generated-id"]:
         return "the last ID differs"
     if not (source[b"groups"] or target[b"groups"]):
-        return ""
+        return NO_DIFFERENCE
     source_groups, target_groups = yield from _ask_both(b"XINFO", b"GROUPS", key.name)
     positions = _group_positions(source_groups)
     if positions != _group_positions(target_groups):
         return "the consumer groups differ"
     for group in positions:
-        same_pending = yield from _same_entries(partial(_pending_query, key.name, group), _PIECE_ELEMENTS)
+        pending_query = partial(_pending_query, key.name, group)
+        same_pending = yield from _same_entries(pending_query, _PIECE_ELEMENTS)
         if not same_pending:
             return "the pending entries differ"
-    return ""
+    return NO_DIFFERENCE
 
 
 def _group_positions(groups: list[Any]) -> dict[bytes, bytes]:
@@ -297,10 +306,11 @@ def _same_entries(query: Callable[[bytes, int], Words], count: int) -> _Reads[bo
     start = b"-"
     while True:
         source, target = yield from _ask_both(*query(start, count))
-        # After the ID and the consumer, a pending entry has its idle time and its number of deliveries.
+        # Compare only the first two items, because a pending entry also has its idle time and delivery count.
         if [entry[:2] for entry in source] != [entry[:2] for entry in target]:
             return False
-        if len(source) < count:
+        is_last = len(source) < count
+        if is_last:
             return True
         last_id = source[-1][0]
         start = b"(" + last_id  # the parenthesis excludes that ID
@@ -313,7 +323,7 @@ def _fields(reply: list[Any]) -> dict[bytes, Any]:
 
 def _check_dump(key: Key) -> Check:
     source, target = yield from _ask_both(b"DUMP", key.name)
-    return "" if same_dump(source, target) else UNCOMPARABLE
+    return NO_DIFFERENCE if same_dump(source, target) else UNCOMPARABLE
 
 
 def same_dump(source: bytes | None, target: bytes | None) -> bool:

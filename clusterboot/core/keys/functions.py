@@ -63,7 +63,10 @@ def _fields(reply: Reply) -> dict[str, Reply]:
 
 
 def taken_functions(name: str, library: Library, present: Libraries) -> dict[str, str]:
-    """Return the functions of `library` that a `present` library not called `name` has, with its name."""
+    """Map each function of `library` that another `present` library already has to that library's name.
+
+    `name` is the name of `library` itself.
+    """
     taken = {}
     for other_name, other in present.items():
         if other_name != name:
@@ -86,14 +89,14 @@ def library_refusals(
             taken = taken_functions(name, library, present)
             if not taken:
                 continue
-            both = sorted(taken)
-            other = taken[both[0]]
-            detail = f"{join_words(both)} in the library {name}, but {target.name} has {it_or_them(both)} "
-            detail += f"in the library {other}"
-            hint = f"if the code is the same, run 'FUNCTION DELETE {other}' on {target.name}, which "
+            clashing = sorted(taken)
+            other_library = taken[clashing[0]]
+            detail = f"{join_words(clashing)} in the library {name}, but {target.name} has "
+            detail += f"{it_or_them(clashing)} in the library {other_library}"
+            hint = f"if the code is the same, run 'FUNCTION DELETE {other_library}' on {target.name}, which "
             hint += f"will get {name} instead"
         message = f"{source.name} has {detail}, so functions would behave differently after the move."
-        yield refusal("functions-differ", message, source.name, target.name, hint)
+        yield refusal("functions-differ", message, source.name, peer=target.name, hint=hint)
 
 
 async def copy_functions(fleet: Asker, source: View, target: View) -> int:
@@ -109,9 +112,9 @@ async def copy_functions(fleet: Asker, source: View, target: View) -> int:
     missing = sorted(incoming.keys() - present.keys())
     if not missing:
         return 0
-    load = [("FUNCTION", "LOAD", incoming[name].script) for name in missing]
+    load_commands = [("FUNCTION", "LOAD", incoming[name].script) for name in missing]
     # Another client may have loaded the library at the same moment. The check below compares the code.
-    replies = await fleet.ask(target.name, *load)
+    replies = await fleet.ask(target.name, *load_commands)
     raise_errors(target.name, *replies, ignore="already exists")
     present = await read_libraries(fleet, target)
     for name in missing:
@@ -129,20 +132,22 @@ async def function_copy_problems(fleet: Asker, pairs: Sequence[tuple[View, View]
     for source, target in pairs:
         members[source.name] = source
         members[target.name] = target
-    lists = await asyncio.gather(*(read_libraries(fleet, view) for view in members.values()))
-    by_node = dict(zip(members, lists, strict=True))
+    libraries = await asyncio.gather(*(read_libraries(fleet, view) for view in members.values()))
+    libraries_of = dict(zip(members, libraries, strict=True))
     problems: list[Problem] = []
-    load = []
+    needed_commands = []
     target_names = {target.name for _source, target in pairs}
-    for name in sorted(target_names):
+    for target_name in sorted(target_names):
         # The sources must also agree with each other, because their libraries all go to the same target.
-        sources = [source for source, target in pairs if target.name == name]
-        nodes = [members[name], *sources]
+        sources = [source for source, target in pairs if target.name == target_name]
+        nodes = [members[target_name], *sources]
         for index, view in enumerate(nodes):
-            for other in nodes[:index]:
-                problems += library_refusals(view, by_node[view.name], other, by_node[other.name])
-            missing_on_target = by_node[view.name].keys() - by_node[name].keys()
+            incoming = libraries_of[view.name]
+            for earlier in nodes[:index]:
+                present = libraries_of[earlier.name]
+                problems += library_refusals(view, incoming, earlier, present)
+            missing_on_target = incoming.keys() - libraries_of[target_name].keys()
             if missing_on_target:
-                load.append((name, ("FUNCTION", "LOAD")))
-    problems += await missing_permissions(fleet, load)
+                needed_commands.append((target_name, ("FUNCTION", "LOAD")))
+    problems += await missing_permissions(fleet, needed_commands)
     return problems

@@ -59,12 +59,12 @@ async def with_shard_keys(fleet: Asker, views: Views) -> Views:
             continue
         source = _sync_source(view, primary, views)
         if source is None:
-            incomplete = not primary.healthy
+            primary_may_lack_keys = not primary.healthy
         elif view.in_sync:
-            incomplete = False
+            primary_may_lack_keys = False
         else:
-            incomplete = source.key_count < view.key_count or not shares_history(view, source)
-        if incomplete:
+            primary_may_lack_keys = source.key_count < view.key_count or not shares_history(view, source)
+        if primary_may_lack_keys:
             comparisons.append(compare(view, primary, source))
     compared = await asyncio.gather(*comparisons)
     return views.with_views({view.name: view for view in compared})
@@ -87,14 +87,14 @@ async def _with_lost_keys(fleet: Asker, view: View, source: View, slots: list[in
     counts = await visible_counts(fleet, view, slots)
     if not any(counts):
         return view
-    at_source = await visible_counts(fleet, source, slots)
+    source_counts = await visible_counts(fleet, source, slots)
     # An elected primary may be empty because clients have deleted every key since.
-    has_shard_data = took_over and (any(at_source) or was_elected(source))
+    has_shard_data = took_over and (any(source_counts) or was_elected(source))
     if has_shard_data and is_superseded(view, source):
         return view
-    pairs = list(zip(counts, at_source, strict=True))
-    missing = sum(max(0, replica - primary) for replica, primary in pairs)
-    extra = sum(max(0, primary - replica) for replica, primary in pairs)
+    pairs = list(zip(counts, source_counts, strict=True))
+    missing = sum(max(0, count - source_count) for count, source_count in pairs)
+    extra = sum(max(0, source_count - count) for count, source_count in pairs)
     # Differences can be harmless, because clients keep deleting and adding keys while a replica is away.
     harmless = extra >= missing or kept_running(source, view)
     if harmless:
@@ -127,16 +127,19 @@ async def with_copy_of(fleet: Asker, views: Views) -> Views:
 
     async def compare(view: View, other: View) -> None:
         with suppress(NodeFailed):  # on failure, both nodes keep these slots and are not joined
-            are_copies = await _are_copies(fleet, view, other, view.me.slots & other.me.slots)
+            shared_slots = view.me.slots & other.me.slots
+            are_copies = await _are_copies(fleet, view, other, shared_slots)
             if are_copies:
                 compared[view.name] = replace(view, copy_of=other.name)
 
-    # Among nodes with overlapping slots, the first in this order is the original.
+    # Among nodes with overlapping slots, the first in this order is the original: nodes that know other nodes
+    # come first, and then those with more keys. `peers` includes the node itself.
     primaries = [view for view in views.primaries if view.key_count]
     primaries.sort(key=lambda view: (len(view.peers) > 1, view.key_count), reverse=True)
     pairs = []
     for index, view in enumerate(primaries):
-        if len(view.peers) != 1:
+        is_isolated = len(view.peers) == 1
+        if not is_isolated:
             continue
         originals = (other for other in primaries[:index] if other.me.slots & view.me.slots)
         if original := next(originals, None):
@@ -175,16 +178,16 @@ async def _key_overlap(fleet: Asker, view: View, other: View, slots: list[int]) 
     sample = emptiest_first[:_SAMPLE_SLOTS]
     on_view = await _sample_keys(fleet, view, sample)
     on_other = await _sample_keys(fleet, other, sample)
-    total = 0
-    same = 0.0
+    sampled_count = 0
+    shared_count = 0.0
     for (_, keys), (other_count, other_keys) in zip(on_view, on_other, strict=True):
-        total += len(keys)
+        sampled_count += len(keys)
         # Servers list keys in arbitrary order. Above _MAX_KEYS the list is partial, so scale up the overlap.
         listed_count = max(len(other_keys), 1)
         scale = max(1, other_count / listed_count)
         estimated_overlap = len(keys & other_keys) * scale
-        same += min(len(keys), estimated_overlap)
-    return same / total if total else None
+        shared_count += min(len(keys), estimated_overlap)
+    return shared_count / sampled_count if sampled_count else None
 
 
 async def _sample_keys(fleet: Asker, view: View, slots: Iterable[int]) -> list[tuple[int, set[str]]]:
@@ -192,8 +195,10 @@ async def _sample_keys(fleet: Asker, view: View, slots: Iterable[int]) -> list[t
     listed = []
     for slot in slots:  # one at a time, because the replies count toward the node's maxmemory
         commands = count_commands([slot]) + getkeys_commands([slot], _MAX_KEYS)
-        size, keys = await ask_or_raise(fleet, view.name, *commands)
-        listed.append((to_int(str(size)), set(as_strings(keys))))
+        count_reply, keys_reply = await ask_or_raise(fleet, view.name, *commands)
+        key_count = to_int(str(count_reply))
+        keys = set(as_strings(keys_reply))
+        listed.append((key_count, keys))
     return listed
 
 
@@ -209,13 +214,13 @@ async def home_shards(fleet: Asker, views: Views) -> dict[str, str]:
         is_unsynced_replica = view.me.is_replica and not view.in_sync
         if not is_unsynced_replica or not view.key_count:
             continue
-        keys: dict[str, int] = {}
+        key_counts: dict[str, int] = {}
         for peer in view.peers:
             if peer.slots:
-                keys[peer.id] = sum(await visible_counts(fleet, view, peer.slots))
-        keys_in_own_shard = keys.get(view.me.primary_id or "")
-        if any(keys.values()) and not keys_in_own_shard:
-            homes[view.name] = max(keys, key=lambda owner: keys[owner])
+                key_counts[peer.id] = sum(await visible_counts(fleet, view, peer.slots))
+        keys_in_own_shard = key_counts.get(view.me.primary_id or "")
+        if any(key_counts.values()) and not keys_in_own_shard:
+            homes[view.name] = max(key_counts, key=lambda owner: key_counts[owner])
     return homes
 
 

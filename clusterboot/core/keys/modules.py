@@ -45,35 +45,38 @@ async def module_refusals(fleet: Asker, source: View, target: View, slots: Slots
     Servers do not report which module a key belongs to, so any module key counts. Sends no queries unless a
     module is missing or older on the target. Raises NodeFailed.
     """
-    missing = "" if target.hides_info else missing_modules(target, [source])
-    if not missing or not source.key_count:
+    if target.hides_info:
+        return []  # its modules are unknown
+    missing_phrase = missing_modules(target, [source])
+    if not missing_phrase or not source.key_count:
         return []
     try:
-        kind = await _find_module_type(fleet, source, slots)
+        module_type = await _find_module_type(fleet, source, slots)
     except NodeFailed as failed:
         # On Valkey, skip this check if the user may not read keys. If the target rejects a key, the job fails
         # but loses no keys.
         if source.kind == "valkey" and failed.problems[0].cause is Cause.NO_PERMISSION:
             return []
         raise
-    if not kind:
+    if not module_type:
         return []
-    message = f"{source.name} has keys of type {kind} in slots that would move, but {target.name} lacks the "
-    message += f"{missing} and could not read them."
+    message = f"{source.name} has keys of type {module_type} in slots that would move, but {target.name} "
+    message += f"lacks the {missing_phrase} and could not read them."
     hint = f"load the same modules on {target.name} (loadmodule in its config file) and restart it, or "
     hint += "give it no slots ('slots: none' in the topology)"
-    return [refusal("module-missing", message, target.name, source.name, hint).as_server_step()]
+    problem = refusal("module-missing", message, target.name, peer=source.name, hint=hint)
+    return [problem.as_server_step()]
 
 
 async def _find_module_type(fleet: Asker, view: View, slots: Slots) -> str:
     """Return the type of a module key in `slots`, or "" if there is none."""
-    [sizes] = await fleet.ask(view.name, _INFO_KEYSIZES)
+    [info] = await fleet.ask(view.name, _INFO_KEYSIZES)
     counted = 0
-    for histogram in _HISTOGRAM.findall(as_text(sizes)):
+    for histogram in _HISTOGRAM.findall(as_text(info)):
         for bucket in histogram.split(","):
             _size, _, count = bucket.partition("=")
             counted += to_int(count)
-    _, keys_by_database = parse_info(sizes)
+    _, keys_by_database = parse_info(info)
     total = sum(keys_by_database.values())
     all_keys_are_native = total > 0 and counted >= total
     if all_keys_are_native:
@@ -82,10 +85,12 @@ async def _find_module_type(fleet: Asker, view: View, slots: Slots) -> str:
     note_progress = progress_counter("types", view.name, slots)
     for database in used_databases(view):
         async for keys in scan(fleet, view.name, database, count=_BATCH_KEYS):
-            if batch := [key for key in keys if slot_of(key) in moving]:
+            batch = [key for key in keys if slot_of(key) in moving]
+            if batch:
                 kinds = await ask_per_key(fleet, view.name, database, "TYPE", batch, asking=False)
-                if kind := first_module_type(map(as_text, kinds)):
-                    return kind
+                module_type = first_module_type(map(as_text, kinds))
+                if module_type:
+                    return module_type
             note_progress()
     return ""
 

@@ -71,8 +71,8 @@ async def ask_in_db(
             if reply.startswith("ASK "):
                 replies[index] = None
             else:
-                raise_errors(name, reply, ignore=tolerated)
-    if database:
+                raise_errors(name, reply, ignore=tolerated)  # a tolerated error stays among the replies
+    if database != 0:
         replies = replies[1:-1]  # without the replies to SELECT
     if asking:
         replies = replies[1::2]  # without the replies to ASKING
@@ -133,10 +133,10 @@ async def count_keys(fleet: Asker, view: View, slots: Slots) -> dict[int, int]:
             replies = await ask_in_db(fleet, view.name, database, *count_commands(batch))
             add(batch, replies)
     # A node that knows no other primary has nothing to import from, and no other node owns these slots.
-    others = [peer.id for peer in view.peers if not (peer.myself or peer.is_replica)]
-    if view.key_count and others:
+    other_primary_ids = [peer.id for peer in view.peers if not (peer.myself or peer.is_replica)]
+    if view.key_count and other_primary_ids:
         for batch in batches(list(hidden), _BATCH_SLOTS):
-            replies = await _count_hidden(fleet, view.name, batch, source_id=others[0])
+            replies = await _count_hidden(fleet, view.name, batch, source_id=other_primary_ids[0])
             add(batch, replies)
     return totals
 
@@ -152,7 +152,7 @@ async def count_keys_by_db(fleet: Asker, view: View, slots: Slots) -> dict[int, 
 
 def in_database(database: int, *commands: Command) -> tuple[Command, ...]:
     """Wrap `commands` so that they run in `database` and leave the connection in database 0."""
-    if not database:
+    if database == 0:
         return commands
     return (("SELECT", str(database)), *commands, ("SELECT", "0"))
 
@@ -163,12 +163,12 @@ async def visible_counts(fleet: Asker, view: View, slots: Iterable[int]) -> list
     Unlike `count_keys`, this never changes the node, so it does not count hidden keys.
     """
     commands = count_commands(slots)
-    keys = [0] * len(commands)
+    totals = [0] * len(commands)
     for database in used_databases(view):
         replies = await ask_or_raise(fleet, view.name, *in_database(database, *commands))
         counts = [reply for reply in replies if isinstance(reply, int)]  # without the replies to SELECT
-        keys = [total + count for total, count in zip(keys, counts, strict=True)]
-    return keys
+        totals = [total + count for total, count in zip(totals, counts, strict=True)]
+    return totals
 
 
 async def select_rejection(fleet: Asker, name: str, database: int) -> Rejected | None:
@@ -213,7 +213,7 @@ async def _count_hidden(fleet: Asker, name: str, slots: Iterable[int], source_id
     replies = await ask_atomically(fleet, name, *opening, *count_commands(slots), *closing)
     # Keys that an atomic move has delivered so far do not count, because they are deleted if it fails.
     raise_errors(name, *replies, ignore="atomic slot migration")
-    return replies[len(opening) : -len(closing)]
+    return replies[len(opening) : -len(closing)]  # only the counts
 
 
 async def scan(fleet: Asker, name: str, database: int, count: int) -> AsyncIterator[list[str]]:
@@ -241,7 +241,8 @@ async def iter_keys(
     crowded = {slot for slot in slots if keys.get(slot, 0) > _MAX_LISTED_KEYS}
     remaining = [slot for slot in slots if keys.get(slot) and slot not in crowded]
     while remaining:
-        group = leading_slots(remaining[:_BATCH_SLOTS], keys, limit=max(size, _KEYS_PER_LISTING))
+        max_keys = max(size, _KEYS_PER_LISTING)
+        group = leading_slots(remaining[:_BATCH_SLOTS], keys, limit=max_keys)
         del remaining[: len(group)]
         replies = await ask_in_db(fleet, name, database, *getkeys_commands(group, _MAX_LISTED_KEYS))
         note_progress()
@@ -265,14 +266,16 @@ async def add_missing_keys(
     `values` alternates between the PTTL and DUMP replies for each key. Raises NodeFailed if the node rejects
     a key for any reason other than that it already exists.
     """
-    restored = []
+    sent_keys = []
     commands = []
-    for key, ttl, dump in zip(keys, values[::2], values[1::2], strict=True):
+    ttls = values[::2]
+    dumps = values[1::2]
+    for key, ttl, dump in zip(keys, ttls, dumps, strict=True):
         if dump is None:
             continue  # the key has expired
         milliseconds = max(0, ttl) if isinstance(ttl, int) else 0  # for RESTORE, 0 means no TTL
-        restored.append(key)
+        sent_keys.append(key)
         commands.append(("RESTORE-ASKING", key, str(milliseconds), as_text(dump)))
     replies = await ask_in_db(fleet, name, database, *commands)
     raise_errors(name, *replies, ignore="^BUSYKEY")
-    return frozenset(key for key, reply in zip(restored, replies, strict=True) if reply == "OK")
+    return frozenset(key for key, reply in zip(sent_keys, replies, strict=True) if reply == "OK")
