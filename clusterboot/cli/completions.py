@@ -22,14 +22,14 @@ def complete_files(incomplete: str) -> list[str]:
     parent, slash, _ = incomplete.rpartition("/")
     directory = parent + slash  # as typed, or empty
     with suppress(OSError):
-        start = Path(directory or ".")
-        in_directory = start.glob("*.y*ml")
-        in_visible_subdirectories = start.glob("[!.]*/*.y*ml")
+        search_root = Path(directory or ".")
+        in_directory = search_root.glob("*.y*ml")  # both .yaml and .yml
+        in_visible_subdirectories = search_root.glob("[!.]*/*.y*ml")
         yaml_files = chain(in_directory, in_visible_subdirectories)
         topologies = [file for file in islice(yaml_files, _MAX_FILES) if _has_nodes(file)]
-        names = [f"{directory}{file.relative_to(start)}" for file in topologies]
+        names = [f"{directory}{file.relative_to(search_root)}" for file in topologies]
         return sorted(name for name in names if _can_offer(name, incomplete))
-    return []
+    return []  # the directory cannot be read
 
 
 def _can_offer(name: str, incomplete: str) -> bool:
@@ -40,7 +40,8 @@ def _has_nodes(file: Path) -> bool:
     with suppress(OSError):
         if file.is_file():
             with file.open("rb") as stream:
-                return _NODES_KEY.search(stream.read(_HEAD_BYTES)) is not None
+                head = stream.read(_HEAD_BYTES)
+                return _NODES_KEY.search(head) is not None
     return False
 
 
@@ -50,7 +51,7 @@ def complete_files_and_clusters(incomplete: str) -> list[str]:
 
     completions = complete_files(incomplete)
     with suppress(ClusterbootError):
-        clusters, _ = spawned_clusters()
+        clusters, _warnings = spawned_clusters()
         completions += [cluster.name for cluster in clusters if _can_offer(cluster.name, incomplete)]
     return completions
 

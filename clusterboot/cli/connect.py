@@ -63,7 +63,8 @@ class ConnectOptions(NamedTuple):
 
     def limit_output(self, deadline: Deadline) -> None:
         """Make the command's deadline limit its output too. Only --timeout limits printing the result."""
-        set_output_timeout(deadline.remaining, results=self.timeout is not None)
+        has_timeout = self.timeout is not None
+        set_output_timeout(deadline.remaining, results=has_timeout)
 
 
 def load_access(
@@ -103,13 +104,13 @@ def read_node_access(member: Topology, username: str | None, options: ConnectOpt
 
     deadline = Deadline(options.limits.seconds_for(member))
     options.limit_output(deadline)
-    typed = None
+    typed_password = None
     if options.ask_pass:
-        typed = _prompt_password("use --password-env")
+        typed_password = _prompt_password("use --password-env")
         deadline.restart()
     [node] = member.nodes
-    credentials = read_passwords(member, typed, deadline.remaining)
-    _, password = credentials[node.name]
+    credentials = read_passwords(member, typed_password, deadline.remaining)
+    _username, password = credentials[node.name]
     return Access(member, credentials={node.name: (username, password)}, deadline=deadline)
 
 
@@ -128,7 +129,8 @@ def _prompt_password(alternative: str) -> str:
     """Prompt for the password of --ask-pass. Without a terminal, the error advises the `alternative`."""
     try:
         # Check /dev/tty rather than stdin, because the topology may be piped to stdin.
-        os.close(os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY))
+        terminal = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY)
+        os.close(terminal)
     except OSError:
         raise usage_error("--ask-pass needs a terminal.", f"{alternative} instead") from None
     import getpass

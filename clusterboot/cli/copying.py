@@ -60,25 +60,32 @@ async def open_sides(shell: Shell, sides: Sequence[SourceAccess]) -> AsyncIterat
             for side in sides:
                 opening = open_fleet(side.access, seconds=None, on_exchange=shell.on_exchange)
                 fleets.append(await stack.enter_async_context(opening))
-            last = sides[-1].access
-            run = Session(last.topology, fleets[-1], report, last.deadline)
+            last_access = sides[-1].access
+            run_session = Session(last_access.topology, fleets[-1], report, last_access.deadline)
             sessions = []
-            roles = ["source"] if len(sides) == 1 else ["source", "target"]
+            has_only_source = len(sides) == 1
+            roles = ["source"] if has_only_source else ["source", "target"]
             for side, fleet, role in zip(sides, fleets, roles, strict=True):
                 session = WatchedSession(
-                    run, side.name, side.access.topology, fleet, has_file=side.has_file, login=side.login
+                    run_session,
+                    side.name,
+                    side.access.topology,
+                    fleet,
+                    has_file=side.has_file,
+                    login=side.login,
                 )
                 session.side = role
                 session.warn(side.access.warnings)
                 sessions.append(session)
-            yield OpenSides(report, run, sessions)
+            yield OpenSides(report=report, run=run_session, sessions=sessions)
 
 
 def raise_file_limit() -> None:
     """Allow as many open files as possible. Each `Fleet` asks only for enough for its own connections."""
     with suppress(OSError, ValueError):
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+        new_soft_limit = hard_limit
+        resource.setrlimit(resource.RLIMIT_NOFILE, (new_soft_limit, hard_limit))
 
 
 def problem_after_writes(problem: Problem) -> Problem:
@@ -96,6 +103,7 @@ def problem_after_writes(problem: Problem) -> Problem:
 def spawned_warnings(file: Path, topology: Topology) -> Iterator[Problem]:
     """Yield a warning if the cluster was started by `up --spawn`."""
     with suppress(ClusterbootError):  # a restore does not depend on the state directory
-        if read_cluster(cluster_key(file, topology.all_nodes)):
+        spawned_cluster = read_cluster(cluster_key(file, topology.all_nodes))
+        if spawned_cluster:
             message = "'up --spawn' started this cluster, so 'down' deletes its keys, even restored ones."
             yield warning("target-spawned", message, hint=f"stop it with '{DOWN} --keep-data' to keep them")

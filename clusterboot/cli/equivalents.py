@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+# Each key in these tables lists one or more commands or options, separated by spaces.
 COMMAND_HINTS = {
     "create apply": "run 'clusterboot init HOST:PORT...' to write a topology file, then 'clusterboot up'",
     "start": "'clusterboot up --spawn' starts local servers and forms the cluster",
@@ -23,6 +24,7 @@ _SET_AUTH = (
 )
 _SET_USER = "set 'username' under 'auth' in the topology"
 # For each group of options, the hints by command. A command that is not listed has no equivalent.
+# In a hint, {} stands for the command.
 OPTION_HINTS = {
     "-p --host --port": {
         "status": "give the node as HOST:PORT, as in 'clusterboot status 127.0.0.1:7001'",
@@ -45,8 +47,9 @@ OPTION_HINTS = {
     },
     "--tls --cacert --cert --key --tls-ca --tls-cert --tls-key": {
         "init": "use --tls-ca, --tls-cert and --tls-key",
-        f"status {_CONNECT_BY_FILE}": "set 'tls' in the topology; 'clusterboot init --from HOST:PORT --tls' "
-        "writes it",
+        f"status {_CONNECT_BY_FILE}": (
+            "set 'tls' in the topology; 'clusterboot init --from HOST:PORT --tls' writes it"
+        ),
         "restore compare migrate": "set 'tls' in the topology; a source with TLS needs its own topology file",
         "run": "use --tls, which makes the certificates and passes their paths in CLUSTERBOOT_TLS_*",
     },

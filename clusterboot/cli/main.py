@@ -34,23 +34,24 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     except (typer.TyperException, UsageError) as error:
         command = _recover_command_and_options(given)
         if command == "run":
-            shell.json = False
-        hinted = error if isinstance(error, UsageError) else _with_hint(error, command, given)
-        shell.fail(command or "clusterboot", hinted.problems)
+            shell.json = False  # 'run' has no JSON output
+        our_error = error if isinstance(error, UsageError) else _with_hint(error, command, given)
+        shell.fail(command or "clusterboot", our_error.problems)
         # `run` exits with 125, as env(1) and timeout(1) do, because 2 could come from the user's command.
         status = 125 if command == "run" else Exit.USAGE
     except (typer.Abort, KeyboardInterrupt):
         flush_and_exit(Exit.SIGINT)
     except SystemExit as error:
-        if not isinstance(error.__context__, BrokenPipeError):
+        is_from_closed_pipe = isinstance(error.__context__, BrokenPipeError)
+        if not is_from_closed_pipe:
             raise  # shell completion exits this way
         status = Exit.DONE  # the reader closed the pipe, which is not an error
     except OSError as error:  # from --help and --version; `Shell.run_command` handles it for commands
         status = shell.fail("clusterboot", output_error(error).problems)
         flush_and_exit(status)
-    if not given:
+    if not given:  # the help was shown in place of a command
         status = Exit.USAGE
-    flush_and_exit(status or Exit.DONE)
+    flush_and_exit(status or Exit.DONE)  # typer may return None on success
 
 
 def _recover_command_and_options(given: list[str]) -> str | None:
@@ -62,15 +63,17 @@ def _recover_command_and_options(given: list[str]) -> str | None:
     words = list(takewhile(lambda word: word != "--", given))
     context: Any = get_command(app).make_context(info_name=None, args=[], resilient_parsing=True)
     while words:
-        rest = ConvertingCommand.parse_args(context.command, context, words)
+        # Call the base class, because the subclasses store the words that are left instead of returning them.
+        left_over = ConvertingCommand.parse_args(context.command, context, words)
         command_is_known = context.parent is not None
-        if command_is_known or not rest:
+        if command_is_known or not left_over:
             continue
         name = words.pop(0)
         if name in COMMANDS:
             context = COMMANDS[name].make_context(name, args=[], parent=context, resilient_parsing=True)
             # Keep only its flags, so that `--timeout $UNSET -o json` does not take -o for a value again.
-            context.command.params = [param for param in context.command.params if param.default is False]
+            flags = [param for param in context.command.params if param.default is False]
+            context.command.params = flags
     cli.apply_global_options(context)
     return context.command.name if context.parent else None
 
@@ -82,40 +85,44 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
         message += "."
     word_after = dict(pairwise(given))
     # typer does not export NoSuchOption, which is the only error with `possibilities`.
-    option = error.option_name if hasattr(error, "possibilities") else None
+    unknown_option = error.option_name if hasattr(error, "possibilities") else None
     if command:
-        misplaced = _misplaced_word_error(error, option, command)
+        misplaced = _misplaced_word_error(error, unknown_option, command)
         if misplaced:
             return misplaced
-    extra = error.ctx.args if error.ctx else []
+    extra_words = error.ctx.args if error.ctx else []
     has_dashes = "--" in given
-    has_unknown_words = bool(option or extra)
-    without_dashes = command in TAKES_USER_COMMAND and has_unknown_words and not has_dashes
-    if without_dashes and command == "run":
+    has_unknown_words = bool(unknown_option or extra_words)
+    dashes_are_missing = command in TAKES_USER_COMMAND and has_unknown_words and not has_dashes
+    if dashes_are_missing and command == "run":
         return usage_error("no command was given.", "put it after '--': clusterboot run -- pytest -q")
     hint = f"run 'clusterboot {command} --help'" if command else "run 'clusterboot --help'"
-    extra_follows_ask_pass = len(extra) > 0 and extra[0] == word_after.get("--ask-pass")
-    if without_dashes:
+    ask_pass_has_value = bool(extra_words) and extra_words[0] == word_after.get("--ask-pass")
+    if dashes_are_missing:
         files = "SOURCE TARGET.yaml" if command == "migrate" else "topology.yaml"
         hint = f"put the command after '--': clusterboot {command} {files} -- COMMAND"
-        if not option:
+        if not unknown_option:
             # Do not quote the extra word: in "AUTH x", the first word is taken for the file, and x is a
             # password.
             message = "'--' is missing before the command."
-    elif extra_follows_ask_pass:
+    elif ask_pass_has_value:
         message = "--ask-pass takes no value."
         hint = "omit the password, and type it at the prompt"
-    elif command == "up" and extra:
-        has_placeholder = any("{" in word for word in extra)
+    elif command == "up" and extra_words:
+        has_placeholder = any("{" in word for word in extra_words)
         if has_dashes or has_placeholder:
             hint = "a stop command comes after the file and '--': clusterboot up FILE --rebalance -- COMMAND"
-    unknown = option or _word_in_place_of_command(error)
-    if unknown:
-        redis_cli_command = word_after.get("--cluster")
-        word = unknown if redis_cli_command is None else redis_cli_command
-        if own_way := equivalent(word, command):
-            message = f"No such option: {option}." if option else f"No such command {unknown!r}."
-            hint = own_way
+    unknown_word = unknown_option or _word_in_place_of_command(error)
+    if unknown_word:
+        redis_cli_command = word_after.get("--cluster")  # as in 'redis-cli --cluster create'
+        word = unknown_word if redis_cli_command is None else redis_cli_command
+        equivalent_hint = equivalent(word, command)
+        if equivalent_hint:
+            if unknown_option:
+                message = f"No such option: {unknown_option}."
+            else:
+                message = f"No such command {unknown_word!r}."
+            hint = equivalent_hint
     return usage_error(message, hint)
 
 
@@ -127,7 +134,8 @@ def _misplaced_word_error(error: Any, option: str | None, command: str) -> Usage
     """Return the error for one of the command's own options or arguments that comes before its name."""
     from clusterboot.cli.argument_order import is_topology
 
-    if any(option in param.opts for param in COMMANDS[command].params):
+    is_own_option = any(option in param.opts for param in COMMANDS[command].params)
+    if is_own_option:
         return usage_error(f"{option} comes before the command.", f"put it after '{command}'")
     word = _word_in_place_of_command(error)
     if word and (is_topology(Path(word)) or is_address(word)):

@@ -16,6 +16,7 @@ from clusterboot.render import explanations
 def _complete_codes(prefix: str) -> list[str]:
     """Return the codes that begin with `prefix`, for completion."""
     entries = explanations.read_entries()
+    # An entry with a `code_prefix` stands for a family of codes, and is not a code itself.
     return [entry.code for entry in entries if entry.code.startswith(prefix) and not entry.code_prefix]
 
 
@@ -42,12 +43,12 @@ def explain(
         return Exit.DONE
     code = code.strip("[]").lower()
     by_code = {entry.code: entry for entry in entries}
-    by_prefix = (entry for entry in entries if entry.code_prefix and code.startswith(entry.code_prefix))
-    entry = by_code.get(code) or next(by_prefix, None)
+    prefix_matches = (entry for entry in entries if entry.code_prefix and code.startswith(entry.code_prefix))
+    entry = by_code.get(code) or next(prefix_matches, None)
     if entry is None:
         similar = get_close_matches(code, by_code, n=1)
-        suggestion = f"; did you mean '{similar[0]}'?" if similar else "."
-        raise usage_error(f"unknown code '{code}'{suggestion}", "run 'clusterboot explain' to list all codes")
+        ending = f"; did you mean '{similar[0]}'?" if similar else "."
+        raise usage_error(f"unknown code '{code}'{ending}", "run 'clusterboot explain' to list all codes")
     shell.show(
         document=lambda: render.json.explain([entry]),
         text=lambda page: render.problems.add_explanation(page, entry),

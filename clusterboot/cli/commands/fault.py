@@ -20,7 +20,7 @@ from clusterboot.cli.process import run_async, write_stdout
 from clusterboot.cli.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, usage_error
 
-# What each verb applies to.
+# What each verb applies to, or None if it takes no subject.
 _SUBJECTS = {
     "failover": "KEY",
     "move": "KEY",
@@ -29,7 +29,7 @@ _SUBJECTS = {
     "restart": "NODE",
     "pause": "NODE",
     "resume": "NODE",
-    "heal": "",
+    "heal": None,
     "primary-of": "KEY",
 }
 
@@ -68,7 +68,7 @@ def fault(
     from clusterboot.core.results import FaultResult
     from clusterboot.testing.faults.fault import Fault, apply_fault
 
-    # A verb without a subject has its file in the subject's place.
+    # After a verb that takes no subject, `subject` holds the file, so sort the two words out by verb.
     arguments = [word for word in (subject, path) if word is not None]
     key_or_node, named_file = _subject_and_file(verb, arguments)
     if to is not None and verb not in ("move", "half-move"):
@@ -100,12 +100,15 @@ def _prints_address(verb: str, *, quiet: bool) -> bool:
 
 
 def _subject_and_file(verb: str, arguments: Sequence[str]) -> tuple[str, str | None]:
-    """Return the verb's key or node, if it takes one, and any file that is named. Raises UsageError."""
+    """Return the verb's key or node, and the file from `arguments` or the environment. Raises UsageError.
+
+    The key or node is empty if the verb takes neither.
+    """
     if verb not in _SUBJECTS:
         message = f"{mask_node(verb)} is not a fault."
         raise usage_error(message, f"start with one of {join_words(list(_SUBJECTS))}")
     kind = _SUBJECTS[verb]
-    if kind:
+    if kind is not None:
         usage = f"use: clusterboot fault {verb} {kind} [FILE]"
         # A file in the place of the key would otherwise count as a key, in whichever cluster is the default.
         if not arguments or _is_topology_file(arguments[0]):
@@ -124,4 +127,5 @@ def _subject_and_file(verb: str, arguments: Sequence[str]) -> tuple[str, str | N
 def _is_topology_file(word: str) -> bool:
     from clusterboot.cli.argument_order import is_topology
 
-    return is_topology(Path(word)) and os.path.isfile(word)  # noqa: PTH113 - Path raises for long names
+    # The word may be a long key, and `Path.is_file` raises for a name that is too long.
+    return is_topology(Path(word)) and os.path.isfile(word)  # noqa: PTH113

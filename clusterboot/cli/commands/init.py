@@ -118,21 +118,24 @@ def init(
         "--password-file": password_file is not None,
     }
     _check_options({name for name, given in is_given.items() if given})
-    stdout = str(file) == topology_file.STDIN
-    if not (stdout or force):
+    to_stdout = str(file) == topology_file.STDIN  # '-' means stdout here, because the file is written
+    if not (to_stdout or force):
         topology_file.refuse_existing(file)
-    label = "<stdout>" if stdout else str(file)
+    label = "<stdout>" if to_stdout else str(file)
     relative = partial(_relative_to, file.parent)
     auth = Auth(username, password_env=password_env, password_file=relative(password_file))
     tls_files = Tls(ca=relative(tls_ca), cert=relative(tls_cert), key=relative(tls_key))
-    uses_auth = any((username, password_env, password_file))
-    uses_tls = any((tls, tls_ca, tls_cert, tls_key))
+    uses_auth = bool(username or password_env or password_file)
+    uses_tls = bool(tls or tls_ca or tls_cert or tls_key)
     security = _Security(auth=auth if uses_auth else None, tls=tls_files if uses_tls else None)
     if source is None:
-        prefix = "--nodes: " if nodes else ""
+        option_label = "--nodes: " if nodes else ""
         named_nodes = (nodes or []) + addresses
-        text = _new_text(named_nodes, prefix, local=local or 6, replicas=replicas, security=security)
-        topology = load_generated(text, label, prefix)
+        local_count = local or 6
+        text = _new_text(
+            named_nodes, option_label, local_count=local_count, replicas=replicas, security=security
+        )
+        topology = load_generated(text, label, option=option_label)
         placement = place_nodes(topology)
         warnings = (*placement.warnings, *topology.warnings)
         if password_env is not None:
@@ -147,13 +150,13 @@ def init(
         placement = place_nodes(topology)
         warnings += topology.warnings
         next_step = "status"
-    written = None
-    if not stdout:
+    written_file = None
+    if not to_stdout:
         topology_file.write(file, text, replace=force)
-        written = str(file)
+        written_file = str(file)
     next_command = f"clusterboot {next_step} {shlex.quote(str(file))}"
     result = InitResult(
-        file=written,
+        file=written_file,
         text=text,
         topology=topology,
         placement=placement,
@@ -161,7 +164,7 @@ def init(
         warnings=warnings,
     )
     shell.warn(result.warnings)
-    if stdout and not shell.json:
+    if to_stdout and not shell.json:
         write_stdout(text)
     else:
         shell.show(
@@ -199,14 +202,14 @@ def _file_and_nodes(words: Sequence[str]) -> tuple[Path, list[str]]:
 
 def _check_options(given: Set[str]) -> None:
     """Raise UsageError for options that contradict each other."""
-    nodes = ("--from", "--nodes", "node arguments", "--local")
-    secrets = ("--ask-pass", "--password-env", "--password-file")
-    replica_counts = ("--from", "--replicas")
-    for group in (nodes, secrets, replica_counts):
+    node_sources = ("--from", "--nodes", "node arguments", "--local")
+    password_sources = ("--ask-pass", "--password-env", "--password-file")
+    replica_count_sources = ("--from", "--replicas")
+    for group in (node_sources, password_sources, replica_count_sources):
         conflicting = [name for name in group if name in given]
         if len(conflicting) > 1:
             raise usage_error(f"{join_words(conflicting)} cannot be combined.", "use only one of them")
-    if "--username" in given and given.isdisjoint(secrets):
+    if "--username" in given and given.isdisjoint(password_sources):
         raise usage_error("--username needs a password.", "add --password-env, --password-file or --ask-pass")
     if "--ask-pass" in given and "--from" not in given:
         raise usage_error("--ask-pass needs --from.", "omit --ask-pass; 'init' connects only with --from")
@@ -223,8 +226,13 @@ def _unset_password_warnings(topology: Topology) -> tuple[Problem, ...]:
     try:
         read_passwords(topology)
     except UsageError as error:
-        return tuple(problem._replace(exit=Exit.DONE) for problem in error.problems)
+        return _as_warnings(error.problems)
     return ()
+
+
+def _as_warnings(problems: Sequence[Problem]) -> tuple[Problem, ...]:
+    """Return the problems as warnings, which do not make the command fail."""
+    return tuple(problem._replace(exit=Exit.DONE) for problem in problems)
 
 
 def _one_address_error(source: str) -> UsageError:
@@ -236,11 +244,11 @@ def _one_address_error(source: str) -> UsageError:
 
 
 def _new_text(
-    addresses: list[str], prefix: str, local: int, replicas: int | None, security: _Security
+    addresses: list[str], option_label: str, local_count: int, replicas: int | None, security: _Security
 ) -> str:
-    """Return the text of a starter file. If `addresses` is empty, it lists `local` nodes on this machine.
+    """Return the text of a starter file. Without `addresses`, it lists `local_count` nodes on this machine.
 
-    `prefix` goes in front of messages about the addresses.
+    `option_label` goes in front of messages about the addresses.
     """
     from clusterboot.cli.node_arguments import parse_nodes
     from clusterboot.topology.address import split_list
@@ -250,12 +258,12 @@ def _new_text(
         entries: list[str] = []
         for text in addresses:
             entries.extend(split_list(text))
-    elif local == 1:
+    elif local_count == 1:
         entries = [f"127.0.0.1:{_LOCAL_PORT}"]
     else:
-        last_port = _LOCAL_PORT + local - 1
+        last_port = _LOCAL_PORT + local_count - 1
         entries = [f"127.0.0.1:{_LOCAL_PORT}-{last_port}"]
-    nodes = parse_nodes(entries, prefix)
+    nodes = parse_nodes(entries, option=option_label)
     # Fewer than 6 nodes get no replicas by default, because surviving the loss of a primary requires three
     # primaries, each with a replica.
     if replicas is None:
@@ -263,7 +271,9 @@ def _new_text(
     nodes_per_shard = 1 + replicas
     primaries = len(nodes) // nodes_per_shard
     spare = _spare_address(nodes)
-    return starter_yaml(entries, security.auth, security.tls, replicas, spare, primaries)
+    return starter_yaml(
+        entries, security.auth, security.tls, replicas=replicas, spare=spare, primaries=primaries
+    )
 
 
 def _spare_address(nodes: Sequence[Node]) -> Endpoint:
@@ -289,27 +299,30 @@ def _describe_cluster(
     from clusterboot.topology.writer import live_cluster_yaml, starter_yaml
 
     auth, tls = security
-    if len(parse_nodes([source], option="--from: ")) > 1:
+    source_nodes = parse_nodes([source], option="--from: ")  # a range expands to several
+    if len(source_nodes) > 1:
         raise _one_address_error(source)
     # Validate the other options by loading them as a topology file.
     seed_auth = None if options.ask_pass else auth
-    seed_topology = load_generated(starter_yaml([source], seed_auth, tls), label)
+    seed_text = starter_yaml([source], seed_auth, tls)
+    seed_topology = load_generated(seed_text, label)
     [seed] = seed_topology.nodes
     username = auth.username if auth else None
 
-    async def look(fleet: Fleet) -> tuple[Topology, tuple[Problem, ...]]:
-        answers = await discover(seed, fleet, access.deadline.remaining())
-        topology = describe_cluster(answers)
-        views = {}
-        for _endpoint, view in answers.values():
-            views[view.name] = view
-        clones = await find_clones(fleet, topology, Views(views))
-        return topology, clones
-
     with reword_for_options(_HINTS):
         access = read_node_access(seed_topology, username, options)
+
+        async def look(fleet: Fleet) -> tuple[Topology, tuple[Problem, ...]]:
+            answers = await discover(seed, fleet, access.deadline.remaining())
+            topology = describe_cluster(answers)
+            views = {}
+            for _endpoint, view in answers.values():
+                views[view.name] = view
+            clones = await find_clones(fleet, topology, Views(views))
+            return topology, clones
+
         topology, clones = run_async(access.with_fleet(look, on_exchange=on_exchange))
-    warnings = topology.warnings + tuple(clone._replace(exit=Exit.DONE) for clone in clones)
+    warnings = topology.warnings + _as_warnings(clones)
     if options.ask_pass:
         auth = Auth(username, password_env=_AUTH_VARIABLE)
         message = f"the password is not saved, so the topology reads it from the variable {_AUTH_VARIABLE}."

@@ -14,14 +14,15 @@ def ls(shell: Shell) -> Exit:
     from clusterboot.core.results import ClusterRow, LsResult, ServerRow
     from clusterboot.local.spawned import spawned_clusters
 
-    clusters, problems = spawned_clusters()
+    clusters, warnings = spawned_clusters()
     rows = []
     for cluster in clusters:
         servers = tuple(
             ServerRow(address=str(node.endpoint), pid=node.pid, running=node.running, log=str(node.log))
             for node in cluster.nodes
         )
-        version = next((node.version for node in cluster.nodes if node.version), None)
+        known_versions = (node.version for node in cluster.nodes if node.version)
+        version = next(known_versions, None)
         row = ClusterRow(
             name=cluster.name,
             file=str(cluster.file),
@@ -31,7 +32,7 @@ def ls(shell: Shell) -> Exit:
             logs=cluster.log_pattern,
         )
         rows.append(row)
-    result = LsResult(tuple(rows), warnings=problems)
+    result = LsResult(tuple(rows), warnings=warnings)
     shell.warn(result.warnings)
     shell.show(document=lambda: render.json.ls(result), text=lambda page: render.text.ls(page, result))
     return Exit.DONE

@@ -95,7 +95,7 @@ def migrate(
     from clusterboot.data.migrate import migrate as operation
 
     login = Login(username, password_env)
-    discard = existing is not None
+    discard = existing is not None  # 'discard' is the only value of --existing
     paths = [source]
     uses_target = False
     if target is not None and not undo:
@@ -120,7 +120,7 @@ def migrate(
     async def operate(
         session: Session, source_side: WatchedSession, target_side: WatchedSession | None
     ) -> MigrateResult:
-        if target_side is None:
+        if target_side is None:  # only --undo has no target
             return await operation.undo(session, source_side)
         session.warn(spawned_warnings(Path(target_side.name), session.topology))
         request = operation.MigrateRequest(
@@ -191,8 +191,8 @@ class _Run:
         self._yes = yes
         self._undo = undo
         self._ask_pass = ask_pass
-        self._source = shlex.quote(sides[0].name)
-        self._undo_line = f"clusterboot migrate {self._source}{login.flags()} --undo"
+        self._quoted_source = shlex.quote(sides[0].name)
+        self._undo_line = f"clusterboot migrate {self._quoted_source}{login.flags()} --undo"
         self._undo_line_shown = False
         self._result = MigrateResult(RestoreResult(dry_run=dry_run))
         self._report: RunReporter  # set by `work`
@@ -204,12 +204,12 @@ class _Run:
         from clusterboot.cli.copying import open_sides
         from clusterboot.data.results import MigrateResult
 
-        async with open_sides(self._shell, self._sides) as (report, session, sides):
+        async with open_sides(self._shell, self._sides) as (report, session, side_sessions):
             self._report = report
-            source = sides[0]
-            target = None if self._undo else sides[1]
+            source_side = side_sessions[0]
+            target_side = None if self._undo else side_sessions[1]
             try:
-                self._result = await operate(session, source, target)
+                self._result = await operate(session, source_side, target_side)
             except ClusterbootError as error:
                 if isinstance(error.partial_result, MigrateResult):
                     self._result = error.partial_result
@@ -225,15 +225,19 @@ class _Run:
                 note += f"To undo that:\n{words.escape(self._undo_line)}"
                 self._shell.note(note)
                 self._undo_line_shown = True
-            while not self._yes:
+            if self._yes:
+                return
+            while True:
                 lag = words.following(progress()).capitalize()
                 answer = await _ask(f"{lag}. Cut over now? [y/n, Enter to refresh] ")
                 if answer in ("y", "yes"):
                     return
-                if answer in ("n", "no", None):
+                input_has_ended = answer is None
+                if input_has_ended or answer in ("n", "no"):
                     raise OutOfTime.of("not-confirmed", "the cutover was not confirmed.")
 
     async def switch(self) -> None:
+        """Run the user's command that switches the clients, if one was given."""
         import asyncio
 
         from clusterboot.resize.user_command import run_command
@@ -271,13 +275,13 @@ class _Run:
 
     def fail(self, error: ClusterbootError, source: Path, target: Path | None) -> Exit:
         """Print why the run has failed, with the state of the source and the next step."""
-        first, *others = [self._reworded(problem) for problem in error.problems]
+        reworded = [self._reworded(problem) for problem in error.problems]
+        first, *others = reworded
         problems = (self._with_next_step(first, error), *others)
         fenced = self._result.fenced or any(problem.kind is Kind.FENCED for problem in problems)
         target_name = str(target) if target else None
-        document = render.json.migrate(
-            self._result._replace(fenced=fenced), str(source), target_name, problems
-        )
+        result = self._result._replace(fenced=fenced)
+        document = render.json.migrate(result, str(source), target_name, problems)
         return self._shell.fail("migrate", problems, document)
 
     def _with_next_step(self, problem: Problem, error: ClusterbootError) -> Problem:
@@ -300,11 +304,12 @@ class _Run:
             self._shell.note("The source is not fenced. The target has an incomplete copy.")
         if problem.kind is Kind.NEEDS_RESTORE:
             return problem
-        line = _rerun_line(sys.argv[1:], error)
+        rerun = _rerun_line(sys.argv[1:], error)
         if problem.exit in SIGNAL_EXITS or not problem.advice:
-            return problem.with_hint("start over with:", extra_lines=(line,))
-        lines = (*problem.extra_lines, *problem.unmentioned_commands, line)
-        if problem.source == self._sides[0].name:
+            return problem.with_hint("start over with:", extra_lines=(rerun,))
+        lines = (*problem.extra_lines, *problem.unmentioned_commands, rerun)
+        is_about_source = problem.source == self._sides[0].name
+        if is_about_source:
             problem = problem.with_remarks(CHECK_SOURCE)
         return problem.with_remarks("then start over with:")._replace(extra_lines=lines)
 
@@ -321,16 +326,16 @@ class _Run:
         return problem_after_writes(problem) if self._shell.changed else problem
 
     def _restore_lines(self, options: Sequence[str]) -> tuple[str, ...]:
-        target = shlex.quote(self._sides[-1].name)
+        target_words = shlex.quote(self._sides[-1].name)
         if self._ask_pass:
-            target += " --ask-pass"
-        restore = f"clusterboot restore {self._source} {target}{self._login.flags()}"
-        line = " ".join((restore, *options))
+            target_words += " --ask-pass"
+        without_options = f"clusterboot restore {self._quoted_source} {target_words}{self._login.flags()}"
+        restore = " ".join((without_options, *options))
         if not self._shell.changed:
-            return (line,)
+            return (restore,)
         # The incomplete copy has keys that the source has deleted since.
-        flush = f"clusterboot call {target} --primaries -- FLUSHALL  # deletes the incomplete copy"
-        return (flush, line)
+        flush = f"clusterboot call {target_words} --primaries -- FLUSHALL  # deletes the incomplete copy"
+        return (flush, restore)
 
 
 def _with_saving_hint(problem: Problem) -> Problem:
@@ -349,12 +354,12 @@ def _fenced_hint(result: MigrateResult) -> str:
 
 
 def _rerun_line(arguments: Sequence[str], error: ClusterbootError) -> str:
-    """Return the command line that starts over, with the keys that this run has left on the target."""
-    end = arguments.index("--") if "--" in arguments else len(arguments)
-    own = without_option(arguments[:end], "--existing")
+    """Return the command line that starts over, and discards the keys that this run left on the target."""
+    end_of_options = arguments.index("--") if "--" in arguments else len(arguments)
+    own_words = without_option(arguments[:end_of_options], "--existing")
     if isinstance(error, OutOfTime):
-        own = without_option(own, "--timeout")
-    return shlex.join(["clusterboot", *own, "--existing", "discard", *arguments[end:]])
+        own_words = without_option(own_words, "--timeout")
+    return shlex.join(["clusterboot", *own_words, "--existing", "discard", *arguments[end_of_options:]])
 
 
 async def _ask(question: str) -> str | None:
@@ -364,16 +369,17 @@ async def _ask(question: str) -> str | None:
     with guard_stderr():
         print(question, end="", file=sys.stderr, flush=True)
     loop = asyncio.get_running_loop()
-    typed = asyncio.Event()
+    stdin_descriptor = 0
+    readable = asyncio.Event()
     line = b""
-    loop.add_reader(0, typed.set)
+    loop.add_reader(stdin_descriptor, readable.set)
     try:
-        await typed.wait()
+        await readable.wait()
         with guard_stderr():  # the terminal may be gone
-            line = os.read(0, 4096)
+            line = os.read(stdin_descriptor, 4096)
     finally:
-        loop.remove_reader(0)
-        if not line.endswith(b"\n"):
+        loop.remove_reader(stdin_descriptor)
+        if not line.endswith(b"\n"):  # Enter was not pressed, so the cursor is still on the question's line
             with guard_stderr():
                 print(file=sys.stderr)
     if not line:

@@ -32,7 +32,8 @@ def plan(
     from clusterboot.disk.topology_file import display_name
 
     file = path or default_file()
-    if form in ("table", "commands", "mermaid"):
+    wants_text = form in ("table", "commands", "mermaid")
+    if wants_text:  # --format overrides a JSON default from the environment
         shell.ignore_env_default("output")
     if shell.json or form == "json":
         shell.json = True
@@ -43,7 +44,8 @@ def plan(
         write_stdout(render.script.script(result.topology, result.plan, display_name(file)))
     elif form == "mermaid":
         diagram = render.github.plan_diagram(result)
-        if limits := render.github.required_limits(diagram):
+        limits = render.github.required_limits(diagram)  # None if the defaults are enough
+        if limits:
             message = "this diagram exceeds Mermaid's default size limits, so GitHub will not display it."
             draw = "mmdc --configFile limits.json --input plan.mmd"
             hint = f"save it as plan.mmd and {limits} as limits.json, then run '{draw}'"
@@ -51,7 +53,7 @@ def plan(
         write_stdout(diagram)
     else:
         shell.show(
-            document=lambda: render.json.validate(result, "plan"),
+            document=lambda: render.json.validate(result, command="plan"),
             text=lambda page: render.plan_text.plan(page, result),
         )
     return Exit.DONE

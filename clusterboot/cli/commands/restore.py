@@ -114,12 +114,21 @@ def restore(
     login = Login(username, password_env)
     selection = parse_selection(database, match)
     options = ConnectOptions(timeout, ask_pass)
-    arguments = _Arguments(sources, file, existing, server, dry_run, login, selection, options)
+    arguments = _Arguments(
+        sources=sources,
+        file=file,
+        existing=existing,
+        server=server,
+        dry_run=dry_run,
+        login=login,
+        selection=selection,
+        options=options,
+    )
     check_restore_order(sources, file, arguments.flags())
     check_arguments(sources, file, login)
     shown_sources = join_few([display_name(source) for source in sources])
     direction = f"{selection.describe(shown_sources)} into {display_name(file)}"
-    names = [str(source) for source in sources]
+    source_names = [str(source) for source in sources]
     resume = _resume_command(sys.argv[1:], existing)
     try:
         result = _run(shell, arguments, resume)
@@ -128,7 +137,8 @@ def restore(
         outcome = so_far if isinstance(so_far, RestoreResult) else RestoreResult(dry_run=dry_run)
         # Drop --timeout: the next run starts at the first key again, so it would time out too.
         if isinstance(error, OutOfTime):
-            resume = _resume_command(without_option(sys.argv[1:], "--timeout"), existing)
+            without_timeout = without_option(sys.argv[1:], "--timeout")
+            resume = _resume_command(without_timeout, existing)
         if shell.changed:
             problems = _with_resume_command(error.problems, resume)
         else:
@@ -136,10 +146,10 @@ def restore(
         wrote_keys = shell.changed and outcome.keys > 0
         if wrote_keys and not shell.json:
             shell.note(f"at least {words.large_count(outcome.keys, 'key')} restored so far")
-        document = render.json.restore(outcome, names, str(file), problems)
+        document = render.json.restore(outcome, source_names, str(file), problems)
         return shell.fail("restore", problems, document)
     shell.show(
-        document=lambda: render.json.restore(result, names, str(file)),
+        document=lambda: render.json.restore(result, source_names, str(file)),
         text=lambda page: render.transfers.restore(page, result, direction),
     )
     return Exit.DONE
@@ -156,8 +166,9 @@ def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
 
     file = arguments.file
     options = arguments.options
-    live = list(live_sources(arguments.sources, options, arguments.login))
-    access = load_access(file, options)  # read last, so that hints name this file and its deadline applies
+    live_sides = list(live_sources(arguments.sources, options, arguments.login))
+    # Read the target after the sources, so that hints name its file and its deadline applies.
+    access = load_access(file, options)
     if options.timeout is None:
         limit_only_stalls(access.deadline)
     topology = access.topology
@@ -173,10 +184,10 @@ def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
     else:
         binaries = installed_servers(topology.servers.command, option="--server PATH")
     console = shell.console(stderr=True)
-    if live:
+    if live_sides:
         raise_file_limit()
 
-    def on_first_write() -> None:
+    def before_write() -> None:
         shell.changed = True
         line = f"If this run is killed, {RESUME_HINT}\n{words.escape(resume)}"
         if not shell.quiet:
@@ -193,7 +204,7 @@ def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
                 session.warn((*access.warnings, *spawned_warnings(file, topology)))
                 session.warn(_origin_warnings(file, topology))
                 live_sessions = []
-                for source in live:
+                for source in live_sides:
                     opening = open_fleet(source.access, seconds=None, on_exchange=shell.on_exchange)
                     source_fleet = await stack.enter_async_context(opening)
                     live_session = LiveSession(
@@ -212,7 +223,7 @@ def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
                     binaries=binaries,
                     existing=arguments.existing,
                     dry_run=arguments.dry_run,
-                    before_write=on_first_write,
+                    before_write=before_write,
                     on_exchange=shell.on_exchange,
                     command_with=partial(_command_with, sys.argv[1:]),
                 )
@@ -223,19 +234,20 @@ def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
 
 def _with_direction(problems: Sequence[Problem], direction: str) -> tuple[Problem, ...]:
     """Return the problems, with the source and the target named in the first refusal."""
-    named = list(problems)
+    reworded = list(problems)
     for index, problem in enumerate(problems):
         if problem.exit is Exit.REFUSED:
-            named[index] = problem._replace(message=f"cannot restore {direction}: {problem.message}")
+            reworded[index] = problem._replace(message=f"cannot restore {direction}: {problem.message}")
             break
-    return tuple(named)
+    return tuple(reworded)
 
 
 def _with_resume_command(problems: Sequence[Problem], resume: str) -> tuple[Problem, ...]:
     """Return why a run failed after its first write, with the command that resumes it."""
     from clusterboot.cli.copying import problem_after_writes
 
-    first, *others = [problem_after_writes(problem) for problem in problems]
+    reworded = [problem_after_writes(problem) for problem in problems]
+    first, *others = reworded
     commands = first.commands
     # A problem may list the commands that change a setting, followed by the lines that set it back.
     fix = first.extra_lines[: len(commands)]
@@ -243,7 +255,8 @@ def _with_resume_command(problems: Sequence[Problem], resume: str) -> tuple[Prob
     lists_commands_first = len(commands) > 0 and fix == commands
     if lists_commands_first:  # a temporary setting has to last until the resumed run is over
         first = first._replace(extra_lines=(*fix, resume, *undo))
-    first = first.with_resume_command(resume)._replace(commands=(*commands, resume))
+    first = first.with_resume_command(resume)
+    first = first._replace(commands=(*commands, resume))
     return (first, *others)
 
 
@@ -258,8 +271,9 @@ def _resume_command(arguments: Sequence[str], existing: OnExisting | None) -> st
 
 
 def _command_with(arguments: Sequence[str], *options: str) -> str:
-    index = arguments.index("--") if "--" in arguments else len(arguments)
-    return shlex.join(["clusterboot", *arguments[:index], *options, *arguments[index:]])
+    """Return the command line for `arguments`, with `options` added before any '--'."""
+    end_of_options = arguments.index("--") if "--" in arguments else len(arguments)
+    return shlex.join(["clusterboot", *arguments[:end_of_options], *options, *arguments[end_of_options:]])
 
 
 def _origin_warnings(file: Path, topology: Topology) -> Iterator[Problem]:

@@ -74,16 +74,18 @@ def roll(
     if not user_command:
         example = "clusterboot roll FILE -- ssh {host} sudo systemctl restart redis"
         raise usage_error("no command was given.", f"put it after '--': {example}")
-    since_seconds = None if since is None else _parse_time(since)
+    since_timestamp = None if since is None else _parse_time(since)
     commands_for = partial(_restart_commands, user_command, nodes or ())
+    # Building the commands also checks them, so do it once before the password prompt.
     access = load_access(file, ConnectOptions(timeout, ask_pass), check=commands_for)
     topology = access.topology
     deadline = access.deadline
     commands = commands_for(topology)
+    chosen_names = tuple(commands) if nodes else ()  # empty without --node, which means all nodes
     note_default_file(shell.note, file, topology)
     # The limit applies to each wait without progress. The user's command has no limit.
     limit_each_write(deadline)
-    first_run_start = time.time() if since_seconds is None else since_seconds
+    first_run_start = time.time() if since_timestamp is None else since_timestamp
     restarter = _Restarter(shell, user_command, since=first_run_start)
 
     async def work() -> tuple[RollResult, list[Problem]]:
@@ -100,8 +102,8 @@ def roll(
                     restart=restarter.restart,
                     seconds=deadline.seconds,
                     time=time.time,
-                    since=since_seconds,
-                    nodes=tuple(commands) if nodes else (),
+                    since=since_timestamp,
+                    nodes=chosen_names,
                     dry_run=dry_run,
                     helper=helper,
                     save_value=KeptValues().save,
@@ -111,10 +113,10 @@ def roll(
                 return result, report.warnings
 
     try:
-        result, printed = run_async(work())
+        result, printed_warnings = run_async(work())
     except ClusterbootError as error:
         return _fail(shell, error, restarter)
-    shell.warn([problem for problem in result.warnings if problem not in printed])
+    shell.warn([problem for problem in result.warnings if problem not in printed_warnings])
     shell.show(
         document=lambda: render.json.roll(result), text=lambda page: render.text.roll(page, result, commands)
     )
@@ -127,17 +129,19 @@ def _restart_commands(command: Sequence[str], nodes: Sequence[str], topology: To
     from clusterboot.local.guardian_client import find_command
     from clusterboot.resize.user_command import check_placeholders, fill_placeholders
 
-    names = chosen_nodes(nodes, topology._replace(retire=()))
-    argv = {node.name: fill_placeholders(command, node) for node in topology.nodes}
-    lines = {name: shlex.join(argv[name]) for name in names}
+    without_retiring = topology._replace(retire=())  # so that --node cannot name a retiring node
+    names = chosen_nodes(nodes, without_retiring)
+    argv_by_name = {node.name: fill_placeholders(command, node) for node in topology.nodes}
+    lines = {name: shlex.join(argv_by_name[name]) for name in names}
     has_duplicates = len(set(lines.values())) < len(lines)
     if has_duplicates:
         # Check only now, because a word in braces may belong to a working command, as in xargs -I{PORT}.
         check_placeholders(command)
         hint = "identify the node in the command with {name}, or with both {host} and {port}"
         raise usage_error("the command is the same for several nodes.", hint)
-    first_command = argv[names[0]]
-    find_command(first_command[0])  # raises if it cannot be run
+    first_argv = argv_by_name[names[0]]
+    program = first_argv[0]
+    find_command(program)  # raises if it cannot be run
     return lines
 
 

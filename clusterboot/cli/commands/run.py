@@ -75,21 +75,23 @@ def run(
 
     shell.ignore_env_default("output")
     if shell.json:
-        shell.json = False
-        refused = usage_error("'run' has no JSON output because your command uses stdout.", "use --info FILE")
-        shell.fail("run", refused.problems)
+        shell.json = False  # so that this error is printed as text too
+        error = usage_error("'run' has no JSON output because your command uses stdout.", "use --info FILE")
+        shell.fail("run", error.problems)
         return EXIT_FAILED
     # Read this before clusterboot installs its own handlers.
-    ignored = guardian_client.ignored_signals()
+    ignored_signals = guardian_client.ignored_signals()
 
     def new_cluster() -> ThrowawayCluster:
         """Return the cluster that the options describe, without starting it. Raises UsageError."""
-        topology = _cluster_shape(file, primaries, replicas, timeout)
+        topology = _cluster_shape(file, primaries=primaries, replicas=replicas, timeout=timeout)
         # A module's path is relative to the topology file, or with --set to the working directory.
         file_directories = [file.parent] if file else []
-        in_file = with_module_paths(topology.servers.config, file_directories)
-        merged = server_settings(in_file, parse_settings(settings or ()))
-        config = with_module_paths(merged, [Path()])
+        file_settings = with_module_paths(topology.servers.config, file_directories)
+        overrides = parse_settings(settings or ())
+        merged = server_settings(file_settings, overrides)
+        working_directory = Path()
+        config = with_module_paths(merged, [working_directory])
         binary = find_server(server or topology.servers.command, option="--server PATH")
         return ThrowawayCluster(
             topology, binary, settings=config, tls=tls, auth=auth, first_port=port, runs_command=True
@@ -100,12 +102,13 @@ def run(
             raise usage_error("no command was given.", "put it after '--': clusterboot run -- pytest -q")
         guardian_client.find_command(user_command[0])  # raises if it cannot be run
         cluster = new_cluster()
-        one_second_per_node = len(cluster.topology.nodes)
-        seconds = timeout or max(60.0, one_second_per_node)
+        node_count = len(cluster.topology.nodes)
+        default_seconds = max(60.0, node_count)  # a second per node, but at least a minute
+        seconds = timeout or default_seconds
         set_output_timeout(Deadline(seconds).remaining)
         with cluster:
-            _note_ignored(shell, cluster)
-            status = EXIT_FAILED
+            _note_ignored_security(shell, cluster)
+            status = EXIT_FAILED  # so that an exception keeps the logs too
             try:
                 result = _form(cluster, seconds, shell.on_exchange)
                 set_output_timeout(None)
@@ -113,13 +116,16 @@ def run(
                     _write_info(info, result, cluster)
                 env = {**os.environ, **cluster.environment}
                 check_interrupted()
-                status = guardian_client.execute(user_command, env, cluster.guardian, ignored)
+                status = guardian_client.execute(user_command, env, cluster.guardian, ignored_signals)
             finally:
                 if status != 0 and keep_logs is not None:
                     _keep_logs(cluster, keep_logs)
             return status
 
-    return shell.run_command("run", lambda: _report_start_failure(shell, work), error_status=EXIT_FAILED)
+    def work_and_report() -> int:
+        return _report_start_failure(shell, work)
+
+    return shell.run_command("run", work_and_report, error_status=EXIT_FAILED)
 
 
 def _cluster_shape(
@@ -136,11 +142,11 @@ def _cluster_shape(
     if primaries is not None or replicas is not None:
         message = "the topology file determines the number of nodes."
         raise usage_error(message, "omit --primaries and --replicas")
-    topology, _ = read_with_deadline(file, ConnectOptions(timeout))
+    topology, _deadline = read_with_deadline(file, ConnectOptions(timeout))
     return topology
 
 
-def _note_ignored(shell: Shell, cluster: ThrowawayCluster) -> None:
+def _note_ignored_security(shell: Shell, cluster: ThrowawayCluster) -> None:
     """Tell the user if the cluster lacks the TLS or the password that the topology file has."""
     ignored = []
     if cluster.topology.tls and not cluster.tls:
@@ -164,14 +170,15 @@ def _report_start_failure(shell: Shell, work: Callable[[], int]) -> int:
     except Interrupted as stopped:
         first = stopped.problems[0]
         message = f"stopped by {first.exit.name} before the command started; all servers have been stopped."
-        raise Interrupted(first._replace(message=message).with_hint(None)) from stopped
+        without_hint = first._replace(message=message).with_hint(None)
+        raise Interrupted(without_hint) from stopped
 
 
-def _form(cluster: ThrowawayCluster, timeout: float, on_exchange: OnExchange | None) -> UpResult:
+def _form(cluster: ThrowawayCluster, seconds: float, on_exchange: OnExchange | None) -> UpResult:
     """Form the cluster. On timeout, replace the hint to rerun `up`, because the servers will be gone."""
-    cluster.wait(timeout)
+    cluster.wait(seconds)
     try:
-        return run_async(cluster.form(timeout, on_exchange))
+        return run_async(cluster.form(seconds, on_exchange))
     except OutOfTime as error:
         first, *reasons = error.problems
         raise OutOfTime(first.with_hint("allow more time with --timeout"), *reasons) from error
@@ -193,7 +200,8 @@ def _write_info(file: Path, result: UpResult, cluster: ThrowawayCluster) -> None
     document = {"schema": render.json.SCHEMA_VERSION, "url": cluster.url, "nodes": nodes}
     temporary = file.with_name(f".{file.name}.{os.getpid()}")
     try:
-        temporary.touch(0o600 if cluster.password else 0o666)  # the URL contains the password
+        mode = 0o600 if cluster.password else 0o666  # the URL contains the password
+        temporary.touch(mode)
         temporary.write_text(render.json.dumps(document) + "\n")
         temporary.replace(file)
     except OSError as error:

@@ -102,8 +102,10 @@ def status(
     # --watch shows the warnings about the application only in JSON, so skip their queries otherwise.
     reader = StatusReader(access, for_clients=shell.json or not watch, on_exchange=shell.on_exchange)
     if watch:
-        return _watch(shell, _look_forever(shell, reader, options), interval or WATCH_INTERVAL)
-    result = process.run_async(_look_once(shell, reader, seconds=access.deadline.remaining(), wait=wait))
+        results = _look_forever(shell, reader, options)
+        return _watch(shell, results, interval or WATCH_INTERVAL)
+    seconds = access.deadline.remaining()
+    result = process.run_async(_look_once(shell, reader, seconds=seconds, wait=wait))
     exit_status = _print_result(shell, result, strict=strict)
     if by_address and words.placeholder_was_shown():
         flags = login.flags()
@@ -124,19 +126,20 @@ def _print_standalone(shell: Shell, result: StandaloneResult) -> Exit:
 
 def _print_result(shell: Shell, result: StatusResult, *, strict: bool) -> Exit:
     """Print one look, and return the exit status. With `strict`, warnings count for it."""
-    counted = []
+    counted_warnings = []
     if strict:
+        # Neither a check that was not permitted nor a note shows that anything is wrong with the cluster.
         findings = (problem for problem in result.warnings if problem.kind is not Kind.NOT_PERMITTED)
-        counted = [problem for problem in findings if not words.is_note(problem)]
+        counted_warnings = [problem for problem in findings if not words.is_note(problem)]
     exit_status = result.exit
-    if counted and exit_status is Exit.DONE:
+    if counted_warnings and exit_status is Exit.DONE:
         exit_status = Exit.MISSING
     shell.warn(result.warnings)
     shell.show(
         document=lambda: render.json.status(result, exit_status),
         text=lambda page: render.text.status(page, result),
     )
-    shell.print_reasons(result.verdict.reasons, counted)
+    shell.print_reasons(result.verdict.reasons, warnings=counted_warnings)
     return exit_status
 
 
@@ -162,10 +165,11 @@ async def _look_forever(
         # A `Fleet` has one deadline for everything it does, so each poll needs a new one.
         while True:
             yield await _look_once(shell, reader, options.timeout)
-    seconds = options.limits.seconds_for(reader.access.topology)
-    async with open_fleet(reader.access, seconds=None, on_exchange=shell.on_exchange) as fleet:
-        while True:
-            yield await reader.look(fleet, seconds)
+    else:
+        seconds_per_look = options.limits.seconds_for(reader.access.topology)
+        async with open_fleet(reader.access, seconds=None, on_exchange=shell.on_exchange) as fleet:
+            while True:
+                yield await reader.look(fleet, seconds_per_look)
 
 
 def _print_json_line(result: StatusResult) -> None:
@@ -177,13 +181,14 @@ def _watch(shell: Shell, results: AsyncGenerator[StatusResult, None], interval: 
     """Show each result until a signal arrives or stdout's reader is gone."""
 
     async def show_all() -> None:
+        # Entering either context gives the function that shows one result.
         screen = nullcontext(_print_json_line) if shell.json else render.live.watch(shell.console(), interval)
         async with aclosing(results):
             with process.guard_stdout(), screen as show:
                 async for result in results:
                     show(result)
-                    reader_has_left = await _reader_leaves_within(interval)
-                    if reader_has_left:
+                    stdout_is_closed = await _stdout_closes_within(interval)
+                    if stdout_is_closed:
                         return
 
     process.set_output_timeout(None)
@@ -194,7 +199,7 @@ def _watch(shell: Shell, results: AsyncGenerator[StatusResult, None], interval: 
     return Exit.DONE
 
 
-async def _reader_leaves_within(seconds: float) -> bool:
+async def _stdout_closes_within(seconds: float) -> bool:
     """Wait for `seconds`, but return True early if stdout's reader goes away."""
     import asyncio
 
@@ -231,26 +236,28 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
     auth = None if login.password_env is None else Auth(password_env=login.password_env)
     seed_topology = Topology(nodes=(seed._replace(auth=auth),))
 
-    async def look(fleet: Fleet) -> Answers:
-        return await discover(seed, fleet, member.deadline.remaining(), wait=options.wait)
+    async def look(access: Access, fleet: Fleet) -> Answers:
+        return await discover(seed, fleet, access.deadline.remaining(), wait=options.wait)
 
     try:
         with reword_for_options(_HINTS):
-            member = read_node_access(seed_topology, login.username, options)
-            answers = process.run_async(member.with_fleet(look, on_exchange=shell.on_exchange))
+            seed_access = read_node_access(seed_topology, login.username, options)
+            look_from_seed = partial(look, seed_access)
+            answers = process.run_async(seed_access.with_fleet(look_from_seed, on_exchange=shell.on_exchange))
     except NodeFailed as error:
         problem = error.problems[0]
         is_standalone = problem.cause is Cause.CLUSTER_DISABLED or problem.kind is Kind.FENCED
         if not is_standalone:
             raise
         # A topology file without a password cannot have a username either.
-        flags = login.flags() if login.password_env else ""
-        examine_seed = partial(examine_server, seed_topology, login=flags, ask_pass=options.ask_pass)
-        return process.run_async(member.with_fleet(examine_seed, on_exchange=shell.on_exchange))
+        login_flags = login.flags() if login.password_env else ""
+        examine_seed = partial(examine_server, seed_topology, login=login_flags, ask_pass=options.ask_pass)
+        return process.run_async(seed_access.with_fleet(examine_seed, on_exchange=shell.on_exchange))
     # Build the topology that 'init --from' would write, so that the usual topology rules apply and hints can
     # name the password variable.
     auth_in_file = auth._replace(username=login.username) if auth else None
     text = live_cluster_yaml(describe_cluster(answers), source, auth_in_file)
     topology = load_generated(text, source)
-    credentials = {node.name: member.credentials[seed.name] for node in topology.all_nodes}
-    return Access(topology, credentials, member.deadline)
+    # The seed's login is the only one known, so use it for every node.
+    credentials = {node.name: seed_access.credentials[seed.name] for node in topology.all_nodes}
+    return Access(topology, credentials, seed_access.deadline)

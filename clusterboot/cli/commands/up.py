@@ -106,7 +106,12 @@ def up(
     if exit_code and not dry_run:
         raise usage_error("--exit-code needs --dry-run.", "add --dry-run, or omit --exit-code")
     _check_options(
-        lost_nodes, user_command, spawn=spawn, dry_run=dry_run, rebalance=rebalance, meet_only=meet_only
+        lost_nodes=lost_nodes,
+        stop_command=user_command,
+        spawn=spawn,
+        dry_run=dry_run,
+        rebalance=rebalance,
+        meet_only=meet_only,
     )
     options = ConnectOptions(timeout, ask_pass, wait)
     check = partial(_check_rebalance, user_command) if rebalance else None
@@ -115,7 +120,7 @@ def up(
     if rebalance:
         note_default_file(shell.note, file, access.topology)
     job = new_job(access, options.limits, rebalance=rebalance, dry_run=dry_run)
-    if not access.deadline.bounded:
+    if not access.deadline.bounded:  # `new_job` lifts the total limit for --rebalance without --timeout
         limit_each_write(access.deadline)
     spawned = None
     if spawn:
@@ -137,14 +142,15 @@ def up(
         if stop:
             error.problems = tuple(_with_stop_reminder(problem) for problem in error.problems)
         return _fail(shell, error, spawned)
-    result = result._replace(started=len(spawned.names) if spawned else 0)
+    started_count = len(spawned.names) if spawned else 0
+    result = result._replace(started=started_count)
     status = Exit.MISSING if exit_code and result.had_work else Exit.DONE
     _print_result(shell, result, access, status)
     return status
 
 
 def _check_options(
-    take_over: Sized, stop_command: Sized, *, spawn: bool, dry_run: bool, rebalance: bool, meet_only: bool
+    lost_nodes: Sized, stop_command: Sized, *, spawn: bool, dry_run: bool, rebalance: bool, meet_only: bool
 ) -> None:
     """Raise UsageError for options that conflict or that need another option."""
     if spawn and dry_run:
@@ -154,7 +160,7 @@ def _check_options(
         message = "--rebalance moves slots, so it cannot be combined with --meet-only, "
         message += "which only joins nodes."
         raise usage_error(message, "use only one of them")
-    if take_over and not rebalance:
+    if lost_nodes and not rebalance:
         raise usage_error("--take-over needs --rebalance.", "add --rebalance, or omit --take-over")
     if stop_command and not rebalance:
         message = "the command after '--' stops retired servers, so it needs --rebalance."
@@ -175,15 +181,16 @@ def _check_stop_command(command: Sequence[str], topology: Topology) -> None:
     from clusterboot.local.guardian_client import find_command
     from clusterboot.resize.user_command import check_placeholders, fill_placeholders
 
-    check_placeholders(command, ("host", "port", "name"))
+    check_placeholders(command, fields=("host", "port", "name"))
     retiring = addressed_entries(topology)
-    argv = partial(fill_placeholders, command)
+    argv_for = partial(fill_placeholders, command)
     # The program must exist even if no node is retiring, so any node stands in then.
     samples = retiring or [topology.nodes[0]]
     for node in samples:
-        program = argv(node)[0]
+        program = argv_for(node)[0]
         find_command(program)  # raises if it cannot be run
-    raise_problems(shared_command_refusals(argv, retiring, topology.nodes))
+    refusals = shared_command_refusals(argv_for, retiring=retiring, staying=topology.nodes)
+    raise_problems(refusals)  # returns if there are none
 
 
 def _stop_command(command: Sequence[str], access: Access) -> StopCommand:
@@ -191,8 +198,12 @@ def _stop_command(command: Sequence[str], access: Access) -> StopCommand:
     from clusterboot.resize.user_command import fill_placeholders, run_command
 
     passwords = access.passwords
-    argv = partial(fill_placeholders, command)
-    return StopCommand(argv, shown=lambda node: mask_command(argv(node), passwords), run=run_command)
+    argv_for = partial(fill_placeholders, command)
+    return StopCommand(
+        argv=argv_for,
+        shown=lambda node: mask_command(argv_for(node), passwords),
+        run=run_command,
+    )
 
 
 def _start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
@@ -206,16 +217,16 @@ def _start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
         message = "no node in this topology has a loopback address, so there is nothing to spawn."
         raise usage_error(message, "omit --spawn and start the servers yourself")
 
-    def check(empty: Sequence[Server], restarted: Sequence[str]) -> None:
+    def check_replacements(empty_servers: Sequence[Server], restarted: Sequence[str]) -> None:
         """Raise Refused if an empty server would replace a primary that other nodes still know."""
         from clusterboot.core.observe.look import look_at
         from clusterboot.core.safety.unlisted_nodes import replacement_refusals
 
-        endpoints = {server.name: server.endpoint for server in empty}
+        endpoints = {server.name: server.endpoint for server in empty_servers}
         others = [node.name for node in topology.nodes if node.name not in endpoints]
         if others and endpoints:
-            looking = access.with_fleet(lambda fleet: look_at(fleet, others), on_exchange=shell.on_exchange)
-            look = run_async(looking)
+            look_at_others = partial(look_at, names=others)
+            look = run_async(access.with_fleet(look_at_others, on_exchange=shell.on_exchange))
             problems = list(replacement_refusals(endpoints, look.views, restarted))
             if problems:
                 raise Refused(*problems)
@@ -232,13 +243,15 @@ def _start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
         _username, password = credential
         if password is not None:
             passwords[name] = password
-    result = spawn(topology, file=file, timeout=deadline.remaining(), passwords=passwords, check=check)
+    result = spawn(
+        topology, file=file, timeout=deadline.remaining(), passwords=passwords, check=check_replacements
+    )
     if result.certificates:
         created = join_words([str(certificate) for certificate in result.certificates])
         shell.note(words.sanitize(f"created {created}", words.MAX_MESSAGE))
     if result.names:
-        keys = " with the saved keys" if result.keys_loaded else ""
-        shell.note(f"started {count_of(len(result.names), 'local server')}{keys}: {result.server}")
+        with_keys = " with the saved keys" if result.keys_loaded else ""
+        shell.note(f"started {count_of(len(result.names), 'local server')}{with_keys}: {result.server}")
     return result
 
 
@@ -255,12 +268,14 @@ def _open_screen(shell: Shell, *, live: bool) -> AbstractContextManager[Reporter
     # A live screen would overwrite the lines of --verbose, and the output and prompts of a stop command.
     append_only = shell.verbose or not live
 
-    def open_screen(clock: Clock) -> RunReporter:
+    def open_reporter(clock: Clock) -> RunReporter:
         console = render.page.console(stderr=True, no_color=not shell.color, append_only=append_only)
         return render.live.reporter(console, quiet=shell.quiet, groups=True, clock=clock)
 
     # Open the screen immediately if other output has to appear in order with the steps.
-    return open_screen(time.monotonic) if append_only else deferred_reporter(open_screen)
+    if append_only:
+        return open_reporter(time.monotonic)
+    return deferred_reporter(open_reporter)
 
 
 def _print_result(shell: Shell, result: UpResult, access: Access, status: Exit) -> None:
@@ -291,8 +306,9 @@ def _connect_hint(result: UpResult, credentials: Mapping[str, Credential]) -> st
         program = "valkey-cli"
     else:
         return f"clients connect to {node.address}"
-    _, password = credentials[node.name]
-    line = render.script.connect_command(program, node, result.topology.tls, password=password is not None)
+    _username, password = credentials[node.name]
+    has_password = password is not None
+    line = render.script.connect_command(program, node, result.topology.tls, password=has_password)
     return f"connect: {line}"
 
 
@@ -302,9 +318,9 @@ def _fail(shell: Shell, error: ClusterbootError, spawned: SpawnResult | None) ->
 
     if spawned and spawned.names:
         first, *others = error.problems
-        keys = " --keep-data" if spawned.data_kept else ""
-        stop = f"'{DOWN}{keys}' stops the local servers that were started"
-        error.problems = (first.with_remarks(stop), *others)
+        keep_data = " --keep-data" if spawned.data_kept else ""
+        remark = f"'{DOWN}{keep_data}' stops the local servers that were started"
+        error.problems = (first.with_remarks(remark), *others)
     problems = error.problems
     outcome = error.partial_result
     if not isinstance(outcome, UpResult):

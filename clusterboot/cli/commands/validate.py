@@ -32,24 +32,25 @@ def validate(
         document = render.json.validate_files(documents)
         shell.print_document(document)
         return Exit(document["exit"])
-    exits = []
+    failure_exits = []
     for file in files:
         try:
-            _validate(shell, file, named=True)
+            _validate(shell, file, name_in_warnings=True)
         except TopologyError as error:
-            exits.append(shell.fail("validate", error.problems))
-    return worst_exit(exits)
+            exit_status = shell.fail("validate", error.problems)
+            failure_exits.append(exit_status)
+    return worst_exit(failure_exits)  # success if there are none
 
 
-def _validate(shell: Shell, file: Path, *, named: bool = False) -> None:
-    """Check one file and print that it is valid. With `named`, each warning begins with the file name."""
+def _validate(shell: Shell, file: Path, *, name_in_warnings: bool = False) -> None:
+    """Check one file and print that it is valid. With `name_in_warnings`, warnings begin with its name."""
     from clusterboot.cli.planning import plan_fresh
     from clusterboot.disk.topology_file import display_name
 
     result = plan_fresh(file)
     name = display_name(file)
     warnings = list(result.warnings)
-    if named:
+    if name_in_warnings:
         warnings = [_with_location(problem, name) for problem in warnings]
     shell.warn(warnings)
     shell.show(
