@@ -19,7 +19,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import re
 from collections.abc import AsyncIterator, Collection, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import Literal, NamedTuple
@@ -44,7 +43,7 @@ _RETRY_SECONDS = 0.1
 _KEEP_ALIVE_SECONDS = 0.5
 
 _PREFIX = "clusterboot"
-_LIST_RUNS = FilteredCommand(("CLIENT", "LIST"), f" name={_PREFIX}:")
+_LIST_RUNS = FilteredCommand(("CLIENT", "LIST"), line_filter=f" name={_PREFIX}:")
 State = Literal["wants", "moves"]
 
 
@@ -65,10 +64,11 @@ def parse_clients(reply: str) -> tuple[Client, ...]:
     for line in reply.splitlines():
         assignments = [word for word in line.split(" ") if "=" in word]
         fields = dict(assignment.split("=", maxsplit=1) for assignment in assignments)
-        run_name = re.fullmatch(rf"{_PREFIX}:(wants|moves):(.*)", fields.get("name", ""))
-        if run_name is None:
+        name = fields.get("name", "")
+        belongs_to_run = name.startswith((f"{_PREFIX}:wants:", f"{_PREFIX}:moves:"))
+        if not belongs_to_run:
             continue
-        state, token = run_name.groups()
+        _prefix, state, token = name.split(":", maxsplit=2)
         client = Client(
             id=to_int(fields.get("id", "")),
             address=fields.get("addr", "?"),
@@ -167,7 +167,7 @@ class Lock:
         """Set the name on one node. If the ACL user cannot list connections, warn and return False."""
         for state in ("wants", "moves"):
             for attempt in range(_ATTEMPTS):
-                clients = await self._set_name(node, state)
+                clients = await self._set_name_and_list_runs(node, state)
                 if clients is None:
                     return False
                 rivals = clients_with_priority(clients, self.token, state)
@@ -186,12 +186,12 @@ class Lock:
         clients = {node: rival}
         with suppress(NodeFailed):
             connections = await _list_clients(self._fleet, self.nodes)
-            for name, client in connections:
+            for arbiter, client in connections:
                 if client.token == rival.token:
-                    clients.setdefault(name, client)
+                    clients.setdefault(arbiter, client)
         return _other_run_refusal(clients)
 
-    async def _set_name(self, node: str, state: State) -> tuple[Client, ...] | None:
+    async def _set_name_and_list_runs(self, node: str, state: State) -> tuple[Client, ...] | None:
         """Set the name on a node and return all runs' clients. If that is forbidden, warn and return None."""
         try:
             _, listed = await ask_or_raise(self._fleet, node, self._setname_command(state), _LIST_RUNS)
@@ -232,30 +232,30 @@ async def cluster_lock(
 @asynccontextmanager
 async def _keep_alive(lock: Lock) -> AsyncIterator[None]:
     """Keep the name on all nodes while the block runs, and cancel the block if another run takes over."""
-    block = asyncio.current_task()
-    lost: list[Refused] = []  # the refusals of the tasks that have noticed another run
-    assert block is not None, "this is part of a task"
+    block_task = asyncio.current_task()
+    refusals: list[Refused] = []  # from the tasks that have noticed another run
+    assert block_task is not None, "this is part of a task"
 
     async def keep_alive(node: str) -> None:
         try:
             await lock.keep_alive(node)
         except Refused as refused:
-            if not lost:  # only the first task cancels the block
-                block.cancel()
-            lost.append(refused)
+            if not refusals:  # only the first task cancels the block
+                block_task.cancel()
+            refusals.append(refused)
 
     tasks = [asyncio.ensure_future(keep_alive(node)) for node in lock.nodes]
     try:
         yield
     except BaseException as error:
-        if not lost:
+        if not refusals:
             raise
-        other_cancellations = block.uncancel()
+        other_cancellations = block_task.uncancel()
         if other_cancellations:  # a signal also arrived, so the block was canceled twice
             raise
         # Keep the block's own problems too, such as settings that it could not revert.
         own_problems = getattr(error, "problems", ())
-        raise Refused(*lost[0].problems, *own_problems) from None
+        raise Refused(*refusals[0].problems, *own_problems) from None
     finally:
         for task in tasks:
             task.cancel()
@@ -267,28 +267,28 @@ async def find_other_run(fleet: Asker, views: Views, own: Lock | None = None) ->
     While another run is active, its temporary settings and migration jobs are in use. They must not be
     cleaned up as if a killed run had left them.
     """
-    own_token = "" if own is None else own.token
-    return await _find_active_run(fleet, _arbiters(views), token=own_token)
+    own_token = "" if own is None else own.token  # no run has an empty token, so every run counts as another
+    return await _find_active_run(fleet, _arbiters(views), own_token)
 
 
-async def _find_active_run(fleet: Asker, nodes: Sequence[str], token: str) -> Problem | None:
-    """Return the refusal if any of `nodes` lists a run in state `moves` whose token is not `token`."""
+async def _find_active_run(fleet: Asker, nodes: Sequence[str], own_token: str) -> Problem | None:
+    """Return the refusal if any of `nodes` lists a run in state `moves` whose token is not `own_token`."""
     connections = await _list_clients(fleet, nodes)
-    others = [(name, client) for name, client in connections if client.token != token]
+    others = [(node, client) for node, client in connections if client.token != own_token]
     active_token = next((client.token for _, client in others if client.state == "moves"), None)
     if not active_token:
         return None
-    clients = {name: client for name, client in others if client.token == active_token}
+    clients = {node: client for node, client in others if client.token == active_token}
     return _other_run_refusal(clients)
 
 
 async def _list_clients(fleet: Asker, nodes: Sequence[str]) -> list[tuple[str, Client]]:
     """Return all runs' connections to `nodes`, each with the name of its node."""
-    replies = await asyncio.gather(*(fleet.ask(name, _LIST_RUNS) for name in nodes))
+    replies = await asyncio.gather(*(fleet.ask(node, _LIST_RUNS) for node in nodes))
     connections = []
-    for name, [reply] in zip(nodes, replies, strict=True):
+    for node, [reply] in zip(nodes, replies, strict=True):
         for client in parse_clients(as_text(reply)):
-            connections.append((name, client))
+            connections.append((node, client))
     return connections
 
 
@@ -301,17 +301,19 @@ def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
     are not retiring.
     """
     nodes = sorted(views, key=lambda name: views[name].id)
-    members = [name for name in nodes if len(views[name].peers) > 1]
+    # A node that has not joined lists only itself.
+    joined = [name for name in nodes if len(views[name].peers) > 1]
     staying = [name for name in nodes if name not in leaving]
-    chosen = {*nodes[:_ARBITER_COUNT], *members[:_ARBITER_COUNT], *staying[:_ARBITER_COUNT]}
+    chosen = {*nodes[:_ARBITER_COUNT], *joined[:_ARBITER_COUNT], *staying[:_ARBITER_COUNT]}
     return [name for name in nodes if name in chosen]
 
 
 def _other_run_refusal(clients: Mapping[str, Client]) -> Problem:
     """Return the refusal for another active run, given its connection to each node."""
     node, client = next(iter(clients.items()))
-    kill = join_words([f"'CLIENT KILL ID {rival.id}' on {name}" for name, rival in clients.items()])
-    seen = f"from {client.address} (connected to {node} for {client.age} s, idle for {client.idle} s)"
-    message = f"another 'clusterboot up --rebalance' or 'roll' is running {seen}."
-    hint = f"wait for it to finish; if its machine is gone, run {kill}"
+    kill_commands = [f"'CLIENT KILL ID {rival.id}' on {arbiter}" for arbiter, rival in clients.items()]
+    kill_phrase = join_words(kill_commands)
+    origin = f"from {client.address} (connected to {node} for {client.age} s, idle for {client.idle} s)"
+    message = f"another 'clusterboot up --rebalance' or 'roll' is running {origin}."
+    hint = f"wait for it to finish; if its machine is gone, run {kill_phrase}"
     return refusal("rebalance-running", message, node, hint=hint)

@@ -72,7 +72,8 @@ class Saver:
     async def _read_disk(self, view: View) -> Persistence:
         disk = await read_persistence(self._fleet, view)
         if view.info.get("aof_enabled") == "1" and not disk.has_aof:  # a full sync turns the AOF off
-            raise_problems([unsaved_keys.interruption_problem(view, disk.info)])
+            interruption = unsaved_keys.interruption_problem(view, disk.info)
+            raise_problems([interruption])  # does nothing for None
         return disk
 
     async def save(self, disks: Sequence[Persistence], views: Views) -> None:
@@ -85,8 +86,9 @@ class Saver:
 
         async def save_in_turn(neighbors: Sequence[Persistence]) -> None:
             # A failure stops the host's other saves. They would most likely fail too, and stop more writes.
-            primaries_first = sorted(neighbors, key=lambda disk: disk.view.me.is_replica)
-            for disk in primaries_first:
+            primaries = [disk for disk in neighbors if not disk.view.me.is_replica]
+            replicas = [disk for disk in neighbors if disk.view.me.is_replica]
+            for disk in primaries + replicas:
                 await self._catch_up(disk.view, views)
                 saved = await self._run_bgsave(disk)
                 if not saved:
@@ -101,15 +103,16 @@ class Saver:
         by_host = group_pairs((disk.view.ip, disk) for disk in disks if disk.needs_bgsave)
         saves = [save_in_turn(neighbors) for neighbors in by_host.values()]
         rewrites = [finish_aof(disk) for disk in disks if disk.has_aof]
-        failures = await asyncio.gather(*(_problems_of(work) for work in saves + rewrites))
+        jobs = [_problems_of(work) for work in saves + rewrites]
+        problems_per_job = await asyncio.gather(*jobs)
         self._report(Note(""))  # clears the last note about a save
         if rejected:
             self._warn([unsaved_keys.rejected_save_warning(rejected, self._fleet.tls)])
         problems: list[Problem] = []
-        for failure in failures:
-            problems += failure
+        for job_problems in problems_per_job:
+            problems += job_problems
         self.failed = {problem.node for problem in problems if problem.commands}
-        raise_problems(problems)
+        raise_problems(problems)  # does nothing if there are none
 
     async def _catch_up(self, view: View, views: Views) -> None:
         primary = views.primary_of(view)
@@ -130,7 +133,7 @@ class Saver:
         while True:
             # A save that is running may have begun before the keys arrived.
             await wait_for_saves(self._fleet, disk.view, self._report)
-            server, reply = await self._fleet.ask(name, ("INFO", "server"), ("BGSAVE",))
+            server_info, reply = await self._fleet.ask(name, ("INFO", "server"), ("BGSAVE",))
             if isinstance(reply, Rejected):
                 if reply.denied_or_unknown:
                     return False
@@ -146,8 +149,8 @@ class Saver:
             if fields.get("rdb_last_bgsave_status") != "ok":
                 raise NodeFailed(unsaved_keys.failed_save_problem(disk))
             # A canceled save, as after BGSAVE CANCEL, leaves both the status and the time unchanged.
-            started_usec = to_int(parse_fields(server).get("server_time_usec", ""))
-            started = started_usec // 10**6
+            started_usec = to_int(parse_fields(server_info).get("server_time_usec", ""))
+            started = started_usec // 1_000_000  # in seconds, like rdb_last_save_time
             if to_int(fields.get("rdb_last_save_time", "")) >= started:
                 return True
 

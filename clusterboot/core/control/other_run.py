@@ -35,13 +35,17 @@ def beside_other_run(warnings: Iterable[Problem]) -> Iterator[Problem]:
     """Yield the warnings that are true while another run is active, without hints that compete with it."""
     dropped = _MISLEADING | {"rebalance-running"}
     for warning in warnings:
-        # For a set of codes, `is_hidden` tells whether the warning has one of them.
-        if is_hidden(dropped, warning):
+        if _has_code_in(warning, dropped):
             continue
-        if is_hidden(_UNFINISHED, warning):
+        if _has_code_in(warning, _UNFINISHED):
             yield warning.with_hint(None)
         else:
             yield warning
+
+
+def _has_code_in(problem: Problem, codes: set[str]) -> bool:
+    # Comparing codes is left to `priority`. A set of codes hides exactly the problems that have one of them.
+    return is_hidden(codes, problem)
 
 
 async def other_run_warning(
@@ -57,12 +61,13 @@ async def other_run_warning(
         return None
     if errors:
         hint = "check that run's output before you act: it may be restarting a node or changing roles"
-    elif any(is_hidden(_MISLEADING | _UNFINISHED, problem) for problem in problems):
+    elif any(_has_code_in(problem, _MISLEADING | _UNFINISHED) for problem in problems):
         hint = "wait for it to finish"
     else:
         return None
     with suppress(NodeFailed, TimeoutError):
-        async with asyncio.timeout_at(min(until, now() + _QUERY_SECONDS)):
+        give_up_at = min(until, now() + _QUERY_SECONDS)
+        async with asyncio.timeout_at(give_up_at):
             refusal = await find_other_run(fleet, views)
             if refusal:
                 return refusal.with_hint(hint)._replace(exit=Exit.DONE)  # as a warning

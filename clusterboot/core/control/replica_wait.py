@@ -43,16 +43,16 @@ async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
     synced = (view for view in views.values() if view.me.is_replica and view.in_sync)
     replicas = [view for view in synced if view.me.primary_id == target.id]
     if not replicas:
-        return 0.0
+        return 0.0  # there is nothing to wait for
     start = now()
     fields = await read_replication(fleet, target.name)
     if fields.get("role") != "master":
-        raise role_changed_error(target.name, "a primary")
+        raise role_changed_error(target.name, role="a primary")
     primary = replace(target, info=fields)
     waits = [_wait_for_replica(fleet, primary, replica, _STALL_SECONDS) for replica in replicas]
     caught_up = await asyncio.gather(*waits)
     if not any(caught_up):  # all of them have left the shard
-        raise role_changed_error(replicas[0].name, f"a replica of {target.name}")
+        raise role_changed_error(replicas[0].name, role=f"a replica of {target.name}")
     return now() - start
 
 
@@ -77,14 +77,13 @@ async def _wait_for_replica(fleet: Asker, primary: View, replica: View, stall_se
         if offset >= written:
             return True
         if offset == _NOT_CONNECTED:
-            has_left = await _follows_another(fleet, replica, primary)
+            has_left = await _follows_another_primary(fleet, replica, primary)
             if has_left:
                 return False
-        # Progress extends both this wait and the deadline of the whole run.
-        deadline.note_progress(offset)
-        note_progress(offset, key=("replicate", replica.name))
+        deadline.note_progress(offset)  # extends this wait
+        note_progress(offset, key=("replicate", replica.name))  # extends the deadline of the whole run
         if deadline.expired:
-            raise NodeFailed(_lag_problem(replica.name, primary.name))
+            raise NodeFailed(_lag_problem(replica.name, primary=primary.name))
         await asyncio.sleep(FAST_POLL_SECONDS)
 
 
@@ -92,17 +91,18 @@ async def _replica_offset(fleet: Asker, name: str, primary: Mapping[str, str]) -
     """Return a replica's offset, or _NOT_CONNECTED unless it follows the primary with these INFO fields."""
     fields = await read_replication(fleet, name)
     if fields.get("role") != "slave":
-        raise role_changed_error(name, "a replica")
+        raise role_changed_error(name, role="a replica")
     if not is_in_sync_with(fields, primary):
         return _NOT_CONNECTED
     return to_int(fields.get("slave_repl_offset", ""))
 
 
-async def _follows_another(fleet: Asker, replica: View, primary: View) -> bool:
+async def _follows_another_primary(fleet: Asker, replica: View, primary: View) -> bool:
     [reply] = await fleet.ask(replica.name, ask.CLUSTER_NODES)
     if isinstance(reply, Rejected):  # it is loading a full sync
         return False
-    [own_line] = parse_peers(reply, replica, replica)  # the replica's line about itself
+    # The replica is both the node that replied and the node whose line is wanted.
+    [own_line] = parse_peers(reply, replica, replica)
     if own_line.primary_id is None:
         return False  # it has no primary at all
     return own_line.primary_id != primary.id

@@ -72,7 +72,7 @@ class Configurator:
 
         Until `read` shows otherwise, a node is assumed to run Redis 7.0 or later. Raises like `Asker.ask`.
         """
-        before: Mapping[str, str] = {}
+        before: Mapping[str, str] = {}  # stays empty for newer servers, which never need a rollback
         sets: Sequence[Command]
         if name in self._old_servers:
             before, _ = await self.read(name)
@@ -97,9 +97,9 @@ class Configurator:
             rollback = {key: before[key] for key in reversed(applied)}
             current, _ = await self.read(name, ahead=_set_commands(rollback))
         reason = f"{name} rejected CONFIG SET {wrong}"
-        refused = next((reply for reply in replies if isinstance(reply, Rejected)), None)
-        if refused:
-            reason += f": {refused}"
+        error_reply = next((reply for reply in replies if isinstance(reply, Rejected)), None)
+        if error_reply:
+            reason += f": {error_reply}"
         return current, reason
 
 
@@ -108,7 +108,7 @@ def _is_arity_error(reply: Reply) -> bool:
 
 
 def _set_commands(settings: Mapping[str, str]) -> tuple[Command, ...]:
-    return _in_transaction([("CONFIG", "SET", *pair) for pair in settings.items()])
+    return _in_transaction([("CONFIG", "SET", key, value) for key, value in settings.items()])
 
 
 def _in_transaction(commands: Sequence[Command]) -> tuple[Command, ...]:
@@ -121,7 +121,8 @@ def _parse_settings(replies: Sequence[Reply]) -> dict[str, str]:
     for reply in replies:
         answers.append(reply)
         answers.extend(as_list(reply))
-    return {key: value for key, value in parse_config(*answers).items() if key in borrowed.SETTINGS}
+    config = parse_config(*answers)
+    return {key: value for key, value in config.items() if key in borrowed.SETTINGS}
 
 
 # Max seconds to wait for the cluster to be stable while timers are low.
@@ -137,7 +138,7 @@ _SILENT_SECONDS = 0.3
 # The reply timeout grows with the cluster, because a busy machine gets about this many replies per second.
 _ANSWERS_PER_SECOND = 200
 # The pause between rounds grows too, by one second for this many nodes.
-_NODES_PER_PAUSE = 500
+_NODES_PER_PAUSE_SECOND = 500
 # Max seconds to wait for a sync that has started.
 _MAX_SYNC_SECONDS = 3600.0
 _FAIL_FLAGS = frozenset({"fail", "fail?"})
@@ -189,26 +190,27 @@ class Reverter:
         self._lowered = dict(lowered or {})
         self._config = Configurator(fleet)
         self.names = tuple(names)
-        self._timeout = max(_ANSWER_SECONDS, len(self.names) / _ANSWERS_PER_SECOND)
-        self._pause = max(_MIN_POLL_SECONDS, len(self.names) / _NODES_PER_PAUSE)
+        self._reply_seconds = max(_ANSWER_SECONDS, len(self.names) / _ANSWERS_PER_SECOND)
+        self._pause_seconds = max(_MIN_POLL_SECONDS, len(self.names) / _NODES_PER_PAUSE_SECOND)
         self._states: dict[str, _NodeState] = {}
-        self._unreachable: dict[str, str] = {}
-        self._refused: dict[str, str] = {}
-        self._looked = False
+        self._unreachable: dict[str, str] = {}  # the reason, by node
+        self._rejections: dict[str, str] = {}  # why a CONFIG SET failed, by node
+        self._has_polled = False
         self.waited = False
         self.reverted: list[str] = []
 
     @property
     def not_reverted(self) -> dict[str, str]:
         """The nodes that are not known to be reverted, with the reason."""
-        if not self._looked:
+        if not self._has_polled:
             # The first poll was cut short, so all nodes count. Those that are known to be lowered come first.
-            return dict.fromkeys([*self._pending(), *self.names], "time ran out")
+            pending_first = [*self._pending(), *self.names]
+            return dict.fromkeys(pending_first, "time ran out")
         unsynced = self._unsynced_nodes()
         reasons = {}
         for name in self._pending():
-            if name in self._refused:
-                reasons[name] = self._refused[name]
+            if name in self._rejections:
+                reasons[name] = self._rejections[name]
             elif name in unsynced:
                 reasons[name] = f"{name} has not finished its sync"
             else:
@@ -225,7 +227,7 @@ class Reverter:
         await self._poll(self.names)
         await self._wait_until_stable(start, max_seconds=stable_wait)
         dead_at = None  # when a primary that is still failing counts as dead
-        pause = self._pause
+        pause = self._pause_seconds
         while self._pending() or self._unreachable:
             await self._revert(self.names, borrowed.timeout_to_revert)
             if dead_at is None:
@@ -234,16 +236,16 @@ class Reverter:
             if self._pending():
                 await self._poll(self.names, with_peers=not self._is_stable())
             safe = self.names if now() >= dead_at else self._safe_nodes()
-            waits_for_syncs = now() < start + _MAX_SYNC_SECONDS
-            receiving = self._receiving_nodes() if waits_for_syncs else set()
+            may_wait_for_syncs = now() < start + _MAX_SYNC_SECONDS
+            receiving = self._receiving_nodes() if may_wait_for_syncs else set()
             due = [name for name in safe if name not in receiving]
             await self._revert(due, borrowed.values_to_revert)
             if now() >= dead_at and not receiving:
-                retries_silent = bool(self._unreachable) and now() < start + retry_seconds
-                if not retries_silent:
+                should_retry_silent_nodes = bool(self._unreachable) and now() < start + retry_seconds
+                if not should_retry_silent_nodes:
                     return
             if self._pending():
-                pause = self._pause
+                pause = self._pause_seconds
                 to_poll = self.names
             elif self._unreachable:
                 # Once only silent nodes are left, query only those, at growing intervals.
@@ -261,16 +263,16 @@ class Reverter:
             if now() - start >= max_seconds:
                 return
             self.waited = True
-            await asyncio.sleep(self._pause)
+            await asyncio.sleep(self._pause_seconds)
             await self._poll(self.names)
 
     def _pending(self) -> list[str]:
         """The nodes that answer and still have something to revert."""
-        lowered = self._lowered.keys() - set(self.reverted)
+        still_lowered = self._lowered.keys() - set(self.reverted)
         pending = []
         for name, state in self._states.items():
             has_mark = state.saved_values is not None
-            if has_mark or name in lowered:
+            if has_mark or name in still_lowered:
                 pending.append(name)
         return pending
 
@@ -327,19 +329,20 @@ class Reverter:
             more.append(CLUSTER_NODES)
 
         async def ask(name: str) -> None:
-            seconds = _SILENT_SECONDS if name in self._unreachable else self._timeout
+            seconds = _SILENT_SECONDS if name in self._unreachable else self._reply_seconds
             try:
                 async with asyncio.timeout(seconds):
                     settings, replies = await self._config.read(name, *more)
                 self._states[name] = _parse_state(settings, *replies)
                 self._unreachable.pop(name, None)
             except NodeFailed as error:
-                self._record_silent(name, error.problems[0].message.removesuffix("."))
+                reason = error.problems[0].message.removesuffix(".")
+                self._record_silent(name, reason)
             except TimeoutError:
                 self._record_silent(name, f"{name} does not answer")
 
         await asyncio.gather(*(ask(name) for name in names))
-        self._looked = True
+        self._has_polled = True
         await self._repair_marks()
 
     async def _repair_marks(self) -> None:
@@ -369,16 +372,18 @@ class Reverter:
         await self._write(wanted)
 
     async def _write(self, wanted: Mapping[str, Settings]) -> None:
+        """Set each node's wanted values, if it has any, and record the outcome."""
+
         async def write(name: str, values: Settings) -> None:
             try:
-                async with asyncio.timeout(self._timeout):
-                    settings, refused = await self._config.write(name, values)
+                async with asyncio.timeout(self._reply_seconds):
+                    settings, rejection = await self._config.write(name, values)
             except (NodeFailed, TimeoutError):
                 return  # the next look shows what was set
-            if refused is not None:
-                self._refused[name] = refused
+            if rejection is not None:
+                self._rejections[name] = rejection
             self._states[name] = self._states[name]._replace(settings=settings)
-            if decode_mark(settings) is None and refused is None:
+            if decode_mark(settings) is None and rejection is None:
                 self.reverted.append(name)
 
         writes = [write(name, values) for name, values in wanted.items() if values]
@@ -396,4 +401,4 @@ def _parse_state(settings: Settings, replication: Reply, cluster: Reply, nodes: 
         peers = parse_nodes(as_text(nodes))
     except ValueError:
         peers = ()
-    return _NodeState(settings, synced, receiving, stable, peers)
+    return _NodeState(settings=settings, synced=synced, receiving=receiving, stable=stable, peers=peers)

@@ -39,14 +39,14 @@ _PROGRESS_SECONDS = 5.0
 
 async def read_persistence(fleet: Asker, view: View) -> Persistence:
     """Return what a node reports about its files. Raises NodeFailed if it does not answer."""
-    reads = (("CONFIG", "GET", setting) for setting in (AOF_PREAMBLE, "save", STOP_WRITES))
-    info, stats, *config = await fleet.ask(view.name, ("INFO",), COMMAND_STATS, *reads)
+    config_gets = [("CONFIG", "GET", setting) for setting in (AOF_PREAMBLE, "save", STOP_WRITES)]
+    info, stats, *config_replies = await fleet.ask(view.name, ("INFO",), COMMAND_STATS, *config_gets)
     if not isinstance(info, Rejected):
         fields, databases = parse_info(info)
         # The caller's run ID stays, so that a restart since its look can be noticed.
         current_info = {**view.info, **fields, "run_id": view.run_id}
         view = replace(view, info=current_info, databases=databases)
-    return Persistence(view=view, info=parse_fields(info, stats), config=parse_config(*config))
+    return Persistence(view=view, info=parse_fields(info, stats), config=parse_config(*config_replies))
 
 
 def commands_after_reset(disk: Persistence) -> list[Command]:
@@ -58,8 +58,8 @@ def commands_after_reset(disk: Persistence) -> list[Command]:
     # With keys, the node may be a promoted replica that needs its functions. The rewrite drops them instead.
     if disk.has_functions and not disk.view.key_count:
         commands.append(FLUSH_FUNCTIONS)
-    for name in disk.commands_after_reset:
-        commands.append((name,))
+    for command_name in disk.commands_after_reset:
+        commands.append((command_name,))
     return commands
 
 
@@ -96,7 +96,8 @@ async def _wait_while(
         fields = parse_fields(*replies)
         if not is_busy(fields):
             return fields
-        has_advanced = deadline.note_progress(*save_progress(view, fields))
+        counters = save_progress(view, fields)
+        has_advanced = deadline.note_progress(*counters)
         if has_advanced:
             note_progress()  # for the deadline of the whole run
         keeps_failing = fields.get("aof_last_bgrewrite_status") == "err" and not is_saving(fields)
@@ -124,7 +125,7 @@ async def persist(
     view = disk.view
     rejected: dict[str, Rejected] = {}  # the error replies of the last try, by command
 
-    async def must_retry() -> bool:
+    async def send_and_check_busy() -> bool:
         """Send the commands and update `rejected`. Return whether another save got in their way."""
         await wait_for_saves(fleet, view, report)
         to_send = [(name,) for name in commands]
@@ -136,14 +137,14 @@ async def persist(
         return any("already in progress" in reply for reply in rejected.values())
 
     if commands:
-        await poll_while(must_retry)
-    required = REWRITE_AOF if disk.has_aof else SAVE
-    if required in rejected:
-        return [outdated_disk_warning(disk, f"it rejected {required}", fleet.tls)]
+        await poll_while(send_and_check_busy)
+    required_command = REWRITE_AOF if disk.has_aof else SAVE
+    if required_command in rejected:
+        return [outdated_disk_warning(disk, f"it rejected {required_command}", fleet.tls)]
     if REWRITE_AOF not in commands:
         return ()
-    persistence = await wait_for_saves(fleet, view, report)
-    if persistence.get("aof_last_bgrewrite_status") == "err":
+    fields = await wait_for_saves(fleet, view, report)
+    if fields.get("aof_last_bgrewrite_status") == "err":
         problem = outdated_disk_warning(disk, "the rewrite of its AOF failed", fleet.tls)
         steps = f"check the log and disk of {view.name}"
         raise NodeFailed(problem._replace(exit=Exit.NODE, server_steps=steps))

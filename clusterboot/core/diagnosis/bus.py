@@ -40,6 +40,8 @@ bus_problem = partial(
 )
 # Maximum gaps kept per node. A node that cannot reach even more peers is itself cut off.
 _MAX_GAPS = 50
+# The search for one-sided pairs stops once it has more than this many.
+_MAX_ONE_SIDED_PAIRS = _MAX_GAPS * _MAX_GAPS
 _ASCII_ONE = ord("1")
 
 
@@ -118,7 +120,7 @@ class BusView:
         # One bit per node, as in `steps.connected_groups`.
         self._sees = dict.fromkeys(self.names, 0)
         self._lists = dict.fromkeys(self.names, 0)
-        self._seen = 0  # the nodes that any other node sees
+        self._seen_by_any = 0  # the nodes that any other node sees
         self.gaps: dict[tuple[str, str], Gap] = {}
         self.capped = False
         self._read_lines()
@@ -126,7 +128,7 @@ class BusView:
         for node, peer in self.met:
             have_views = node in self._bit and peer in self._bit
             if have_views and not self._lists_peer(node, peer):
-                self._add(Gap(node, peer, kind="met", address=self.bus_endpoint(peer)))
+                self._add_if_new(Gap(node=node, peer=peer, kind="met", address=self.bus_endpoint(peer)))
 
     def peers_seen_by(self, node: str) -> list[str]:
         """Return the other nodes that a node sees."""
@@ -134,7 +136,7 @@ class BusView:
 
     def is_seen(self, node: str) -> bool:
         """Return whether any other node sees `node`."""
-        return bool(self._seen & self._bit[node])
+        return bool(self._seen_by_any & self._bit[node])
 
     def one_sided_pairs(self) -> list[tuple[str, str]]:
         """Return (node, peer) pairs, up to a limit, in which the peer sees a node that does not list it."""
@@ -142,25 +144,26 @@ class BusView:
         all_nodes = (1 << len(self.names)) - 1
         for name in self.names:
             own_bit = self._bit[name]
-            if not self._seen & own_bit:
+            if not self._seen_by_any & own_bit:
                 continue
             unlisted = all_nodes & ~self._lists[name] & ~own_bit
             others = names_in(unlisted, self.names)
             pairs += [(name, other) for other in others if self._sees[other] & own_bit]
-            if len(pairs) > _MAX_GAPS * _MAX_GAPS:
+            if len(pairs) > _MAX_ONE_SIDED_PAIRS:
                 break
         return pairs
 
     def groups(self) -> list[list[str]]:
         """Return the groups of nodes that see each other, in topology order."""
         sees = list(self._sees.values())
+        # Seeing a peer means both listing it and having a link to it.
         masks = mutual_groups(listed=sees, linked=sees)
         return [list(names_in(mask, self.names)) for mask in masks]
 
     def bus_endpoint(self, name: str) -> Endpoint:
         """Return the address and bus port at which a node's peers should reach it."""
         host, port, bus_port = meet_address(self.nodes[name], self.views[name])
-        return Endpoint(host, bus_port or port + BUS_OFFSET)
+        return Endpoint(host, bus_port or (port + BUS_OFFSET))
 
     @cached_property
     def by_address(self) -> Mapping[Endpoint, list[str]]:
@@ -175,57 +178,59 @@ class BusView:
         return bool(self._lists[node] & self._bit[peer])
 
     def _read_lines(self) -> None:
-        by_address: dict[Endpoint, str] = {}
+        name_by_address: dict[Endpoint, str] = {}
         for name in self.names:
             for address in listed_addresses(self.nodes[name], self.views[name]):
-                by_address.setdefault(address, name)
-        # Equal lines share one `Peer` object, so most of the N² lines need only a lookup in `seen_lines`.
+                name_by_address.setdefault(address, name)
+        # Equal lines share one `Peer` object, so most of the N² lines need only a `column_by_line` lookup.
         # Each node gets a row with one binary digit per peer, which is then converted to a bit mask.
         # The first node has the lowest bit, which is the last digit.
         last_column = len(self.names) - 1
         columns = {name: last_column - index for index, name in enumerate(self.names)}
-        seen_lines: dict[int, int] = {}  # the column of each healthy line, by its id()
+        column_by_line: dict[int, int] = {}  # the column of each healthy line, by its id()
         for name in self.names:
             row = bytearray(b"0" * len(self.names))
-            other_lines: list[Peer] = []
+            uncached_lines: list[Peer] = []
             for line in self.views[name].peers:
-                column = seen_lines.get(id(line))
+                column = column_by_line.get(id(line))
                 if column is None:
-                    other_lines.append(line)
+                    uncached_lines.append(line)
                 else:
                     row[column] = _ASCII_ONE
-            missed: list[tuple[str, Peer]] = []
-            for line in other_lines:
+            unhealthy: list[tuple[str, Peer]] = []
+            for line in uncached_lines:
                 peer = self.views.name_by_id.get(line.id)
                 if peer not in columns or peer == name:
                     continue
                 if line.healthy:
                     row[columns[peer]] = _ASCII_ONE
-                    seen_lines[id(line)] = columns[peer]
+                    column_by_line[id(line)] = columns[peer]
                 else:
-                    missed.append((peer, line))
-            self._sees[name] = int(row, 2)
-            self._seen |= self._sees[name]
+                    unhealthy.append((peer, line))
+            self._sees[name] = int(row, base=2)
+            self._seen_by_any |= self._sees[name]
             self._lists[name] = self._sees[name]
-            for peer, _line in missed:
+            for peer, _line in unhealthy:
                 self._lists[name] |= self._bit[peer]
-            if len(missed) > _MAX_GAPS:
+            if len(unhealthy) > _MAX_GAPS:
                 self.capped = True
-            for peer, line in missed[:_MAX_GAPS]:
+            for peer, line in unhealthy[:_MAX_GAPS]:
                 address = self._gap_address(name, peer, line)
-                self._add(Gap(name, peer, kind=_gap_kind(line), address=address))
-            self._add_handshakes(name, other_lines, by_address)
+                self._add_if_new(Gap(node=name, peer=peer, kind=_gap_kind(line), address=address))
+            self._add_handshakes(name, uncached_lines, name_by_address)
 
-    def _add_handshakes(self, name: str, lines: Iterable[Peer], by_address: Mapping[Endpoint, str]) -> None:
+    def _add_handshakes(
+        self, name: str, lines: Iterable[Peer], name_by_address: Mapping[Endpoint, str]
+    ) -> None:
         """Add a gap for each handshake with the address of a node that `name` does not list by ID yet."""
         for line in lines:
             if not line.handshake or line.id in self.views.name_by_id:
                 continue
-            peer = by_address.get(Endpoint(line.ip, line.port))
+            peer = name_by_address.get(Endpoint(line.ip, line.port))
             if peer is None or peer == name or self._lists_peer(name, peer):
                 continue
             address = self._gap_address(name, peer, line)
-            self._add(Gap(name, peer, kind="handshake", address=address))
+            self._add_if_new(Gap(node=name, peer=peer, kind="handshake", address=address))
 
     def _add_one_sided_gaps(self) -> None:
         with_gaps = {gap.node for gap in self.gaps.values()}
@@ -241,10 +246,13 @@ class BusView:
             unlisted = active & ~self._lists[name] & ~self._bit[name]
             for other in names_in(unlisted, self.names):
                 if self._sees[other] & self._bit[name]:
-                    self._add(Gap(node=name, peer=other, kind="one-sided", address=self.bus_endpoint(other)))
+                    address = self.bus_endpoint(other)
+                    self._add_if_new(Gap(node=name, peer=other, kind="one-sided", address=address))
 
     def _gap_address(self, name: str, other: str, line: Peer) -> Endpoint:
-        return self.dialed_address(name, line) if line.ip else self.bus_endpoint(other)
+        if not line.ip:  # the node has no address for its peer
+            return self.bus_endpoint(other)
+        return self.dialed_address(name, line)
 
     def dialed_address(self, name: str, line: Peer) -> Endpoint:
         """Return the bus endpoint that node `name` dials for the peer in `line`.
@@ -254,9 +262,9 @@ class BusView:
         other = self.views.name_by_id.get(line.id)
         if other in self.nodes and self.views[other].shows_client_address(self.views[name].ip):
             return self.bus_endpoint(other)
-        return Endpoint(line.ip, line.bus_port or line.port + BUS_OFFSET)
+        return Endpoint(line.ip, line.bus_port or (line.port + BUS_OFFSET))
 
-    def _add(self, gap: Gap) -> None:
+    def _add_if_new(self, gap: Gap) -> None:
         self.gaps.setdefault((gap.node, gap.peer), gap)
 
 

@@ -21,8 +21,9 @@ from clusterboot.errors import Lasting, Problem, Remedy
 
 def _derives_port(view: View) -> bool:
     """Whether the bus port that a node announces changes with tls-cluster."""
-    configured = any(to_int(view.config.get(setting, "")) for setting in (ANNOUNCE_BUS_PORT, "cluster-port"))
-    return "tls-cluster" in view.config and not configured
+    ports = (to_int(view.config.get(setting, "")) for setting in (ANNOUNCE_BUS_PORT, "cluster-port"))
+    has_fixed_port = any(port != 0 for port in ports)  # 0 means that it is not set
+    return "tls-cluster" in view.config and not has_fixed_port
 
 
 def _bus_addresses(view: View) -> tuple[Endpoint, Endpoint] | None:
@@ -30,7 +31,8 @@ def _bus_addresses(view: View) -> tuple[Endpoint, Endpoint] | None:
     tls = bus_has_tls(view)
     announced = default_bus_port(view, tls=tls)
     other = default_bus_port(view, tls=not tls)
-    if not (_derives_port(view) and announced and other):
+    knows_both_ports = announced != 0 and other != 0
+    if not _derives_port(view) or not knows_both_ports:
         return None
     return Endpoint(view.ip, announced), Endpoint(view.ip, other)
 
@@ -51,10 +53,10 @@ def old_ports(bus: BusView, evidence: Evidence) -> dict[str, int]:
         if addresses is None:
             continue
         announced, other = addresses
-        at_announced = evidence.ports.get(announced)
+        announced_probe = evidence.ports.get(announced)
         # The node's own line in CLUSTER NODES keeps the old port until another CONFIG SET updates it.
-        lists_other = view.me.bus_port == other.port and at_announced != "open"
-        listens_at_other = at_announced == "refused" and evidence.ports.get(other) == "open"
+        lists_other = view.me.bus_port == other.port and announced_probe != "open"
+        listens_at_other = announced_probe == "refused" and evidence.ports.get(other) == "open"
         if lists_other or listens_at_other:
             ports[name] = other.port
     return ports
@@ -98,7 +100,9 @@ def mixed_tls_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> 
         f"{with_verb(with_tls, 'uses')} TLS on the cluster bus but {with_verb(plaintext, 'does')} not, so "
         "their handshake never completes (CONFIG GET tls-cluster on both)."
     )
-    problem = bus_problem("bus-tls-differs", message, with_tls[0], plaintext[0], lasting=Lasting.UNTIL_FIXED)
+    problem = bus_problem(
+        "bus-tls-differs", message, node=with_tls[0], peer=plaintext[0], lasting=Lasting.UNTIL_FIXED
+    )
     views = {name: bus.views[name] for name in bus.names}
     remedy = enable_tls_remedy(views, old_ports(bus, evidence), evidence)
     return problem.with_hint(**remedy)
@@ -116,12 +120,14 @@ def enable_tls_remedy(views: Mapping[str, View], old: Mapping[str, int], evidenc
     # Only Redis before 7.2 gets tls-replication at runtime. Newer servers would keep dialing their primary's
     # plaintext port, so they get the setting from their config file when they restart.
     old_redis = (name for name, view in views.items() if syncs_by_tls_cluster(view))
-    replication = [name for name in old_redis if views[name].config.get("tls-replication") == "no"]
+    needs_tls_replication = [name for name in old_redis if views[name].config.get("tls-replication") == "no"]
     commands = config_set_lines({name: {ANNOUNCE_BUS_PORT: port} for name, port in ports.items()})
-    commands += config_set_lines({name: {"tls-replication": "yes"} for name in replication})
+    commands += config_set_lines({name: {"tls-replication": "yes"} for name in needs_tls_replication})
     commands += config_set_lines({name: {"tls-cluster": "yes"} for name in plaintext})
     server_steps = None
-    if unprepared := [name for name, view in views.items() if not default_bus_port(view, tls=True)]:
+    # The bus port for TLS is 0 if the node is not known to have a TLS port.
+    unprepared = [name for name, view in views.items() if default_bus_port(view, tls=True) == 0]
+    if unprepared:
         server_steps = (
             f"set tls-cert-file, tls-key-file, tls-ca-cert-file and tls-port on {join_words(unprepared)}, "
             f"both with CONFIG SET and in {inflect('its', unprepared)} config file"

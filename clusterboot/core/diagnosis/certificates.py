@@ -36,7 +36,7 @@ def server_only_problem(evidence: Evidence) -> Problem:
         f"replace {inflect('its', names)} {_CERT_FILE} with a certificate that has "
         "'extendedKeyUsage=serverAuth,clientAuth'"
     )
-    remedy = _reload_remedy(step, _CERT_FILE, names, evidence)
+    remedy = _reload_remedy(step, setting=_CERT_FILE, names=names, evidence=evidence)
     return bus_problem("node-certificate", message, names[0], **remedy, lasting=Lasting.UNTIL_FIXED)
 
 
@@ -54,15 +54,15 @@ def issuers_problem(node: str, peer: str, evidence: Evidence) -> Problem:
         "likely one node does not trust the other's CA."
     )
     otherwise = f"if they already trust each other, check firewalls, maxclients and the log of {peer}"
-    problem = bus_problem("node-certificate", message, node, peer, **_trust_remedy(evidence))
+    problem = bus_problem("node-certificate", message, node=node, peer=peer, **_trust_remedy(evidence))
     return problem.with_remarks(otherwise)
 
 
 def may_be_distrust(bus: BusView, gap: Gap, evidence: Evidence) -> bool:
     """Whether two nodes have never completed a TLS handshake, although the bus port is open."""
     # Both ends verify a certificate, so a link in the other direction shows that they trust each other.
-    strangers = gap.kind in ("handshake", "met") and gap.node not in bus.peers_seen_by(gap.peer)
-    return strangers and uses_tls([gap], evidence) and evidence.ports.get(gap.address) == "open"
+    never_linked = gap.kind in ("handshake", "met") and gap.node not in bus.peers_seen_by(gap.peer)
+    return never_linked and uses_tls([gap], evidence) and evidence.ports.get(gap.address) == "open"
 
 
 def distrust_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
@@ -79,12 +79,13 @@ def distrust_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> P
     remedy = _trust_remedy(evidence)
     firewall = f"If the certificates are fine, open TCP port {ports} between the nodes"
     remedy["server_steps"] = f"{remedy['server_steps']}. {firewall}"
-    return bus_problem("bus-unreachable", message, gaps[0].peer, gaps[0].node, **remedy)
+    # The problem is about the node that cannot be reached, which is the gap's peer.
+    return bus_problem("bus-unreachable", message, node=gaps[0].peer, peer=gaps[0].node, **remedy)
 
 
 def _trust_remedy(evidence: Evidence) -> Remedy:
     step = f"put the CA certificates of all nodes into each node's {_CA_FILE}"
-    return _reload_remedy(step, _CA_FILE, sorted(evidence.tls_settings), evidence)
+    return _reload_remedy(step, setting=_CA_FILE, names=sorted(evidence.tls_settings), evidence=evidence)
 
 
 def _reload_remedy(step: str, setting: str, names: Iterable[str], evidence: Evidence) -> Remedy:

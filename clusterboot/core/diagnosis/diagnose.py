@@ -24,26 +24,27 @@ from clusterboot.errors import Lasting, Problem
 def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Problem, ...]:
     """Return every reason why the cluster is not Ready, causes first, omitting their consequences."""
     banned = wrong_address.banned_nodes(bus, evidence)
-    reset = wrong_address.reset_nodes(bus)
+    reset_by_cause = wrong_address.reset_nodes(bus)
     explained_nodes = {problem.node for problem in findings.causes if problem.node}
-    for names in reset.values():
+    for names in reset_by_cause.values():
         explained_nodes.update(names)
-    explained = Explained(nodes=explained_nodes, pairs=_banned_pairs(bus, evidence, banned))
+    is_explained = Explained(nodes=explained_nodes, pairs=_banned_pairs(bus, evidence, banned))
     lasting_gaps = (gap for pair, gap in bus.gaps.items() if pair not in evidence.healed)
-    gaps = [gap for gap in lasting_gaps if not explained(gap.node, gap.peer)]
-    shown = islice(banned.items(), MAX_PER_KIND)
-    causes = [wrong_address.forgotten_problem(bus, evidence, peer, names) for peer, names in shown]
-    causes += [wrong_address.reset_problem(names, cause) for cause, names in reset.items()]
+    gaps = [gap for gap in lasting_gaps if not is_explained(gap.node, gap.peer)]
+    shown_bans = islice(banned.items(), MAX_PER_KIND)
+    causes = [wrong_address.forgotten_problem(bus, evidence, peer, nodes) for peer, nodes in shown_bans]
+    causes += [wrong_address.reset_problem(names, cause) for cause, names in reset_by_cause.items()]
     causes += explain_gaps(bus, gaps, evidence)
     some_gap_healed = any(pair in bus.gaps for pair in evidence.healed)
     if not causes and not some_gap_healed:
         causes = _not_met_problems(bus)
     # Do not report a forgotten replica as out of sync. Its peers keep dropping it, so it cannot finish its
     # first sync.
-    unsynced = sync_problems(findings, evidence, bus.nodes.values())
-    causes += [problem for problem in unsynced if problem.node not in banned]
+    out_of_sync_problems = sync_problems(findings, evidence, bus.nodes.values())
+    causes += [problem for problem in out_of_sync_problems if problem.node not in banned]
     causes += old_owner_problems(findings)
-    return prioritize((*findings.causes, *find_symptoms(findings, explained), *causes))
+    symptoms = find_symptoms(findings, explained=is_explained)
+    return prioritize((*findings.causes, *symptoms, *causes))
 
 
 def _banned_pairs(bus: BusView, evidence: Evidence, banned: Mapping[str, list[str]]) -> set[frozenset[str]]:
@@ -53,7 +54,8 @@ def _banned_pairs(bus: BusView, evidence: Evidence, banned: Mapping[str, list[st
     banning = set()
     for name in evidence.ran_forget:
         probe = evidence.ports.get(bus.bus_endpoint(name))
-        if probe is None or probe == "open":
+        may_be_reachable = probe is None or probe == "open"  # None if the port was not probed
+        if may_be_reachable:
             banning.add(name)
     pairs = set()
     for peer, rejecting in banned.items():
@@ -74,4 +76,7 @@ def _not_met_problems(bus: BusView) -> list[Problem]:
     second = groups[1][0]
     message = f"the nodes form {len(groups)} groups that do not know each other: {' | '.join(parts)}."
     hint = f"run '{UP}' to join them"
-    return [bus_problem("not-met", message, first, second, hint, commands=(UP,), lasting=Lasting.UNTIL_UP)]
+    problem = bus_problem(
+        "not-met", message, node=first, peer=second, hint=hint, commands=(UP,), lasting=Lasting.UNTIL_UP
+    )
+    return [problem]

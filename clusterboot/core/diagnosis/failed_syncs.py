@@ -19,18 +19,21 @@ _FREEZE_SECONDS = 5
 def extra_syncs(stats: BufferStats, views: Views, since: int | None = 0) -> int:
     """Return how many full syncs a primary has been asked for beyond one per replica.
 
-    `since` is an earlier value of its sync_full, or None if that is unknown.
+    `since` is an earlier value of its sync_full, or None if that is unknown. 0 counts all of its syncs.
     """
     primary_id = views[stats.primary].id
     if since is None:
         return 0
-    replica_count = sum(view.me.primary_id == primary_id for view in views.values())
-    expected = max(1, replica_count)
-    return stats.attempts - since - expected
+    replicas = [view for view in views.values() if view.me.primary_id == primary_id]
+    expected_syncs = max(1, len(replicas))
+    return stats.attempts - since - expected_syncs
 
 
 def has_frozen(info: Mapping[str, str], delay: int) -> bool:
-    """Whether a replica has been unresponsive for five seconds, possibly since its link went down."""
+    """Whether a replica has been unresponsive for five seconds, possibly since its link went down.
+
+    `delay` is its primary's repl-diskless-sync-delay, in seconds.
+    """
     longest_microseconds = to_int(info.get("eventloop_duration_max", ""))  # in INFO debug, since Redis 7.2
     longest_whole_seconds = longest_microseconds // 1_000_000
     if longest_whole_seconds != _FREEZE_SECONDS:
@@ -55,7 +58,7 @@ def failed_syncs_problem(replica: str, primary: str, rerun: str, *, lasts: bool 
     )
     hint = f"{disk_advice(replica)}; {rerun}"
     lasting = Lasting.NETWORK if lasts else Lasting.MAY_CLEAR
-    return not_ready("replica-out-of-sync", message, replica, primary, hint, lasting=lasting)
+    return not_ready("replica-out-of-sync", message, node=replica, peer=primary, hint=hint, lasting=lasting)
 
 
 def disk_advice(name: str) -> str:

@@ -32,7 +32,7 @@ def unreachable_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -
     """Return the problem for bus ports that the same set of nodes cannot reach."""
     peers = peers_of(gaps)
     nodes = nodes_of(gaps)
-    node = nodes[0] if len(nodes) == 1 else None
+    only_dialer = nodes[0] if len(nodes) == 1 else None
     symptom = symptom_text(gaps, evidence)
     if is_handshake_stuck(gaps, evidence):
         message = (
@@ -42,25 +42,25 @@ def unreachable_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -
         addresses = join_words([str(address) for address in _addresses(gaps)])
         advice = f"check that {addresses} leads directly to {join_words(peers)}"
         hint = f"{advice} and not to a proxy, and check the logs on both sides; {evidence.rerun}"
-        return bus_problem("handshake-stuck", message, peers[0], node, hint)
+        return bus_problem("handshake-stuck", message, node=peers[0], peer=only_dialer, hint=hint)
     ports = "its bus port" if len(peers) == 1 else "their bus ports"
     message = (
         f"{cannot_reach_phrase(bus, gaps)} {join_few(peers)} on {ports} {_join_addresses(gaps)}"
         f"{_bus_port_note(bus, gaps)}: {symptom}{probe_note(gaps, evidence)}."
     )
     hint = f"open TCP port {_join_ports(gaps)} on {join_words(peers)} to the other nodes; {evidence.rerun}"
-    return bus_problem("bus-unreachable", message, peers[0], node, hint)
+    return bus_problem("bus-unreachable", message, node=peers[0], peer=only_dialer, hint=hint)
 
 
 def both_ways_problem(first: Gap, second: Gap, evidence: Evidence) -> Problem:
     """Return the problem for two nodes that cannot reach each other."""
-    gaps = [second, first]
+    gaps = [second, first]  # a gap has its peer's address, so this lists the address of `first.node` first
     both = f"{first.node} and {second.node}"
     symptom = ", and ".join(symptom_text([gap], evidence, peer=gap.peer) for gap in (first, second))
     symptom += probe_note(gaps, evidence)
     message = f"{both} cannot reach each other on their bus ports {_join_addresses(gaps)}: {symptom}."
     hint = f"open TCP port {_join_ports(gaps)} between {both} in both directions; {evidence.rerun}"
-    return bus_problem("bus-unreachable", message, first.node, second.node, hint)
+    return bus_problem("bus-unreachable", message, node=first.node, peer=second.node, hint=hint)
 
 
 def cut_off_problem(isolated: Sequence[str], gaps: Sequence[Gap], evidence: Evidence) -> Problem:
@@ -97,7 +97,7 @@ def split_problem(groups: Sequence[Sequence[str]], evidence: Evidence) -> Proble
     first = groups[0][0]
     second = groups[1][0]
     hint = f"open the bus ports between {first} and {second} in both directions; {evidence.rerun}"
-    return bus_problem("bus-split", message, first, second, hint)
+    return bus_problem("bus-split", message, node=first, peer=second, hint=hint)
 
 
 def more_gaps_problem(gaps: Sequence[Gap], evidence: Evidence) -> Problem:
@@ -106,7 +106,8 @@ def more_gaps_problem(gaps: Sequence[Gap], evidence: Evidence) -> Problem:
     more = count_of(len(gaps), "more connection")
     message = f"{more} between nodes {inflect('is', gaps)} blocked on the cluster bus: {join_few(pairs)}."
     hint = f"open the bus ports between all nodes in both directions; {evidence.rerun}"
-    return bus_problem("bus-unreachable", message, gaps[0].peer, gaps[0].node, hint)
+    # The problem is about the node that cannot be reached, which is the gap's peer.
+    return bus_problem("bus-unreachable", message, node=gaps[0].peer, peer=gaps[0].node, hint=hint)
 
 
 def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
@@ -127,15 +128,15 @@ def announced_address_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evide
         f"{cannot_reach_phrase(bus, gaps)} {name} at {address}, the address {origin}, although clusterboot "
         f"reached it at {Endpoint(view.ip, node.port)}: {symptom}."
     )
-    announce = f"set cluster-announce-ip (and -port, -bus-port) on {name} to an address its peers can reach"
-    hint = f"{announce}, and set 'announce' in the topology to match; {evidence.rerun}"
+    advice = f"set cluster-announce-ip (and -port, -bus-port) on {name} to an address its peers can reach"
+    hint = f"{advice}, and set 'announce' in the topology to match; {evidence.rerun}"
     commands: tuple[str, ...] = ()
-    announced = view.config.get(ANNOUNCE_IP) == address.host and node.announce is None
+    announced_only_in_config = view.config.get(ANNOUNCE_IP) == address.host and node.announce is None
     # A loopback address is right only if the other nodes use one too. Containers do not.
     others = (other for other in bus.views.values() if other is not view)
-    local = all(is_loopback_address(other.me.ip or other.ip) for other in others)
-    peers_can_use_ip = local or not is_loopback_address(view.ip)
-    if announced and view.me.port == node.port and peers_can_use_ip:
+    others_use_loopback = all(is_loopback_address(other.me.ip or other.ip) for other in others)
+    peers_can_use_ip = others_use_loopback or not is_loopback_address(view.ip)
+    if announced_only_in_config and view.me.port == node.port and peers_can_use_ip:
         hint = (
             f"make {name} announce {view.ip}, both at runtime and in its config file; {evidence.rerun}. If "
             f"{address.host} is correct, open TCP port {address.port} there instead"
@@ -159,8 +160,8 @@ def is_former_address(bus: BusView, gap: Gap) -> bool:
     link_is_lost = gap.kind in ("down", "fail?", "fail")
     if not link_is_lost or bus.met or node.announce is not None:
         return False
-    announced = view.config.get("cluster-announce-ip", view.me.ip)
-    return gap.address.host != announced and gap.address != bus.bus_endpoint(gap.peer)
+    announced_ip = view.config.get("cluster-announce-ip", view.me.ip)
+    return gap.address.host != announced_ip and gap.address != bus.bus_endpoint(gap.peer)
 
 
 def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
@@ -169,9 +170,9 @@ def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Prob
     tried = [gap for gap in gaps if gap.kind != "noaddr"]
     message = f"{with_verb(names, 'has')} changed address: {symptom_text(gaps, evidence)}."
     if tried:
-        now = join_reached_addresses(bus, names)
+        new_addresses = join_reached_addresses(bus, names)
         message = (
-            f"{with_verb(names, 'is')} now at {now}, but the other nodes still try to reach "
+            f"{with_verb(names, 'is')} now at {new_addresses}, but the other nodes still try to reach "
             f"{it_or_them(names)} at {_join_addresses(tried)}: {symptom_text(tried, evidence)}."
         )
     hint = f"run '{UP}' to give the nodes each other's new addresses"
@@ -179,10 +180,13 @@ def moved_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Prob
     # A node that changed address must have restarted, which resets its counters. So any MEET that it has
     # counted came after the change, as an attempt to reconnect it.
     between_moved = (gap for gap in tried if gap.node in names)
-    met = [gap for gap in between_moved if gap.node in evidence.ran_meet or gap.peer in evidence.ran_meet]
-    if met:
+    despite_meet = [
+        gap for gap in between_moved if gap.node in evidence.ran_meet or gap.peer in evidence.ran_meet
+    ]
+    if despite_meet:
         message += " A MEET did not help, so the network is most likely down as well."
-        step = f"repair the network between {met[0].node} and {met[0].peer} (bus ports, both directions)"
+        example = despite_meet[0]
+        step = f"repair the network between {example.node} and {example.peer} (bus ports, both directions)"
     problem = bus_problem("node-moved", message, names[0], lasting=Lasting.UNTIL_UP)
     return problem.with_hint(hint, server_steps=step, commands=(UP,))
 
@@ -224,8 +228,9 @@ def _bus_port_note(bus: BusView, gaps: Sequence[Gap]) -> str:
     """Return a remark if the bus port is not the default."""
     node = bus.nodes[gaps[0].peer]
     port = gaps[0].address.port
-    declared = node.bus_port is not None or node.announce
-    if len(peers_of(gaps)) > 1 or declared or port == node.port + BUS_OFFSET:
+    is_port_declared = node.bus_port is not None or node.announce
+    has_several_peers = len(peers_of(gaps)) > 1
+    if has_several_peers or is_port_declared or port == node.port + BUS_OFFSET:
         return ""
     return f" (it reports {port}, not port + 10000)"
 
@@ -249,25 +254,27 @@ def is_established(gap: Gap, evidence: Evidence) -> bool:
 
 def symptom_text(gaps: Sequence[Gap], evidence: Evidence, peer: str = "") -> str:
     """Return the clearest symptom of the gaps, and the command that showed it. `peer` replaces "it"."""
-    kind = min((gap.kind for gap in gaps), key=_CLEAREST_FIRST.index)
+    kinds = [gap.kind for gap in gaps]
+    kind = min(kinds, key=_CLEAREST_FIRST.index)
     clearest = [gap for gap in gaps if gap.kind == kind]
     nodes = nodes_of(clearest)
     peers = peers_of(clearest)
     names = join_few(nodes)
     peer = peer or it_or_them(peers)
     if kind == "handshake":
-        links = [is_established(gap, evidence) for gap in clearest if gap.node in evidence.links]
-        if links and not any(links):
+        # For each gap whose node reports its links, whether the link is established.
+        link_states = [is_established(gap, evidence) for gap in clearest if gap.node in evidence.links]
+        if link_states and not any(link_states):
             return f"CLUSTER LINKS on {names} shows no connection to {peer}"
-        if links and all(links):
+        if link_states and all(link_states):
             return f"{names} can connect to {peer} but {inflect('gets', nodes)} no reply (CLUSTER LINKS)"
         return f"{names} {inflect('is', nodes)} stuck in a handshake with {peer} (CLUSTER NODES)"
-    they = "they" if peer == "them" else peer
+    peer_as_subject = "they" if peer == "them" else peer
     symptoms = {
         "noaddr": f"{names} no longer {inflect('has', nodes)} an address for {peer} (CLUSTER NODES)",
         "down": f"{names} {inflect('has', nodes)} lost the link to {peer} (CLUSTER NODES)",
-        "one-sided": f"{they} {inflect('lists', peers)} {names}, but {names} {inflect('does', nodes)} not "
-        f"list {peer} (CLUSTER NODES on both)",
+        "one-sided": f"{peer_as_subject} {inflect('lists', peers)} {names}, but {names} "
+        f"{inflect('does', nodes)} not list {peer} (CLUSTER NODES on both)",
         "met": f"{names} {inflect('was', nodes)} told to meet {peer} but {inflect('does', nodes)} not list "
         f"{peer} (CLUSTER NODES)",
     }
@@ -278,7 +285,7 @@ def probe_note(gaps: Sequence[Gap], evidence: Evidence, *, guess: bool = True) -
     """Return a sentence on whether this machine can connect to the peers. `guess` adds the likely cause."""
     addresses = _addresses(gaps)
     outcomes = {evidence.ports.get(address) for address in addresses}
-    outcome = outcomes.pop() if len(outcomes) == 1 else None
+    outcome = outcomes.pop() if len(outcomes) == 1 else None  # None if they differ, or were not probed
     port = "the port" if len(addresses) == 1 else "the ports"
     match outcome:
         case "open":

@@ -33,15 +33,16 @@ def explain_gaps(bus: BusView, gaps: Iterable[Gap], evidence: Evidence) -> list[
                 problems.append(problem)
                 explained.update(group)
             unexplained = [gap for gap in unexplained if gap not in explained]
-        del unexplained[_MAX_GAPS:]  # the first of the remaining gaps are enough to show the cause
+        # The first of the remaining gaps are enough to show the cause.
+        unexplained = unexplained[:_MAX_GAPS]
     return problems
 
 
 def _just_reconnected(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     # Rely on CLUSTER LINKS, because CLUSTER NODES shows a link as connected while it is still being dialed.
     failed = (gap for gap in gaps if gap.kind == "fail")
-    if returned := [gap for gap in failed if gap_problems.is_established(gap, evidence)]:
-        yield gap_problems.reconnected_problem(returned), returned
+    if reconnected := [gap for gap in failed if gap_problems.is_established(gap, evidence)]:
+        yield gap_problems.reconnected_problem(reconnected), reconnected
 
 
 def _tls_on_one_side(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -77,8 +78,8 @@ def _wrong_bus_port(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> It
 
 
 def _mapped_ports(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    if published := [gap for gap in gaps if wrong_address.is_port_mapped(bus, gap)]:
-        yield wrong_address.mapped_port_problem(bus, published, evidence), published
+    if mapped := [gap for gap in gaps if wrong_address.is_port_mapped(bus, gap)]:
+        yield wrong_address.mapped_port_problem(bus, mapped, evidence), mapped
 
 
 def _other_source_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
@@ -103,7 +104,8 @@ def _former_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> It
 
 def _announced_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     for name, group in gaps_by_peer(gaps).items():
-        if all(gap.address.host != bus.views[name].ip for gap in group):
+        is_dialed_at_other_host = all(gap.address.host != bus.views[name].ip for gap in group)
+        if is_dialed_at_other_host:
             explained = [gap for gap in gaps if name in (gap.node, gap.peer)]
             yield gap_problems.announced_address_problem(bus, group, evidence), explained
 
@@ -111,7 +113,7 @@ def _announced_address(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) ->
 def _network_split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     """Explain gaps in both directions between two or more groups of at least two nodes each."""
     groups = [group for group in bus.groups() if len(group) > 1]
-    side = {}
+    side = {}  # the index of each node's group
     for index, group in enumerate(groups):
         for name in group:
             side[name] = index
@@ -125,7 +127,7 @@ def _network_split(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Ite
 
 def _cut_off_nodes(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
     """Explain nodes that see no peer and that no peer sees. Three or more such nodes share one problem."""
-    if len(bus.names) < 3:
+    if len(bus.names) < 3:  # with only two nodes, neither is more cut off than the other
         return
     dialing = {gap.node for gap in gaps}
     unreached = {gap.peer for gap in gaps}
@@ -147,18 +149,21 @@ def _outgoing_blocked(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> 
     outgoing = group_pairs((gap.node, gap) for gap in gaps)
     for name in bus.names:
         group = outgoing.get(name, [])
-        reachable = all(evidence.ports.get(gap.address) == "open" or bus.is_seen(gap.peer) for gap in group)
-        if len(group) > 1 and reachable and not bus.peers_seen_by(name):
+        peers_are_up = all(
+            evidence.ports.get(gap.address) == "open" or bus.is_seen(gap.peer) for gap in group
+        )
+        misses_several_peers = len(group) > 1
+        if misses_several_peers and peers_are_up and not bus.peers_seen_by(name):
             yield gap_problems.outgoing_blocked_problem(name, group, evidence), group
 
 
 def _blocked_both_ways(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:
-    directions = {(gap.node, gap.peer): gap for gap in gaps}
+    gap_by_pair = {(gap.node, gap.peer): gap for gap in gaps}
     for gap in gaps:
-        reverse = directions.get((gap.peer, gap.node))
+        reverse = gap_by_pair.get((gap.peer, gap.node))
         if reverse is not None and not gap_problems.is_handshake_stuck([gap, reverse], evidence):
-            del directions[gap.node, gap.peer]  # so that `reverse` does not report the same pair again
-            yield gap_problems.both_ways_problem(reverse, gap, evidence), [gap, reverse]
+            del gap_by_pair[gap.node, gap.peer]  # so that `reverse` does not report the same pair again
+            yield gap_problems.both_ways_problem(first=reverse, second=gap, evidence=evidence), [gap, reverse]
 
 
 def _ambiguous_gaps(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Iterator[Explanation]:

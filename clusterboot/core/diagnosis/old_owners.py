@@ -19,12 +19,13 @@ from clusterboot.errors import Problem, not_ready
 def old_owner_problems(findings: Findings) -> Iterator[Problem]:
     """Yield a problem for each lost member that is still listed with slots that another node serves."""
     for lost_id, names in _reporters_by_lost_id(findings).items():
+        # `hides` takes both codes and (code, node) pairs. A pair hides that code only for that node.
         symptoms = {("roles-disagree", name) for name in names}
         yield not_ready(
             "old-slot-owner",
             f"{with_verb(names, 'lists')} a lost node (ID {lost_id}) as the owner of slots that another node "
             "now serves (CLUSTER NODES).",
-            names[0],
+            node=names[0],
             hint=f"make {join_words(names)} forget the lost node ({inflect('it keeps its', names)} keys):",
             commands=(call_line(names, f"CLUSTER FORGET {lost_id}"),),
             hides=frozenset({"state-fail", *symptoms}),
@@ -48,6 +49,7 @@ def _reporters_by_lost_id(findings: Findings) -> dict[str, list[str]]:
             if not peer.slots or peer.healthy:
                 continue
             unserved = peer.slots - views.served_slots
-            if not unserved and view.me.primary_id != peer.id:
+            can_forget = view.me.primary_id != peer.id  # a replica cannot forget its own primary
+            if not unserved and can_forget:
                 reporters.setdefault(peer.id, []).append(name)
     return reporters

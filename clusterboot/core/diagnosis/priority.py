@@ -25,11 +25,11 @@ def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
     distinct_problems = dict.fromkeys(problems)  # unlike a set, this keeps their order
     by_rank = group_pairs((_rank(problem), problem) for problem in distinct_problems)
     shown: list[Problem] = []
-    hidden: set[object] = set()
+    hides: set[object] = set()  # the `hides` of all more urgent problems
     for rank in sorted(by_rank):
-        shown += [problem for problem in by_rank[rank] if not is_hidden(hidden, problem)]
+        shown += [problem for problem in by_rank[rank] if not is_hidden(hides, problem)]
         for problem in by_rank[rank]:
-            hidden.update(problem.hides)
+            hides.update(problem.hides)
     top_rank = _rank(shown[0]) if shown else Urgency.WARNING
     if any(problem.exit is Exit.NODE for problem in shown):
         shown = [_without_release_advice(problem) for problem in shown]
@@ -39,6 +39,7 @@ def prioritize(problems: Iterable[Problem]) -> tuple[Problem, ...]:
 
 def is_hidden(hides: AbstractSet[object], problem: Problem) -> bool:
     """Whether another problem's `hides` covers `problem`."""
+    # An entry in `hides` is a code, an exit status, or a (code, node) pair.
     ways_to_name = {problem.code, problem.exit, (problem.code, problem.node)}
     return not hides.isdisjoint(ways_to_name)
 
@@ -57,10 +58,10 @@ def _rank(problem: Problem) -> Urgency:
 def _defer_advice(top_rank: Urgency, problem: Problem, *, refused: bool) -> Problem:
     """Return a problem as it should appear below the first problem, whose urgency is `top_rank`."""
     harmless = _rank(problem) is Urgency.WARNING and not problem.commands
-    in_danger = top_rank is Urgency.KEYS_IN_DANGER and not harmless
+    may_endanger_keys = top_rank is Urgency.KEYS_IN_DANGER and not harmless
     too_early = top_rank is Urgency.SERVER_STEP and any(command != UP for command in problem.commands)
     is_less_urgent = _rank(problem) is not top_rank
-    if is_less_urgent and (in_danger or too_early):
+    if is_less_urgent and (may_endanger_keys or too_early):
         return problem.with_hint(None)
     if refused and problem.commands == (UP,):
         return problem._replace(server_steps="correct the problems above first")

@@ -87,13 +87,14 @@ class Facts:
         self.explained = explained
         self.nodes = {name: health for name, health in verdict.nodes.items() if name in self.views}
         self.unserved = _unserved_slots(verdict, judge, views)
+        # A major version of 0 means that the version is unknown.
         self.before_redis_7 = any(0 < view.version.major < 7 for view in self.views.values())
         # Nodes whose own CLUSTER NODES line differs from the plan. Peers may merely be repeating that line.
         self.off_plan = {name: views[name].me for name, health in self.nodes.items() if name in health.stale}
         # The nodes in `off_plan` that are planned as replicas and do not replicate their primary yet.
-        planned = judge.target.primary_of
+        planned_primary = judge.target.primary_of
         slotless = (name for name, me in self.off_plan.items() if not me.slots)
-        self.pending_replicas = {name: planned[name] for name in slotless if name in planned}
+        self.pending_replicas = {name: planned_primary[name] for name in slotless if name in planned_primary}
 
     def is_pending(self, name: str) -> bool:
         """Whether a node only needs to start replicating its primary, or to be given unassigned slots."""
@@ -113,7 +114,7 @@ def with_reasons(verdict: Verdict, judge: Judge, views: Views, away: Mapping[str
     """Return the verdict with its reasons added. `away` holds the nodes that did not answer."""
     if verdict.ready:
         return verdict
-    findings = Findings(verdict, judge, views, tuple(away.values()))
+    findings = Findings(verdict=verdict, judge=judge, views=views, causes=tuple(away.values()))
     reasons = prioritize((*findings.causes, *find_symptoms(findings), *_out_of_sync_problems(findings)))
     return verdict._replace(reasons=reasons)
 
@@ -150,7 +151,8 @@ def memory_problems(judge: Judge, views: Views) -> Iterator[Problem]:
 def with_memory_problems(verdict: Verdict, judge: Judge, views: Views) -> Verdict:
     """Return the verdict, changed to not Ready if any node's memory is full."""
     reasons = tuple(memory_problems(judge, views))
-    return verdict._replace(ready=verdict.ready and not reasons, reasons=(*verdict.reasons, *reasons))
+    is_still_ready = verdict.ready and not reasons
+    return verdict._replace(ready=is_still_ready, reasons=(*verdict.reasons, *reasons))
 
 
 def missing_slots_problem(slots: Slots, hint: str, commands: tuple[str, ...] = ()) -> Problem:
@@ -216,7 +218,7 @@ def _cannot_save_problem(names: Sequence[str], message: str) -> Problem:
 def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
     """Yield, for each node, the peers that it does not see or that it lists with the wrong role or slots."""
     off_plan = facts.off_plan
-    repeats = _repeating_lines(facts)
+    repeating_line_ids = _repeating_line_ids(facts)
     for name, health in facts.nodes.items():
         yield from _link_problems(facts, name, health)
         stale = list(health.stale)
@@ -225,7 +227,8 @@ def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
         # A line that only repeats what a peer says about itself is that peer's problem.
         some_peer_is_off_plan = any(other != name and other in off_plan for other in stale)
         if some_peer_is_off_plan:
-            repeated = {facts.judge.names[peer.id] for peer in facts.views[name].peers if id(peer) in repeats}
+            lines = (line for line in facts.views[name].peers if id(line) in repeating_line_ids)
+            repeated = {facts.judge.names[line.id] for line in lines}
             repeated.discard(name)
             stale = [other for other in stale if other not in repeated]
         about_one_peer = len(stale) == 1 and stale[0] != name
@@ -234,15 +237,15 @@ def _link_and_role_problems(facts: Facts) -> Iterator[Problem]:
         if stale and not is_explained:
             details = join_few(["itself" if other == name else other for other in stale])
             message = f"{name} lists roles or slots for {details} that differ from the plan."
-            yield symptom("roles-disagree", message, name, peer, _GOSSIP_HINT)
+            yield symptom("roles-disagree", message, node=name, peer=peer, hint=_GOSSIP_HINT)
 
 
-def _repeating_lines(facts: Facts) -> set[int]:
+def _repeating_line_ids(facts: Facts) -> set[int]:
     """Return the id() of each line that merely repeats what a node in `off_plan` says about itself."""
     if not facts.off_plan:
         return set()
     claims = {me.id: me.assignment for me in facts.off_plan.values()}
-    return {id(peer) for peer in facts.views.lines if peer.assignment == claims.get(peer.id)}
+    return {id(line) for line in facts.views.lines if line.assignment == claims.get(line.id)}
 
 
 def _disputed_owners(facts: Facts) -> Iterator[Problem]:
@@ -253,9 +256,10 @@ def _disputed_owners(facts: Facts) -> Iterator[Problem]:
             "slots-disputed",
             f"{slots.phrase} moved to {owner}, but {with_verb(dissenters, 'lists')} {former} as the owner. "
             f"Gossip will not correct this, because {owner} has the lower config epoch.",
-            owner,
-            former,
-            f"run '{REBALANCE}', which raises the config epoch of {owner} if no keys can be lost as a result",
+            node=owner,
+            peer=former,
+            hint=f"run '{REBALANCE}', which raises the config epoch of {owner} if no keys can be lost as a "
+            "result",
             commands=(REBALANCE,),
             lasting=Lasting.UNTIL_FIXED,
             hides=frozenset({"roles-disagree"}),
@@ -265,13 +269,14 @@ def _disputed_owners(facts: Facts) -> Iterator[Problem]:
 def _link_problems(facts: Facts, name: str, health: NodeHealth) -> Iterator[Problem]:
     explained = facts.explained
     unseen: Sequence[str] = health.unseen
-    if explained.nodes or explained.pairs:  # 1,000 fresh nodes would mean checking a million links
+    # Filter only if anything is explained, because 1,000 fresh nodes would mean checking a million links.
+    if explained.nodes or explained.pairs:
         unseen = [other for other in unseen if not explained(name, other)]
     if unseen:
         peer = unseen[0] if len(unseen) == 1 else None
         message = f"{name} does not see {join_few(unseen)}."
         hint = _FORGET_HINT if facts.before_redis_7 else _GOSSIP_HINT
-        yield symptom("not-seen", message, name, peer, hint)
+        yield symptom("not-seen", message, node=name, peer=peer, hint=hint)
     # If a node is unseen, the handshake is most likely with that node and needs no separate report.
     if health.handshakes and not health.unseen:
         in_explained_pair = any(name in pair for pair in explained.pairs)
@@ -303,7 +308,15 @@ def _replicas_missing(facts: Facts) -> Iterator[Problem]:
         details = join_few([f"{name} of {primary}" for name, primary in pairs])
         message = f"{len(pairs)} nodes are not replicas of their primaries yet: {details}."
     peer = primary if len(pairs) == 1 else None
-    yield symptom("replicas-missing", message, name, peer, _UP_HINT, commands=(UP,), lasting=Lasting.UNTIL_UP)
+    yield symptom(
+        "replicas-missing",
+        message,
+        node=name,
+        peer=peer,
+        hint=_UP_HINT,
+        commands=(UP,),
+        lasting=Lasting.UNTIL_UP,
+    )
 
 
 def _too_few_replicas(facts: Facts) -> Iterator[Problem]:
@@ -312,19 +325,20 @@ def _too_few_replicas(facts: Facts) -> Iterator[Problem]:
     for view in facts.views.values():
         if not view.lacks_replicas or is_fenced(view):
             continue
-        good, wanted = view.replica_quorum
-        attached = sum(other.me.primary_id == view.id for other in facts.views.values())
+        synced_count, required_count = view.replica_quorum
+        replicas = [other for other in facts.views.values() if other.me.primary_id == view.id]
+        replica_count = len(replicas)
         message = (
             f"{view.name} rejects all client writes (NOREPLICAS) because it needs "
-            f"{count_of(wanted, 'replica')} in sync (min-replicas-to-write) but has {good}."
+            f"{count_of(required_count, 'replica')} in sync (min-replicas-to-write) but has {synced_count}."
         )
         problem = symptom("replicas-too-few", message, view.name)
-        if attached >= wanted:
+        if replica_count >= required_count:
             yield problem.with_hint("wait until its replicas are in sync")
         else:
             step = "if you cannot risk losing any write, start or add replicas instead, and stop here"
-            hint = f"lower min-replicas-to-write to {attached}, both at runtime and in the config file"
-            lines = (call_line([view.name], f"CONFIG SET min-replicas-to-write {attached}"),)
+            hint = f"lower min-replicas-to-write to {replica_count}, both at runtime and in the config file"
+            lines = (call_line([view.name], f"CONFIG SET min-replicas-to-write {replica_count}"),)
             problem = problem.with_hint(hint, server_steps=step, commands=lines)
             yield problem._replace(lasting=Lasting.UNTIL_FIXED)
 
@@ -361,7 +375,7 @@ def _out_of_sync_problems(findings: Findings) -> Iterator[Problem]:
         link = info.get("master_link_status", "unknown")
         syncing = ", and a sync is in progress" if info.get("master_sync_in_progress") == "1" else ""
         message = f"{name} is not in sync with its primary. Its replication link is {link}{syncing}."
-        yield symptom("replica-out-of-sync", message, name, primary)
+        yield symptom("replica-out-of-sync", message, node=name, peer=primary)
 
 
 def not_rebalanced_problem(steps: str) -> Problem:
