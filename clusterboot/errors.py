@@ -232,7 +232,7 @@ class Problem(NamedTuple):
                 steps.append(remarks)
         if len(steps) > 1:
             indented = [step.replace("\n", "\n ") for step in steps]
-            steps = [f"{number}. {step}" for number, step in enumerate(indented, 1)]
+            steps = [f"{number}. {step}" for number, step in enumerate(indented, start=1)]
         return "\n".join([*steps, *self.extra_lines])
 
     @property
@@ -325,6 +325,7 @@ class ClusterbootError(Exception):
         return cls(Problem(code, message, node=node, hint=hint, exit=cls.exit_status))
 
     def __init__(self, *problems: Problem) -> None:
+        # The joined messages are what str(error) and tracebacks show.
         super().__init__("; ".join(problem.message for problem in problems))
         self.problems = problems
         self.warnings: tuple[Problem, ...] = ()

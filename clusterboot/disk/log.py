@@ -39,12 +39,13 @@ class LogFile:
         """`run` is the run's process ID, which distinguishes its lines from those of other runs."""
         self._path = path
         self._run_pid = run
-        self._file: int | None = None
+        self._descriptor: int | None = None
         self._error: OSError | None = None
         # The prefix for the next line: a newline if the previous line was truncated.
         self._line_prefix = b""
 
     def __reduce__(self) -> tuple[type[LogFile], tuple[Path, int]]:
+        # Pickle only the constructor's arguments, because a descriptor is not valid in another process.
         return type(self), (self._path, self._run_pid)
 
     def log_start(self, arguments: Sequence[str]) -> None:
@@ -76,17 +77,17 @@ class LogFile:
         return f"{self._path} cannot be written: {os_error_text(self._error)}" if self._error else ""
 
     def _write(self, **fields: object) -> None:
-        time = datetime.now(UTC).isoformat(timespec="milliseconds")
-        entry = json.dumps({"time": time, "run": self._run_pid, **fields})
+        timestamp = datetime.now(UTC).isoformat(timespec="milliseconds")
+        entry = json.dumps({"time": timestamp, "run": self._run_pid, **fields})
         line = escape_ci_commands(entry).encode() + b"\n"
         try:
-            if self._file is None:
+            if self._descriptor is None:
                 # A pipe without a reader must not block the run.
                 flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK
-                self._file = os.open(self._path, flags, 0o600)
+                self._descriptor = os.open(self._path, flags, 0o600)
                 self._line_prefix = b"\n" if self._ends_mid_line() else b""
             data = self._line_prefix + line
-            written_size = os.write(self._file, data)
+            written_size = os.write(self._descriptor, data)
             ends_with_newline = data[:written_size].endswith(b"\n")
             self._line_prefix = b"" if ends_with_newline else b"\n"
             if written_size < len(data):

@@ -162,19 +162,19 @@ class Record(NamedTuple):
         """Replace the record with `data` atomically."""
         content = {"schema": _SCHEMA, "kind": self.kind, "key": self.key, "data": dict(data)}
         file = record_path(self.key, self.kind)
-        new = file.with_suffix(".tmp")
+        temporary = file.with_suffix(".tmp")
         with explain_os_errors():
-            new.unlink(missing_ok=True)  # we hold the lock, so this can only be left over from a crash
+            temporary.unlink(missing_ok=True)  # we hold the lock, so this can only be left over from a crash
             try:
-                descriptor = os.open(new, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+                descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
                 with os.fdopen(descriptor, "wb") as stream:
                     stream.write(json.dumps(content, indent=1).encode())
                     stream.flush()
                     os.fsync(descriptor)
-                new.replace(file)
+                temporary.replace(file)
             finally:
                 with suppress(OSError):
-                    new.unlink()  # it still exists if the write failed
+                    temporary.unlink()  # it still exists if the write failed
 
     def delete(self) -> None:
         """Remove the record, if there is one."""
@@ -191,19 +191,19 @@ def lock_record(key: str, kind: str = "spawned", *, wait: float) -> Iterator[Rec
     the lock, the state directory is unsafe, or a record is invalid. Raises UsageError if the directory cannot
     be created, read or written.
     """
-    end = time.monotonic() + wait
+    give_up_at = time.monotonic() + wait
     file = record_path(key, kind).with_suffix(".lock")
     with explain_os_errors():
         private_directory(kind, create=True)
         lock = _try_lock(file)
         while lock is None:
-            if time.monotonic() >= end:
+            if time.monotonic() >= give_up_at:
                 message = f"{key} is in use by another clusterboot process ({_lock_owner(file)})."
                 raise Refused.of("state-busy", message, hint="wait for that process to finish, then retry")
             time.sleep(_RETRY_LOCK_SECONDS)
             lock = _try_lock(file)
     try:
-        yield Record(key, kind)
+        yield Record(key=key, kind=kind)
     finally:
         # Remove the lock file before unlocking it. A process that has already opened it will then see that it
         # is stale (see `_try_lock`).
@@ -282,7 +282,8 @@ def _try_lock(file: Path) -> int | None:
         if os.path.samestat(file.lstat(), os.fstat(lock)):
             # Replace the content with this process's ID, for `_lock_owner`.
             os.ftruncate(lock, 0)
-            os.pwrite(lock, str(os.getpid()).encode(), 0)
+            process_id = str(os.getpid()).encode()
+            os.pwrite(lock, process_id, 0)
             cleanup.pop_all()  # keep the file open
             return lock
     return None
@@ -317,7 +318,7 @@ def forget_lowered_settings(topology: Topology, names: Iterable[str]) -> None:
         for key, record in records.items():
             if addresses.isdisjoint(record):
                 continue
-            with lock_record(key, _BORROWED, wait=_LOCK_SECONDS) as locked:
+            with lock_record(key, kind=_BORROWED, wait=_LOCK_SECONDS) as locked:
                 current = read(key, kind=_BORROWED) or {}  # it may have changed before the lock was taken
                 others = {address: values for address, values in current.items() if address not in addresses}
                 if others:

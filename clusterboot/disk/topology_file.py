@@ -73,19 +73,19 @@ def write(path: str | os.PathLike[str], text: str, *, replace: bool) -> None:
         if os.path.exists(file) and not os.path.isfile(file):  # noqa: PTH110, PTH113
             refuse_existing(file)  # never replace a directory or a device
         target = os.path.realpath(file)
-        new = f"{target}.{os.getpid()}.new"
+        new_file = f"{target}.{os.getpid()}.new"
     else:
         target = file
-        new = file  # mode "x" refuses an existing file, and the renaming below changes nothing
+        new_file = file  # mode "x" refuses an existing file, and the renaming below changes nothing
     try:
-        with open(new, "x", encoding="utf-8") as stream, ExitStack() as cleanup:  # noqa: PTH123
-            cleanup.callback(os.unlink, new)
+        with open(new_file, "x", encoding="utf-8") as stream, ExitStack() as cleanup:  # noqa: PTH123
+            cleanup.callback(os.unlink, new_file)
             stream.write(text)
             stream.flush()
-            with suppress(FileNotFoundError):
+            with suppress(FileNotFoundError):  # there may be no old file to take permissions from
                 permissions = stat.S_IMODE(os.stat(target).st_mode)  # noqa: PTH116
-                os.chmod(new, permissions)  # noqa: PTH101
-            os.replace(new, target)  # noqa: PTH105
+                os.chmod(new_file, permissions)  # noqa: PTH101
+            os.replace(new_file, target)  # noqa: PTH105
             cleanup.pop_all()  # keep the file
     except FileExistsError:
         refuse_existing(file)
@@ -124,7 +124,8 @@ def _read_file(file: str) -> bytes:
 
     try:
         with open(file, "rb", opener=opener) as stream:
-            if not stat.S_ISREG(os.fstat(stream.fileno()).st_mode):
+            mode = os.fstat(stream.fileno()).st_mode
+            if not stat.S_ISREG(mode):
                 reason = "it is not a regular file; save the topology to a file, or pipe it to -"
                 raise _read_error(file, reason)
             return stream.read(MAX_BYTES)
@@ -167,10 +168,10 @@ def read_passwords(
     seconds until the deadline. Raises UsageError with a problem for each password that is unset or
     unreadable, and OutOfTime if reading a file takes too long.
     """
-    auths = {node.name: node.auth or Auth() for node in topology.all_nodes}
+    auth_by_node = {node.name: node.auth or Auth() for node in topology.all_nodes}
     credentials: dict[Auth, Credential] = {}
     problems: list[Problem] = []
-    distinct_auths = dict.fromkeys(auths.values())  # unlike a set, this keeps the order
+    distinct_auths = dict.fromkeys(auth_by_node.values())  # unlike a set, this keeps the order
     for auth in distinct_auths:
         try:
             password = _resolve_password(auth, typed, time_left)
@@ -187,7 +188,7 @@ def read_passwords(
         # Read these files here first, with a timeout. `wire.tls` reads them in the event loop, which would
         # block if the file system hangs.
         _read_in_time(time_left(), f"the file {path}", partial(_try_read, path))
-    return {name: credentials[auth] for name, auth in auths.items()}
+    return {name: credentials[auth] for name, auth in auth_by_node.items()}
 
 
 def security_warnings(topology: Topology, file: str | os.PathLike[str]) -> tuple[Problem, ...]:
@@ -195,7 +196,7 @@ def security_warnings(topology: Topology, file: str | os.PathLike[str]) -> tuple
     auths = [node.auth for node in topology.all_nodes if node.auth]
     paths = {auth.password_file for auth in auths if auth.password_file}
     if any(auth.password for auth in auths):
-        paths.add(Path(file))
+        paths.add(Path(file))  # the topology file itself contains a password
     warnings = []
     for path in sorted(paths):
         with suppress(OSError):

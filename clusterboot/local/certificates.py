@@ -37,7 +37,7 @@ keyUsage = critical, digitalSignature
 extendedKeyUsage = serverAuth, clientAuth
 subjectKeyIdentifier = hash
 authorityKeyIdentifier = keyid
-subjectAltName = {}
+subjectAltName = {alternative_names}
 """
 _OPENSSL_SECONDS = 30.0
 # A TLS handshake takes at most two round trips, and the server then checks the client's certificate.
@@ -78,24 +78,27 @@ def create_certificates(files: Certificates, hosts: Collection[str], work: Path)
     if openssl is None:
         message = "the openssl program, which makes the certificates, is not on PATH."
         raise UsageError.of("certificates-failed", message, hint="install the openssl package")
-    alternatives = _alternative_names(hosts)
-    commands = (
+    alternative_names = _alternative_names(hosts)
+    create_ca = (
         f"req -config config {_NEW_KEY} -keyout ca.key -subj /CN=clusterboot-ca -out ca.pem -x509 -sha256 "
-        f"-days {_DAYS} -extensions authority",
-        f"req -config config {_NEW_KEY} -keyout key.pem -subj /CN=clusterboot -out request.pem",
-        f"x509 -req -in request.pem -CA ca.pem -CAkey ca.key -set_serial 0x01{os.urandom(12).hex()} -sha256 "
-        f"-days {_DAYS} -extfile config -extensions node -out cert.pem",
+        f"-days {_DAYS} -extensions authority"
     )
+    create_request = f"req -config config {_NEW_KEY} -keyout key.pem -subj /CN=clusterboot -out request.pem"
+    sign_request = (
+        f"x509 -req -in request.pem -CA ca.pem -CAkey ca.key -set_serial 0x01{os.urandom(12).hex()} -sha256 "
+        f"-days {_DAYS} -extfile config -extensions node -out cert.pem"
+    )
+    commands = (create_ca, create_request, sign_request)
     scratch = work / "openssl"
     try:
         scratch.mkdir(exist_ok=True)
-        (scratch / "config").write_text(_OPENSSL_CONFIG.format(alternatives))
+        (scratch / "config").write_text(_OPENSSL_CONFIG.format(alternative_names=alternative_names))
         for command in commands:
             argv = [openssl, *command.split()]
             subprocess.run(
                 argv, cwd=scratch, input=b"", capture_output=True, timeout=_OPENSSL_SECONDS, check=True
             )
-        _copy_files(Certificates.inside(scratch), files)
+        _copy_files(sources=Certificates.inside(scratch), targets=files)
     except (OSError, subprocess.SubprocessError) as error:
         reason = _failure_reason(error)
         hint = "check that the directory is writable and its disk has space, and that 'openssl version' works"
@@ -147,9 +150,9 @@ def spawned_files(tls: Tls, directory: Path) -> Certificates:
     """
     if tls.ca is None:
         return Certificates.inside(directory)
-    cert = tls.ca.with_name(f"{tls.ca.stem}-server.pem")
-    key = tls.ca.with_name(f"{tls.ca.stem}-server-key.pem")
-    return Certificates(ca=tls.ca, cert=tls.cert or cert, key=tls.key or key)
+    default_cert = tls.ca.with_name(f"{tls.ca.stem}-server.pem")
+    default_key = tls.ca.with_name(f"{tls.ca.stem}-server-key.pem")
+    return Certificates(ca=tls.ca, cert=tls.cert or default_cert, key=tls.key or default_key)
 
 
 def prepare_certificates(tls: Tls, hosts: Collection[str], directory: Path) -> tuple[Path, ...]:
@@ -161,7 +164,7 @@ def prepare_certificates(tls: Tls, hosts: Collection[str], directory: Path) -> t
     names = [tls.server_name] if tls.server_name else hosts
     if not any(os.path.lexists(path) for path in files):
         create_certificates(files, names, directory)
-        if tls.ca is None:
+        if tls.ca is None:  # the files are in the servers' directory, not at paths that the user chose
             return ()
         return tuple(dict.fromkeys(files))  # without duplicates, because one file may hold several parts
     if tls.cert is None and not os.path.lexists(files.cert):

@@ -30,12 +30,13 @@ _CGROUP_FILES = (
 
 def local_memory_refusal(file: RdbFile) -> Problem | None:
     """Return a refusal if this machine clearly has too little free memory to load a file."""
-    return _refusal(str(file.path), _MEMORY_PER_FILE_BYTE * file.size, _available())
+    return _refusal(str(file.path), needed=_MEMORY_PER_FILE_BYTE * file.size, available=_available())
 
 
 def big_key_refusal(key: bytes, dump_size: int) -> Problem | None:
     """Return a refusal if this machine has too little free memory to copy a key."""
-    return _refusal(f"the key {quoted_key(key)}", MEMORY_PER_DUMP_BYTE * dump_size, spare_memory())
+    subject = f"the key {quoted_key(key)}"
+    return _refusal(subject, needed=MEMORY_PER_DUMP_BYTE * dump_size, available=spare_memory())
 
 
 def _refusal(subject: str, needed: float, available: int) -> Problem | None:
@@ -53,6 +54,7 @@ def spare_memory() -> int:
 
 
 def _available() -> int:
+    """Return the bytes that are free on this machine; 0 if unknown."""
     fields = parse_fields(_read(_ROOT / "proc/meminfo"))
     kilobytes = to_int(fields.get("MemAvailable", "").strip(" kB"))
     return 1024 * kilobytes
@@ -68,7 +70,7 @@ def _free_in_cgroups() -> Iterator[int]:
             directory = _ROOT / "sys/fs/cgroup" / controller / group
             for limit_file, usage_file in _CGROUP_FILES:
                 limit = _read(directory / limit_file)
-                if limit.isdecimal():
+                if limit.isdecimal():  # otherwise the file is missing, or says "max" for no limit
                     statistics = _read(directory / "memory.stat")
                     cached = sum(int(size) for size in _CACHED_FILES.findall(statistics))
                     usage = to_int(_read(directory / usage_file))
@@ -77,6 +79,7 @@ def _free_in_cgroups() -> Iterator[int]:
 
 
 def _read(path: Path) -> str:
+    """Return the text of a file, or "" if it cannot be read."""
     with suppress(OSError):
         return path.read_text(errors="surrogateescape").strip()
     return ""

@@ -64,9 +64,9 @@ class NodeScan(Scan):
     def __init__(self, origin: Origin, read_keys: ScanPass) -> None:
         super().__init__(origin)
         self._read_keys = read_keys
-        self._own_state = b""
+        self._last_epoch_and_slots = b""  # empty until the first reply
         self._finished_batches = 0  # with --match, most batches have no keys
-        self._redirected: set[tuple[int, int]] = set()
+        self._redirected: set[tuple[int, int]] = set()  # the database and the hash of each key
         self._done: dict[int, _DoneKeys] = {}  # by database
 
     async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
@@ -76,9 +76,10 @@ class NodeScan(Scan):
         line = _own_line(nodes)
         fields = line.split(b" ", maxsplit=_FIELDS_BEFORE_EPOCH)
         epoch_and_slots = fields[-1]  # without the ping times, which keep changing
-        if epoch_and_slots != self._own_state:
-            self._own_state = epoch_and_slots
+        if epoch_and_slots != self._last_epoch_and_slots:
+            self._last_epoch_and_slots = epoch_and_slots
             origin = self.origin
+            # CLUSTER INFO was not sent, so its reply is left empty.
             view = with_peers(origin.fleet, origin.view, cluster="", nodes=line.decode(errors="replace"))
             moving_or_gone = origin.slots - stable_slots(view)
             self.slots.difference_update(moving_or_gone)
@@ -93,13 +94,14 @@ class NodeScan(Scan):
             done.slots.extend(wanted.slots)
             done.hashes.extend(map(hash, wanted.keys))
 
-        read = self._read_keys.hashes
-        if read:  # slots have moved, so leave out the keys that an earlier scan has read
+        read_hashes = self._read_keys.hashes
+        if read_hashes:  # slots have moved, so leave out the keys that an earlier scan has read
             database = batch.database
             pairs = zip(batch.keys, batch.slots, strict=True)
-            unread = [hash(key) not in read.get((database, slot), ()) for key, slot in pairs]
-            self.skipped += unread.count(False)
-            batch = batch.only(unread)
+            is_unread = [hash(key) not in read_hashes.get((database, slot), ()) for key, slot in pairs]
+            already_read_count = is_unread.count(False)
+            self.skipped += already_read_count
+            batch = batch.only(is_unread)
         await super()._handle_batch(batch, handle_and_record)
 
     async def split_batch(self, batch: Batch) -> list[Batch]:
@@ -111,7 +113,7 @@ class NodeScan(Scan):
             return await super().split_batch(batch)
         with self.origin.rewording_errors():
             commands = b"".join(encode_per_key(["MEMORY USAGE"], batch.keys))
-            replies = await batch.reader.connection.ask("MEMORY USAGE", commands, len(batch.keys))
+            replies = await batch.reader.connection.ask("MEMORY USAGE", commands, count=len(batch.keys))
         limit = self.origin.batch_bytes
         assumed_size = limit // _UNMEASURED_KEYS
         sizes = (reply if isinstance(reply, int) else assumed_size for reply in replies)
@@ -125,17 +127,18 @@ class NodeScan(Scan):
     def _note_progress(self, session: Session) -> None:
         # Count only keys beyond what earlier scans of the same slots reached. Otherwise slots that keep
         # moving back and forth would keep the run from ever timing out.
-        this_pass = (self._read_keys, self.origin.view.name, self.origin.slots)
+        scan_identity = (self._read_keys, self.origin.view.name, self.origin.slots)
         self._finished_batches += 1
-        session.deadline.note_progress(self.keys + self.skipped, self._finished_batches, key=this_pass)
+        listed_count = self.keys + self.skipped
+        session.deadline.note_progress(listed_count, self._finished_batches, key=scan_identity)
 
     def _handle_rejections(self, batch: Batch, replies: list[RawReply]) -> None:
-        per_key = len(replies) // len(batch.keys)
+        replies_per_key = len(replies) // len(batch.keys)
         database = batch.database
         node = self.origin.view.name
         for index, reply in enumerate(replies):
             if isinstance(reply, Rejected) and reply.startswith(_REDIRECT_ERRORS):
-                key_index = index // per_key
+                key_index = index // replies_per_key
                 self.slots.discard(batch.slots[key_index])
                 self._redirected.add((database, hash(batch.keys[key_index])))
             else:
@@ -143,7 +146,7 @@ class NodeScan(Scan):
 
     def record_read_keys(self) -> None:
         """Record which keys were already read in the slots that moved, so that the next scan skips them."""
-        self.keys -= len(self._redirected)
+        self.keys -= len(self._redirected)  # these keys were counted, but not read
         dropped = set(self.origin.slots) - self.slots
         if not dropped:
             return

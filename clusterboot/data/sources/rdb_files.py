@@ -37,9 +37,12 @@ _ENDING = re.compile(
 _CHECKSUM_SINCE = 5
 _TAIL_BYTES = 64  # enough for the longest ending
 _HEADERS = (re.compile(rb"REDIS\d{4}\xfa"), re.compile(rb"VALKEY\d{3}\xfa"))  # faster than one pattern
-_INT32_VALUE = rb"\xc2(.{4})"
-_DIGITS_VALUE = rb"[\x01-\x14](\d+)"  # a length, and then the digits
-_USED_MEMORY = re.compile(rb"\xfa\x08used-mem(?:%b|%b)" % (_INT32_VALUE, _DIGITS_VALUE), re.DOTALL)
+_USED_MEMORY = re.compile(
+    rb"\xfa\x08used-mem"
+    rb"(?:\xc2(.{4})"  # either a 32-bit integer
+    rb"|[\x01-\x14](\d+))",  # or a length, and then the digits
+    re.DOTALL,
+)
 RECOPY_HINT = "copy the backup here again, or use another backup"
 
 
@@ -117,16 +120,17 @@ def _refuse_directory(directory: Path) -> NoReturn:
     if backups:
         message = f"{directory} is not a backup itself, but contains {count_of(len(backups), 'backup')}."
         backups.sort()  # the name decides if the times are equal
-        newest = shlex.quote(str(max(backups, key=_creation_time)))
+        newest_backup = max(backups, key=_creation_time)
+        newest = shlex.quote(str(newest_backup))
         if len(backups) > 1:
             hint = f"name one as the source; the newest is {newest}"
         else:
             hint = f"name {newest} as the source"
         raise Refused(refusal("backup-incomplete", message, hint=hint))
-    raise_problems([file_formats.aof_directory_refusal(directory)])
-    packed = directory / f"{MANIFEST_FILE}.gz"
-    if os.path.lexists(packed):
-        message = f"cannot read {packed}: it is compressed."
+    raise_problems([file_formats.aof_directory_refusal(directory)])  # only if it holds an AOF
+    gzip_path = directory / f"{MANIFEST_FILE}.gz"
+    if os.path.lexists(gzip_path):
+        message = f"cannot read {gzip_path}: it is compressed."
         hint = "unpack only this file with gunzip"
         raise UsageError.of("backup-unreadable", message, hint=hint)
     message = f"{directory} is not a complete backup: it has no {MANIFEST_FILE}, which is written last."
@@ -160,10 +164,10 @@ def with_partial_hint(problem: Problem, files: Sequence[RdbFile]) -> Problem:
 
 def _manifest_entry(path: Path) -> Shard | None:
     """Return the manifest entry for a file that was passed on its own, if a manifest next to it lists it."""
-    listing = path.parent / MANIFEST_FILE
-    if not os.path.isfile(listing):  # noqa: PTH113 - as in `rdb_files`
+    manifest_path = path.parent / MANIFEST_FILE
+    if not os.path.isfile(manifest_path):  # noqa: PTH113 - as in `rdb_files`
         return None
-    for shard in _read_manifest(listing):
+    for shard in _read_manifest(manifest_path):
         if path.name in (shard.file, f"{shard.file}.gz"):
             return shard
     return None
@@ -184,9 +188,9 @@ def _read_manifest(path: Path) -> list[Shard]:
 
 def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
     if shard and not os.path.lexists(path):
-        gzipped = Path(f"{path}.gz")
-        if os.path.lexists(gzipped):
-            return _rdb_file(gzipped, shard)
+        gzip_path = Path(f"{path}.gz")
+        if os.path.lexists(gzip_path):
+            return _rdb_file(gzip_path, shard)
         message = f"{path} is missing. It holds the keys in {shard.slots.phrase}."
         raise Refused(refusal("backup-incomplete", message, hint=RECOPY_HINT))
     with _open_unpacked(path) as stream:
@@ -197,6 +201,7 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
     version = manifest.rdb_format(head)
     packed = isinstance(stream, gzip.GzipFile)
     if version is None:
+        # This raises only for a format that is recognized. Other files without a header are refused below.
         raise_problems([file_formats.other_format_problem(path, head, gzipped=packed)])
     if shard and not packed and status.st_size != shard.bytes:  # the manifest has the unpacked size
         reason = f"it is {status.st_size:,} bytes, but the manifest says {shard.bytes:,}"
@@ -216,7 +221,7 @@ def _rdb_file(path: Path, shard: Shard | None) -> RdbFile:
         head=head,
         gzipped=packed,
     )
-    raise_problems([file_formats.aof_base_refusal(path, head)])
+    raise_problems([file_formats.aof_base_refusal(path, head)])  # only for an AOF base with later writes
     if not (shard or packed):  # `read_verified` checks the other files
         _check_ending(file, tail)
     return file
@@ -229,8 +234,12 @@ def _check_ending(file: RdbFile, tail: bytes) -> None:
     # A server would load only the RDB part of an AOF, and miss the commands that follow it.
     has_aof_preamble = file_formats.AOF_PREAMBLE in file.head
     ends_like_a_command = tail.endswith(b"\r\n")
-    signs_of_aof = (has_aof_preamble, ends_like_a_command, not complete)
-    if signs_of_aof.count(True) >= 2:
+    # It takes two of three signs: the preamble, a command at the end, and no RDB ending.
+    if has_aof_preamble:
+        is_aof = ends_like_a_command or not complete
+    else:
+        is_aof = ends_like_a_command and not complete
+    if is_aof:
         problem = refusal("backup-damaged", f"cannot read {file.path}: it is an AOF.")
         raise Refused(file_formats.with_aof_hint(problem, file.path, gzipped=file.gzipped))
     if not complete:
@@ -282,8 +291,8 @@ def memory_when_saved(file: RdbFile) -> int | None:
     field = _USED_MEMORY.search(file.head)
     if field is None:
         return None
-    binary, digits = field.groups()
-    return int.from_bytes(binary, "little") if binary else int(digits)
+    int32, digits = field.groups()
+    return int.from_bytes(int32, "little") if int32 else int(digits)
 
 
 def damage_refusal(path: Path, reason: str) -> Problem:

@@ -113,6 +113,11 @@ def max_key_bytes(samples: Iterable[tuple[int, int]]) -> int:
     return 2 * growth
 
 
+def _no_credential(node: Node) -> tuple[None, None]:
+    """Return no username and no password, because the local servers need neither."""
+    return None, None
+
+
 class RdbServer:
     """Runs a server on one RDB file. `number` identifies the server to the guardian, in place of a port."""
 
@@ -137,8 +142,7 @@ class RdbServer:
         socket_path = self._start(stack)
         node = Node(name=self.name, host=socket_path, port=0)
         topology = Topology(nodes=(node,))
-        # The server needs no user or password.
-        fleet = Fleet(topology, credential=lambda node: (None, None), on_exchange=on_exchange)
+        fleet = Fleet(topology, credential=_no_credential, on_exchange=on_exchange)
         self._fleet = fleet
         fields: dict[str, str] = {}
         samples = []
@@ -153,9 +157,11 @@ class RdbServer:
                 info, databases = parse_info(reply)
                 self.used_memory = to_int(fields.get("used_memory", ""))
                 # The overhead has the table of all keys, which is allocated in one piece, like a big key.
-                size = self.used_memory - to_int(fields.get("used_memory_overhead", ""))
-                samples.append((sum(databases.values()), size))
-                progress(to_int(fields.get("loading_loaded_bytes", "")))
+                data_bytes = self.used_memory - to_int(fields.get("used_memory_overhead", ""))
+                keys_so_far = sum(databases.values())
+                samples.append((keys_so_far, data_bytes))
+                loaded_bytes = to_int(fields.get("loading_loaded_bytes", ""))
+                progress(loaded_bytes)
         view = View(name=self.name, ip="", peers=(), info=info, databases=databases)
         log = self._read_log()
         (self._directory / _RDB).unlink(missing_ok=True)
@@ -165,11 +171,12 @@ class RdbServer:
             hint = "make sure that your --server script does not change the server's files, log or "
             hint += "'appendonly'"
             raise self._load_error("it started without loading the file", hint)
-        if to_int(info.get("maxmemory", "")) and info.get("maxmemory_policy") != "noeviction":
+        has_memory_limit = to_int(info.get("maxmemory", "")) != 0
+        if has_memory_limit and info.get("maxmemory_policy") != "noeviction":
             raise self._load_error("it may evict keys", "remove 'maxmemory' from your --server script")
-        in_file = sum(int(count) for count in _LOG_KEY_COUNTS.findall(log))
-        keys = max(view.key_count, in_file)
-        self.loaded = LoadedFile(fleet, view, keys, max_key_bytes=max_key_bytes(samples))
+        keys_in_log = sum(int(count) for count in _LOG_KEY_COUNTS.findall(log))
+        keys = max(view.key_count, keys_in_log)
+        self.loaded = LoadedFile(fleet=fleet, view=view, keys=keys, max_key_bytes=max_key_bytes(samples))
         return self.loaded
 
     async def _prepare_directory(self) -> None:
@@ -215,7 +222,7 @@ class RdbServer:
 
     async def has_exited(self) -> bool:
         """Return whether the server has exited. Call this after it has failed to answer."""
-        still_running = await poll_while(self._is_running, _EXIT_SECONDS)
+        still_running = await poll_while(self._is_running, seconds=_EXIT_SECONDS)
         return not still_running
 
     def exit_error(self) -> ClusterbootError:
@@ -229,12 +236,13 @@ class RdbServer:
             message = f"{path} has data that Valkey cannot read, such as hashes with field TTLs."
             hint = "to see which keys, set --server to the Redis version that wrote the file"
             return Refused(refusal("versions-cannot-load", message, hint=hint))
-        damage = [line for line in log.splitlines() if _LOG_DAMAGE.search(line)]
-        if module := _LOG_NO_MODULE.search(log):
-            reason = last_lines(module[0])
+        damage_lines = [line for line in log.splitlines() if _LOG_DAMAGE.search(line)]
+        if missing_module := _LOG_NO_MODULE.search(log):
+            reason = last_lines(missing_module.group())
             hint = "set --server to a script that starts the server with that module"
-        elif damage and self.loaded is None:
-            return Refused(damage_refusal(path, f'{self._binary.title} reports "{last_lines(damage[0])}"'))
+        elif damage_lines and self.loaded is None:
+            reason = f'{self._binary.title} reports "{last_lines(damage_lines[0])}"'
+            return Refused(damage_refusal(path, reason))
         elif status < 0:
             reason = f"it was killed by signal {-status}"
             hint = "this machine may be out of memory; free some, or run the command on another machine"
@@ -263,16 +271,16 @@ class RdbServers:
         self._deadline = deadline
         self._on_exchange = on_exchange
         self._stack = stack
-        self._started = 0
+        self._start_count = 0
         self.running: dict[RdbFile, RdbServer] = {}
 
     async def preload(self, files: Sequence[RdbFile]) -> None:
         """Load all files in parallel if they easily fit in memory, so that none has to be loaded twice."""
         budget = _MEMORY_SHARE * spare_memory() - len(files) * _PROCESS_BYTES
         # A file that does not say how much memory it needs may need any amount.
-        expected = sum(memory_when_saved(file) or inf for file in files)
-        is_suitable_number = 2 <= len(files) <= _MAX_SERVERS
-        if expected > budget or not is_suitable_number:
+        expected_bytes = sum(memory_when_saved(file) or inf for file in files)
+        file_count_fits = 2 <= len(files) <= _MAX_SERVERS
+        if expected_bytes > budget or not file_count_fits:
             return
         distinct_files = dict.fromkeys(files)  # a file may have been named twice
         waiting = iter(distinct_files)  # shared, so that each file goes to one worker
@@ -295,17 +303,17 @@ class RdbServers:
         return await self._load(file, budget=inf)
 
     async def _load(self, file: RdbFile, budget: float) -> LoadedFile:
-        self._started += 1
-        server = RdbServer(file, number=self._started, loader=self._loader, guardian=self._guardian)
+        self._start_count += 1
+        server = RdbServer(file, number=self._start_count, loader=self._loader, guardian=self._guardian)
         self.running[file] = server
 
-        def progress(size: int) -> None:
-            self._deadline.note_progress(size, key=server)
+        def note_progress_and_check_budget(loaded_bytes: int) -> None:
+            self._deadline.note_progress(loaded_bytes, key=server)
             # Keys may need more memory here than where they were saved, because settings decide the encoding.
             if sum(other.used_memory for other in self.running.values()) > budget:
                 raise _OverBudget
 
-        return await server.load(self._stack, self._on_exchange, progress)
+        return await server.load(self._stack, self._on_exchange, progress=note_progress_and_check_budget)
 
     async def stop(self) -> None:
         """Stop all servers, and wait until their memory is free."""

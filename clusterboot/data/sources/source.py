@@ -84,7 +84,7 @@ class FileSource:
 def _incomplete_file_warnings(file: RdbFile, keys: int) -> Iterator[Problem]:
     if file.shard is None:
         yield from aof_warnings(file.path, file.head)
-    elif is_wide_gap(file.shard.keys - keys, file.shard.keys):
+    elif is_wide_gap(missing=file.shard.keys - keys, total=file.shard.keys):
         message = f"{file.path} has only {keys:,} of the {file.shard.keys:,} keys that its manifest lists."
         hint = (
             f"use another backup, unless clients were deleting keys; {file.shard.node} may have lacked them"
@@ -94,15 +94,16 @@ def _incomplete_file_warnings(file: RdbFile, keys: int) -> Iterator[Problem]:
 
 def empty_slot_warnings(sources: Sequence[Source]) -> Iterator[Problem]:
     """Yield a warning if files without a manifest, which have all been read, seem to leave out a shard."""
-    files = [source for source in sources if isinstance(source, FileSource)]
-    if len(files) != len(sources):  # a live source may have the other keys
+    file_sources = [source for source in sources if isinstance(source, FileSource)]
+    has_live_source = len(file_sources) != len(sources)
+    if has_live_source:  # it may have the other keys
         return
-    loose = [source for source in files if not source.file.shard]
-    used = union(Slots.from_numbers(source.used_slots) for source in loose)
-    in_manifests = union(source.file.slots for source in files if source.file.shard)
+    without_manifest = [source for source in file_sources if not source.file.shard]
+    used = union(Slots.from_numbers(source.used_slots) for source in without_manifest)
+    in_manifests = union(source.file.slots for source in file_sources if source.file.shard)
     empty = ALL_SLOTS - used - in_manifests
     if gaps := unlikely_gaps(empty, used_count=len(used)):
-        names = [source.name for source in loose]
+        names = [source.name for source in without_manifest]
         message = f"{with_verb(names, 'has')} no keys in {gaps.phrase}."
         hint = "to restore a whole cluster, pass one file per shard"
         yield warning("slots-without-keys", message, hint=hint)
