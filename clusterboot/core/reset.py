@@ -120,10 +120,10 @@ async def _check_reset(
     if not flush:
         # Suggest resetting the empty nodes only if there is no other problem. For example, nodes with peers
         # outside the topology may be part of a live cluster.
-        empty = [] if problems else _nodes_of_empty_groups(views)
+        safe_to_reset = [] if problems else _nodes_of_empty_groups(views)
         for name, view in views.items():
             if view.key_count:
-                problems.append(_has_keys_refusal(name, view.key_count, empty))
+                problems.append(_has_keys_refusal(name, view.key_count, safe_to_reset))
     if not problems:
         commands: list[tuple[str, Command]] = []
         for name, view in views.items():
@@ -142,11 +142,11 @@ def _nodes_of_empty_groups(views: Views) -> list[str]:
     return nodes
 
 
-def _has_keys_refusal(node: str, keys: int, empty: Sequence[str]) -> Problem:
+def _has_keys_refusal(node: str, keys: int, safe_to_reset: Sequence[str]) -> Problem:
     hint = "if you still need these keys, do not reset the nodes. A reset needs --flush, which deletes "
     hint += "the keys permanently"
-    if empty:
-        hint += f". To reset only the other nodes, run CLUSTER RESET HARD on {join_words(empty)}"
+    if safe_to_reset:
+        hint += f". To reset only the other nodes, run CLUSTER RESET HARD on {join_words(safe_to_reset)}"
     return Problem("has-keys", f"{node} holds {count_of(keys, 'key')}.", node, hint=hint, exit=Exit.REFUSED)
 
 
@@ -157,14 +157,18 @@ async def _reset_until_fresh(
     await _send_resets(fleet, views.values(), flushes)
     # The nodes no longer own slots, so short timers are safe. Handshakes then expire in one second.
     node_timeout = await boost.lower(views, linking=False)
-    wait = handshake_seconds(node_timeout)
+    handshake_expiry_seconds = handshake_seconds(node_timeout)
     while True:
-        await asyncio.sleep(wait)
+        await asyncio.sleep(handshake_expiry_seconds)
         look = await look_at(fleet, views)
-        members = [view for view in look.views.values() if len(view.peers) > 1 or view.me.slots]
-        if not members and not look.away:
+        to_reset = []
+        for view in look.views.values():
+            knows_others = len(view.peers) > 1  # a node always lists itself
+            if knows_others or view.me.slots:
+                to_reset.append(view)
+        if not to_reset and not look.away:
             return
-        await _send_resets(fleet, members, flushes)
+        await _send_resets(fleet, to_reset, flushes)
 
 
 async def _send_resets(fleet: Asker, views: Iterable[View], flushes: Mapping[str, Sequence[Command]]) -> None:
@@ -174,13 +178,13 @@ async def _send_resets(fleet: Asker, views: Iterable[View], flushes: Mapping[str
     """
 
     async def reset_node(view: View) -> list[Problem]:
-        commands = _reset_commands(view)
-        flush = flushes.get(view.name, ())
+        reset_commands = _reset_commands(view)
+        flush_commands = flushes.get(view.name, ())
         try:
-            replies = await fleet.ask(view.name, *commands, *flush, timeout=_RESET_SECONDS)
+            replies = await fleet.ask(view.name, *reset_commands, *flush_commands, timeout=_RESET_SECONDS)
         except NodeFailed as error:
             return list(error.problems)
-        reset_replies = replies[: len(commands)]
+        reset_replies = replies[: len(reset_commands)]
         refused = [reply for reply in reset_replies if isinstance(reply, Rejected)]
         return [explain_reply(reply, view.name) for reply in refused]
 
@@ -210,7 +214,7 @@ async def _ensure_flushed(fleet: Asker, disk: Persistence) -> Iterable[Problem]:
 
 
 def _reset_commands(view: View) -> list[Command]:
-    reset: Command = ("CLUSTER", "RESET", "HARD")
+    hard_reset: Command = ("CLUSTER", "RESET", "HARD")
     if view.key_count and not view.me.is_replica:
-        return [("FLUSHALL",), reset]  # a primary with keys rejects the reset
-    return [reset]
+        return [("FLUSHALL",), hard_reset]  # a primary with keys rejects the reset
+    return [hard_reset]

@@ -179,9 +179,10 @@ class UpResult(NamedTuple):
 
         This is also true if a dry run cannot tell whether slots would move, because their load is unknown.
         """
-        warned = any(warning.kind in (Kind.SETTINGS_LOWERED, Kind.LOAD_UNKNOWN) for warning in self.warnings)
+        kinds_with_work = (Kind.SETTINGS_LOWERED, Kind.LOAD_UNKNOWN)
+        warns_of_work = any(warning.kind in kinds_with_work for warning in self.warnings)
         planned = self.plan.steps or self.planned_moves or self.open_slots or self.stops.due
-        return bool(planned or warned)
+        return bool(planned or warns_of_work)
 
     @property
     def ready(self) -> bool:
@@ -208,8 +209,8 @@ class StatusResult(NamedTuple):
         """The exit status: 0 when Ready, 5 if a node is unusable, otherwise 4."""
         if self.verdict.ready:
             return Exit.DONE
-        away = any(reason.exit is Exit.NODE for reason in self.verdict.reasons)
-        return Exit.NODE if away else Exit.NOT_READY
+        has_unusable_node = any(reason.exit is Exit.NODE for reason in self.verdict.reasons)
+        return Exit.NODE if has_unusable_node else Exit.NOT_READY
 
 
 class StandaloneResult(NamedTuple):

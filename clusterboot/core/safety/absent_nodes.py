@@ -68,8 +68,8 @@ def with_start_advice(
     has_data = any(line.slots for line in views.lines) or any(view.key_count for view in views.values())
     if not has_data:
         down = [node for node in stopped if node.down]
-        start = new_server_remedy(down)
-        advised = {node.name: node.advised(start) for node in down}
+        start_remedy = new_server_remedy(down)
+        advised = {node.name: node.advised(start_remedy) for node in down}
         return dict(away) | advised
     ordinary = ordinary_remedies(nodes, views, has_retire=has_retire)
     remedies = ordinary or _recovery_remedies(stopped, views, has_retire=has_retire)
@@ -90,9 +90,9 @@ def _recovery_remedies(stopped: Sequence[AwayNode], views: Views, *, has_retire:
     copy_reason = None
     if former:
         copy_reason = last_copy_reason([node.id for node in former], views)
-    first = _first_to_come_back(stopped, former)
-    remedy = _next_remedy(first, stopped, views)
-    if remedy is None:
+    first = _first_to_come_back(stopped, former=former)
+    remedy = _next_remedy(first, stopped=stopped, views=views)
+    if remedy is None:  # these are former primaries that need nothing else done first
         remedy = _former_primary_remedy(first, copy_reason, views, has_retire=has_retire)
     remedies = {node.name: remedy for node in first}
     later = [node for node in stopped if node not in first]
@@ -132,14 +132,15 @@ def with_status_first_hint(problem: Problem, views: Views, *, writes_keys: bool 
 def _with_remedy(node: AwayNode, remedy: Remedy, views: Views) -> Problem:
     problem = node.advised(remedy)
     if consequence := _consequence(node, views):
-        problem = problem._replace(message=f"{problem.message.removesuffix('.')}{consequence}.")
+        without_period = problem.message.removesuffix(".")
+        problem = problem._replace(message=f"{without_period}{consequence}.")
     if not node.lines:  # an unlisted member may be this node, at another address
         problem = problem._replace(hides=problem.hides | {"stranger"})
     return problem._replace(urgency=Urgency.SERVER_STEP)
 
 
 def _consequence(node: AwayNode, views: Views) -> str:
-    """Return the end of the message about a lost primary, which says where its keys are."""
+    """Return the end of the message about a lost primary, which says where its keys are, or "" for none."""
     primary = next((primary for primary in find_lost_primaries(views) if primary.id == node.id), None)
     if primary is None or not node.maybe_stopped:
         return ""
@@ -149,8 +150,8 @@ def _consequence(node: AwayNode, views: Views) -> str:
         return ""
     if node.is_only_copy(views):
         return f", and it has no replica to serve its slots {primary.slots.summary}"
-    others = "surviving" if node.down else "reachable"
-    return f", and no {others} node has the keys in its slots {primary.slots.summary}"
+    adjective = "surviving" if node.down else "reachable"
+    return f", and no {adjective} node has the keys in its slots {primary.slots.summary}"
 
 
 def _likely_successor(primary: LostPrimary, views: Views) -> View | None:
@@ -175,11 +176,11 @@ def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: 
     """
     if all(node.is_outdated(views) and node.maybe_stopped for node in stopped):
         return _start_remedy(nodes, views, held=False)
-    former = all(node.was_replaced(views) and not node.standalone for node in nodes)
-    if wait := _await_failover_remedy(nodes, views):
-        return wait
+    all_former = all(node.was_replaced(views) and not node.standalone for node in nodes)
+    if wait_remedy := _await_failover_remedy(nodes, views):
+        return wait_remedy
     unheld = held_syncs.unheld_nodes(views.values())
-    former_and_down = former and all(node.down for node in nodes)
+    former_and_down = all_former and all(node.down for node in nodes)
     if unheld and not former_and_down:
         return held_syncs.hold_remedy(unheld, HOLD_BEFORE_START_HINT)
     stranded: list[str] = []
@@ -193,7 +194,7 @@ def _next_remedy(nodes: Sequence[AwayNode], stopped: Sequence[AwayNode], views: 
         stop = held_syncs.save_and_stop_step(names, views.values())
         start = held_syncs.start_held_step(names, views.values())
         return {"server_steps": join_steps(enable, stop, start, READ_LOG_STEP), "hint": RERUN_STATUS}
-    return None if former else _start_remedy(nodes, views)
+    return None if all_former else _start_remedy(nodes, views)
 
 
 def _await_failover_remedy(nodes: Sequence[AwayNode], views: Views) -> Remedy | None:
@@ -209,17 +210,17 @@ def _await_failover_remedy(nodes: Sequence[AwayNode], views: Views) -> Remedy | 
         if successor is None or not is_electable(successor, views):
             return None
         successors.append(successor)
-    if not lost or not has_majority(views, len(lost)):
+    if not lost or not has_majority(views, gone=len(lost)):
         return None
-    seconds = 2 * successors[0].node_timeout + 2
+    failover_seconds = 2 * successors[0].node_timeout + 2
     pairs = zip(lost, successors, strict=True)
-    if all(_is_past_waiting(primary, successor, seconds, views) for primary, successor in pairs):
+    if all(_is_past_waiting(primary, successor, failover_seconds, views) for primary, successor in pairs):
         return None
     names = join_words([view.name for view in successors])
-    wait = f"up to {duration(seconds)} for {names} to take over, then {RERUN_STATUS}"
+    how_long = f"up to {duration(failover_seconds)} for {names} to take over, then {RERUN_STATUS}"
     if all(node.paused for node in nodes):
-        return {"server_steps": resume_step([node.name for node in nodes]), "hint": f"wait {wait}"}
-    return {"hint": f"do not start any server yet. Wait {wait}"}
+        return {"server_steps": resume_step([node.name for node in nodes]), "hint": f"wait {how_long}"}
+    return {"hint": f"do not start any server yet. Wait {how_long}"}
 
 
 def _is_past_waiting(primary: LostPrimary, successor: View, failover_seconds: float, views: Views) -> bool:
@@ -229,7 +230,7 @@ def _is_past_waiting(primary: LostPrimary, successor: View, failover_seconds: fl
     # Once a primary is flagged, `rescue` reports on the election, unless the shard has never had a write.
     if primary.successor:
         return True
-    down_seconds = link_down_seconds(successor) or 0
+    down_seconds = link_down_seconds(successor) or 0  # None if it has not connected since it started
     return down_seconds > failover_seconds
 
 
@@ -248,6 +249,7 @@ def _start_remedy(nodes: Sequence[AwayNode], views: Views, *, held: bool = True)
     """Return the steps to start members with their nodes.conf, or to replace members whose data is lost."""
     names = [node.name for node in nodes]
     steps = [_steps_if_running(nodes, views)]
+    # `config` is empty for a node that rejects CONFIG.
     if held and not all(view.config for view in views.values()):
         steps.append(
             "back up the data directories first, because some nodes reject CONFIG and cannot hold full syncs"
@@ -308,6 +310,7 @@ def _former_primary_remedy(
         f"only if {' or '.join(names)} has lost its data, start an empty server in its place. If the machine "
         "is gone, list another one under 'nodes' instead",
     )
-    command = STATUS if held_syncs.release_lines(views) else REBALANCE  # `up` would wait for a held sync
+    has_hold = bool(held_syncs.release_lines(views))
+    command = STATUS if has_hold else REBALANCE  # `up` would wait for a held sync
     retire = retire_remedy([node.id for node in nodes], append=has_retire, command=command)
     return {**retire, "server_steps": server_steps}

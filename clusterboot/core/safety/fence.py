@@ -13,7 +13,7 @@ from clusterboot.core.nodes.views import View, to_int
 from clusterboot.errors import Kind, Problem, refusal
 
 FENCE_SETTING = "min-replicas-to-write"
-# This is added to the original value.
+# A fenced node's setting is its original value plus this number.
 FENCE = 1_000_000
 
 
@@ -29,4 +29,5 @@ def fenced_problem(names: Sequence[str], undo: str = "clusterboot migrate TOPOLO
     hint += "the fence; writes to the target are not copied back:"
     # This is a decision, so the line is not offered to scripts as a command.
     problem = refusal("source-fenced", message, names[0], hint=hint, extra_lines=(undo,), kind=Kind.FENCED)
-    return problem._replace(hides=problem.hides | {problem.code})  # `status` also finds it as a reason
+    # `status` also finds the fence as a reason, so the problem hides that duplicate.
+    return problem._replace(hides=problem.hides | {problem.code})

@@ -103,18 +103,19 @@ def repair_network_steps(names: Sequence[str], views: Views) -> str:
     """Return the steps for servers that may be running but unreachable.
 
     Their full syncs go on hold before the network is repaired, in case they have restarted with less data.
+    Returns "" if there are no such servers.
     """
     if not names:
         return ""
-    running = f"if {join_words(names)} {inflect('is', names)} still running but unreachable"
+    if_running = f"if {join_words(names)} {inflect('is', names)} still running but unreachable"
     hosts = "its own host" if len(names) == 1 else "each node's own host"
     commands = ""
     if views:
         # The version of an unreachable server is unknown, so assume that of a node that answers.
         first_view = next(iter(views.values()))
         commands = "".join(f"\n  {command}" for command in hold_commands(first_view))
-    hold = f"{running}, run this with redis-cli on {hosts}:{commands}"
-    return join_steps(hold, f"{running}, repair the network now and stop here")
+    hold = f"{if_running}, run this with redis-cli on {hosts}:{commands}"
+    return join_steps(hold, f"{if_running}, repair the network now and stop here")
 
 
 def save_and_stop_step(names: Sequence[str], views: Iterable[View]) -> str:
@@ -183,9 +184,10 @@ def release_lines(views: Views) -> tuple[str, ...]:
 
 def blocking_hold_problems(views: Views) -> Iterator[Problem]:
     """Yield the advice to release a hold as an urgent problem, if that is safe and `up` would be blocked."""
-    joining = any(len(view.peers) == 1 for view in views.values()) and len(views) > 1
-    waited_for = any(has_hold_delay(views[name]) for name in waiting_replicas(views))
-    if not (joining or waited_for):
+    has_lone_node = any(len(view.peers) == 1 for view in views.values())  # it lists only itself
+    node_must_join = has_lone_node and len(views) > 1
+    replica_is_held_up = any(has_hold_delay(views[source]) for source in waiting_replicas(views))
+    if not (node_must_join or replica_is_held_up):
         return
     for problem in hold_warnings(views):
         if problem.kind is Kind.RELEASES_HOLD and not views.fresh:
@@ -199,10 +201,10 @@ def reasons_to_hold(views: Views) -> Iterator[str]:
     for name, view in views.items():
         replicas = waiting.get(name, [])
         for replica in replicas:
-            if not _may_sync(replica, view):
+            if not _may_sync(replica, source=view):
                 yield f"{replica.name} may have newer data than {name}"
-        in_sync_count = sum(other.me.primary_id == view.id and other.in_sync for other in views.values())
-        known_count = len(replicas) + in_sync_count
+        in_sync = [other for other in views.values() if other.me.primary_id == view.id and other.in_sync]
+        known_count = len(replicas) + len(in_sync)
         connected_count = to_int(view.info.get("connected_slaves", ""))
         if has_hold_delay(view) and connected_count > known_count:
             yield f"a server outside the topology is waiting to sync from {name} (INFO replication)"
@@ -223,7 +225,7 @@ def _may_sync(replica: View, source: View) -> bool:
 def _has_missed_failover(view: View, views: Views) -> bool:
     """Whether a node with keys has yet to learn that another member owns its shard's slots."""
     primary = view.line_for(view.me.primary_id or "")
-    if primary is None:
+    if primary is None:  # the node is a primary itself, or does not list its primary
         primary = view.me
     rivals = (other for other in views.primaries if other.id != primary.id and view.line_for(other.id))
     # A claim with a lower epoch never wins a slot (clusterUpdateSlotsConfigWith).

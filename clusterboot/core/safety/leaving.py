@@ -90,13 +90,13 @@ def find_leaving(
     members = _member_views(views, retiring)
     leavers: list[Leaver] = []
     refusals: list[Problem] = []
-    maybe_alive: list[Problem] = []
+    removal_refusals: list[Problem] = []
     warnings: list[Problem] = []
     answering = views.with_views(retiring)
     backed_up = nodes_from_backups(answering)
     for entry in topology.retire:
         view = retiring.get(entry.name)
-        node_id = entry.id or ""
+        node_id = entry.id or ""  # an entry that is only an address has no ID unless its server answers
         own_view = None  # stays None if the server at the entry's address has a different ID
         if view is not None and (entry.id is None or entry.id == view.id):
             node_id = view.id
@@ -112,26 +112,27 @@ def find_leaving(
                 warnings.append(_other_cluster_warning(entry, views))
         # The member itself did not answer. If a server did answer at its address, it may be a replacement.
         ip = addresses.get(entry.name) if view is None else view.ip
-        by_id = _lines_by_id(entry, members, ip)
+        lines_by_id = _lines_by_id(entry, members, ip)
         failure = away.get(entry.name)
-        if not by_id and failure is not None and _may_be_mistyped(failure, members):
+        if not lines_by_id and failure is not None and _may_be_mistyped(failure, members):
             warnings.append(_unknown_entry_warning(entry))
-        for lost_id, lines in by_id.items():
+        for lost_id, lines in lines_by_id.items():
             name_taken = any(leaver.name == entry.name for leaver in leavers)
             name = lost_id if name_taken else entry.name
             leavers.append(Leaver(name, id=lost_id, node=None, alive=False))
-            maybe_alive += _maybe_alive_refusals(entry, lost_id, lines, failure, given_up=lost_id in gone)
+            given_up = lost_id in gone
+            removal_refusals += _maybe_alive_refusals(entry, lost_id, lines, failure, given_up=given_up)
             if lost_id not in backed_up:
                 refusals += _lost_slots_refusals(entry.name, lost_id, lines, answering)
-    known = {leaver.name for leaver in leavers if leaver.node}
-    non_members = [name for name in retiring if name not in known]
+    answering_leavers = {leaver.name for leaver in leavers if leaver.node}
+    non_members = [name for name in retiring if name not in answering_leavers]
     empty = [name for name in non_members if _was_reset(retiring[name], views)]
     unusable = [name for name, problem in away.items() if problem.cause not in Cause.UNREACHABLE]
     occupied = [name for name in non_members + unusable if name not in empty]
     return Leaving(
         leavers=tuple(_flag_orphans(leavers, views, retiring)),
         refusals=tuple(refusals),
-        removal_refusals=tuple(maybe_alive),
+        removal_refusals=tuple(removal_refusals),
         warnings=tuple(warnings),
         empty=tuple(empty),
         occupied=tuple(occupied),
@@ -163,7 +164,7 @@ def shared_command_refusals(
         if other := name_by_command.get(command):
             message = f"the stop command for {node.name} would also stop {other}, which stays in the cluster."
             hint = "identify the server in the command with {name}, or with both {host} and {port}"
-            yield refusal("usage", message, node.name, other, hint, exit=Exit.USAGE)
+            yield refusal("usage", message, node.name, peer=other, hint=hint, exit=Exit.USAGE)
             return
 
 
@@ -190,13 +191,13 @@ def _flag_orphans(leavers: Sequence[Leaver], views: Views, retiring: Views) -> I
     because members that had forgotten both nodes heard of the replica again. Or a failover gave the replica a
     primary with a newer version, whose full sync it cannot read.
     """
-    primaries = {view.id: view for view in views.values()}
-    primaries |= {leaver.id: retiring[leaver.name] for leaver in leavers if leaver.alive}
+    member_by_id = {view.id: view for view in views.values()}
+    member_by_id |= {leaver.id: retiring[leaver.name] for leaver in leavers if leaver.alive}
     for leaver in leavers:
         alive = leaver.alive
         if alive and leaver.replica:
             view = retiring[leaver.name]
-            primary = primaries.get(view.me.primary_id or "")
+            primary = member_by_id.get(view.me.primary_id or "")
             if primary is None:
                 alive = False
             else:
@@ -228,13 +229,15 @@ def _address_line(entry: RetireEntry, views: Views) -> Peer | None:
 
 
 def _leaver_from_view(entry: RetireEntry, view: View, views: Views) -> Leaver | None:
+    """Return the retiring member that answered with `view`, or None if that server is not a member."""
     lines = views.lines_about(view.id)
     knows_a_member = any(peer.id in views.name_by_id for peer in view.peers)
     if not lines and not knows_a_member:
         return None
-    members = [name for name, member in views.items() if len(member.peers) > 1]
+    # A node always lists itself.
+    nodes_with_peers = [name for name, member in views.items() if len(member.peers) > 1]
     owns_slots = bool(view.me.slots) or any(line.slots for line in lines.values())
-    known_to_all = bool(lines) and all(name in lines for name in members)
+    known_to_all = bool(lines) and all(name in lines for name in nodes_with_peers)
     # A node that owns slots has their keys, so it stays a member until drained, even if others forgot it.
     # A node without slots that some members forgot only has to be forgotten everywhere, and reset.
     alive = owns_slots or known_to_all
@@ -271,8 +274,8 @@ def _both_lists_refusal(entry: RetireEntry, name: str) -> Problem:
 
 def _may_be_mistyped(failure: Problem, members: Views) -> bool:
     """Whether a silent entry needs a warning. A stopped server does not, if all members are accounted for."""
-    stopped = failure.cause is Cause.NOT_LISTENING and not members.outside_lines
-    return failure.cause in Cause.MAYBE_DEAD and not stopped
+    stopped_and_forgotten = failure.cause is Cause.NOT_LISTENING and not members.outside_lines
+    return failure.cause in Cause.MAYBE_DEAD and not stopped_and_forgotten
 
 
 def _unknown_entry_warning(entry: RetireEntry) -> Problem:
@@ -315,7 +318,9 @@ def _maybe_alive_refusals(
         )
         hint = "rerun the same command once cluster-node-timeout has passed"
         step = f"make sure that {entry.name} is stopped, or that clusterboot can reach it"
-        yield refusal("retire-not-answering", message, unaware[0], entry.name, hint, server_steps=step)
+        yield refusal(
+            "retire-not-answering", message, unaware[0], peer=entry.name, hint=hint, server_steps=step
+        )
 
 
 def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views: Views) -> Iterator[Problem]:
@@ -358,7 +363,7 @@ def _lost_slots_refusals(name: str, node_id: str, lines: dict[str, Peer], views:
     remedy["server_steps"] = None if replica else steps
     lasting = Lasting.TRANSIENT if replica else Lasting.UNTIL_FIXED
     reporter = next(iter(lines))
-    yield refusal("slots-lost", message, reporter, name, lasting=lasting, **remedy)
+    yield refusal("slots-lost", message, node=reporter, peer=name, lasting=lasting, **remedy)
 
 
 def _imports_from(view: View, node_id: str) -> bool:

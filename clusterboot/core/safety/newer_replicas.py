@@ -106,15 +106,15 @@ def _shards_at_risk(views: Views) -> list[_Shard]:
             replicas = [view for view in views.values() if view.me.primary_id == source.id]
             # By name, because a node can be in both lists.
             members = {view.name: view for view in (source, *waiting, *replicas)}
-            shards.append(_Shard(source, list(members.values()), at_risk))
+            shards.append(_Shard(source=source, members=list(members.values()), at_risk=at_risk))
     return shards
 
 
 def _unpromotable_problem(shards: Sequence[_Shard], views: Views) -> Problem:
     """Return the problem of shards in which no replica is known to have all writes."""
     at_risk = [replica for shard in shards for replica in shard.at_risk]
-    if unread := [replica for replica in at_risk if rejects_reads(replica)]:
-        return _newer_data_problem(shards, _allow_reads_remedy(unread))
+    if unreadable := [replica for replica in at_risk if rejects_reads(replica)]:
+        return _newer_data_problem(shards, _allow_reads_remedy(unreadable))
     unfinished = []
     for shard in shards:
         if all(_comparison_timed_out(replica) for replica in shard.at_risk):
@@ -127,8 +127,9 @@ def _unpromotable_problem(shards: Sequence[_Shard], views: Views) -> Problem:
 
 
 def _allow_reads_remedy(replicas: Sequence[View]) -> Remedy:
-    def settings(view: View) -> dict[str, str]:
-        # A mark that stores nothing else goes too, because no run would recognize it any more.
+    def settings_for(view: View) -> dict[str, str]:
+        # A run saves original settings as a mark in the barrier (see `nodes/borrowed`). If the mark stores
+        # only this setting, revert the barrier too, because no run would recognize the mark any more.
         originals = values_to_revert(view.config)
         if originals.keys() == {SERVE_STALE, BARRIER}:
             return originals
@@ -136,7 +137,8 @@ def _allow_reads_remedy(replicas: Sequence[View]) -> Remedy:
 
     hint = "allow stale reads, which clients also get, so that the keys can be compared. If you had turned "
     hint += f"them off, do that again after the recovery. Run this, then {RERUN_STATUS}:"
-    return {"hint": hint, "commands": config_set_lines({view.name: settings(view) for view in replicas})}
+    commands = config_set_lines({view.name: settings_for(view) for view in replicas})
+    return {"hint": hint, "commands": commands}
 
 
 def _is_at_risk(replica: View, source: View) -> bool:
@@ -147,12 +149,12 @@ def _is_at_risk(replica: View, source: View) -> bool:
     if source.key_count and is_contained_in(replica, source):
         return False
     if difference is None:
-        down = not (source.state_ok and replica.state_ok)
+        cluster_down = not (source.state_ok and replica.state_ok)
     else:
-        down = difference.cluster_down
+        cluster_down = difference.cluster_down
     is_own_primary = replica.me.primary_id == source.id
     is_held_with_keys = source.key_count and has_syncs_on_hold(source)
-    if down and is_own_primary and is_held_with_keys:
+    if cluster_down and is_own_primary and is_held_with_keys:
         # Values cannot be read until the cluster is back up, and the hold leaves time for `up` to do that.
         return difference is not None and is_newer_than(replica, source)
     has_extra_keys = bool(replica.shard_keys or replica.reassigned_keys)
@@ -189,13 +191,14 @@ def promote_remedy(names: Sequence[str], unheld: list[View], advice: str, *, old
 
 def _promote_best_remedy(shards: Sequence[_Shard]) -> Remedy:
     names = [shard.best.name for shard in shards]
-    older = any(shard.may_undo_deletions for shard in shards)
-    noun = "key or value" if older else "write"
+    may_undo_deletions = any(shard.may_undo_deletions for shard in shards)
+    noun = "key or value" if may_undo_deletions else "write"
     reason = f"no other node has a {noun} that {inflect('it lacks', names)}"
-    if any(link_down_seconds(shard.best) is None for shard in shards):
+    unconnected_since_start = any(link_down_seconds(shard.best) is None for shard in shards)
+    if unconnected_since_start:
         reason += " (you may have to merge keys later, because restarted servers lose their shared history)"
     advice = f"promote {join_words(names)}, because {reason}"
-    return promote_remedy(names, unheld=[], advice=advice, older=older)
+    return promote_remedy(names, unheld=[], advice=advice, older=may_undo_deletions)
 
 
 def _sync_time_phrase(source: View) -> str:
@@ -231,9 +234,9 @@ def _emptied_problem(shards: Sequence[_Shard], views: Views) -> Problem:
         f"{with_verb(emptied, event)}. {join_few(replicas)}, which still "
         f"{inflect('has', replicas)} {keys}, will sync from {it_or_them(emptied)} {when}."
     )
-    older = any(shard.may_undo_deletions for shard in shards)
-    remedy = promote_remedy(replicas, unheld, advice, older=older)
-    return key_loss_problem("primary-emptied", message, emptied[0], replicas[0], **remedy)
+    may_undo_deletions = any(shard.may_undo_deletions for shard in shards)
+    remedy = promote_remedy(replicas, unheld=unheld, advice=advice, older=may_undo_deletions)
+    return key_loss_problem("primary-emptied", message, node=emptied[0], peer=replicas[0], **remedy)
 
 
 def _successor_in(shard: _Shard, views: Views) -> View:
@@ -266,20 +269,22 @@ def _newer_data_problem(shards: Sequence[_Shard], remedy: Remedy) -> Problem:
     whose = "the replica's" if len(replicas) == 1 else "the replicas'"
     message += f". A full sync will overwrite {whose} data {_sync_time_phrase(source)}."
     if given_away:
-        return key_loss_problem("keys-given-away", message, first.name, source.name, **remedy)
-    return key_loss_problem("replica-newer", message, first.name, source.name, **remedy)
+        return key_loss_problem("keys-given-away", message, node=first.name, peer=source.name, **remedy)
+    return key_loss_problem("replica-newer", message, node=first.name, peer=source.name, **remedy)
 
 
 def _describe_difference(replica: View, source: View) -> str:
     difference = replica.difference or KeyDifference()
-    estimate = 0 if difference.complete else replica.shard_keys + replica.reassigned_keys
-    missing = max(difference.missing, estimate)
+    missing = difference.missing
+    if not difference.complete:
+        estimate = replica.shard_keys + replica.reassigned_keys
+        missing = max(missing, estimate)
     facts = []
     if missing:
         facts.append(f"{count_of(missing, 'key')} that {source.name} lacks")
     if difference.changed:
         facts.append(f"different values from {source.name} for {count_of(difference.changed, 'key')}")
-    if difference.harmless:
+    if difference.harmless:  # the only remaining difference is the keys that the source alone has
         facts.append(f"deleted {count_of(difference.source_only, 'key')} that {source.name} still has")
     if facts:
         return f"{replica.name} has {' and '.join(facts)}"

@@ -24,33 +24,35 @@ _Rule = Callable[[Sequence[AwayNode], Views], Remedy]
 def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bool) -> dict[str, Remedy]:
     """Return the remedy for each of the `nodes` that may be stopped, or none if keys could be in danger."""
     stopped = [node for node in nodes if node.maybe_stopped or node.standalone]
-    former = [node.id for node in stopped if node.was_replaced(views)]
-    held = held_syncs.release_lines(views)
+    former_ids = [node.id for node in stopped if node.was_replaced(views)]
+    has_hold = bool(held_syncs.release_lines(views))
     # A hold shows that a recovery is under way. Only an ordinary failover proves that it is over.
-    if held:
-        after_failover = former and len(stopped) == len(nodes)
+    if has_hold:
+        all_stopped = len(stopped) == len(nodes)
+        after_failover = former_ids and all_stopped
         if not after_failover or any(held_syncs.reasons_to_hold(views)):
             return {}
-    if former and last_copy_reason(former, views):
+    if former_ids and last_copy_reason(former_ids, views):
         return {}
     rejoin = partial(_rejoin, has_retire=has_retire)
     # A running member without a view is not a sign of a typo if the topology may account for it.
     accounted_for = has_retire or any(node.lines for node in nodes)
-    add = partial(_start_or_fix_address, may_be_typo=not accounted_for)
+    start_or_fix_address = partial(_start_or_fix_address, may_be_typo=not accounted_for)
 
     def rule_for(node: AwayNode) -> _Rule | None:
+        """Return the function that advises on `node`, or None if its outage is not an ordinary one."""
         if node.standalone or node.replicas_at_risk(views):
             return None
         seen_by_peers = node.lines and all(line.healthy for line in node.lines)
-        if seen_by_peers and not held:
+        if seen_by_peers and not has_hold:
             return _check_access
-        replicates_former = node.lines and all(line.primary_id in former for line in node.lines)
-        if node.id in former or replicates_former or node.is_outdated(views):
-            return _resume if node.paused and not held else rejoin
-        if held:
+        replicates_former = node.lines and all(line.primary_id in former_ids for line in node.lines)
+        if node.id in former_ids or replicates_former or node.is_outdated(views):
+            return _resume if node.paused and not has_hold else rejoin
+        if has_hold:
             return None
         if not node.lines:
-            return add if _is_intact(views) else None
+            return start_or_fix_address if _is_intact(views) else None
         if node.is_only_copy(views):
             return _resume if node.paused else _start_only_copy
         return None
@@ -60,7 +62,7 @@ def ordinary_remedies(nodes: Sequence[AwayNode], views: Views, *, has_retire: bo
     if nodes_without_rule:
         return {}
     # Replacing a node needs all the others, so `rejoin` comes last.
-    rules: Sequence[_Rule] = (_start_only_copy, _resume, _check_access, add, rejoin)
+    rules: Sequence[_Rule] = (_start_only_copy, _resume, _check_access, start_or_fix_address, rejoin)
     remedies: dict[str, Remedy] = {}
     for rule in rules:
         if group := groups.get(rule):
@@ -124,7 +126,8 @@ def _start_or_fix_address(nodes: Sequence[AwayNode], views: Views, *, may_be_typ
     for lines in views.outside_lines.values():
         if all(line.healthy for line in lines.values()):
             running.update(line.address for line in lines.values())
-    if not may_be_typo or len(running) != len(nodes):
+    one_running_member_per_node = len(running) == len(nodes)
+    if not may_be_typo or not one_running_member_per_node:
         return new_server_remedy(nodes)
     return {
         "server_steps": f"fix the address of {join_words(_names(nodes))} in the topology: the other nodes "
@@ -166,8 +169,8 @@ def _start_step(nodes: Sequence[AwayNode], views: Views) -> str:
 
 def _start_only_copy(nodes: Sequence[AwayNode], views: Views) -> Remedy:
     start = f"{_start_step(nodes, views)}. Without an AOF, unsaved writes are lost"
-    empty = f"only if {' or '.join(_names(nodes))} has lost its data, start an empty server in its place"
-    steps = join_steps(f"{start}, and deleted keys may come back", empty)
+    if_lost = f"only if {' or '.join(_names(nodes))} has lost its data, start an empty server in its place"
+    steps = join_steps(f"{start}, and deleted keys may come back", if_lost)
     hint = RERUN_STATUS
     if not all(node.down for node in nodes):
         hint += ". List a lost machine under 'retire' instead of 'nodes'"
@@ -188,10 +191,11 @@ def _rejoin(nodes: Sequence[AwayNode], views: Views, *, has_retire: bool) -> Rem
     start = _start_step(nodes, views)
     if former:
         outcome = "it becomes a replica" if len(nodes) == 1 else "they become replicas"
-        whose = inflect("its", nodes) if len(former) == len(nodes) else f"{join_words(former)}'s"
+        all_former = len(former) == len(nodes)
+        whose = inflect("its", nodes) if all_former else f"{join_words(former)}'s"
         start += f": {outcome}. Copy {whose} data directory first if the last unreplicated writes matter"
     steps.append(start)
     remedy = retire_remedy([node.id for node in nodes], append=has_retire)
-    empty = "an empty server" if len(nodes) == 1 else "empty servers"
-    hint = f"if {inflect('it is', nodes)} gone, list {empty} under 'nodes' instead, {remedy['hint']}"
+    empty_servers = "an empty server" if len(nodes) == 1 else "empty servers"
+    hint = f"if {inflect('it is', nodes)} gone, list {empty_servers} under 'nodes' instead, {remedy['hint']}"
     return {**remedy, "server_steps": join_steps(*steps), "hint": hint}

@@ -44,6 +44,7 @@ def node_refusals(topology: Topology, views: Views, away: Iterable[str] = ()) ->
 def _database_counts(views: Views) -> dict[str, int]:
     """Return how many databases each node has; only Valkey 9 and later may have more than one."""
     databases = {name: to_int(view.config.get("cluster-databases", "")) for name, view in views.items()}
+    # The count is 0 for a node that does not report the setting.
     return {name: count for name, count in databases.items() if count}
 
 
@@ -66,8 +67,8 @@ def missing_databases(sources: Iterable[View], target: View) -> list[int]:
     for view in sources:
         with_keys.update(number for number, keys in view.databases.items() if keys)
     used = sorted(with_keys)
-    count = to_int(target.config.get("cluster-databases", "1"))
-    missing = [number for number in used if number >= count]
+    database_count = to_int(target.config.get("cluster-databases", "1"))
+    missing = [number for number in used if number >= database_count]
     if target.config and missing:
         return missing
     # If CONFIG is refused, only the highest database is certain to be missing.
@@ -92,24 +93,25 @@ def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[P
         return
     owner = max(views, key=lambda name: (views[name].highest_database, name))  # the name only breaks ties
     last = views[owner].highest_database
+    # Databases are numbered from 0, so a node needs more than `last` of them.
     lacking = [name for name, databases in _database_counts(views).items() if databases <= last]
     replicas = [name for name in lacking if views[name].me.is_replica]
     slotless = [name for name in lacking if not (views[name].me.is_replica or views[name].me.slots)]
     has_planned_replica = any(name in primary_of for name in slotless)
     if not has_planned_replica:
         slotless = []
-    spare = [name for name in replicas if _primary_has_its_keys(views[name], views)]
-    last_copies = [name for name in replicas if name not in spare]
-    setting = f"set 'cluster-databases {databases_needed(views.values())}' in the config file"
-    emptying = "run 'SHUTDOWN SAVE', move dump.rdb and appendonlydir to another directory"
-    keeping = (
+    spare_copies = [name for name in replicas if _primary_has_its_keys(views[name], views)]
+    last_copies = [name for name in replicas if name not in spare_copies]
+    set_databases = f"set 'cluster-databases {databases_needed(views.values())}' in the config file"
+    move_data_away = "run 'SHUTDOWN SAVE', move dump.rdb and appendonlydir to another directory"
+    change_nothing = (
         "change nothing yet: the data may be the last copy, because the primary does not answer or has fewer "
         f"keys. Recover the primary first, then {RERUN_STATUS}"
     )
     groups_and_steps = (
-        (slotless, f"{setting}, and start the server again"),
-        (spare, f"{setting}, {emptying}, and start the server again"),
-        (last_copies, keeping),
+        (slotless, f"{set_databases}, and start the server again"),
+        (spare_copies, f"{set_databases}, {move_data_away}, and start the server again"),
+        (last_copies, change_nothing),
     )
     for group, step in groups_and_steps:
         names_by_missing: dict[tuple[int, ...], list[str]] = defaultdict(list)
@@ -122,7 +124,7 @@ def database_refusals(primary_of: Mapping[str, str], views: Views) -> Iterator[P
                 "A replica mixes such keys into another database."
             )
             steps = f"on {join_words(names)}, {step}"
-            yield refusal("too-few-databases", message, names[0], owner, server_steps=steps)
+            yield refusal("too-few-databases", message, names[0], peer=owner, server_steps=steps)
 
 
 def _primary_has_its_keys(replica: View, views: Views) -> bool:
@@ -159,7 +161,7 @@ def node_warnings(
 def _mixed_major_versions(views: Views) -> Iterator[Problem]:
     majors = {}  # one node as an example of each major version
     for name, view in views.items():
-        if view.version.major:
+        if view.version.major:  # 0 means that the version is unknown
             majors[view.kind, view.version.major] = name
     if len(majors) > 1:
         examples = []
@@ -285,7 +287,7 @@ def _duplicate_servers(views: Views) -> Iterator[Problem]:
         if run_id and len(names) > 1:
             message = f"{join_few(names)} are the same server: one process answers at all of these addresses."
             hint = "list each server only once; if there is a load balancer, use the servers' own addresses"
-            yield _clone_refusal("same-server", message, names[0], names[1], hint)
+            yield _clone_refusal("same-server", message, names[0], peer=names[1], hint=hint)
 
 
 def _duplicate_ids(views: Views) -> Iterator[Problem]:
@@ -307,7 +309,9 @@ def _duplicate_ids(views: Views) -> Iterator[Problem]:
                 "or a whole data directory is copied."
             )
             hint = "rerun the same command"
-            yield _clone_refusal("same-id", message, processes[0], processes[1], hint, server_steps=step)
+            yield _clone_refusal(
+                "same-id", message, processes[0], peer=processes[1], hint=hint, server_steps=step
+            )
 
 
 def _one_name_per_process(names: Sequence[str], views: Views) -> list[str]:
@@ -347,6 +351,7 @@ def replication_refusals(
 
 
 def _has_requirepass(views: Views) -> bool:
+    # A view records only whether there is a password, never the password itself.
     return any(view.config.get("requirepass") == "set" for view in views.values())
 
 
@@ -364,9 +369,11 @@ def loopback_refusals(topology: Topology, meets: Iterable[Meet], views: Views) -
     problems = []
     for meet in meets:
         if remote is not None and is_loopback_address(meet.host):
-            local = f"{meet.peer} would be introduced as {meet.host}, which only its own host can reach"
-            message = f"{local}, but {remote} is at {hosts[remote]}."
-            problems.append(refusal("loopback-among-others", message, meet.peer, remote, hint))
+            introduction = (
+                f"{meet.peer} would be introduced as {meet.host}, which only its own host can reach"
+            )
+            message = f"{introduction}, but {remote} is at {hosts[remote]}."
+            problems.append(refusal("loopback-among-others", message, node=meet.peer, peer=remote, hint=hint))
     return tuple(problems)
 
 
@@ -389,12 +396,12 @@ def away_node_ids(
                 ids[node.name] = listed_ids[0]
             else:
                 ids[node.name] = UnknownId(f"?{node.name}")  # no real ID looks like this
-    unmatched = {peer.id for peer in lines} - set(ids.values())
-    unknown = [name for name, node_id in ids.items() if isinstance(node_id, UnknownId)]
-    linked = any(peer.connected for peer in lines if peer.id in unmatched)
-    one_pair_left = len(unmatched) == 1 and len(unknown) == 1
-    if one_pair_left and not linked and not topology.retire:
-        ids[unknown[0]] = unmatched.pop()
+    unmatched_ids = {peer.id for peer in lines} - set(ids.values())
+    unmatched_names = [name for name, node_id in ids.items() if isinstance(node_id, UnknownId)]
+    still_connected = any(peer.connected for peer in lines if peer.id in unmatched_ids)
+    one_pair_left = len(unmatched_ids) == 1 and len(unmatched_names) == 1
+    if one_pair_left and not still_connected and not topology.retire:
+        ids[unmatched_names[0]] = unmatched_ids.pop()
     return ids
 
 
@@ -406,7 +413,7 @@ def know_only_members(views: Views, ids: Mapping[str, str]) -> bool:
     others = [peer for peer in _outside_lines(views) if peer.id not in ids.values()]
     other_ids = {peer.id for peer in others}
     # Each node whose ID is unknown can account for one disconnected ID.
-    unknown_count = sum(isinstance(node_id, UnknownId) for node_id in ids.values())
+    unknown_count = len([node_id for node_id in ids.values() if isinstance(node_id, UnknownId)])
     return len(other_ids) <= unknown_count and not any(peer.connected for peer in others)
 
 

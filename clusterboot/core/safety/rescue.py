@@ -45,9 +45,9 @@ def urgent_problems(
     away = away or {}
     names = {node_id: name for name, node_id in ids.items()}
     # A server that answers is not dead, whatever else is wrong with it.
-    alive = {ids[name] for name, failure in away.items() if failure.cause not in Cause.MAYBE_DEAD}
-    stopped = (ids[name] for name, failure in away.items() if failure.cause is Cause.NOT_LISTENING)
-    paused = {name for name, failure in away.items() if failure.cause is Cause.SILENT}
+    alive_ids = {ids[name] for name, failure in away.items() if failure.cause not in Cause.MAYBE_DEAD}
+    stopped_ids = (ids[name] for name, failure in away.items() if failure.cause is Cause.NOT_LISTENING)
+    paused_names = {name for name, failure in away.items() if failure.cause is Cause.SILENT}
     # These are generators, so a check runs only if the more urgent ones have found nothing.
     checks = [
         newer_replica_problems(views),
@@ -56,8 +56,8 @@ def urgent_problems(
     ]
     # Suggest no --take-over until the other nodes have noticed every stopped primary. Before that, the
     # suggested command would omit a primary that has just stopped.
-    if not any(_is_unnoticed(node_id, views) for node_id in stopped):
-        checks.append(_election_problems(views, names, alive=alive, paused=paused))
+    if not any(_is_unnoticed(node_id, views) for node_id in stopped_ids):
+        checks.append(_election_problems(views, names, alive_ids=alive_ids, paused_names=paused_names))
     for check in checks:
         if problems := tuple(check):
             return problems
@@ -102,8 +102,8 @@ def merged_cluster_problems(
             settings_note += f". The commands also raise {BARRIER} to keep replicas in their shards; "
             settings_note += f"set it back to {barriers} later"
         holds = {view.name: held_syncs.hold_commands(view) for view in unheld}
-        all_nodes = not away and len(unheld) == len(ours)
-        lines = list(call_lines(holds, all_nodes=all_nodes))
+        all_ours_need_hold = not away and len(unheld) == len(ours)
+        lines = list(call_lines(holds, all_nodes=all_ours_need_hold))
         for view in unheld_others:
             lines += [f"{cli[view.name]} {command}" for command in held_syncs.hold_commands(view)]
         lines += [f"{cli[view.name]} CONFIG SET {BARRIER} {_NO_MIGRATION}" for view in migratable]
@@ -128,7 +128,7 @@ def merged_cluster_problems(
         f"{with_verb(at_risk, 'loses its')} keys {when}."
     )
     peer = next(iter(others))
-    yield key_loss_problem("clusters-merged", message, at_risk[0], peer, **remedy)
+    yield key_loss_problem("clusters-merged", message, node=at_risk[0], peer=peer, **remedy)
 
 
 def _migratable_replicas(others: Views) -> list[View]:
@@ -211,10 +211,10 @@ def _primaries_still_replicating(views: Views) -> Iterator[Problem]:
     the same.
     """
     for name, view in views.items():
-        seconds = link_down_seconds(view)
-        persistent = seconds is None or seconds > 3 * view.node_timeout
+        down_seconds = link_down_seconds(view)  # None if it has not connected since it started
+        outlasts_failover = down_seconds is None or down_seconds > 3 * view.node_timeout
         replicates_as_primary = not view.me.is_replica and not view.in_sync
-        if view.key_count and replicates_as_primary and persistent:
+        if view.key_count and replicates_as_primary and outlasts_failover:
             message = (
                 f"{name} is a primary in the cluster (CLUSTER NODES), but is still trying to replicate "
                 "another node (INFO replication)."
@@ -231,16 +231,16 @@ def _is_unnoticed(node_id: str, views: Views) -> bool:
 
 
 def _election_problems(
-    views: Views, names: Mapping[str, str], alive: Collection[str], paused: Collection[str]
+    views: Views, names: Mapping[str, str], alive_ids: Collection[str], paused_names: Collection[str]
 ) -> Iterator[Problem]:
     """Yield one problem that covers every lost primary whose keys survive on a replica."""
     lost = sorted(find_lost_primaries(views), key=lambda primary: primary.slots.ranges)
     gone = [primary for primary in lost if is_lost_to_all(views.outside_lines[primary.id].values())]
     successors = {primary.id: primary.successor for primary in gone if primary.successor}
-    still_answers = any(primary.id in alive and primary.line.ip for primary in gone)
+    still_answers = any(primary.id in alive_ids and primary.line.ip for primary in gone)
     if not successors or still_answers:
         return
-    can_elect = has_majority(views, len(gone))
+    can_elect = has_majority(views, gone=len(gone))
     stuck = []
     for primary in gone:
         if primary.successor is None:
@@ -254,10 +254,10 @@ def _election_problems(
         replaceable = [_name_of(primary, names) for primary in gone if primary.id in successors]
         yield _failover_pending_problem(replaceable, list(successors.values()))
         return
-    first = successors[stuck[0].id]
+    first_successor = successors[stuck[0].id]
     if can_elect:
-        obstacle = _election_obstacle(first, views)
-        reason = f"{first.name} cannot be elected as its replacement, because {obstacle}"
+        obstacle = _election_obstacle(first_successor, views)
+        reason = f"{first_successor.name} cannot be elected as its replacement, because {obstacle}"
     else:
         # The operator must make sure that every missing primary stays stopped. A primary that is only cut
         # off from these nodes may still be serving clients.
@@ -268,9 +268,11 @@ def _election_problems(
     dead = [_name_of(primary, names) for primary in stuck]
     message = f"{with_verb(dead, 'is')} not responding. {reason}."
     remedy = _promote_or_start_remedy(stuck, views, names)
-    if all(name in paused for name in dead):  # a paused process still has all its keys
-        remedy["server_steps"] = join_steps(resume_step(dead), remedy.get("server_steps") or "")
-    yield urgent_problem("no-election", message, dead[0], first.name, **remedy)
+    if all(name in paused_names for name in dead):  # a paused process still has all its keys
+        resume = resume_step(dead)
+        later_steps = remedy.get("server_steps") or ""
+        remedy["server_steps"] = join_steps(resume, later_steps)
+    yield urgent_problem("no-election", message, node=dead[0], peer=first_successor.name, **remedy)
 
 
 def _election_obstacle(successor: View, views: Views) -> str:
@@ -296,12 +298,13 @@ def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: M
     ids = {primary.id for primary in gone}
     dead = [_name_of(primary, names) for primary in gone]
     replicas = [view for view in views.values() if view.me.primary_id in ids]
-    up_to_date = all(
+    # A replica has no link-down time if it has not heard from its primary since it restarted.
+    replicas_are_newer = all(
         link_down_seconds(view) is not None and view.info.get("aof_enabled") != "1" for view in replicas
     )
     successors = [primary.successor for primary in gone if primary.successor]
     names_or_ids = [names.get(primary.id, primary.id) for primary in gone]
-    options = "".join(f" --take-over {quote(name)}" for name in names_or_ids)
+    take_over_options = "".join(f" --take-over {quote(name)}" for name in names_or_ids)
     nodes = join_words(dead)
     pronoun = it_or_them(dead)
     network = held_syncs.repair_network_steps(dead, views)
@@ -309,7 +312,7 @@ def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: M
     # If other nodes list a primary without an address, another server has taken that address.
     startable = [_name_of(primary, names) for primary in gone if primary.line.ip]
     all_have_successors = len(successors) == len(gone)
-    if up_to_date and all_have_successors:
+    if replicas_are_newer and all_have_successors:
         steps = join_steps(network, f"{stop}. A primary with an older RDB file would overwrite its replicas")
     elif unheld := held_syncs.unheld_nodes(views.values()):
         return held_syncs.hold_remedy(unheld, HOLD_BEFORE_START_HINT)
@@ -320,16 +323,22 @@ def _promote_or_start_remedy(gone: Sequence[LostPrimary], views: Views, names: M
         steps = stop
     with_key_counts = [f"{view.name} ({count_of(view.shard_keys, 'key')})" for view in successors]
     promoted = join_words(with_key_counts)
-    return {"server_steps": steps, "hint": f"promote {promoted}:", "commands": (f"{REBALANCE}{options}",)}
+    return {
+        "server_steps": steps,
+        "hint": f"promote {promoted}:",
+        "commands": (f"{REBALANCE}{take_over_options}",),
+    }
 
 
 def _failover_pending_problem(gone: Sequence[str], successors: Sequence[View]) -> Problem:
     names = [successor.name for successor in successors]
-    wait = duration(2 * successors[0].node_timeout + 2)
+    failover_time = duration(2 * successors[0].node_timeout + 2)
     message = f"{with_verb(gone, 'is')} not responding, "
-    message += f"and {join_few(names)} should take over within about {wait}."
+    message += f"and {join_few(names)} should take over within about {failover_time}."
     hint = f"do not start any server yet. Wait for the failover, then {RERUN_STATUS}"
-    return urgent_problem("failover-pending", message, gone[0], names[0], hint, lasting=Lasting.TRANSIENT)
+    return urgent_problem(
+        "failover-pending", message, node=gone[0], peer=names[0], hint=hint, lasting=Lasting.TRANSIENT
+    )
 
 
 def _name_of(gone: LostPrimary, names: Mapping[str, str]) -> str:
@@ -353,7 +362,10 @@ def give_up_keys_remedy(node_id: str, views: Views, hint: str = "give up the key
     if replicas:
         lines = [call_line([replicas[0]], TAKEOVER)]
     else:
-        shard = {peer.id for peer in views.lines if node_id in (peer.id, peer.primary_id)}
-        gone = sorted(shard - views.name_by_id.keys())
-        lines = [call_line(views.lines_about(lost_id), f"CLUSTER FORGET {lost_id}") for lost_id in gone]
+        shard_ids = {peer.id for peer in views.lines if node_id in (peer.id, peer.primary_id)}
+        lost_ids = sorted(shard_ids - views.name_by_id.keys())
+        lines = []
+        for lost_id in lost_ids:
+            lines_by_member = views.lines_about(lost_id)  # the command goes to these members
+            lines.append(call_line(lines_by_member, f"CLUSTER FORGET {lost_id}"))
     return {"hint": hint, "commands": (*lines, REBALANCE)}
