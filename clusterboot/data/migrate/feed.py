@@ -23,7 +23,7 @@ from clusterboot.wire.replies import raise_errors
 _ACK_SECONDS = 0.25
 # Unread writes are kept here, because in the source's output buffer they would use its memory.
 _MAX_UNREAD_BYTES = 2**30
-# The stream is read between two portions, and reading has to outrun parsing.
+# Parsing goes in small portions, because the stream is read only between them, and must not fall behind.
 _PARSE_BYTES = 2**15
 
 
@@ -35,7 +35,7 @@ class Feed:
         self.received = offset
         self.parsed = offset
         self._chunks: list[bytes] = []
-        self._needed = offset + 1  # the next command is not complete before this offset
+        self._needed_offset = offset + 1  # the next command is not complete before this offset
         self._arrived = asyncio.Event()
         self._failure: ClusterbootError | None = None
 
@@ -56,7 +56,7 @@ class Feed:
         self._arrived.set()
 
     async def acknowledge(self) -> None:
-        """Keep the primary from dropping this reader. It also starts the stream only after the first call."""
+        """Keep the primary from dropping this reader. Its stream starts only after the first ACK."""
         while True:
             self._connection.acknowledge_nothing()
             await asyncio.sleep(_ACK_SECONDS)
@@ -71,23 +71,23 @@ class Feed:
 
     def commands(self) -> Iterator[list[tuple[list[bytes], int, int]]]:
         """Yield the commands that have arrived, in portions, each with the offsets of its start and end."""
-        if self.received < self._needed:
+        if self.received < self._needed_offset:
             return
         data = b"".join(self._chunks)
         self._chunks.clear()
         first_offset = self.parsed  # that of the first byte of `data`
         end_offset = first_offset + len(data)
-        while self._needed <= end_offset:
+        while self._needed_offset <= end_offset:
             position = self.parsed - first_offset
-            min_command_bytes = self._needed - self.parsed
+            min_command_bytes = self._needed_offset - self.parsed
             # Doubling keeps a huge command from being parsed again for each further word.
             size = max(2 * min_command_bytes, _PARSE_BYTES)
             piece = data[position : position + size]
-            values, ends_in_piece, missing = parse_values(piece)
+            values, ends_in_piece, missing_bytes = parse_values(piece)
             commands = cast("list[list[bytes]]", values)
             ends = [self.parsed + end for end in ends_in_piece]
             starts = [self.parsed, *ends]  # the last one is that of the next, incomplete command
-            self._needed = self.parsed + len(piece) + missing
+            self._needed_offset = self.parsed + len(piece) + missing_bytes
             self.parsed = starts[-1]
             yield list(zip(commands, starts, ends, strict=False))
         unparsed = data[self.parsed - first_offset :]
@@ -113,7 +113,7 @@ async def open_feed(fleet: Asker, primary: View) -> AsyncIterator[Feed]:
             feed = Feed(connection, offset)
             async for _ in connection.rdb_file():  # the file is not needed, but the stream comes after it
                 note_progress()
-        tasks = [asyncio.ensure_future(job) for job in (feed.receive(), feed.acknowledge())]
+        tasks = [asyncio.ensure_future(feed.receive()), asyncio.ensure_future(feed.acknowledge())]
         try:
             yield feed
         finally:

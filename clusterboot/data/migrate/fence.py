@@ -38,24 +38,26 @@ class Fence:
     async def put_up(self, views: Views) -> None:
         """Fence all nodes. Their views must have the original setting. Raises NodeFailed."""
 
-        async def fence(name: str) -> None:
-            value = FENCE + to_int(views[name].config[FENCE_SETTING])
+        async def fence_node(name: str) -> None:
+            original = to_int(views[name].config[FENCE_SETTING])
+            value = FENCE + original
             await ask_or_raise(self._fleet, name, ("CONFIG", "SET", FENCE_SETTING, str(value)))
 
-        self.nodes = list(views)
-        _, problems = await ask_all(views, fence)
+        self.nodes = list(views)  # a node may get the fence even if its reply is lost
+        _, problems = await ask_all(views, fence_node)
         if problems:
             raise NodeFailed(*problems.values())
 
     async def lift(self) -> list[Problem]:
         """Set the original value back, and return the problems of the nodes that may keep the fence."""
 
-        async def unfence(name: str) -> None:
+        async def unfence_node(name: str) -> None:
             [reply] = await ask_or_raise(self._fleet, name, ("CONFIG", "GET", FENCE_SETTING))
             value = to_int(parse_config(reply).get(FENCE_SETTING, ""))
             if value >= FENCE:
-                await ask_or_raise(self._fleet, name, ("CONFIG", "SET", FENCE_SETTING, str(value - FENCE)))
+                original = value - FENCE
+                await ask_or_raise(self._fleet, name, ("CONFIG", "SET", FENCE_SETTING, str(original)))
             self.nodes.remove(name)
 
-        _, problems = await ask_all(self.nodes, unfence)
+        _, problems = await ask_all(self.nodes, unfence_node)
         return list(problems.values())

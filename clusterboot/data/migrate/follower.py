@@ -59,7 +59,7 @@ class Follower:
         """Add all writes that the source has acknowledged so far to the backlog."""
         name = self._origin.view.name
         [info] = await self._ask("INFO", [_INFO_REPLICATION])
-        await self._feed.wait_for(_offset(info))
+        await self._feed.wait_for(_replication_offset(info))
         try:
             for portion in self._feed.commands():
                 for words, start, end in portion:
@@ -80,7 +80,7 @@ class Follower:
         for keys in work.batches:
             started = now()
             await self._copy(keys)
-            if len(keys) == 1:
+            if len(keys) == 1:  # only then is the time that of a single key
                 self.backlog.note_copy(keys[0], now() - started)
         for keys in work.groups:
             started = now()
@@ -107,7 +107,8 @@ class Follower:
     async def _write(self, keys: list[bytes], values: Values) -> None:
         """Write the values, and delete the `keys` that have none."""
         await self._writer.overwrite(self._reader, self._target, values)
-        if len(values.keys) < len(keys):
+        some_are_gone = len(values.keys) < len(keys)
+        if some_are_gone:
             gone = set(keys).difference(values.keys)
             self.backlog.note_deleted(gone)
             await self._target.unlink(list(gone))
@@ -131,7 +132,7 @@ class Follower:
         values = Values(keys, slots, dumps=cast("list[bytes]", dumps), expiry=[NO_TTL] * len(dumps))
         existing = values.only([dump is not None for dump in dumps])
         await self._write(keys, existing)
-        offset = _offset(info)
+        offset = _replication_offset(info)
         for key in keys:
             self.backlog.replayed[key] = offset
 
@@ -146,9 +147,10 @@ class Follower:
             return
         for slot, reply, (keys, _) in zip(slots, replies, replays, strict=True):
             if isinstance(reply, Rejected) and reply.denied:
-                error = Rejected(reply, reply.user, "LSET")  # this stands for all replayed commands
+                # LSET stands for all replayed commands.
+                error = Rejected(reply, user=reply.user, command="LSET")
                 raise NodeFailed(permission_problem(self._target.owners[slot], [error]))
-            # LMOVE may have carried an error from one list to another.
+            # A replay with two keys is a move like LMOVE, which may have carried an error to the other list.
             if isinstance(reply, Rejected) or len(keys) > 1:
                 self.backlog.copy_again(keys)
 
@@ -159,8 +161,10 @@ class Follower:
             return
         slots = slots_of(keys)
         # A key that no command was replayed on is as its dump was.
-        counters = [self.backlog.lengths.get(key, b"EXISTS") for key in keys]  # such as LLEN
-        length_queries = [encode_command(counter, key) for counter, key in zip(counters, keys, strict=True)]
+        length_commands = [self.backlog.lengths.get(key, b"EXISTS") for key in keys]  # such as LLEN
+        length_queries = [
+            encode_command(command, key) for command, key in zip(length_commands, keys, strict=True)
+        ]
         clocks = await self._writer.clocks_for(self._origin)
         ttl_query = "PTTL" if clocks.skews else self._origin.expiry_command
         ttl_queries = encode_per_key([ttl_query], keys)
@@ -169,26 +173,28 @@ class Follower:
             self._target.ask("read", slots, length_queries),
         )
         source_lengths = source_replies[: len(keys)]
-        times = cast("list[int]", source_replies[len(keys) :])
-        rows = zip(keys, source_lengths, target_lengths, times, strict=False)
+        expiries = cast("list[int]", source_replies[len(keys) :])
+        rows = zip(keys, source_lengths, target_lengths, expiries, strict=False)
         for key, source_length, target_length, expiry in rows:
             if expiry != MISSING and source_length != target_length:
                 message = f"the key {quoted_key(key)} has a different length on the target."
                 raise NodeFailed(differing_problem(message))
-        streams = [key for key, counter in zip(keys, counters, strict=True) if counter == b"XLEN"]
+        streams = [key for key, command in zip(keys, length_commands, strict=True) if command == b"XLEN"]
         await self._copy_read_counts(streams)
-        expire = b"PEXPIRE" if ttl_query == "PTTL" else b"PEXPIREAT"
-        await self._set_ttls(expire, keys, slots, times)
+        expire_command = b"PEXPIRE" if ttl_query == "PTTL" else b"PEXPIREAT"
+        await self._set_ttls(expire_command, keys, slots, expiries)
 
-    async def _set_ttls(self, expire: bytes, keys: list[bytes], slots: list[int], times: list[int]) -> None:
-        """Send the `expire` command for each key that has a time. A negative time deletes the key."""
+    async def _set_ttls(
+        self, expire_command: bytes, keys: list[bytes], slots: list[int], expiries: list[int]
+    ) -> None:
+        """Send the command for each key that has a TTL. An expiry of MISSING, being negative, deletes it."""
         expiring_slots = []
         commands = []
-        for slot, key, at in zip(slots, keys, times, strict=True):
-            if at != NO_TTL:
+        for slot, key, expiry in zip(slots, keys, expiries, strict=True):
+            if expiry != NO_TTL:
                 expiring_slots.append(slot)
-                commands.append(encode_command(expire, key, b"%d" % at))
-        replies = await self._target.ask(expire.decode(), expiring_slots, commands)
+                commands.append(encode_command(expire_command, key, b"%d" % expiry))
+        replies = await self._target.ask(expire_command.decode(), expiring_slots, commands)
         for slot, reply in zip(expiring_slots, replies, strict=True):
             raise_errors(self._target.owners[slot], reply)
 
@@ -215,6 +221,6 @@ class Follower:
         return replies
 
 
-def _offset(info: RawReply) -> int:
+def _replication_offset(info: RawReply) -> int:
     text = info.decode(errors="replace") if isinstance(info, bytes) else ""
     return to_int(parse_fields(text).get("master_repl_offset", ""))

@@ -46,12 +46,13 @@ class Following:
         self._target = target
         self.followers = followers
         self._libraries = libraries
-        self._functions_changed = True  # they were read before the feeds began
+        self._functions_unchecked = True  # they were read before the feeds began
         self._watched: list[set[bytes]] = []  # the keys of each batch that is being compared
         self._next_collection = asyncio.Event()  # set once a `collect` that has not begun yet is done
-        self._counts = deque([(now(), 0)], maxlen=_RATE_ROUNDS)  # times, each with the writes until then
+        # Each entry has a time, and the number of writes until then.
+        self._write_totals = deque([(now(), 0)], maxlen=_RATE_ROUNDS)
         self._synced_at = now()  # the target has all writes from before this time
-        self._cross_slot: set[str] = set()
+        self._warned_commands: set[str] = set()
 
     @property
     def writes(self) -> int:
@@ -60,8 +61,8 @@ class Following:
 
     def progress(self) -> FollowProgress:
         """Return the recent write rate, and the lag."""
-        first_at, first_writes = self._counts[0]
-        last_at, last_writes = self._counts[-1]
+        first_at, first_writes = self._write_totals[0]
+        last_at, last_writes = self._write_totals[-1]
         seconds = max(last_at - first_at, _ROUND_PAUSE_SECONDS)
         return FollowProgress(rate=(last_writes - first_writes) / seconds, lag=now() - self._synced_at)
 
@@ -76,10 +77,11 @@ class Following:
         counts: Counter[str] = Counter()
         for follower in self.followers:
             counts += follower.backlog.cross_slot
-        new = {name: counts[name] for name in counts.keys() - self._cross_slot}
-        self._session.warn(cross_slot_warnings(new))
-        self._cross_slot.update(new)
-        return bool(new)
+        new_commands = counts.keys() - self._warned_commands
+        new_counts = {name: counts[name] for name in new_commands}
+        self._session.warn(cross_slot_warnings(new_counts))  # no warning if there are none
+        self._warned_commands.update(new_counts)
+        return bool(new_counts)
 
     def slow_keys(self) -> dict[bytes, float]:
         """Return the huge keys that have yet to be copied, with the seconds that each needs."""
@@ -90,21 +92,21 @@ class Following:
 
     async def collect(self) -> None:
         """Find out what has changed up to now."""
-        collected = self._next_collection
+        this_collection = self._next_collection
         self._next_collection = asyncio.Event()
         await run_all(follower.collect() for follower in self.followers)
         for keys in self._watched:
             self._drop_changing(keys)
-        collected.set()
-        self._counts.append((now(), self.writes))
+        this_collection.set()
+        self._write_totals.append((now(), self.writes))
 
     async def apply(self, *, paused: bool = False) -> None:
         """Copy what has changed. While writes are `paused`, leave nothing for later."""
         await run_all(follower.apply(paused=paused) for follower in self.followers)
         backlogs = [follower.backlog for follower in self.followers]
-        was_in_feed = any(backlog.functions_changed for backlog in backlogs)
-        if self._functions_changed or was_in_feed:
-            self._functions_changed = False
+        changed_in_feed = any(backlog.functions_changed for backlog in backlogs)
+        if self._functions_unchecked or changed_in_feed:
+            self._functions_unchecked = False
             for backlog in backlogs:
                 backlog.functions_changed = False
             await self._copy_functions()
@@ -129,11 +131,11 @@ class Following:
                 break
             if attempt.is_hopeless(now()):
                 raise OutOfTime(slow_round_problem(seconds, slow_keys, max_pause))
-            busy = next(iter(slow_keys), None)
-            note = f"waiting for the key {quoted_key(busy)} to be quiet" if busy else ""
+            slow_key = next(iter(slow_keys), None)
+            note = f"waiting for the key {quoted_key(slow_key)} to be quiet" if slow_key else ""
             self._session.report(Note(note))
             await asyncio.sleep(_ROUND_PAUSE_SECONDS)
-        self._session.report(Note(""))
+        self._session.report(Note(""))  # clear the note
 
     @asynccontextmanager
     async def in_background(self, *, only_collect: bool = False) -> AsyncIterator[None]:

@@ -42,7 +42,7 @@ from clusterboot.wire.replies import (
 
 T = TypeVar("T")
 
-_FENCING: Sequence[Command] = (("CONFIG", "GET"), ("CONFIG", "SET"), ("CLIENT", "LIST"))
+_FENCE_COMMANDS: Sequence[Command] = (("CONFIG", "GET"), ("CONFIG", "SET"), ("CLIENT", "LIST"))
 _SET_NAME: Command = ("CLIENT", "SETNAME", ASKER_NAME)
 
 
@@ -93,12 +93,12 @@ async def read_source_nodes(session: LiveSession, views: Views, table: CommandTa
     async def read(name: str) -> SourceNode:
         # The name tells this connection from those of the application.
         queries = (COMMAND_STATS, _SET_NAME, ("CLIENT", "LIST"))
-        stats, _, listed = await ask_or_raise(session.fleet, name, *queries)
-        used = (command.upper() for command in command_calls(as_text(stats)))
+        stats, _, client_list = await ask_or_raise(session.fleet, name, *queries)
+        used_commands = (command.upper() for command in command_calls(as_text(stats)))
         module_writes = [
-            command for command in used if command.encode(errors="replace") in table.module_writes
+            command for command in used_commands if command.encode(errors="replace") in table.module_writes
         ]
-        clients = [parse_client(line) for line in as_text(listed).splitlines()]
+        clients = [parse_client(line) for line in as_text(client_list).splitlines()]
         return SourceNode(view=views[name], clients=clients, module_writes=module_writes)
 
     return await _read_all(session, views, read)
@@ -123,22 +123,26 @@ async def refuse_missing_commands(session: LiveSession, views: Views, *, try_psy
     The harmless probe for PSYNC leaves a line in the server's log, so a real run just sends the real command.
     """
     owners = [view.name for view in views.values() if view.me.slots]
-    following: list[Command] = [("REPLCONF",), ("COMMAND", "COUNT")]
+    follow_commands: list[Command] = [("REPLCONF",), ("COMMAND", "COUNT")]
     if try_psync:
-        following.append(("PSYNC",))
-    reading = [(name, command) for name in owners for command in following]
-    fencing = [(name, command) for name in views for command in _FENCING]
-    fencing += [(name, ("CLIENT", "PAUSE")) for name in owners]
+        follow_commands.append(("PSYNC",))
+    needed_to_follow = [(name, command) for name in owners for command in follow_commands]
+    needed_to_fence = [(name, command) for name in views for command in _FENCE_COMMANDS]
+    needed_to_fence += [(name, ("CLIENT", "PAUSE")) for name in owners]
     # `status` would take a MULTI for the application's, so it is tried only for a user who may well lack it.
-    is_limited = any(node.auth and node.auth.username for node in session.topology.nodes)
-    transactions = []
-    if is_limited:
-        transactions = [(name, (command,)) for name in owners for command in ("MULTI", "EXEC")]
-    naming = [(name, _SET_NAME) for name in views]
+    has_named_user = any(node.auth and node.auth.username for node in session.topology.nodes)
+    transaction_probes = []
+    if has_named_user:
+        transaction_probes = [(name, (command,)) for name in owners for command in ("MULTI", "EXEC")]
+    name_probes = [(name, _SET_NAME) for name in views]
     with session.rewording_errors():
-        unfenceable = await missing_permissions(session.fleet, fencing, extra_probes=naming)
-        unfollowable = await missing_permissions(session.fleet, reading, extra_probes=transactions)
-    raise_problems(as_refusals("cannot-fence", unfenceable) + as_refusals("cannot-follow", unfollowable))
+        fence_problems = await missing_permissions(session.fleet, needed_to_fence, extra_probes=name_probes)
+        follow_problems = await missing_permissions(
+            session.fleet, needed_to_follow, extra_probes=transaction_probes
+        )
+    raise_problems(
+        as_refusals("cannot-fence", fence_problems) + as_refusals("cannot-follow", follow_problems)
+    )
 
 
 def as_refusals(code: str, problems: Sequence[Problem]) -> list[Problem]:

@@ -75,14 +75,14 @@ class MigrateRequest(NamedTuple):
 
 async def migrate(session: Session, request: MigrateRequest) -> MigrateResult:
     """Migrate a source to the session's cluster. An error carries its `partial_result`."""
-    run = _Migration(session, request)
+    migration = _Migration(session, request)
 
     def add_outcome(error: ClusterbootError) -> None:
-        error.partial_result = run.result
+        error.partial_result = migration.result
 
     with on_early_exit(add_outcome):
-        await run.run()
-    return run.result
+        await migration.run()
+    return migration.result
 
 
 class _Migration:
@@ -90,8 +90,10 @@ class _Migration:
         self._session = session
         self._request = request
         existing: OnExisting | None = "replace" if request.discard else None
-        copy = RestoreRequest(live_sources=[request.source], existing=existing, dry_run=request.dry_run)
-        self._restore = Restore(session, copy)
+        restore_request = RestoreRequest(
+            live_sources=[request.source], existing=existing, dry_run=request.dry_run
+        )
+        self._restore = Restore(session, restore_request)
         self._fence = Fence(request.source.fleet)
         self._following: Following | None = None
         self._big_keys: dict[bytes, int] = {}
@@ -128,7 +130,7 @@ class _Migration:
             try:
                 async with running_alongside(cutover.watch(), following.report_progress()):
                     await self._copy_and_compare(source, target, checked, following)
-                session.begin_phase("cutover", "", "cutting over")
+                session.begin_phase("cutover", detail="", activity="cutting over")
                 pause_seconds = await cutover.run(following, request.max_pause)
             except NodeFailed as failed:
                 # A lost connection or a redirection is often only the symptom of a failover.
@@ -179,8 +181,8 @@ class _Migration:
             with request.source.rewording_errors():
                 await refuse_moving_slots(request.source.fleet, source.views)
         await source.refuse_unreadable()
-        writes = [(name,) for name in _KEY_WRITES + _REPLAYED_WRITES]
-        await target.refuse_unreadable(*writes)
+        write_commands = [(name,) for name in _KEY_WRITES + _REPLAYED_WRITES]
+        await target.refuse_unreadable(*write_commands)  # the target must allow these too
         source_seconds = await round_trip_seconds(request.source.fleet, source.owners[0].name)
         target_seconds = await round_trip_seconds(request.target.fleet, target.owners[0].name)
         raise_problems([distance_refusal(source_seconds, target_seconds, request.max_pause)])
@@ -203,9 +205,8 @@ class _Migration:
         session = self._session
         live = self._request.source
         primaries = count_of(len(source.owners), "primary", "primaries")
-        session.begin_phase(
-            "attach", f"waiting for {primaries} to send writes", "waiting for the source to fork"
-        )
+        detail = f"waiting for {primaries} to send writes"
+        session.begin_phase("attach", detail, activity="waiting for the source to fork")
         writer = KeyWriter(
             session, checked.views, policy="replace", inventory=checked.inventory, big_keys=self._big_keys
         )
@@ -243,10 +244,11 @@ class _Migration:
         async with following.in_background():
             await comparison.run()
         self._result = self._result._replace(compared=comparison.compared)
-        if comparison.named:
-            first = comparison.named[0]
-            keys = count_of(comparison.counts.total(), "key differs", "keys differ")
-            message = f"{keys} after the copy, such as {quoted_key(first.key)}: {first.kind}."
+        differences = comparison.named
+        if differences:
+            first = differences[0]
+            how_many_differ = count_of(comparison.counts.total(), "key differs", "keys differ")
+            message = f"{how_many_differ} after the copy, such as {quoted_key(first.key)}: {first.kind}."
             raise NodeFailed(refusals.differing_problem(message))
         async with following.in_background():
             await save_target(session, _owner_views(target))
@@ -281,8 +283,9 @@ async def undo(session: Session, source: LiveSession) -> MigrateResult:
         keys = await live_source(source)
         views, unreached = await keys.members()
         if views:
-            named = next(iter(views.values()))  # if the source is standalone, the others are its replicas
-            raise_problems([refusals.replica_refusal(named)])
+            # If the source is standalone, the other members are replicas of the first.
+            first_member = next(iter(views.values()))
+            raise_problems([refusals.replica_refusal(first_member)])
         views = await members.with_fence_settings(source, views)
         fenced = [name for name, view in views.items() if is_fenced(view)]
         fence = Fence(source.fleet, fenced)
@@ -294,7 +297,7 @@ async def undo(session: Session, source: LiveSession) -> MigrateResult:
     source.warn(refusals.still_fenced_warning(problem) for problem in unreached)
     copy = RestoreResult(seconds=session.deadline.elapsed, warnings=tuple(session.warnings))
     unfenced = tuple(name for name in fenced if name not in fence.nodes)
-    result = MigrateResult(copy, fenced=bool(fence.nodes), unfenced=unfenced)
+    result = MigrateResult(copy=copy, fenced=bool(fence.nodes), unfenced=unfenced)
     if problems:
         error = NodeFailed(*map(source.reword, problems))
         error.partial_result = result

@@ -102,7 +102,7 @@ def _other_databases(node: SourceNode) -> Problem | None:
     for client in application_clients([node]):
         database = to_int(client.get("db", ""))
         is_subscriber = "P" in client.get("flags", "")
-        if database and not is_subscriber:
+        if database != 0 and not is_subscriber:
             # Database 0 counts as used, so that the hint suggests copying that one.
             return database_refusal(view.name, used=[0, database], user=f"the client {client.get('addr')}")
     return None
@@ -178,13 +178,13 @@ def saved_fence_warnings(calls: Mapping[str, Collection[str]]) -> Iterator[Probl
 def target_keys_refusal(source: Iterable[View], target: Iterable[View], *, discard: bool) -> Problem | None:
     """Return a refusal if the target has keys. An empty source suggests that the arguments are swapped."""
     keys = sum(view.key_count for view in target)
-    is_swapped = not any(view.key_count for view in source)
-    may_discard = discard and not is_swapped
+    source_is_empty = not any(view.key_count for view in source)
+    may_discard = discard and not source_is_empty
     if not keys or may_discard:
         return None
     noun = "key" if keys == 1 else "keys"
     message = f"the target already has {keys:,} {noun}"
-    if is_swapped:
+    if source_is_empty:
         hint = "name the source first, and the target last"
         return refusal("target-has-keys", f"{message}, and the source has none.", hint=hint)
     hint = "use an empty cluster. If these keys are only from an unfinished 'migrate', add '--existing "
@@ -195,12 +195,12 @@ def target_keys_refusal(source: Iterable[View], target: Iterable[View], *, disca
 def busy_target_refusal(before: Views, after: Views) -> Problem | None:
     """Return a refusal if clients have written to the target between two looks."""
 
-    def writes(view: View) -> int:
+    def write_count(view: View) -> int:
         changes = to_int(view.info.get("rdb_changes_since_last_save", ""))
         expired_fields = to_int(view.info.get("expired_fields", ""))  # these count as changes too
         return changes - expired_fields
 
-    busy = [name for name, view in after.items() if writes(view) > writes(before[name])]
+    busy = [name for name, view in after.items() if write_count(view) > write_count(before[name])]
     if not busy:
         return None
     message = (
@@ -221,6 +221,7 @@ def role_changes(before: Views, after: Views, *, is_source: bool) -> Iterator[Pr
 
 
 def _role_change(before: View | None, after: View) -> str:
+    """Return what happened to a node, such as "restarted", or "" if nothing did."""
     if before is None or not before.me.slots:  # it was unknown, or served no slots
         return "became a primary" if after.me.slots else ""
     if before.run_id != after.run_id:
@@ -236,14 +237,13 @@ def _role_change(before: View | None, after: View) -> str:
 def _lasting_keys(views: Iterable[View]) -> tuple[int, int]:
     """Return how many keys have no TTL, and how many hashes may vanish with their last field."""
     text = ",".join(view.info.get("db0", "") for view in views)
+    fields = re.findall(r"\b(\w+)=(\d{1,19})", text)  # as in "keys=7,expires=2"
 
-    def total(field: str) -> int:
-        number = r"\d{1,19}"
-        counts = re.findall(rf"\b(?:{field})=({number})", text)  # as in "keys=7,expires=2"
-        return sum(int(count) for count in counts)
+    def total(*names: str) -> int:
+        return sum(int(count) for name, count in fields if name in names)
 
     without_ttl = total("keys") - total("expires")
-    volatile_hashes = total("subexpiry|keys_with_volatile_items")
+    volatile_hashes = total("subexpiry", "keys_with_volatile_items")
     return without_ttl, volatile_hashes
 
 
@@ -257,11 +257,13 @@ def count_problem(
     """
     most, source_hashes = _lasting_keys(source_before)
     least, _ = _lasting_keys(source_after)
-    has, target_hashes = _lasting_keys(target)
+    on_target, target_hashes = _lasting_keys(target)
     slack = source_hashes + target_hashes + unserved
-    if least - slack <= has <= most + slack:
+    if least - slack <= on_target <= most + slack:
         return None
-    return differing_problem(f"the target has {has:,} keys without a TTL, but the source has {least:,}.")
+    return differing_problem(
+        f"the target has {on_target:,} keys without a TTL, but the source has {least:,}."
+    )
 
 
 def differing_problem(message: str) -> Problem:
@@ -276,7 +278,7 @@ def differing_problem(message: str) -> Problem:
 def quorum_warnings(views: Iterable[View]) -> Iterator[Problem]:
     """Yield a warning if the source needs replicas for its writes, because the feed counts as one."""
     owners = [view for view in views if view.me.slots]
-    names = [view.name for view in owners if to_int(view.config.get(FENCE_SETTING, ""))]
+    names = [view.name for view in owners if to_int(view.config.get(FENCE_SETTING, "")) > 0]
     if names:
         message = f"{with_verb(names, 'counts')} clusterboot as a replica, which weakens {FENCE_SETTING}."
         hint = "do not stop a replica of the source during the migration"

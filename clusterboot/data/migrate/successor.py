@@ -18,17 +18,17 @@ def successor_problems(
 ) -> Iterator[Problem]:
     """Yield warnings about the targets' settings, and about the `used` users. Unknown values are left out."""
     source_view, source_users = source
-    settings = settings_of(source_view)
+    source_settings = settings_of(source_view)
     gaps = []
     for view, _ in targets:
-        for gap in _setting_gaps(settings, settings_of(view)):
+        for gap in _setting_gaps(source_settings, settings_of(view)):
             gaps.append((gap, view.name))
     for (verb, rest), names in group_pairs(gaps).items():
         message = f"unlike the source, {with_verb(names, verb)} {rest}."
         yield warning("settings-differ", message, names[0], hint=_HINT)
     faults = []
     for view, users in targets:
-        if not users:
+        if not users:  # they are unknown
             continue
         for user, fault in locked_out(source_users, users).items():
             # A new cluster often has new passwords, which the clients get with its address.
@@ -41,12 +41,12 @@ def successor_problems(
 
 def _setting_gaps(source: Mapping[str, str], target: Mapping[str, str]) -> Iterator[tuple[str, str]]:
     """Yield how a target is worse than the source, as a verb and the rest of a sentence."""
-    old = persistence_of(source)
-    new = persistence_of(target)
-    is_known_not_to_save = not new and "save" in target
-    if old == "appendonly" and new != "appendonly":
+    source_persistence = persistence_of(source)  # "appendonly", "save", or "" for neither
+    target_persistence = persistence_of(target)
+    is_known_not_to_save = not target_persistence and "save" in target
+    if source_persistence == "appendonly" and target_persistence != "appendonly":
         yield "has", "no AOF, so a crash loses more writes"
-    elif old and is_known_not_to_save:
+    elif source_persistence and is_known_not_to_save:
         yield "saves", "nothing to disk, so a restart can lose all keys"
     if _evicts(target) and not _evicts(source):
         yield "evicts", "keys when memory is full"

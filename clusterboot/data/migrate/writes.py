@@ -66,11 +66,13 @@ def command_table(rows: Iterable[Any]) -> CommandTable:
         if name in _SCRIPTS:
             continue
         movable = b"movablekeys" in flags
-        if first:
+        has_fixed_keys = first != 0
+        if has_fixed_keys:
             end = None if last == -1 else last + 1  # a negative position counts from the end
             positions[name] = KeyPositions(keys=slice(first, end, step), movable=movable)
-        elif movable:  # no key has a fixed position
-            positions[name] = KeyPositions(keys=slice(0), movable=True)
+        elif movable:
+            no_words = slice(0)
+            positions[name] = KeyPositions(keys=no_words, movable=True)
     return CommandTable(positions, frozenset(module_writes))
 
 
@@ -126,18 +128,19 @@ def plain_form(name: bytes, words: Words, key: bytes) -> tuple[bytes, Words]:
         while words[start].upper() in _XADD_FLAGS:
             start += 1
         # The words from `start` on may be: MAXLEN|MINID = threshold LIMIT count
-        limit = start + 3
-        is_trimming = len(words) > limit and words[start].isalpha()
+        limit_index = start + 3
+        is_trimming = len(words) > limit_index and words[start].isalpha()
         is_exact = is_trimming and words[start + 1] == b"="
-        if is_exact and words[limit].upper() == b"LIMIT":
-            return name, [*words[:limit], *words[limit + 2 :]]  # without LIMIT and its count
+        if is_exact and words[limit_index].upper() == b"LIMIT":
+            return name, [*words[:limit_index], *words[limit_index + 2 :]]  # without LIMIT and its count
     return name, words
 
 
 def pop_of(words: Words) -> Words:
     """Return what LMOVE or RPOPLPUSH does to its first list."""
     # LMOVE source destination LEFT|RIGHT LEFT|RIGHT, or RPOPLPUSH source destination
-    from_left = len(words) > 3 and words[3].upper() == b"LEFT"
+    is_lmove = len(words) > 3
+    from_left = is_lmove and words[3].upper() == b"LEFT"
     return [b"LPOP" if from_left else b"RPOP", words[1]]
 
 
@@ -147,6 +150,6 @@ def read_count_commands(stream: bytes, groups: Any) -> Iterator[Words]:
         return
     for row in groups:
         group = dict(zip(row[::2], row[1::2], strict=True))  # names and values alternate
-        read = group.get(b"entries-read")
-        count = b"-1" if read is None else b"%d" % read  # with -1, the server estimates it
+        entries_read = group.get(b"entries-read")
+        count = b"-1" if entries_read is None else b"%d" % entries_read  # with -1, the server estimates it
         yield b"XGROUP", b"SETID", stream, group[b"name"], group[b"last-delivered-id"], b"ENTRIESREAD", count

@@ -42,37 +42,37 @@ class Clocks(NamedTuple):
 async def compare_clocks(fleet: Asker, views: Views, origin: Origin) -> Clocks:
     """Read the clocks of a source's server and of the target's primaries. Raises NodeFailed."""
     with origin.rewording_errors():
-        source = await _read_clock(origin.fleet, origin.view.name)
+        source_clock = await _read_clock(origin.fleet, origin.view.name)
     names = [view.name for view in slot_owners(views)]
     clocks = await asyncio.gather(*(_read_clock(fleet, name) for name in names))
     skews = {}
     for name, clock in zip(names, clocks, strict=True):
-        skew = clock.ahead - source.ahead
-        if abs(skew) > _TOLERANCE_MS + clock.error + source.error:
+        skew = clock.ahead - source_clock.ahead
+        if abs(skew) > _TOLERANCE_MS + clock.error + source_clock.error:
             skews[name] = skew
     latest = max(clocks, key=lambda clock: clock.ahead)
     return Clocks(latest, skews)
 
 
 async def _read_clock(fleet: Asker, name: str) -> Clock:
-    start = 1000 * time.time()
+    start_ms = 1000 * time.time()
     [reply] = await fleet.ask(name, ("INFO", "server"))
     fields = parse_fields(reply)
-    end = 1000 * time.time()
-    half_round_trip = abs(end - start) / 2
+    end_ms = 1000 * time.time()
+    half_round_trip = abs(end_ms - start_ms) / 2
     microseconds = to_int(fields.get("server_time_usec", ""))
     if not microseconds:  # the server does not tell its time
         return Clock(ahead=0, error=inf)
     # The server is taken to have read its clock halfway through the round trip.
-    server_time = microseconds / 1000
-    ahead_of_start = server_time - start
+    server_ms = microseconds / 1000
+    ahead_of_start = server_ms - start_ms
     ahead = ahead_of_start - half_round_trip
     return Clock(ahead=round(ahead), error=half_round_trip)
 
 
 def clock_warning(skews: dict[str, int], origin: Origin) -> Problem:
     """Return the warning about the largest of the `skews`."""
-    name = max(skews, key=lambda name: abs(skews[name]))
+    name = max(skews, key=lambda node: abs(skews[node]))
     seconds = abs(skews[name]) / 1000
     relation = "ahead of" if skews[name] > 0 else "behind"
     message = f"the clock of {name} is {seconds:,.0f} s {relation} "

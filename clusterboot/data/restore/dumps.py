@@ -26,9 +26,9 @@ _REDIS_ONLY_TYPES = {
     27: "streams from Redis 8.6 or later",
     28: "arrays",
 }
-# Intsets, ziplists and listpacks, which a server expands if they exceed its limits, and where their headers
-# count the entries. An expanded entry takes up to _ENTRY_BYTES more.
-_ENTRY_COUNTS = {
+# A server expands intsets, ziplists and listpacks that exceed its limits. For each such type, these are the
+# bytes of its header that count the entries.
+_ENTRY_COUNT_FIELDS = {
     11: slice(4, 8),  # a set as an intset
     12: slice(8, 10),  # a sorted set as a ziplist
     13: slice(8, 10),  # a hash as a ziplist
@@ -36,6 +36,7 @@ _ENTRY_COUNTS = {
     17: slice(4, 6),  # a sorted set as a listpack
     20: slice(4, 6),  # a set as a listpack
 }
+# An expanded entry takes up to this many more bytes.
 _ENTRY_BYTES = 64
 # A header has this count if there are too many entries.
 _UNKNOWN_COUNT = 0xFFFF
@@ -91,20 +92,20 @@ def expanded_memory(dump: bytes, *, compresses_lists: bool) -> int:
     kind = dump[0]
     if kind == _STRING:
         return max_memory(dump)
-    if kind in _ENTRY_COUNTS:
-        return _expanded_compact_value(dump)
+    if kind in _ENTRY_COUNT_FIELDS:
+        return _expanded_compact_size(dump)
     if kind in _LISTS and not compresses_lists:
-        return _unpacked_list(dump)
+        return _unpacked_list_size(dump)
     return len(dump)
 
 
-def _expanded_compact_value(dump: bytes) -> int:
+def _expanded_compact_size(dump: bytes) -> int:
     size, start, _ = _read_string(dump, position=1)
     if dump[1] == _LZF:
         header = _unpack_header(dump[start : start + _PACKED_HEADER_BYTES])
     else:
         header = dump[start : start + _HEADER_BYTES]
-    count_field = _ENTRY_COUNTS[dump[0]]
+    count_field = _ENTRY_COUNT_FIELDS[dump[0]]
     entries = int.from_bytes(header[count_field], "little")
     max_entries = size // 2  # an entry takes two bytes or more
     if entries == _UNKNOWN_COUNT or entries > max_entries:
@@ -112,7 +113,7 @@ def _expanded_compact_value(dump: bytes) -> int:
     return size + _ENTRY_BYTES * entries
 
 
-def _unpacked_list(dump: bytes) -> int:
+def _unpacked_list_size(dump: bytes) -> int:
     total = 0
     _, position = _read_length(dump, start=1)  # skip the number of nodes
     while position < len(dump) - FOOTER_BYTES:
@@ -128,9 +129,9 @@ def _read_string(dump: bytes, position: int) -> tuple[int, int, int]:
     if dump[position] != _LZF:
         size, start = _read_length(dump, position)
         return size, start, start + size
-    stored, after_stored = _read_length(dump, position + 1)
-    size, start = _read_length(dump, after_stored)
-    return size, start, start + stored
+    stored_size, after_stored_size = _read_length(dump, position + 1)
+    size, start = _read_length(dump, after_stored_size)
+    return size, start, start + stored_size
 
 
 def _unpack_header(data: bytes) -> bytes:
@@ -161,8 +162,8 @@ def _read_length(dump: bytes, start: int) -> tuple[int, int]:
     if first < 0x80:  # it has 14 bits
         end = start + 2
         return int.from_bytes(dump[start:end]) & 0x3FFF, end
-    size = 4 if first == 0x80 else 8  # it is in so many further bytes
-    end = start + 1 + size
+    further_bytes = 4 if first == 0x80 else 8  # it has 32 or 64 bits
+    end = start + 1 + further_bytes
     return int.from_bytes(dump[start + 1 : end]), end
 
 

@@ -56,10 +56,10 @@ def lower_limits(target: Mapping[str, int], source: Mapping[str, int]) -> dict[s
     for name in _MEMBER_LIMITS:
         if name not in target:
             continue
-        is_unknown = not source
+        source_is_unknown = not source
         # A source that lacks a setting has no values in that encoding.
         is_lower = name in source and target[name] < source[name]
-        if is_unknown or is_lower:
+        if source_is_unknown or is_lower:
             limits[name] = target[name]
     return limits
 
@@ -72,14 +72,15 @@ async def sizes_on_target(batch: Batch, sizes: list[int], limits: Mapping[str, i
     large = batch.only([size > min_bytes for size in sizes])
     kinds = await large.texts("TYPE")
     encodings = await large.texts("OBJECT ENCODING")
-    settings = []  # the limit that applies to each large key
+    key_settings = []  # the name of the limit that applies to each large key
     for kind, encoding in zip(kinds, encodings, strict=True):
+        # The settings for hashes and sorted sets are asked for by their "ziplist" names.
         name_in_setting = encoding if kind == "set" else encoding.replace("listpack", "ziplist")
-        settings.append(f"{kind}-max-{name_in_setting}-entries")
+        key_settings.append(f"{kind}-max-{name_in_setting}-entries")
     growth: dict[bytes, int] = {}
     for setting, limit in limits.items():
         command, bytes_per_member = _MEMBER_LIMITS[setting]
-        compact = large.only([name == setting for name in settings])
+        compact = large.only([key_setting == setting for key_setting in key_settings])
         counts = await compact.numbers(command)
         for key, members in zip(compact.keys, counts, strict=True):
             if members > limit:

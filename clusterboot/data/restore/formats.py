@@ -30,15 +30,16 @@ from clusterboot.wire.ask import Asker, as_text
 from clusterboot.wire.replies import raise_errors
 
 # A dump from Redis 7.4 with a type that does not exist. The error shows whether its format was accepted.
-_FOREIGN_DUMP = dumps.with_footer(b"\xff", COMMON_FORMAT + 1).decode(errors="surrogateescape")
+_FOREIGN_BYTES = dumps.with_footer(value=b"\xff", rdb_format=COMMON_FORMAT + 1)
+_FOREIGN_DUMP = _FOREIGN_BYTES.decode(errors="surrogateescape")
 _FORMAT_ERROR = "payload version"
-_TYPE_ERROR = "data format|RDB type"
+_FORMAT_OR_TYPE_ERROR = "payload version|data format|RDB type"
 
 
 async def file_format_refusal(fleet: Asker, file: RdbFile, views: Views) -> Problem | None:
     """Return a refusal if a node cannot read a file's RDB format."""
-    origin = f" from {file.shard.server}" if file.shard else ""
-    source = f"{file.path} (RDB format {file.format}{origin})"
+    from_server = f" from {file.shard.server}" if file.shard else ""
+    source = f"{file.path} (RDB format {file.format}{from_server})"
     return await _format_refusal(fleet, file.format, source, views)
 
 
@@ -50,10 +51,11 @@ async def dump_format_refusal(fleet: Asker, origin: Origin, views: Views) -> Pro
 
 
 async def _format_refusal(fleet: Asker, written: RdbFormat, source: str, views: Views) -> Problem | None:
-    strangers = non_readers(written, views)
-    if not strangers:
+    non_reading_nodes = non_readers(written, views)
+    if not non_reading_nodes:
         return None
-    if unable := [view for view in strangers if not readable_if_relaxed(written, view)]:
+    unable = [view for view in non_reading_nodes if not readable_if_relaxed(written, view)]
+    if unable:
         view = unable[0]
         message = f"{view.name} runs {server_title(view)}, which cannot read {source}."
         hint = (
@@ -81,7 +83,7 @@ async def _is_strict(fleet: Asker, owner: View) -> bool:
     keys = (f"clusterboot-probe-{number}" for number in count())
     key = next(key for key in keys if slot_of(key) in owner.me.slots)
     [reply] = await fleet.ask(owner.name, ("RESTORE", key, "0", _FOREIGN_DUMP))
-    raise_errors(owner.name, reply, ignore=f"{_FORMAT_ERROR}|{_TYPE_ERROR}")
+    raise_errors(owner.name, reply, ignore=_FORMAT_OR_TYPE_ERROR)
     return _FORMAT_ERROR in as_text(reply)
 
 
@@ -93,32 +95,33 @@ def choose_loader(
     For files from Redis and a Valkey target, Redis comes first: it can name the keys that Valkey cannot read.
     """
     # The target has passed `file_format_refusal`, so it is relaxed if any file is foreign to it.
-    relaxed = any(non_readers(file.format, views) for file in files)
+    target_is_relaxed = any(non_readers(file.format, views) for file in files)
     reasons = []
     fallback = None
     for binary in binaries:
         # The rules for versions take a view, so describe the binary as its INFO would.
         info = {f"{binary.kind.lower()}_version": binary.version}
         local = View(name="", ip="", peers=(), info=info)
-        version = rdb_format_of(local)
+        local_format = rdb_format_of(local)
         settings = loader_settings(encodings, local)
-        foreign = [file for file in files if not rdb_readable(file.format, version)]
-        too_recent = [file for file in foreign if not readable_if_relaxed(file.format, local)]
-        unable = non_readers(version, views)
-        if relaxed:
-            unable = [view for view in unable if not readable_if_relaxed(version, view)]
+        foreign_files = [file for file in files if not rdb_readable(file.format, local_format)]
+        too_recent = [file for file in foreign_files if not readable_if_relaxed(file.format, local)]
+        unable = non_readers(local_format, views)
+        if target_is_relaxed:
+            unable = [view for view in unable if not readable_if_relaxed(local_format, view)]
         if too_recent:
             reasons.append(f"the local {binary.title} cannot load {too_recent[0].path}")
         elif unable:
             node = unable[0]
             reasons.append(f"the local {binary.title} writes a format that {server_title(node)} cannot read")
-        elif foreign:
+        elif foreign_files:
             if fallback is None:
                 fallback = Loader(binary, {**settings, VERSION_CHECK: "relaxed"})
         else:
             return Loader(binary, settings)
     if fallback:
         return fallback
+    # A node whose format is unknown counts as the oldest.
     oldest = min(receivers(views), key=lambda view: rdb_format_of(view) or 0)
     message = f"no server on this machine is suitable for reading the files: {join_words(reasons)}."
     hint = f"install {server_title(oldest)}, which the cluster runs, and pass its binary with --server PATH"

@@ -86,8 +86,8 @@ class Inventory:
         self._dry_run = options.dry_run
         self._command_with = options.command_with
         owners = slot_owners(views)
-        self._needs_growth = self._dry_run or any(_maxmemory(view) for view in owners)
-        self._asks_target = self._needs_growth and any(view.key_count for view in owners)
+        self._growth_matters = self._dry_run or any(_maxmemory(view) for view in owners)
+        self._must_ask_target = self._growth_matters and any(view.key_count for view in owners)
         self._routers = Routers(session, views)
         self.encodings = encodings
         self.checks = checks
@@ -123,7 +123,7 @@ class Inventory:
             first_owner = slot_owners(self._views)[0]
             index_warnings = await search_index_warnings(session.fleet, first_owner, origin)
             session.warn(index_warnings)
-        limits, values_will_grow = await self._lower_limits(origins[0])
+        limits, values_will_grow = await self._find_lower_limits(origins[0])
         needs_types = any(self.checks.needs_types(origin) for origin in origins)
         must_measure = self._dry_run or may_overlap or values_will_grow or needs_types
         if not must_measure:
@@ -142,10 +142,10 @@ class Inventory:
                 counts.update(selection.databases(origin.view))
             return counts
 
-        async def count(batch: Batch) -> None:
+        async def count_batch(batch: Batch) -> None:
             counts[batch.database] += len(batch.keys)
 
-        await source.for_each_batch(count, max_batch_keys(self._views))
+        await source.for_each_batch(count_batch, max_batch_keys(self._views))
         return counts
 
     async def _check_databases(
@@ -160,10 +160,15 @@ class Inventory:
             all_origins += await source.origins()
         source_views = [origin.view for origin in all_origins]
         needed = databases_needed([*self._views.values(), *source_views])
-        keys = {number: counts[number] for number in databases}
-        raise Refused(
-            target_checks.database_refusal(origins[0].source, keys, node, needed, self._command_with)
+        keys_by_database = {number: counts[number] for number in databases}
+        problem = target_checks.database_refusal(
+            source=origins[0].source,
+            keys=keys_by_database,
+            node=node,
+            needed=needed,
+            command_with=self._command_with,
         )
+        raise Refused(problem)
 
     async def _check_clock(self, source: Source, origin: Origin) -> None:
         has_ttls = expiring_keys(origin.view) > 0
@@ -177,11 +182,11 @@ class Inventory:
                 self._warned_of_clocks = True
                 self._session.warn([clock_warning(clocks.skews, origin)])
 
-    async def _lower_limits(self, origin: Origin) -> tuple[dict[str, int], bool]:
+    async def _find_lower_limits(self, origin: Origin) -> tuple[dict[str, int], bool]:
         """Return the target's encoding limits that may be below a server's, and whether any certainly is."""
         if not origin.live:  # a file is loaded with the target's limits
             return {}, False
-        if not self._needs_growth or not self.encodings:
+        if not self._growth_matters or not self.encodings:
             return {}, False
         with origin.rewording_errors():
             source_encodings = await read_encodings(origin.fleet, [origin.view])
@@ -239,10 +244,10 @@ class Inventory:
     ) -> None:
         needed: Counter[str] = Counter()
         keys = 0
-        measured = 0
+        measured_bytes = 0
 
         async def add_batch(batch: Batch) -> None:
-            nonlocal keys, measured
+            nonlocal keys, measured_bytes
             if may_overlap:
                 self._refuse_overlap(source, batch)
             await self.checks.check_types(batch)
@@ -257,32 +262,32 @@ class Inventory:
             for slot, size, growth in zip(batch.slots, sizes, growths, strict=True):
                 owner = target.owners[slot]
                 needed[owner] += growth
-                if growth or self._policy == "replace":  # otherwise the target keeps its own key
+                if growth != 0 or self._policy == "replace":  # otherwise the target keeps its own key
                     self._sent_bytes[owner] += size + _COMMAND_OVERHEAD_BYTES
             keys += len(sizes)
-            measured += sum(sizes)
+            measured_bytes += sum(sizes)
 
         totals = await source.for_each_batch(add_batch, max_batch_keys(self._views))
         self.checks.refuse_unreadable()
         self.keys += keys
         self.outdated += totals.outdated
         self.expired += max(0, totals.keys - keys)
-        correction = self._correction(source, origins, totals, keys, measured)
+        correction = self._correction(source, origins, totals, keys=keys, measured_bytes=measured_bytes)
         for name, size in needed.items():
             self.needed_bytes[name] += int(size * correction)
 
     def _correction(
-        self, source: Source, origins: Sequence[Origin], totals: KeyTotals, keys: int, measured: int
+        self, source: Source, origins: Sequence[Origin], totals: KeyTotals, keys: int, measured_bytes: int
     ) -> float:
-        """Return the factor between the `measured` bytes of so many `keys` and what they really need."""
+        """Return the factor between the `measured_bytes` of so many `keys` and what they really need."""
         # MEMORY USAGE omits the server's tables and only samples big values, so take the total from INFO.
         size = sum(data_size(origin.view.info) for origin in origins)
         keys_in_info = max(1, keys + totals.outdated)
         total = keys * size / keys_in_info  # without the share of the outdated keys
         if self._session.selection.is_partial:  # INFO also counts the other keys
-            total = measured + keys * _TABLE_BYTES
+            total = measured_bytes + keys * _TABLE_BYTES
         total += keys * _SLOT_INDEX_BYTES
-        correction = max(1.0, total / max(1, measured))
+        correction = max(1.0, total / max(1, measured_bytes))
         if isinstance(source, FileSource) and not self.encodings:
             # The target's settings are unknown, so assume those of the server that saved the file.
             saved_size = memory_when_saved(source.file)
@@ -313,43 +318,46 @@ class Inventory:
     def _refuse_overlap(self, source: Source, batch: Batch) -> None:
         # Store hashes of the key names, which need less memory than the names themselves.
         database = batch.database
-        hashes = {hash((database, key)): key for key in batch.keys}
+        key_by_hash = {hash((database, key)): key for key in batch.keys}
         for other, seen in self._key_hashes.items():
             if other is source:
                 continue
-            if both := seen.intersection(hashes):
-                key = quoted_key(hashes[both.pop()])
+            if shared := seen.intersection(key_by_hash):
+                key = quoted_key(key_by_hash[shared.pop()])
                 message = f"{other.name} and {source.name} both have the key {key}."
                 hint = "restore the newer source first, and then the older one with --existing keep"
                 raise Refused(refusal("backup-overlaps", message, hint=hint))
-        self._key_hashes.setdefault(source, set()).update(hashes)
+        self._key_hashes.setdefault(source, set()).update(key_by_hash)
 
     async def _growth(self, batch: Batch, target: Router, sizes: list[int]) -> list[int]:
         """Return how many bytes each key adds to the target."""
-        if not self._asks_target:
+        if not self._must_ask_target:
             return sizes
         replies = await target.ask("MEMORY USAGE", batch.slots, encode_per_key(["MEMORY USAGE"], batch.keys))
         for slot, reply in zip(batch.slots, replies, strict=True):
             if isinstance(reply, Rejected) and reply.denied:
                 raise NodeFailed(permission_problem(target.owners[slot], [reply], ["+memory|usage"]))
             raise_errors(target.owners[slot], reply)
-        self.existing += len(replies) - replies.count(None)
+        absent_count = replies.count(None)  # the other replies are the sizes of existing keys
+        self.existing += len(replies) - absent_count
         pairs = zip(sizes, replies, strict=True)
         if self._policy == "replace":
             # A key that shrinks may be written last, so do not count on the memory that it frees.
-            return [max(0, size - old) if isinstance(old, int) else size for size, old in pairs]
-        return [size if old is None else 0 for size, old in pairs]
+            return [
+                max(0, size - old_size) if isinstance(old_size, int) else size for size, old_size in pairs
+            ]
+        return [size if old_size is None else 0 for size, old_size in pairs]
 
     def peak_memory(self, view: View) -> int:
         """Estimate a primary's peak memory use during the restore, in bytes, including a reserve."""
         name = view.name
         used, _ = memory_and_limit(view)
-        keys = _HEADROOM_FACTOR * self.needed_bytes[name]
+        key_bytes = _HEADROOM_FACTOR * self.needed_bytes[name]
         backlog = 0
         if memory.has_backlog(view):
             backlog = min(self._sent_bytes[name], backlog_headroom(view))
         # A big key is in memory twice while it arrives.
-        return int((used or 0) + keys + backlog + self.checks.largest_key[name])
+        return int((used or 0) + key_bytes + backlog + self.checks.largest_key[name])
 
     def peak_memory_percent(self, views: Views) -> int | None:
         """Return the highest percentage of maxmemory that any primary reaches, or None if none has one."""

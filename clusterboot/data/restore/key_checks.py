@@ -39,18 +39,18 @@ class KeyChecks:
         self._receivers = target_checks.receivers(views)
         lowest_limits = [min(limits[view.name].values()) for view in slot_owners(views)]
         self._max_value_bytes = min(lowest_limits)
-        self._foreign: dict[int | None, bool] = {}
+        self._is_foreign_by_format: dict[int | None, bool] = {}
         self._unreadable: Counter[str] = Counter()
         self._examples: dict[str, bytes] = {}
-        self._warned_of_rules = False
+        self._warned_of_compaction = False
         self.largest_key: Counter[str] = Counter()
 
     def is_foreign(self, origin: Origin) -> bool:
         """Return whether a server's dumps go from Redis to Valkey, which reads only some of them."""
         written = rdb_format_of(origin.view)
-        if written not in self._foreign:
-            self._foreign[written] = bool(non_readers(written, self._views))
-        return self._foreign[written]
+        if written not in self._is_foreign_by_format:
+            self._is_foreign_by_format[written] = bool(non_readers(written, self._views))
+        return self._is_foreign_by_format[written]
 
     def needs_types(self, origin: Origin) -> bool:
         """Return whether a server may well have keys that the target cannot read."""
@@ -61,8 +61,9 @@ class KeyChecks:
     def max_harmless_bytes(self) -> float:
         """Return the size up to which no key causes a refusal or a warning."""
         node_timeout = min(view.node_timeout for view in slot_owners(self._views))
-        blocks_at = node_timeout / 2 / MAX_SECONDS_PER_BYTE
-        return min(blocks_at, self._max_copied_bytes())
+        harmless_seconds = node_timeout / 2
+        max_quick_bytes = harmless_seconds / MAX_SECONDS_PER_BYTE
+        return min(max_quick_bytes, self._max_copied_bytes())
 
     def _max_copied_bytes(self) -> float:
         spare = spare_memory()
@@ -113,11 +114,11 @@ class KeyChecks:
         examples = dict(zip(kinds, keys, strict=True))  # one key of each kind
         for kind, key in examples.items():
             raise_problems([module_data.missing_module_refusal(origin, key, kind, self._receivers)])
-        if module_data.TIME_SERIES in examples and not self._warned_of_rules:
+        if module_data.TIME_SERIES in examples and not self._warned_of_compaction:
             series = [key for key, kind in zip(keys, kinds, strict=True) if kind == module_data.TIME_SERIES]
             problem = await module_data.compaction_warning(origin, reader.database, series)
-            if problem and not self._warned_of_rules:  # another batch may have been faster
-                self._warned_of_rules = True
+            if problem and not self._warned_of_compaction:  # another batch may have been faster
+                self._warned_of_compaction = True
                 self._session.warn([problem])
 
     def _count_unreadable(self, values: Values) -> None:
@@ -158,9 +159,9 @@ class KeyChecks:
             worst_seconds = size * MAX_SECONDS_PER_BYTE
             harmless_seconds = owner.node_timeout / 2
             if worst_seconds > harmless_seconds:
-                name = key.decode(errors="surrogateescape")
+                key_text = key.decode(errors="surrogateescape")
                 with origin.rewording_errors():
-                    cost = await measure_key(origin.fleet, origin.view.name, batch.database, name)
+                    cost = await measure_key(origin.fleet, origin.view.name, batch.database, key_text)
                 if cost.seconds > harmless_seconds:
                     self._session.warn([_slow_key_warning(key, cost.seconds, owner)])
 
@@ -180,12 +181,14 @@ def _big_key_refusal(key: bytes, size: int, limits: SizeLimits) -> Problem:
     needed = {setting: max(with_margin, default) for setting, default in target_checks.SIZE_DEFAULTS.items()}
     too_low: SizeLimits = {}
     raised: SizeLimits = {}
-    for name, values in limits.items():
-        too_low[name] = {setting: value for setting, value in values.items() if value < needed[setting]}
+    for name, node_limits in limits.items():
+        too_low[name] = {setting: value for setting, value in node_limits.items() if value < needed[setting]}
         raised[name] = {setting: needed[setting] for setting in too_low[name]}
-    lines = config_set_lines(raised)
-    shown = (*lines, "after the restore, set them back:", *config_set_lines(too_low))
-    return refusal("key-too-big", message).with_hint("raise their limits:", commands=lines, extra_lines=shown)
+    raise_lines = config_set_lines(raised)
+    reset_lines = config_set_lines(too_low)
+    shown = (*raise_lines, "after the restore, set them back:", *reset_lines)
+    problem = refusal("key-too-big", message)
+    return problem.with_hint("raise their limits:", commands=raise_lines, extra_lines=shown)
 
 
 def _slow_key_warning(key: bytes, seconds: float, owner: View) -> Problem:

@@ -45,7 +45,7 @@ def _restore_commands(values: Values, *options: bytes, foreign: bool = False) ->
     # All commands have the same bytes before and after their key, TTL and dump.
     template = encode_command(b"RESTORE", b"", b"", b"", b"ABSTTL", *options)
     start, end = template.split(_EMPTY_WORD * 3)
-    # A TTL also has the line end of the key before it. 0 means that the key never expires.
+    # A TTL also has the line end of the key before it. A key that never expires has -1, and is sent with 0.
     no_ttl = b"\r\n$1\r\n0\r\n"
     ttls = [no_ttl if at == -1 else b"\r\n$%d\r\n%d\r\n" % (len(str(at)), at) for at in values.expiry]
     keys = values.keys
@@ -105,12 +105,12 @@ class KeyWriter:
         self.outdated = 0
         self.expired = 0
         self.replaced = 0
-        self._existing = 0
+        self._kept_after_busykey = 0
 
     @property
     def kept(self) -> int:
         """The number of keys whose value on the target was kept."""
-        return self._existing + self._guard.kept
+        return self._kept_after_busykey + self._guard.kept
 
     async def copy(self, source: Source) -> None:
         """Write all of a source's keys. Raises NodeFailed at the first key that a node rejects."""
@@ -171,15 +171,16 @@ class KeyWriter:
         async def send(part: Values) -> None:
             await self._send(batch.origin, target, part)
 
-        read = await batch.values()
-        values, clocks = await self._write_values(batch.reader, target, read, send)
+        source_values = await batch.values()
+        values, clocks = await self._write_values(batch.reader, target, source_values, send)
         # `zip` stops at its shortest list, so this takes only the first keys.
         first_values = zip(values.slots[:_SAMPLES_PER_BATCH], values.keys, values.expiry, strict=False)
-        self.samples[target.database] |= {slot: key for slot, key, at in first_values if at == -1}
-        if clocks:
+        keys_without_ttl = {slot: key for slot, key, at in first_values if at == -1}
+        self.samples[target.database] |= keys_without_ttl
+        if clocks:  # some keys have a TTL
             # A node replies OK to a key that expired on its way, and may not count it as expired.
-            due = clocks.latest.now() + _CLOCK_MARGIN_MS
-            self.short_lived += len([at for at in values.expiry if -1 < at < due])
+            soon = clocks.latest.now() + _CLOCK_MARGIN_MS
+            self.short_lived += len([at for at in values.expiry if -1 < at < soon])
         if now() - self._reported_at >= _PROGRESS_SECONDS:
             self.report(self._inventory.keys)
 
@@ -197,7 +198,7 @@ class KeyWriter:
             await self._restore(origin, target, existing, b"REPLACE")
             self.replaced += len(existing.keys)
         else:
-            self._existing += len(existing.keys)
+            self._kept_after_busykey += len(existing.keys)
 
     async def _restore(self, origin: Origin, target: Router, values: Values, *options: bytes) -> Values:
         """Send RESTORE for each value, and return the values whose keys already exist."""
@@ -214,8 +215,8 @@ class KeyWriter:
         self.size += sum(map(len, written.dumps))
         exists = [isinstance(reply, Rejected) and reply.startswith("BUSYKEY") for reply in replies]
         problems = {}  # the first of each node
-        for key, slot, reply, busy in zip(values.keys, values.slots, replies, exists, strict=True):
-            if busy or reply == b"OK":
+        for key, slot, reply, key_exists in zip(values.keys, values.slots, replies, exists, strict=True):
+            if key_exists or reply == b"OK":
                 continue
             node = target.owners[slot]
             if node not in problems:
@@ -229,7 +230,7 @@ class KeyWriter:
 def _with_target_times(origin: Origin, target: Router, values: Values, clocks: Clocks) -> Values:
     """Return the values for a target whose clocks differ from the source's."""
     skews = (clocks.skews.get(target.owners[slot], 0) for slot in values.slots)
-    pairs = zip(values.expiry, skews, strict=True)
+    pairs = zip(values.expiry, skews, strict=True)  # an expiry of -1 means no TTL
     if origin.live:
         shifted = [at if at == -1 else min(at + skew, _LAST_EXPIRY) for at, skew in pairs]
         return values._replace(expiry=shifted)
@@ -240,5 +241,5 @@ def _with_target_times(origin: Origin, target: Router, values: Values, clocks: C
 
 def _rejected_key_problem(key: bytes, reply: Rejected, node: str) -> Problem:
     if explain_reply(reply, node).cause is Cause.REFUSED:  # other errors have nothing to do with the key
-        reply = Rejected(reply, reply.user, f"RESTORE of the key {quoted_key(key)}")
+        reply = Rejected(reply, user=reply.user, command=f"RESTORE of the key {quoted_key(key)}")
     return explain_reply(reply, node)
