@@ -74,11 +74,11 @@ async def status(
     if a node seems slow. With `for_clients`, it also warns about what only the application would notice.
     """
     until = now() + seconds
-    end = end_of_waiting(wait, until)
+    wait_until = end_of_waiting(wait, until)
     report(Phase("look", count_of(len(topology.nodes), "node")))
     deadline = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
     while True:
-        wait_left = max(0.0, end - now())
+        wait_left = max(0.0, wait_until - now())
         look = await look_at(fleet, topology.names, until=until, wait=wait_left, report=report)
         result, views = await _result_of_look(topology, fleet, until, look, recorded or {})
         verdict = result.verdict
@@ -86,10 +86,10 @@ async def status(
         give_up_after = seconds_to_confirm_any(verdict.reasons)
         if give_up_after == math.inf:
             deadline.note_progress()  # every reason may still clear, so this time does not count as idle
-        unusable = (reason for reason in verdict.reasons if reason.exit is Exit.NODE)
-        permanent = any(reason.cause not in Cause.MAY_CLEAR for reason in unusable)
+        node_failures = (reason for reason in verdict.reasons if reason.exit is Exit.NODE)
+        permanent = any(reason.cause not in Cause.MAY_CLEAR for reason in node_failures)
         stalled = deadline.idle_seconds >= give_up_after
-        out_of_time = now() + _POLL_SECONDS >= end
+        out_of_time = now() + _POLL_SECONDS >= wait_until
         if verdict.ready or permanent or stalled or out_of_time:
             break
         reason_text = verdict.reasons[0].message.removesuffix(".")
@@ -99,7 +99,8 @@ async def status(
         result = await _with_application_warnings(result, fleet, views, until)
     result = await _with_other_run(result, fleet, views, until)
     if timed:
-        result = await _with_activity(result, fleet, look._replace(views=views), until)
+        members_look = look._replace(views=views)
+        result = await _with_activity(result, fleet, members_look, until)
     return result
 
 
@@ -122,7 +123,8 @@ async def _result_of_look(
         ids = views.id_by_name | away_ids
         judge = Judge(place_nodes(topology), ids, mesh_only=True, gone=topology.gone)
         verdict = judge.verdict(views)
-        verdict = verdict._replace(mesh=False, served=served_slots(views, verdict.nodes, unresponsive))
+        served = served_slots(views, verdict.nodes, unresponsive)
+        verdict = verdict._replace(mesh=False, served=served)
         problems = [*urgent, *look.away.values(), *topology.warnings]
         return _result(topology, Findings(verdict, judge, views), problems), views
     find_goal = partial(examine, topology, leaving=members.leaving, away=away_ids)
@@ -131,8 +133,9 @@ async def _result_of_look(
     judge = goal.judge
     away = with_start_advice(look.away, judge.ids, views, has_retire=bool(topology.retire))
     verdict = judge.verdict(views, away)
-    if not (verdict.ready or goal.clones):
-        verdict = verdict._replace(served=served_slots(views, verdict.nodes, unresponsive))
+    if not verdict.ready and not goal.clones:
+        served = served_slots(views, verdict.nodes, unresponsive)
+        verdict = verdict._replace(served=served)
     findings = Findings(verdict, judge, views, causes=(*goal.clones, *away.values()))
 
     problems = list(urgent)
@@ -178,7 +181,7 @@ async def _with_application_warnings(
     # The nodes that are left would make a misleading majority, and the outage comes first anyway.
     for reason in reasons:
         node_is_unusable = reason.exit is Exit.NODE
-        outranks_refusals = reason.urgency < Urgency.REFUSAL
+        outranks_refusals = reason.urgency < Urgency.REFUSAL  # a lower value is more urgent
         if node_is_unusable or outranks_refusals:
             return result
     owners = {view.name for view in views.primaries if view.me.slots}
@@ -226,6 +229,7 @@ def _soften_attach_refusals(refusals: Iterable[Problem], views: Views) -> Iterat
     `investigate.find_reasons` has found a more specific reason.
     """
     for refusal in refusals:
+        # A refusal may name no node or no peer. The empty name then matches no view.
         replica = views.get(refusal.node or "")
         primary = views.get(refusal.peer or "")
         if replica is None or primary is None:
@@ -262,8 +266,9 @@ async def _open_slot_warnings(fleet: Asker, views: Views, until: float) -> Itera
     if not stale_open_slots(views):
         return ()
     await asyncio.sleep(RECHECK_SECONDS)
-    again = await look_at(fleet, views, until=until)
-    return preflight.stale_slot_warnings(confirmed_stale_slots(views, again.views))
+    second_look = await look_at(fleet, views, until=until)
+    confirmed = confirmed_stale_slots(views, second_look.views)
+    return preflight.stale_slot_warnings(confirmed)
 
 
 async def _running_move_warnings(fleet: Asker, views: Views) -> Iterable[Problem]:
@@ -285,8 +290,8 @@ async def _unserved_key_warnings(fleet: Asker, views: Views) -> Iterable[Problem
     If the nodes cannot be checked for such keys, the warnings say so instead.
     """
     try:
-        deleting = (view for view in views.values() if view.deletes_unowned_keys)
-        keys = await unserved_keys.count_unserved_keys(fleet, deleting)
+        at_risk = (view for view in views.values() if view.deletes_unowned_keys)
+        keys = await unserved_keys.count_unserved_keys(fleet, at_risk)
         return unserved_keys.unserved_warnings(views, keys)
     except NodeFailed as error:
         return unserved_keys.unchecked_warnings(error)

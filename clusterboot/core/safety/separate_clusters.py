@@ -35,10 +35,14 @@ class _Group(NamedTuple):
     keys: int
 
     @property
-    def rank(self) -> tuple[bool, int]:
+    def serves_all_slots(self) -> bool:
+        return len(self.slots) == SLOT_COUNT
+
+    @property
+    def rank(self) -> tuple[int, int]:
         """The key for sorting by size: serving all slots counts more than the number of nodes."""
-        serves_all = len(self.slots) == SLOT_COUNT
-        return serves_all, len(self.names)
+        tier = 1 if self.serves_all_slots else 0
+        return tier, len(self.names)
 
 
 def _owning_groups(views: Views) -> list[_Group]:
@@ -47,7 +51,7 @@ def _owning_groups(views: Views) -> list[_Group]:
         if owners := [name for name in names if views[name].me.slots]:
             slots = union(views[name].me.slots for name in owners)
             keys = sum(views[name].key_count for name in names)
-            groups.append(_Group(names, owners, slots, keys))
+            groups.append(_Group(names=names, owners=owners, slots=slots, keys=keys))
     return groups
 
 
@@ -63,12 +67,13 @@ def join_refusals(
         return
     if rebalance and not any(_overlapping_pairs(groups)):
         return
-    with_keys = [cluster for cluster in groups if cluster.keys]
+    with_keys = [group for group in groups if group.keys]
     main = with_keys[0] if with_keys else _dominant_group(groups)
     if main is None:
         yield from _leftover_refusals(topology, views, fresh, groups)
         return
-    if empty := [group for group in groups if not group.keys and group is not main]:
+    empty = [group for group in groups if not group.keys and group is not main]
+    if empty:
         yield _empty_groups_refusal(main, empty, views)
     if pairs := list(_overlapping_pairs(with_keys)):
         merge = _merge_remedy(topology, with_keys, views)
@@ -85,7 +90,7 @@ def join_refusals(
 def _dominant_group(groups: Sequence[_Group]) -> _Group | None:
     """Return the group that is the cluster if no group has keys: the largest one that serves all slots."""
     largest, second, *_ = sorted(groups, key=lambda group: group.rank, reverse=True)
-    if len(largest.slots) == SLOT_COUNT and largest.rank > second.rank:
+    if largest.serves_all_slots and largest.rank > second.rank:
         return largest
     return None
 
@@ -108,6 +113,7 @@ def with_merge_caution(problem: Problem, views: Views) -> Problem:
 
     The problem may be about something else entirely, such as an old ID to retire.
     """
+    # A primary has yet to join if it lists only itself, or owns no slots.
     joining = (view for view in views.primaries if len(view.peers) == 1 or not view.me.slots)
     merges = REBALANCE in problem.commands and any(view.key_count for view in joining)
     has_caution = problem.kind is Kind.OVERLAPPING_KEYS
@@ -130,7 +136,7 @@ def plan_slot_drops(views: Views) -> tuple[Views, tuple[DropSlots, ...]]:
         if view.copy_of:
             slotless_line = view.me._replace(slots=NO_SLOTS)
             freed[name] = replace(view, peers=(slotless_line,))
-            steps.append(DropSlots(name, view.copy_of, slots=view.me.slots))
+            steps.append(DropSlots(node=name, peer=view.copy_of, slots=view.me.slots))
     return views.with_views(freed), tuple(steps)
 
 
@@ -196,19 +202,19 @@ def _leftover_refusals(
             f"{owner} and {peer} do not know each other, and both own {shared.phrase}. Two clusters would "
             "be merged."
         )
-        yield refusal("slots-overlap", message, owner, peer, hint)
+        yield refusal("slots-overlap", message, node=owner, peer=peer, hint=hint)
 
 
 def _unplanned_slots_refusals(
     views: Views, fresh: Placement, groups: list[_Group], hint: str
 ) -> Iterator[Problem]:
     """Refuse each owner of slots that the layout for fresh nodes does not assign to it."""
-    for cluster in groups:
-        for name in cluster.owners:
+    for group in groups:
+        for name in group.owners:
             # A retiring node gets no slots.
             planned = fresh.places[name].slots if name in fresh.places else NO_SLOTS
             if extra := views[name].me.slots - planned:
-                others = [other.owners[0] for other in groups if other is not cluster]
+                others = [other.owners[0] for other in groups if other is not group]
                 message = (
                     f"{name} does not know {join_few(others)} and already owns {extra.phrase}, which this "
                     "topology does not assign to it. Two clusters would be merged."
@@ -221,8 +227,10 @@ def _reused_server_step(servers: Sequence[View]) -> str | None:
 
     Such a server knows no other node, and claims the slots of its keys. The step keeps the keys in a file.
     """
-    if any(len(view.peers) > 1 or len(view.me.slots) == SLOT_COUNT for view in servers):
-        return None
+    for view in servers:
+        knows_others = len(view.peers) > 1
+        if knows_others or len(view.me.slots) == SLOT_COUNT:
+            return None
     names = [view.name for view in servers]
     keys = count_of(sum(view.key_count for view in servers), "key")
     return (
@@ -244,7 +252,7 @@ def _empty_groups_refusal(main: _Group, empty: Sequence[_Group], views: Views) -
         hint = f"{reset}, then rerun the same command; or {hint}"
     # Taking a whole cluster apart is rarely the answer to one server with old keys.
     step = None
-    if main.keys and any(len(group.slots) == SLOT_COUNT for group in empty):
+    if main.keys and any(group.serves_all_slots for group in empty):
         step = _reused_server_step([views[name] for name in main.names])
     slots = union(group.slots for group in empty)
     distinction = "has keys" if main.keys else "serves all slots"
@@ -290,7 +298,8 @@ def _rival_keys_refusal(pairs: list[tuple[_Group, _Group]], views: Views, merge:
     for first, second in pairs:
         smaller.append(first if len(first.names) < len(second.names) else second)
     first_nodes = [views[group.names[0]] for group in smaller]
-    if len(first_nodes[0].peers) > 1:
+    knows_others = len(first_nodes[0].peers) > 1
+    if knows_others:
         remedy = merge or _remove_remedy(smaller[0].names)
     else:
         # By name, because a node can be in several pairs.
@@ -333,7 +342,7 @@ def _overlap_refusal(owner: str, peer: str, shared: Slots, remedy: Remedy) -> Pr
         f"{owner} and {peer} do not know each other, but both own {shared.phrase} and have keys. One of "
         "them would lose its keys."
     )
-    return refusal("slots-overlap", message, owner, peer, kind=Kind.OVERLAPPING_KEYS, **remedy)
+    return refusal("slots-overlap", message, node=owner, peer=peer, kind=Kind.OVERLAPPING_KEYS, **remedy)
 
 
 def _remove_remedy(names: Sequence[str]) -> Remedy:
@@ -357,7 +366,8 @@ def _merge_remedy(topology: Topology, clusters: Sequence[_Group], views: Views) 
     sources = [group for group in clusters if group is not target]
     nodes = {node.name: node for node in topology.nodes}
     members = [name for group in sources for name in group.names]
-    hint = f"{_remove_remedy(members)['hint']}. To merge the clusters, do that first, then "
+    removal = _remove_remedy(members)
+    hint = f"{removal['hint']}. To merge the clusters, do that first, then "
     # A source given as a plain address has neither a login nor TLS.
     needs_login = any(nodes[name].auth or views[name].config.get("requirepass") for name in members)
     if topology.tls or needs_login:
@@ -374,10 +384,10 @@ def _merge_remedy(topology: Topology, clusters: Sequence[_Group], views: Views) 
 def _can_read_all(target: _Group, clusters: Sequence[_Group], views: Views) -> bool:
     """Return whether every node in `target` can read the keys of all other clusters."""
     sources = (group for group in clusters if group is not target)
-    written = {rdb_format_of(views[name]) for group in sources for name in group.owners}
+    sent_formats = {rdb_format_of(views[name]) for group in sources for name in group.owners}
     for name in target.names:
-        readable = rdb_format_of(views[name])
-        if not all(rdb_readable(sent, readable) for sent in written):
+        reader_format = rdb_format_of(views[name])
+        if not all(rdb_readable(sent, reader_format) for sent in sent_formats):
             return False
     return True
 
@@ -388,13 +398,14 @@ def _outside_owner_refusal(parts: Sequence[_Group], views: Views) -> Problem | N
     This happens when a node is started from the backup of a node that has since come back.
     """
     lines = [peer for part in parts for peer in views[part.names[0]].peers]
-    peers = {peer.id: peer for peer in lines if peer.connected}
+    peers = {peer.id: peer for peer in lines if peer.connected}  # one line per node
     for peer in peers.values():
         if peer.id in views.name_by_id:
             continue
         for part in parts:
             if shared := peer.slots & part.slots:
-                return _overlap_refusal(peer.address, part.owners[0], shared, _remove_remedy(part.names))
+                remedy = _remove_remedy(part.names)
+                return _overlap_refusal(owner=peer.address, peer=part.owners[0], shared=shared, remedy=remedy)
     return None
 
 
@@ -405,7 +416,7 @@ def _disjoint_parts_refusal(parts: Sequence[_Group], views: Views) -> Problem:
         "two-clusters-with-keys",
         f"{owner} has {count_of(views[owner].key_count, 'key')} and does not know {join_few(others)}, which "
         f"{inflect('has', others)} keys in other slots.",
-        owner,
+        node=owner,
         hint=f"run '{REBALANCE}'. No slot has two owners, so all keys are kept",
         server_steps="make sure that these nodes belong to one cluster (for example, restored from its "
         f"backups). If they do not, {_OWN_TOPOLOGY_HINT} and stop here",

@@ -56,17 +56,18 @@ def nodes_from_backups(views: Views) -> dict[str, NodeFromBackup]:
     alone = [view for view in views.values() if len(view.peers) == 1 and view.key_count and view.me.slots]
     if not alone:
         return {}
-    replicated = {view.me.primary_id for view in views.values() if view.shard_keys}
+    ids_with_replicas = {view.me.primary_id for view in views.values() if view.shard_keys}
     served = union(view.me.slots for view in views.values() if view not in alone)
     restored: dict[str, NodeFromBackup] = {}
     for node_id, by_node in views.outside_lines.items():
         lines = by_node.values()
-        if node_id in replicated or any(line.connected for line in lines):
+        if node_id in ids_with_replicas or any(line.connected for line in lines):
             continue
         slots = union(line.slots for line in lines) - served
         epoch = max(line.epoch for line in lines)
         for view in alone:
             other_slots = view.me.slots - slots
+            # A lone node with epoch 0 is given a higher epoch before it joins.
             can_take_slots = view.me.epoch == 0 or view.me.epoch > epoch
             if can_take_slots and not other_slots:
                 restored.setdefault(node_id, NodeFromBackup(view.name, slots))
@@ -90,11 +91,11 @@ def replacement_refusals(
     mistake the empty server for it, and lose their data in a full sync. The nodes in `restarted` would come
     back with the same ID but without their data.
     """
-    replicated = {view.me.primary_id for view in views.values()}
+    ids_with_replicas = {view.me.primary_id for view in views.values()}
 
     def is_in_use(line: Peer, name: str) -> bool:
         """Whether the member in `line` has replicas, or has slots and would be replaced under a new ID."""
-        if line.id in replicated:
+        if line.id in ids_with_replicas:
             return True
         gets_new_id = name not in restarted
         return bool(line.slots) and gets_new_id
@@ -116,7 +117,7 @@ def _replacement_refusal(name: str, reporter: str, *, is_restarted: bool) -> Pro
         f"{name} is not running, but {reporter} lists it as a primary. An empty server in its place would "
         "wipe its replicas' data."
     )
-    return refusal("spawn-member", message, name, reporter, hint)
+    return refusal("spawn-member", message, node=name, peer=reporter, hint=hint)
 
 
 def address_successors(lines: Mapping[str, Mapping[str, Peer]], views: Views) -> dict[str, str]:
@@ -156,6 +157,7 @@ class _Unlisted:
     @cached_property
     def peer(self) -> Peer:
         """The most informative line about it."""
+        # True ranks above False, so a healthy line wins, and after that a line with an address.
         return max(self.lines.values(), key=lambda line: (line.healthy, bool(line.ip)))
 
     @property
@@ -198,6 +200,7 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
     # An unlisted node may have come back without its data, and therefore with a new ID.
     fresh = [name for name, view in views.items() if _is_fresh(view)]
     newcomer = fresh[0] if len(fresh) == 1 and len(nodes) == 1 else None
+    # The newcomer is suspected of being the unlisted node only if no link to that node remains.
     suspect = None if any(node.connected for node in nodes) else newcomer
     failed = {node.id for node in nodes if is_lost_to_all(node.lines.values())}
     gone = set()
@@ -209,22 +212,22 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
     # A dead primary's disk may have the last copy of its keys. Its lost replicas are given up only with it.
     with_unserved_slots = (node for node in nodes if node.peer.slots - views.served_slots)
     last_copies = {node.id for node in with_unserved_slots if node.dead and node.id not in restored}
-    replicas = {node.id for node in nodes if node.id in gone and node.peer.primary_id in last_copies}
-    # Servers list nodes in arbitrary order. The last copies come first.
+    lost_replicas = {node.id for node in nodes if node.id in gone and node.peer.primary_id in last_copies}
+    # Servers list nodes in arbitrary order. The last copies come first, because False sorts before True.
     nodes.sort(key=lambda node: (node.id not in last_copies, node.peer.ip, node.peer.port, node.id))
     # A topology has only one `retire` list, so all lost members share one hint. Running members are left out.
-    dispensable = gone - last_copies - replicas
+    dispensable = gone - last_copies - lost_replicas
     to_retire = [node.id for node in nodes if node.id in dispensable]
     command = STATUS if release_lines(views) else REBALANCE  # `up` would wait for a held sync
     retire_gone = retire_remedy(to_retire, append=has_retire, command=command)
     # A node that is away, and that no node lists at its address, may be one of these nodes: it may have
     # moved, or its name may not resolve.
-    moved_count = sum(isinstance(node_id, UnknownId) for node_id in away_ids)
-    all_may_have_moved = len(nodes) <= moved_count
+    unidentified = [node_id for node_id in away_ids if isinstance(node_id, UnknownId)]
+    all_may_have_moved = len(nodes) <= len(unidentified)
     alive: dict[tuple[str, ...], list[Peer]] = defaultdict(list)  # by the nodes that list them
     for node in nodes:
-        may_have_moved = moved_count > 0 and node.id in gone
-        if all_may_have_moved or may_have_moved or node.id in replicas:
+        may_have_moved = bool(unidentified) and node.id in gone
+        if all_may_have_moved or may_have_moved or node.id in lost_replicas:
             continue
         if node.id in restored:
             from_backup = views[restored[node.id].name]
@@ -236,7 +239,8 @@ def unlisted_refusals(views: Views, away: Iterable[str], *, has_retire: bool) ->
         elif suspect or node.id in failed:
             yield _lost_node_refusal(node, suspect, retire_gone)
         else:
-            alive[tuple(node.lines)].append(node.peer)
+            reporters = tuple(node.lines)
+            alive[reporters].append(node.peer)
     retire_all = None
     if not _may_be_several_clusters(views):
         leavers = [node.id if node.id in gone else node.peer.address for node in nodes]
@@ -260,7 +264,8 @@ def _find_unlisted(views: Views, away_ids: Collection[str]) -> list[_Unlisted]:
 
 
 def _is_fresh(view: View) -> bool:
-    return len(view.peers) == 1 and not view.me.slots and not view.key_count
+    knows_only_itself = len(view.peers) == 1
+    return knows_only_itself and not view.me.slots and not view.key_count
 
 
 def _may_be_several_clusters(views: Views) -> bool:
@@ -293,9 +298,9 @@ def _has_backup_refusal(lost: _Unlisted, restored: View, retire: Remedy) -> Prob
     deletes its own keys (clusterUpdateSlotsConfigWith). That cannot happen if another node has its address.
     """
     names = tuple(lost.lines)
-    keys = f"{restored.name} has {count_of(restored.key_count, 'key')} in its slots"
-    message = f"{_lost_contact_text(lost)}. {keys}, as if restored from a backup."
-    problem = refusal("data-lost", message, names[0], restored.name, **retire)
+    evidence = f"{restored.name} has {count_of(restored.key_count, 'key')} in its slots"
+    message = f"{_lost_contact_text(lost)}. {evidence}, as if restored from a backup."
+    problem = refusal("data-lost", message, node=names[0], peer=restored.name, **retire)
     if lost.peer.ip and not lost.successor:
         problem = problem._replace(server_steps=_relist_step(lost))
     return problem.with_remarks(f"{restored.name} then takes its place and keeps all its keys")
@@ -317,7 +322,7 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
         for _slot, target_id in view.me.migrating:
             target_ids.add(target_id)
     half_moved = dead.id in target_ids
-    lost = dead.peer.slots - views.served_slots
+    lost_slots = dead.peer.slots - views.served_slots
     lead = ""
     detail = ""
     if successor and successor == suspect:
@@ -331,8 +336,9 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
         f"{lead}{join_few(names)} still {inflect('lists', names)} a node that is gone: "
         f"{address or 'address unknown'} (ID {dead.id}){detail}."
     )
-    step = FROM_BACKUP_STEP if half_moved or lost else None
-    remedy = give_up_keys_remedy(dead.id, views) if lost else retire
+    step = FROM_BACKUP_STEP if half_moved or lost_slots else None
+    remedy = give_up_keys_remedy(dead.id, views) if lost_slots else retire
+    # A code hides that problem on all nodes, and a (code, node) pair hides it on one node.
     hides: set[str | tuple[str, str]] = {"stranger"}
     for view in views.values():
         # A replica of a node outside the topology cannot be in sync.
@@ -341,7 +347,7 @@ def _dead_node_refusal(dead: _Unlisted, views: Views, suspect: str | None, retir
     if suspect:  # the same run joins that node
         hides |= {"not-met", "slots-missing"}
     peer = successor or suspect or address
-    problem = refusal("ghost", message, names[0], peer, hides=frozenset(hides), **remedy)
+    problem = refusal("ghost", message, node=names[0], peer=peer, hides=frozenset(hides), **remedy)
     return problem._replace(server_steps=step)
 
 
@@ -357,7 +363,7 @@ def _same_address_refusal(node: _Unlisted, successor: str) -> Problem:
         "and the clusters would be merged."
     )
     hint = "retry in a few seconds. If the problem persists, give each cluster its own addresses"
-    return _unlisted_refusal("stranger", message, names[0], successor, hint)
+    return _unlisted_refusal("stranger", message, node=names[0], peer=successor, hint=hint)
 
 
 def _lost_node_refusal(lost: _Unlisted, suspect: str | None, retire: Remedy) -> Problem:
@@ -367,8 +373,8 @@ def _lost_node_refusal(lost: _Unlisted, suspect: str | None, retire: Remedy) -> 
     message = f"{_lost_contact_text(lost)}{detail}."
     remedy: Remedy = {**retire, "server_steps": _relist_step(lost)}
     if suspect:
-        return refusal("data-lost", message, names[0], suspect, **remedy)
-    return _unlisted_refusal("stranger", message, names[0], lost.peer.address, **remedy)
+        return refusal("data-lost", message, node=names[0], peer=suspect, **remedy)
+    return _unlisted_refusal("stranger", message, node=names[0], peer=lost.peer.address, **remedy)
 
 
 def _other_cluster_refusal(names: Sequence[str], members: Sequence[Peer]) -> Problem:
@@ -386,7 +392,7 @@ def _other_cluster_refusal(names: Sequence[str], members: Sequence[Peer]) -> Pro
         "add all its members to 'nodes'"
     )
     peer = members[0].address if len(members) == 1 else None
-    return _unlisted_refusal("stranger", message, names[0], peer, hint=step)
+    return _unlisted_refusal("stranger", message, node=names[0], peer=peer, hint=step)
 
 
 def _live_nodes_refusal(
@@ -397,21 +403,28 @@ def _live_nodes_refusal(
     `retire` is the remedy that retires them, or None if there may be several clusters.
     """
     listed = join_few([f"{peer.address} (ID {peer.id})" for peer in members])
-    wait = ""
+    wait_advice = ""
     if newcomer:  # the other nodes need a few seconds to notice that the old node is gone
-        wait = f"if {newcomer} has just lost its data, rerun the same command in 30 seconds. Otherwise, "
+        wait_advice = (
+            f"if {newcomer} has just lost its data, rerun the same command in 30 seconds. Otherwise, "
+        )
     remedy: Remedy
     if retire is None:
         detail = "Either the topology lists only part of the cluster, or two clusters would be merged"
-        add = "add this cluster's missing nodes to 'nodes', and give any other cluster its own topology"
-        remedy = {"hint": f"{wait}{add}"}
+        add_advice = (
+            "add this cluster's missing nodes to 'nodes', and give any other cluster its own topology"
+        )
+        remedy = {"hint": f"{wait_advice}{add_advice}"}
     else:
         detail = f"{inflect('it belongs', members).capitalize()} to the same cluster"
-        add = f"add {it_or_them(members)} to 'nodes'"
+        add_advice = f"add {it_or_them(members)} to 'nodes'"
         unlisted = "the unlisted node" if len(members) == 1 else "the unlisted nodes"
-        remedy = {**retire, "server_steps": f"{wait}if {unlisted} should stay, {add} and stop here"}
+        remedy = {
+            **retire,
+            "server_steps": f"{wait_advice}if {unlisted} should stay, {add_advice} and stop here",
+        }
     message = (
         f"{with_verb(names, 'knows')} {listed}, which {inflect('is', members)} not in the topology. {detail}."
     )
     peer = members[0].address if len(members) == 1 else None
-    return _unlisted_refusal("stranger", message, names[0], peer, **remedy)
+    return _unlisted_refusal("stranger", message, node=names[0], peer=peer, **remedy)

@@ -29,9 +29,8 @@ def failed_save_problem(disk: Persistence) -> Problem:
 def failed_save_refusal(disk: Persistence) -> Problem:
     """Return the refusal for a node that would receive keys, although its last save has failed."""
     name = disk.view.name
-    problem = _save_problem(
-        name, f"{name} would have to save the keys it receives, but its last save failed."
-    )
+    message = f"{name} would have to save the keys it receives, but its last save failed."
+    problem = _save_problem(name, message)
     return problem._replace(exit=Exit.REFUSED)
 
 
@@ -99,7 +98,7 @@ def restarted_from_dump(before: View, views: Views) -> bool:
     # If a replica has taken over, the node is about to learn of that, and to sync from it.
     others = (view for view in views.primaries if view is not after)
     replaced = any(view.me.slots & after.me.slots for view in others)
-    return not (after.me.is_replica or was_promoted(after) or replaced)
+    return not after.me.is_replica and not was_promoted(after) and not replaced
 
 
 def moved_keys_lost_problem(name: str, sources: Sequence[str]) -> Problem:

@@ -110,41 +110,41 @@ def _outdated_pairs(newcomer: str, verdict: Verdict, differing: Container[str]) 
     `differing` has the nodes whose own state does not match the plan yet.
     """
     pairs = {}
-    matches_plan = newcomer not in differing
+    newcomer_matches_plan = newcomer not in differing
     for peer, health in verdict.nodes.items():
         if peer == newcomer:
             continue
-        has_old_state = matches_plan and newcomer in health.stale
-        if newcomer in health.unseen or has_old_state:
+        peer_has_old_state = newcomer_matches_plan and newcomer in health.stale
+        if newcomer in health.unseen or peer_has_old_state:
             pairs[peer] = (newcomer, peer)
     own_health = verdict.nodes.get(newcomer, NodeHealth())
     stale_peers = [peer for peer in own_health.stale if peer not in differing]
     for peer in (*own_health.unseen, *stale_peers):
-        if peer != newcomer:
-            pairs.setdefault(peer, (peer, newcomer))
+        if peer != newcomer and peer not in pairs:
+            pairs[peer] = (peer, newcomer)
     return pairs
 
 
 def new_address_meets(nodes: Mapping[str, Node], views: Views) -> tuple[Meet, ...]:
     """Return a MEET for every pair with no link in either direction, if one side lists an old address."""
     addresses = {name: meet_address(nodes[name], view) for name, view in views.items()}
-    lost: dict[Pair, Peer] = {}
+    broken_links: dict[Pair, Peer] = {}
     for name, view in views.items():
         for peer in view.peers:
             # A link to an address that drops all packets is listed as connected, with the flag fail?.
             if not peer.healthy and peer.id in views.name_by_id:
                 other = views.name_by_id[peer.id]
-                lost[name, other] = peer
+                broken_links[name, other] = peer
     meets: dict[Pair, Meet] = {}
     sent_by: Counter[str] = Counter()
-    for (name, other), peer in lost.items():
+    for (name, other), peer in broken_links.items():
         host, port, bus_port = addresses[other]
         announced = views[other].config.get("cluster-announce-ip")  # a hostname is resolved for each link
         lists_current_address = peer.port == port and peer.ip in (host, announced)
         if lists_current_address:
             continue
         reverse = (other, name)
-        needed = reverse in lost and reverse not in meets  # one MEET repairs both directions
+        needed = reverse in broken_links and reverse not in meets  # one MEET repairs both directions
         if needed and sent_by[name] < MAX_MEETS_PER_ROUND:
             meets[name, other] = Meet(node=name, peer=other, host=host, port=port, bus_port=bus_port)
             sent_by[name] += 1
@@ -157,10 +157,10 @@ def one_sided_meets(topology: Topology, views: Views, unlisted: Iterable[Pair]) 
     In each pair in `unlisted`, the second node sees the first, but the first does not list the second.
     """
     nodes = {node.name: node for node in topology.nodes}
-    senders: dict[str, str] = {}
+    first_sender_to: dict[str, str] = {}
     for receiver, sender in unlisted:
-        senders.setdefault(receiver, sender)
+        first_sender_to.setdefault(receiver, sender)
     meets = []
-    for receiver, sender in senders.items():
+    for receiver, sender in first_sender_to.items():
         meets.append(_meet(sender, nodes[receiver], views[receiver]))
     return tuple(meets)

@@ -58,25 +58,25 @@ def preview(run: Run, goal: Goal) -> UpResult:
     # Omit the lost nodes named by --take-over, which the topology may still list.
     nodes = tuple(node for node in result.topology.nodes if node.name in goal.views)
     places = {name: place for name, place in goal.target.places.items() if name in goal.views}
-    open_slots = len(half_moved_slots(goal.views)) if run.rebalance.has_stages else 0
+    open_slot_count = len(half_moved_slots(goal.views)) if run.rebalance.has_stages else 0
     balanced = None
     contents = run.rebalance.contents
     if contents is not None and contents.keys:
         owned = {view.name: view.me.slots for view in goal.views.primaries}
         balanced = balance_totals(owned, forecast.steps, contents)
-    joined = None
+    joined_count = None
     if run.mesh_only:
         already_members = [node for node in nodes if node.name in forecast.before]
-        joined = len(already_members)
+        joined_count = len(already_members)
     return result._replace(
         topology=result.topology._replace(nodes=nodes),
         target=goal.target._replace(places=places),
         verdict=verdict._replace(served=served),
         boost=boost,
-        open_slots=open_slots,
+        open_slots=open_slot_count,
         balanced=balanced,
         forecast=None if run.mesh_only else forecast,
-        joined=joined,
+        joined=joined_count,
     )
 
 
@@ -173,17 +173,17 @@ def _describe_wait(run: Run) -> str:
         return f"waiting for {join_few(run.last_event.away)} to answer"
     if verdict is None or goal is None:
         return f"waiting for the first reply from {count_of(len(run.names), 'node')}"
-    missed: Counter[str] = Counter()  # for each node, how many others do not see it
+    unseen_counts: Counter[str] = Counter()  # for each node, how many others do not see it
     for name, health in verdict.nodes.items():
-        missed.update(peer for peer in health.unseen if peer != name)
-    if missed:
-        most = max(missed.values())
-        names = [name for name in run.names if missed[name] == most]
+        unseen_counts.update(peer for peer in health.unseen if peer != name)
+    if unseen_counts:
+        highest_count = max(unseen_counts.values())
+        names = [name for name in run.names if unseen_counts[name] == highest_count]
         established = f"{verdict.links} of {verdict.total_links} established"
         return f"waiting for links to {join_few(names)} ({established})"
     reasons = with_reasons(verdict, goal.judge, run.views, run.away).reasons
     if not reasons:
-        return ""
+        return ""  # there was nothing to wait for
     return f"waiting: {reasons[0].message.removesuffix('.')}"
 
 
@@ -230,19 +230,20 @@ async def set_marks(fleet: Asker, recorded: Mapping[str, Settings]) -> list[str]
     """
     look = await look_at(fleet, recorded, until=now() + _RECORDED_SECONDS)
     configurator = Configurator(fleet)
-    marked = []
+    settled = []
 
     async def set_mark(name: str, view: View) -> None:
+        """Set the node's mark, and add the node to `settled` unless its record must be kept."""
         change = borrowed.mark_from_record(view, recorded[name])
-        if change is None:
+        if change is None:  # it is unknown whether the node is still lowered
             return
         with suppress(NodeFailed):  # the next run tries again
             await configurator.read(name)  # detects whether the server accepts several settings per command
             if change:  # if it is empty, nothing is lowered anymore
-                _, refused = await configurator.write(name, change)
-                if refused is not None:
+                _, rejection = await configurator.write(name, change)
+                if rejection is not None:
                     return
-            marked.append(name)
+            settled.append(name)
 
     await asyncio.gather(*(set_mark(name, view) for name, view in look.views.items()))
-    return marked
+    return settled

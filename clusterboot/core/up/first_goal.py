@@ -38,9 +38,9 @@ async def first_goal(run: Run) -> Goal:
     """Look at all nodes once they answer, and return what is missing. Raises problems that block the run."""
     run.report(Phase("look", count_of(len(run.names), "node")))
     with run.deadline.extended(2 * _OVERTIME_SECONDS):  # extra time to name the nodes that did not answer
-        goal = await run.rebalance.take_over_goal()
-        if goal is not None:
-            return goal
+        takeover_goal = await run.rebalance.take_over_goal()
+        if takeover_goal is not None:
+            return takeover_goal
         try:
             goal = await _examine_all(run)
         except NodeFailed as failed:
@@ -70,7 +70,8 @@ async def _examine_all(run: Run) -> Goal:
     look = await _wait_for_all(run, until)
     # Resolve after the look, because in a container network a hostname resolves only once its node runs.
     listed = await _resolve_hosts(run, run.members.listed, look.views)
-    run.members, views = await find_members(fleet, listed, look.views, gone=run.rebalance.gone, until=until)
+    members, views = await find_members(fleet, listed, look.views, gone=run.rebalance.gone, until=until)
+    run.members = members
     run.record_look(with_marks(views, recorded), away={})
     if run.views.fresh:
         return goal_for(run, run.views)
@@ -142,7 +143,8 @@ async def _rejoin(run: Run, views: Views) -> None:
     except NodeFailed:
         return  # The hostname may resolve later.
     resolved_nodes = {node.name: node for node in resolved.nodes}
-    meets = run.meets.due_extra(new_address_meets(resolved_nodes, views))
+    needed_meets = new_address_meets(resolved_nodes, views)
+    meets = run.meets.due_extra(needed_meets)
     run.meets.record_extra(meets)
     await run.actor.send(meets, views, extra=True)
     if meets:

@@ -52,7 +52,7 @@ async def follow_plan(
     hooks that keep their state from one plan to the next.
     """
     watch = Watch(run.fleet, goal.views, goal.judge)
-    was_replica = _is_replica_by_node(watch)
+    was_replica_by_node = _is_replica_by_node(watch)
     attacher = ReplicaAttacher(run, goal)
     hooks: list[LookHook] = [attacher, *run_hooks, SlowSyncs(run)]
     # Fresh nodes have no old addresses, and no existing cluster for newcomers to join.
@@ -60,20 +60,20 @@ async def follow_plan(
         hooks.append(ExtraMeets(run, attacher, watch))
     hooks.append(Nudges(run.boost))
     deadline = Deadline(max_idle, bounded=False)
-    phases: set[PhaseName] = set()
+    reported_phases: set[PhaseName] = set()
     while True:
-        away = set(watch.away)
+        away_before = set(watch.away)
         # While hundreds of nodes on one host are establishing links, a reply can take ten seconds.
-        half_timeout_seconds = run.boost.high_timeout_ms / 2000
-        watch.timeout = max(ANSWER_SECONDS, half_timeout_seconds)
+        high_timeout_seconds = run.boost.high_timeout_ms / 1000
+        watch.timeout = max(ANSWER_SECONDS, high_timeout_seconds / 2)
         await watch.look(may_be_ready=not attacher.pending)
-        _report(run, watch, phases, attaching=bool(attacher.pending))
+        _report(run, watch, reported_phases, attaching=bool(attacher.pending))
         if watch.verdict.ready:
             return "ready"
-        returned = away - watch.away.keys()
+        returned = away_before - watch.away.keys()
         if returned:
             return "changed"
-        if not watch.away and _has_role_changed(was_replica, watch):
+        if not watch.away and _has_role_changed(was_replica_by_node, watch):
             return "changed"
         acted = False
         for hook in hooks:
@@ -97,7 +97,7 @@ def _pause_seconds(watch: Watch) -> float:
     return min(_MAX_POLL_SECONDS, max(_MIN_POLL_SECONDS, pause))
 
 
-def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) -> None:
+def _report(run: Run, watch: Watch, reported_phases: set[PhaseName], *, attaching: bool) -> None:
     """Store the last look in `run`, and report the nodes' progress to the user."""
     verdict = watch.verdict
     run.record_look(watch.views, watch.away, verdict)
@@ -121,8 +121,8 @@ def _report(run: Run, watch: Watch, phases: set[PhaseName], *, attaching: bool) 
         phase = "replicate"
     else:
         phase = "ready"
-    if phase not in phases:
-        phases.add(phase)
+    if phase not in reported_phases:
+        reported_phases.add(phase)
         run.report(Phase(phase))
 
 
@@ -138,7 +138,7 @@ def _is_replica_by_node(watch: Watch) -> dict[str, bool]:
     return is_replica
 
 
-def _has_role_changed(was_replica: Mapping[str, bool], watch: Watch) -> bool:
+def _has_role_changed(was_replica_by_node: Mapping[str, bool], watch: Watch) -> bool:
     """Whether a node that matched the plan reports a different role, and its failover has finished.
 
     If so, a new plan is needed, because the node would reject its planned steps. The failover has to finish
@@ -147,13 +147,13 @@ def _has_role_changed(was_replica: Mapping[str, bool], watch: Watch) -> bool:
     """
     verdict = watch.verdict
     views = watch.views
-    for name, had_primary in was_replica.items():
+    for name, was_replica in was_replica_by_node.items():
         health = verdict.nodes.get(name)
         if health is None or name not in health.stale:
             continue  # it is not judged, or still matches the plan
-        if views[name].me.is_replica != had_primary:
-            claimed_slots = sum(len(view.me.slots) for view in views.values())
-            return claimed_slots == len(verdict.covered)  # no slot is claimed twice
+        if views[name].me.is_replica != was_replica:
+            claim_count = sum(len(view.me.slots) for view in views.values())
+            return claim_count == len(verdict.covered)  # no slot is claimed twice
     return False
 
 
@@ -174,7 +174,8 @@ class ReplicaAttacher:
         self._ids = goal.judge.ids
         self._planned = {step for step in goal.plan.steps if isinstance(step, Replicate)}
         self.pending = set(self._planned)
-        self._unknown_count: dict[str, int] = {}  # the nodes that each replica lacked at the last attempt
+        # For each replica, how many nodes it did not know at the last attempt.
+        self._unknown_count: dict[str, int] = {}
 
     async def after_look(self, watch: Watch) -> bool:
         """Send the steps that are now likely to succeed; return whether any node accepted one."""
@@ -182,9 +183,9 @@ class ReplicaAttacher:
         if watch.is_small and not self._run.mesh_only:
             # Point each replica to its primary's new address, but only once.
             # In a large cluster, the next plan includes these steps instead.
-            moved = set(self._new_address_steps(watch.views)) - self._planned
-            self._planned |= moved
-            self.pending |= moved
+            new_steps = set(self._new_address_steps(watch.views)) - self._planned
+            self._planned |= new_steps
+            self.pending |= new_steps
         ready = [step for step in self.pending if self._knows_primary(step, watch)]
         ready.sort(key=lambda step: step.node)
         refused = await actor.send(ready, watch.views)
@@ -199,7 +200,7 @@ class ReplicaAttacher:
         """Yield the steps that point replicas to their primaries' new addresses."""
         for name, primary in self._target.primary_of.items():
             if dials_old_address(views[name], views[primary]):
-                yield Replicate(name, primary)
+                yield Replicate(node=name, primary=primary)
 
     def _knows_primary(self, step: Replicate, watch: Watch) -> bool:
         """Return whether a replica knows its primary yet, and can therefore replicate it.
@@ -213,13 +214,14 @@ class ReplicaAttacher:
         if watch.is_small:
             peer = view.line_for(self._ids[step.primary])
             return peer is not None and not peer.handshake
-        unknown = len(self._ids) - view.known_nodes
-        unknown_before = self._unknown_count.get(step.node, len(self._ids))
-        newly_known = unknown_before - unknown
+        node_count = len(self._ids)
+        unknown_now = node_count - view.known_nodes
+        unknown_before = self._unknown_count.get(step.node, node_count)
+        newly_known = unknown_before - unknown_now
         is_worth_retrying = newly_known >= unknown_before / 4
-        if unknown > 0 and not is_worth_retrying:
+        if unknown_now > 0 and not is_worth_retrying:
             return False
-        self._unknown_count[step.node] = unknown
+        self._unknown_count[step.node] = unknown_now
         return True
 
 
@@ -228,22 +230,22 @@ class ExtraMeets:
 
     def __init__(self, run: Run, attacher: ReplicaAttacher, watch: Watch) -> None:
         self._nodes = {node.name: node for node in run.topology.nodes}
-        self._sent = run.meets
+        self._sent_meets = run.meets
         self._actor = run.actor
         self._attacher = attacher
         # Nodes that joined before the last plan may not be known to all their peers yet.
         run.meets.joining |= joining_nodes(watch.views)
         self._joining = run.meets.joining
         self._any_moved = bool(new_address_meets(self._nodes, watch.views))
-        self._connected = False
+        self._is_one_group = False
         if self._joining:
             # No other links are forming, so read more nodes to find those that do not know a newcomer.
             watch.sample_at_least(_JOIN_SAMPLE_SIZE)
 
     async def after_look(self, watch: Watch) -> bool:
-        """Send the extra MEETs that are due."""
+        """Send the extra MEETs that are due. Returns False, because their handshakes take time."""
         meets = [*self._newcomer_meets(watch), *self._new_address_meets(watch)]
-        self._sent.record_extra(meets)
+        self._sent_meets.record_extra(meets)
         await self._actor.send(meets, watch.views, extra=True)
         return False
 
@@ -257,26 +259,26 @@ class ExtraMeets:
         if not meets:
             return []
         backoff = BACKOFF_SECONDS if watch.is_small else _LARGE_BACKOFF_SECONDS
-        return self._sent.due_extra(meets, backoff)
+        return self._sent_meets.due_extra(meets, backoff)
 
     def _newcomer_meets(self, watch: Watch) -> Iterator[Meet]:
         if not self._joining:
             return
         views = watch.views
         verdict = watch.verdict
-        if not self._connected:
-            self._connected = len(connected_groups(views)) == 1
+        if not self._is_one_group:
+            self._is_one_group = len(connected_groups(views)) == 1
             # The planned MEETs are still forming links, and extra MEETs would abort their handshakes.
             pairs = []
             for name in self._joining:
                 pairs += [(peer, name) for peer in views if peer != name]
-            self._sent.delay_extra(pairs)
+            self._sent_meets.delay_extra(pairs)
         # On Redis, start before the planned MEETs are done, so that newcomers learn the slots sooner.
         # Valkey is fast enough without that, and would drop links.
-        may_start = self._connected or all(view.kind == "redis" for view in views.values())
+        may_start = self._is_one_group or all(view.kind == "redis" for view in views.values())
         if not may_start:
             return
-        delayed = self._sent.delayed_pairs()
+        delayed = self._sent_meets.delayed_pairs()
         attaching = {step.node: step.primary for step in self._attacher.pending}
         meets = newcomer_meets(
             self._nodes, self._joining, verdict, views, attaching=attaching, delayed=delayed
@@ -307,13 +309,15 @@ class SlowSyncs:
         if deadline.idle_seconds < _IDLE_FRACTION * deadline.seconds:
             return False
         for primary, replicas in waiting_replicas(watch.views).items():
-            # A sync may first wait for another save, and then counts from zero again.
-            started = any(replica.info.get("master_sync_in_progress") == "1" for replica in replicas)
+            # A sync may first wait for another save, and then counts from zero again. So the counters from
+            # before and after its start are kept under different keys.
+            sync_started = any(replica.info.get("master_sync_in_progress") == "1" for replica in replicas)
             for view in (watch.views[primary], *replicas):
                 with suppress(NodeFailed):  # the next look reports it
                     replies = await self._run.fleet.ask(view.name, INFO_PERSISTENCE)
                     fields = parse_fields(*replies)
-                    loaded = to_int(fields.get("loading_loaded_bytes", ""))
-                    saved = save_progress(view, fields)
-                    deadline.note_progress(*saved, loaded, key=("sync", view.id, started))
+                    loaded_bytes = to_int(fields.get("loading_loaded_bytes", ""))
+                    save_counters = save_progress(view, fields)
+                    key = ("sync", view.id, sync_started)
+                    deadline.note_progress(*save_counters, loaded_bytes, key=key)
         return False

@@ -18,11 +18,13 @@ async def warn_about_setups(run: Run, goal: Goal) -> None:
     primary_of = primary_by_replica(goal.views)
     if not run.mesh_only:
         for name, place in goal.target.places.items():
-            may_get_slots = run.rebalance.has_stages and not place.primary
+            is_planned_primary = not place.primary  # it has no primary of its own
+            may_get_slots = run.rebalance.has_stages and is_planned_primary
             if place.slots or may_get_slots:
                 owners.add(name)
-        owners |= {step.node for step in goal.full_plan.steps if isinstance(step, Failover | Detach)}
+        promoted = {step.node for step in goal.full_plan.steps if isinstance(step, Failover)}
         detached = {step.node for step in goal.full_plan.steps if isinstance(step, Detach)}
+        owners |= promoted | detached
         primary_of = {
             name: primary for name, primary in goal.target.primary_of.items() if name not in detached
         }

@@ -39,13 +39,14 @@ async def form(run: Run, goal: Goal) -> Goal:
     else:
         node_timeout = await boost.skip(skip_reason, goal.views)
     handshake = handshake_seconds(node_timeout)
+    # A node that lists only itself is not a member yet.
     members = [name for name, view in goal.views.items() if len(view.peers) > 1]
     new_primaries = NewPrimaries(run, goal)
     listing = ReplicaListing(run, goal)
     run_hooks = (new_primaries, listing)
     await new_primaries.lower_timers()
-    again = False  # whether the steps are being resent
-    stuck = True  # so that the first plan's MEETs are all due
+    resending = False
+    all_meets_due = True
     standstill = Standstill(run, handshake)
     while True:
         goal = await _check_owners(run, goal)
@@ -54,12 +55,12 @@ async def form(run: Run, goal: Goal) -> Goal:
             await _pin_new_replicas(run, goal)
         local_steps = [step for step in goal.plan.steps if not isinstance(step, Meet | Replicate | MoveSlots)]
         await run.actor.send(local_steps, views)
-        # Unless the run is stuck, the handshakes of earlier MEETs may still be under way.
-        min_age = 0.0 if stuck else boost.handshake_seconds(handshake)
+        # In a new plan, the handshakes of earlier MEETs may still be under way, unless the run is stuck.
+        min_age = 0.0 if all_meets_due else boost.handshake_seconds(handshake)
         meets = run.meets.take_due_planned(goal.plan.meets, min_age)
         if meets:
             run.report(Phase("meet", _describe(meets)))
-            await run.actor.send(meets, views, again=again)
+            await run.actor.send(meets, views, again=resending)
         # Sends REPLICATE to each replica as soon as it knows its primary.
         stop_reason = await follow_plan(run, goal, handshake, run_hooks, standstill)
         if members and stop_reason != "changed":
@@ -69,14 +70,16 @@ async def form(run: Run, goal: Goal) -> Goal:
             all_answered = await listing.wait(boosted=boosted)
             if all_answered:
                 run.set_goal(goal._replace(views=run.views))
-                return goal._replace(views=run.views, plan=Plan(steps=(), groups=goal.plan.groups))
+                empty_plan = Plan(steps=(), groups=goal.plan.groups)
+                return goal._replace(views=run.views, plan=empty_plan)
         # "stuck" means that steps were lost: they had no effect within a handshake's lifetime. "changed"
         # means that a role has changed, or that a node is back and may have been replaced. Replan either way.
         stuck = stop_reason == "stuck"
         if not stuck:
             standstill = Standstill(run, handshake)
         goal = await poll_goal(run, stuck=stuck)
-        again = True
+        resending = True
+        all_meets_due = stuck
         restarted = restarted_since(views, goal.views)
         run.meets.forget(restarted)
         await boost.lower_again(restarted.values())
@@ -136,8 +139,8 @@ async def _check_owners(run: Run, goal: Goal) -> Goal:
 def boost_skip_reason(run: Run, goal: Goal) -> str | None:
     """Return why timers must not be lowered, or None if they may be."""
     has_replicas = any(place.primary is not None for place in goal.target.places.values())
-    replicas = has_replicas and not run.mesh_only
-    return no_boost_reason(run.topology, goal.views, wanted=run.request.boost, replicas=replicas)
+    attaches_replicas = has_replicas and not run.mesh_only
+    return no_boost_reason(run.topology, goal.views, wanted=run.request.boost, replicas=attaches_replicas)
 
 
 def _describe(meets: Sequence[Meet]) -> str:

@@ -17,8 +17,8 @@ class SentMeets:
 
     def __init__(self) -> None:
         self.joining: frozenset[str] = frozenset()
-        self._planned: dict[Pair, float] = {}
-        # Also counts the extra MEETs so far, because they are sent less often if they do not help.
+        self._planned_at: dict[Pair, float] = {}
+        # (time, count) of each pair's extra MEETs. They are sent less often if they do not help.
         self._extra: dict[Pair, tuple[float, int]] = {}
 
     def take_due_planned(self, meets: Iterable[steps.Meet], seconds: float) -> list[steps.Meet]:
@@ -30,21 +30,21 @@ class SentMeets:
         time = now()
         due = []
         for meet in meets:
-            sent_at = self._planned.get((meet.node, meet.peer))
+            sent_at = self._planned_at.get((meet.node, meet.peer))
             if sent_at is None or time - sent_at >= seconds:
                 due.append(meet)
         pairs: list[Pair] = []
         for meet in due:
-            self._planned[meet.node, meet.peer] = time
+            self._planned_at[meet.node, meet.peer] = time
             pairs += _both_directions(meet)
         self.delay_extra(pairs)
         return due
 
     def forget(self, names: Container[str]) -> None:
         """Forget the planned MEETs of nodes that have restarted and therefore lost their handshakes."""
-        for sender, receiver in list(self._planned):
+        for sender, receiver in list(self._planned_at):  # a copy, because the loop deletes entries
             if sender in names:
-                del self._planned[sender, receiver]
+                del self._planned_at[sender, receiver]
 
     def delayed_pairs(self, seconds: float = BACKOFF_SECONDS) -> set[Pair]:
         """Return the pairs that must still wait before their next extra MEET. `seconds` is the base pause."""
@@ -70,7 +70,9 @@ class SentMeets:
         """Record extra MEETs as sent. A MEET in either direction creates a new link, so both must wait."""
         for meet in meets:
             for pair in _both_directions(meet):
-                _, count = self._extra.get(pair, (0.0, 0))
+                count = 0
+                if pair in self._extra:
+                    _, count = self._extra[pair]
                 self._extra[pair] = (now(), count + 1)
 
 

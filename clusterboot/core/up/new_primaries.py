@@ -54,7 +54,7 @@ class NewPrimaries:
         if not self._waiting_since:
             return False
         views = watch.views
-        stable = not _any_node_failing(views)
+        has_failing_node = _any_node_failing(views)
         for name, since in tuple(self._waiting_since.items()):  # a copy, because the loop deletes entries
             if views[name].state_ok:
                 del self._waiting_since[name]
@@ -65,7 +65,7 @@ class NewPrimaries:
                 self._waiting_since[name] = watch.started_at
                 continue
             is_due = now() - since > REJOIN_SECONDS
-            if not is_due or not stable:
+            if not is_due or has_failing_node:
                 continue
             sees_all_nodes = not watch.verdict.nodes[name].unseen
             if sees_all_nodes:

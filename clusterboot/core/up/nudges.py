@@ -40,50 +40,52 @@ class Nudges:
 
     def __init__(self, boost: Boost) -> None:
         self._boost = boost
-        self._pings = float(_FIRST_PINGS)  # in the next batch
+        self._pings_per_batch = float(_FIRST_PINGS)
         self._nudged_at: dict[str, float] = {}
         self._answer_seconds: deque[float] = deque(maxlen=_RECENT_LOOKS)
-        self._known = 0  # the most pairs that have known each other so far
+        self._known_pairs = 0  # the most pairs that have known each other so far
         self._grew_at = now()
 
     async def after_look(self, watch: Watch) -> bool:
         """Nudge the next batch unless the nodes are busy; return whether any node was nudged."""
         await self._boost.adapt_timeouts(watch.answer_seconds, watch.away)
         self._answer_seconds.append(watch.answer_seconds)
-        usual = min(self._answer_seconds)
+        usual_seconds = min(self._answer_seconds)
         self._note_growth(watch)
-        is_busy = watch.answer_seconds > usual + _BUSY_SECONDS
+        is_busy = watch.answer_seconds > usual_seconds + _BUSY_SECONDS
         if self._is_linking(watch):
             return False
         if watch.away or is_busy:
             return False
         pings_per_node = len(watch.views)
-        batch_size = max(1, round(self._pings / pings_per_node))
+        batch_size = max(1, round(self._pings_per_batch / pings_per_node))
         batch = self._due_nodes(watch)[:batch_size]
-        seconds = await self._boost.nudge(batch)
-        if seconds is None:
+        batch_seconds = await self._boost.nudge(batch)
+        if batch_seconds is None:  # no node was nudged
             return False
         nudged_at = now()
         for name in batch:
             self._nudged_at[name] = nudged_at
         # A nudge ends with two round trips.
-        allowed = NUDGE_SECONDS + _BUSY_SECONDS + 2 * min(usual, _BUSY_SECONDS)
+        round_trip_seconds = min(usual_seconds, _BUSY_SECONDS)
+        allowed_seconds = NUDGE_SECONDS + _BUSY_SECONDS + 2 * round_trip_seconds
         # A small batch that was fast says nothing about how many pings the nodes can take.
-        was_large = len(batch) * pings_per_node >= self._pings / 2
-        if seconds > allowed or was_large:
-            self._pings *= allowed / seconds  # so that the next batch takes about the allowed time
+        was_large = len(batch) * pings_per_node >= self._pings_per_batch / 2
+        if batch_seconds > allowed_seconds or was_large:
+            # Resize the next batch so that it takes about the allowed time.
+            self._pings_per_batch *= allowed_seconds / batch_seconds
         return True
 
     def _note_growth(self, watch: Watch) -> None:
-        if watch.known_total > self._known:
-            self._known = watch.known_total
+        if watch.known_total > self._known_pairs:
+            self._known_pairs = watch.known_total
             self._grew_at = now()
 
     def _is_linking(self, watch: Watch) -> bool:
         """Return whether the nodes are still finding each other."""
         is_growing = now() < self._grew_at + _STALL_SECONDS
         all_pairs = len(watch.views) ** 2
-        return is_growing and self._known < _START_FRACTION * all_pairs
+        return is_growing and self._known_pairs < _START_FRACTION * all_pairs
 
     def _due_nodes(self, watch: Watch) -> list[str]:
         """Return the nodes to nudge, longest wait first, and replicas before primaries.
@@ -91,7 +93,8 @@ class Nudges:
         Replicas come first because their roles are the most recent change, so nudging them is often enough.
         """
         behind = [name for name, health in watch.verdict.nodes.items() if not health.ready]
+        # A node that was never nudged has waited longest.
         nudged_at = {name: self._nudged_at.get(name, -inf) for name in behind}
         due = [name for name in behind if now() - nudged_at[name] >= _COOLDOWN_SECONDS]
-        # False sorts first, so replicas do.
-        return sorted(due, key=lambda name: (nudged_at[name], not watch.views[name].me.is_replica))
+        role_order = {name: 0 if watch.views[name].me.is_replica else 1 for name in due}
+        return sorted(due, key=lambda name: (nudged_at[name], role_order[name]))
