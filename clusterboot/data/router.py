@@ -48,7 +48,7 @@ class Router:
         self.database = database
         self._stack = stack
         self._connections: dict[str, RawConnection] = {}
-        self.owners = [""] * SLOT_COUNT
+        self.owners = [""] * SLOT_COUNT  # "" until a slot's owner is known
         self.asked_nodes: set[str] = set()
         self._update_owners(views)
 
@@ -105,18 +105,23 @@ class Router:
         """Like `ask`, but without retries, which could change the order of the commands for one key."""
         owners = self.owners
         nodes = [owners[slot] for slot in slots]
-        sent: defaultdict[str, list[bytes | Pieces]] = defaultdict(list)
+        commands_by_node: defaultdict[str, list[bytes | Pieces]] = defaultdict(list)
         for node, command in zip(nodes, commands, strict=True):
-            sent[node].append(command)
-        self.asked_nodes |= sent.keys()
-        answers, problems = await ask_all(sent, lambda node: self._send(node, label, sent[node]))
+            commands_by_node[node].append(command)
+        self.asked_nodes |= commands_by_node.keys()
+
+        async def send_to(node: str) -> list[RawReply]:
+            return await self._send(node, label, commands_by_node[node])
+
+        replies_by_node, problems = await ask_all(commands_by_node, send_to)
         if problems:
             raise NodeFailed(*problems.values())
         # The usual case of a restore, in which the replies need not be put back in order.
-        if all(replies.count(b"OK") == len(replies) for replies in answers.values()):
+        are_all_ok = all(replies.count(b"OK") == len(replies) for replies in replies_by_node.values())
+        if are_all_ok:
             return [b"OK"] * len(nodes)
         # Each node's replies are in the order of its commands, so take the next one for each command.
-        unread = {node: iter(replies) for node, replies in answers.items()}
+        unread = {node: iter(replies) for node, replies in replies_by_node.items()}
         return [next(unread[node]) for node in nodes]
 
     async def _send(self, node: str, label: str, commands: list[bytes | Pieces]) -> list[RawReply]:

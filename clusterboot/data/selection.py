@@ -41,15 +41,16 @@ class Selection(NamedTuple):
     def databases(self, view: View) -> dict[int, int]:
         """Return a server's key count in each selected database that has keys, whatever their names."""
         counts = {}
-        for number, keys in sorted(view.databases.items()):
+        for number, key_count in sorted(view.databases.items()):
             is_selected = self.database is None or self.database == number
-            if keys and is_selected:
-                counts[number] = keys
+            if key_count and is_selected:
+                counts[number] = key_count
         return counts
 
     def target_database(self, database: int) -> int:
         """Return the database that gets the keys from a source's `database`."""
-        return database if self.database is None else 0
+        copies_all_databases = self.database is None
+        return database if copies_all_databases else 0
 
 
 ALL_KEYS = Selection()

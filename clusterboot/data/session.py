@@ -42,7 +42,7 @@ class Session:
         self.warnings = Warnings(report)
         self.views = Views()
         self.activity = "checking the nodes"
-        self.waiting = ""
+        self.waiting = ""  # empty while the run waits for nothing in particular
         self.sources: list[Session] = []
 
     def begin_phase(self, phase: PhaseName, detail: str, activity: str) -> None:

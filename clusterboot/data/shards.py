@@ -104,10 +104,13 @@ async def look_at_nodes(session: Session) -> tuple[Views, dict[str, Problem]]:
     if not look.views:
         # After an outage, the order in which servers start decides whether keys survive.
         hint = f"check its host and port; if all servers are down, run '{STATUS}' before starting any of them"
-        stopped = Cause.NOT_LISTENING | Cause.HUNG_UP
+        stopped_causes = Cause.NOT_LISTENING | Cause.HUNG_UP
         problems = []
         for problem in look.away.values():
-            problems.append(with_status_hint(problem, hint) if problem.cause in stopped else problem)
+            if problem.cause in stopped_causes:
+                problems.append(with_status_hint(problem, hint))
+            else:
+                problems.append(problem)
         raise NodeFailed(*problems)
     _, views = await find_members(fleet, topology, look.views)
     ids = away_node_ids(topology, views, look.away, fleet.ip)
@@ -119,7 +122,7 @@ def _unserved_problems(views: Views, away: Mapping[str, Problem]) -> Iterator[Pr
     missing = ALL_SLOTS - views.served_slots
     absent = {}  # the owners of those slots that did not answer, as the other nodes list them
     for line in views.lines:
-        if line.slots & missing and line.id not in views.name_by_id:
+        if (line.slots & missing) and line.id not in views.name_by_id:
             absent[line.id] = line
     for node_id, line in absent.items():
         if node_id in away:
@@ -134,11 +137,11 @@ def _unserved_problems(views: Views, away: Mapping[str, Problem]) -> Iterator[Pr
             yield with_status_hint(node_problem("shard-unavailable", message, line.address), hint)
     unassigned = missing - union(line.slots for line in absent.values())
     if unassigned:
-        unformed = refusal("slots-missing", f"no node serves {unassigned.phrase}.", hint=f"run '{UP}' first")
+        unserved = refusal("slots-missing", f"no node serves {unassigned.phrase}.", hint=f"run '{UP}' first")
         if views.fresh:
-            yield unformed._replace(kind=Kind.NEVER_FORMED)
+            yield unserved._replace(kind=Kind.NEVER_FORMED)
         else:
-            yield with_status_hint(unformed)
+            yield with_status_hint(unserved)
         for node_id, problem in away.items():
             if node_id not in absent:
                 yield problem.with_hint()  # drop the hint, as above
@@ -152,16 +155,17 @@ def _dispute_refusals(views: Views) -> Iterator[Problem]:
         is_reliable = line.myself or line.id not in views.name_by_id
         if is_reliable and line.slots:
             claims[line.id, line.epoch, line.slots] = line
-    stable = [line._replace(slots=line.slots - line.open_slots) for line in claims.values()]
+    stable_claims = [line._replace(slots=line.slots - line.open_slots) for line in claims.values()]
     for view in slot_owners(views):
-        own = view.me.slots - view.me.open_slots
-        others = (line for line in stable if line.id != view.id)
+        own_slots = view.me.slots - view.me.open_slots
+        others = (line for line in stable_claims if line.id != view.id)
         not_older = (line for line in others if line.epoch >= view.me.epoch)
-        rivals = (line for line in not_older if line.slots & own)
+        rivals = (line for line in not_older if line.slots & own_slots)
         if rival := next(rivals, None):
-            name = views.name_by_id.get(rival.id, rival.address)
-            message = f"{view.name} and {name} both claim {(rival.slots & own).phrase}."
-            yield with_status_hint(refusal("slots-disagree", message, view.name, name), as_command=True)
+            rival_name = views.name_by_id.get(rival.id, rival.address)
+            disputed = rival.slots & own_slots
+            message = f"{view.name} and {rival_name} both claim {disputed.phrase}."
+            yield with_status_hint(refusal("slots-disagree", message, view.name, rival_name), as_command=True)
 
 
 async def refuse_moving_slots(fleet: Asker, views: Views) -> None:

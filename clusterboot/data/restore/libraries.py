@@ -13,7 +13,8 @@ from clusterboot.errors import Problem, Refused, raise_problems, refusal, warnin
 from clusterboot.wire.permissions import missing_permissions
 from clusterboot.wire.replies import MAX_SHOWN_LENGTH, Command, Rejected, raise_errors
 
-_UNDEFINED = "clusterboot_end_of_library"
+# A trial load ends with a call to this function. An error that names it shows that the library itself ran.
+_UNDEFINED_FUNCTION = "clusterboot_end_of_library"
 
 
 def conflicting_library(name: str, library: Library, present: Libraries) -> str | None:
@@ -22,7 +23,8 @@ def conflicting_library(name: str, library: Library, present: Libraries) -> str 
     That is either another library that shares a function name, or a library `name` with different code.
     """
     if taken := taken_functions(name, library, present):
-        return next(iter(taken.values()))
+        other_libraries = list(taken.values())
+        return other_libraries[0]
     if name in present and present[name] != library:
         return name
     return None
@@ -54,6 +56,7 @@ async def plan_libraries(
         for (name, other), nodes in blocked.items():
             refusals.append(_conflict_refusal(name, other, nodes))
         raise_problems(refusals)
+    # Under the "keep" policy, a conflict is only a warning.
     for (name, other), nodes in blocked.items():
         message = f"the source's library {name} is not restored, because {nodes[0]} keeps its own library "
         message += f"{other}."
@@ -69,9 +72,9 @@ async def _try_loading(session: Session, view: View, name: str, library: Library
     """
     header, _, code = library.script.partition("\n")
     if header.lower().startswith("#!lua "):
-        script = f"#!lua name=clusterboot_probe\n(function(...) {code}\nend)() {_UNDEFINED}()"
+        script = f"#!lua name=clusterboot_probe\n(function(...) {code}\nend)() {_UNDEFINED_FUNCTION}()"
         [reply] = await session.fleet.ask(view.name, ("FUNCTION", "LOAD", script))
-        if isinstance(reply, Rejected) and _UNDEFINED not in reply:
+        if isinstance(reply, Rejected) and _UNDEFINED_FUNCTION not in reply:
             raise_errors(view.name, reply, ignore="^ERR ")  # only an ERR is the library's fault
             message = f"{view.name} cannot load the library {name}: {reply[:MAX_SHOWN_LENGTH]}"
             hint = "load an adapted library of that name on all primaries, and use '--existing keep'"

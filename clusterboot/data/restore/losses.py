@@ -51,8 +51,8 @@ async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, i
     session.activity = "counting the keys"
     before = writer.views
     after = await look_at_shards(session)
-    gained = {view.name: view.me.slots - _shard_slots(view, before) for view in slot_owners(after)}
-    new_owners = {name for name, slots in gained.items() if slots and name in before}
+    gained_slots = {view.name: view.me.slots - _shard_slots(view, before) for view in slot_owners(after)}
+    new_owners = {name for name, slots in gained_slots.items() if slots and name in before}
     holders = sorted(writer.receivers | new_owners)
     losses: list[Problem] = []
     for name in holders:
@@ -65,9 +65,11 @@ async def confirm_keys(session: Session, writer: KeyWriter, flushes: dict[str, i
         # Without a gap, the flush may have come before the first key, or hit another database.
         if missing > 0:
             raise_problems([flush_problem(flushed)])
-        session.warn([flush_problem(flushed)._replace(exit=Exit.DONE)])
-    moved = union(gained.values())
-    await _warn_of_gaps(session, writer, after, missing - writer.short_lived, moved)
+        flush_warning = flush_problem(flushed)._replace(exit=Exit.DONE)
+        session.warn([flush_warning])
+    moved = union(gained_slots.values())
+    missing -= writer.short_lived  # these may have expired on arrival
+    await _warn_of_gaps(session, writer, after, missing, moved)
     behind = await confirm_replicas(session, before, after)
     with_replicas: set[str] = set()
     for holder in holders:
@@ -93,10 +95,10 @@ async def _warn_of_gaps(
 
 def _shard_slots(view: View, before: Views) -> Slots:
     """Return the slots that a node, or its primary at the time, had before the restore."""
-    shard = view.id
+    owner_id = view.id
     if view.name in before:
-        shard = before[view.name].me.primary_id or view.id
-    return union(owner.me.slots for owner in before.primaries if owner.id == shard)
+        owner_id = before[view.name].me.primary_id or view.id
+    return union(owner.me.slots for owner in before.primaries if owner.id == owner_id)
 
 
 def _node_losses(before: View, after: View | None) -> Iterator[Problem]:
@@ -134,7 +136,7 @@ async def _left_keys_behind(session: Session, writer: KeyWriter, views: Views, m
             router = Router(session, views, database, stack)
             missing += await router.count_missing(slots, [samples[slot] for slot in slots])
         checked += len(slots)
-    return missing > checked / 2
+    return missing > checked / 2  # most of the sampled keys are gone
 
 
 async def confirm_replicas(session: Session, before: Views, after: Views) -> list[str]:
@@ -154,7 +156,7 @@ async def confirm_replicas(session: Session, before: Views, after: Views) -> lis
             else:
                 await check_replica_keys(session, owner, replica)  # only for its warning
             return True
-        return False
+        return False  # a node stopped answering, so the replica's keys are unconfirmed
 
     pairs = [(owner, replica) for owner in slot_owners(after) for replica in replicas_of(owner, after)]
     with session.deadline.extended(_CATCH_UP_SECONDS):
@@ -170,15 +172,15 @@ async def confirm_replicas(session: Session, before: Views, after: Views) -> lis
 
 async def with_evictions(fleet: Asker, before: Views, problems: Iterable[Problem]) -> tuple[Problem, ...]:
     """Return the problems of a failed run, and its evictions, which the next run could not notice."""
-    evictions = {}
+    evictions: dict[str, Problem] = {}  # by node
 
-    async def check(view: View) -> None:
+    async def record_evictions(view: View) -> None:
         with suppress(NodeFailed, TimeoutError):
             latest = await asyncio.wait_for(with_fresh_info(fleet, view), _LAST_LOOK_SECONDS)
             if evicted := increase(view, latest, "evicted_keys"):
                 evictions[view.name] = full_problem(view.name, evicted)
 
-    await asyncio.gather(*map(check, before.primaries))
+    await asyncio.gather(*map(record_evictions, before.primaries))
     updated = []
     for problem in problems:
         if problem.kind is Kind.MEMORY_FULL and problem.node in evictions:

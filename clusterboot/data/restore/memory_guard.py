@@ -35,40 +35,40 @@ class MemoryGuard:
     def __init__(self, fleet: Asker, views: Views, encodings: Mapping[str, int], *, keeps: bool) -> None:
         """Take the target's `encodings`, and whether it `keeps` the keys that it already has."""
         self._compresses_lists = bool(encodings.get("list-compress-depth"))
-        self._keeps = keeps
+        self._keeps_existing_keys = keeps
         self.kept = 0  # keys that were not sent, because the target has them
         self._fleet = fleet
         self._views = views
-        self._limited: set[str] = set()
+        self._limited_nodes: set[str] = set()
         for name, view in views.items():
             _, maxmemory = memory_and_limit(view)
             if maxmemory:
-                self._limited.add(name)
+                self._limited_nodes.add(name)
         self._last_free = {view.name: free_memory(view) for view in views.primaries}
-        self._in_flight: Counter[str] = Counter()
-        self._alone = asyncio.Lock()  # held by a batch that does not fit along with others
+        self._in_flight_bytes: Counter[str] = Counter()
+        self._exclusive_turn = asyncio.Lock()  # held by a batch that does not fit along with others
 
     async def write(self, target: Router, values: Values, send: Callable[[Values], Awaitable[None]]) -> None:
         """Call `send` with the values, in parts if necessary. Raises NodeFailed if a primary is full."""
-        if not self._limited:
+        if not self._limited_nodes:
             await send(values)
             return
         needed = self._rough_bound(target, values)
-        if not needed:
+        if not needed:  # the rough bound does not easily fit, or no receiver has a maxmemory
             needed = self._worst_case(target, values)
-        if not self._alone.locked():
-            self._in_flight += needed
+        if not self._exclusive_turn.locked():
+            self._in_flight_bytes += needed
             try:
                 # INFO may not yet count a batch that ends during the query.
-                in_flight = self._in_flight.copy()
+                in_flight = self._in_flight_bytes.copy()
                 free = await self._free_memory(needed)
                 if all(in_flight[name] <= free[name] for name in needed):
                     await send(values)
                     return
             finally:
-                self._in_flight -= needed
-        async with self._alone:
-            while self._in_flight:  # noqa: ASYNC110 - any of several batches may be the last
+                self._in_flight_bytes -= needed
+        async with self._exclusive_turn:
+            while self._in_flight_bytes:  # noqa: ASYNC110 - any of several batches may be the last
                 await asyncio.sleep(FAST_POLL_SECONDS)
             await self._write_in_parts(target, values, send)
 
@@ -80,8 +80,9 @@ class MemoryGuard:
             receivers = self._worst_case(target, values).keys()
             free = await self._free_memory(receivers)
             count = await self._count_fitting(target, values, free)
-            await send(values.between(0, count))
-            if count == 0:  # the target keeps the first key as it is
+            target_keeps_first_key = count == 0
+            await send(values.between(0, count))  # an empty part if the target keeps the first key
+            if target_keeps_first_key:
                 self.kept += 1
                 count = 1
             values = values.between(count, len(values.keys))
@@ -97,9 +98,10 @@ class MemoryGuard:
             return Counter()
         owners = target.owners
         receivers = {owners[slot] for slot in values.slots}
-        return Counter({name: size for name in self._limited if name in receivers})
+        return Counter({name: size for name in self._limited_nodes if name in receivers})
 
     def _worst_case(self, target: Router, values: Values) -> Counter[str]:
+        """Return the most bytes that the values may need on each receiver that has a maxmemory."""
         sizes = dict.fromkeys(self._views, 0)
         owners = target.owners
         for slot, key, dump in zip(values.slots, values.keys, values.dumps, strict=True):
@@ -108,7 +110,7 @@ class MemoryGuard:
             stored_bytes = key_bytes + dumps.max_memory(dump)
             # The node holds the command, a copy in its replication backlog, and the value.
             sizes[owners[slot]] += 2 * command_bytes + stored_bytes
-        return Counter({name: sizes[name] for name in self._limited if sizes[name]})
+        return Counter({name: sizes[name] for name in self._limited_nodes if sizes[name]})
 
     async def _count_fitting(self, target: Router, values: Values, free: dict[str, float]) -> int:
         """Return how many of the first values can be sent together, or 0 to keep the first key as it is.
@@ -125,14 +127,14 @@ class MemoryGuard:
         first = values.between(0, 1)
         name = target.owners[first.slots[0]]
         dump = first.dumps[0]
-        if self._keeps:
-            missing = await target.count_missing(first.slots, first.keys)
-            if not missing:
+        if self._keeps_existing_keys:
+            missing_count = await target.count_missing(first.slots, first.keys)
+            if missing_count == 0:
                 return 0
-        command = len(dump) + _OVERHEAD_BYTES
-        value = dumps.expanded_memory(dump, compresses_lists=self._compresses_lists)
-        backlog = min(command, _MAX_BACKLOG_BYTES)
-        if command + value + backlog > free[name]:
+        command_bytes = len(dump) + _OVERHEAD_BYTES
+        value_bytes = dumps.expanded_memory(dump, compresses_lists=self._compresses_lists)
+        backlog_bytes = min(command_bytes, _MAX_BACKLOG_BYTES)
+        if command_bytes + value_bytes + backlog_bytes > free[name]:
             raise NodeFailed(full_problem(name))
         return 1
 

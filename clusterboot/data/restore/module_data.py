@@ -34,14 +34,18 @@ _SERIES_PER_REQUEST = 200
 def modules_needed(kind: str, source: View, target: View) -> str:
     """Return a phrase such as "module bf" for what a target lacks to read keys of a type, or ""."""
     if kind == VECTOR_SET:  # built into Redis 8.0, which has the same RDB format as 7.4
-        source_has_it = f"name={kind}," in source.info.get("module", "")
-        target_has_it = f"name={kind}," in target.info.get("module", "")
-        return f"module {kind}" if source_has_it and not target_has_it else ""
-    if not first_module_type([kind]):  # it is a built-in type
+        info_entry = f"name={kind},"
+        is_on_source = info_entry in source.info.get("module", "")
+        is_on_target = info_entry in target.info.get("module", "")
+        return f"module {kind}" if is_on_source and not is_on_target else ""
+    is_built_in_type = not first_module_type([kind])
+    if is_built_in_type:
         return ""
     module = _MODULE_BY_TYPE.get(kind, "")
-    if module in source.modules:  # compare only this module
-        source = replace(source, info={"module": f"name={module},ver={source.modules[module]}"})
+    if module in source.modules:
+        # Hide the source's other modules, so that only this module is compared.
+        only_this_module = {"module": f"name={module},ver={source.modules[module]}"}
+        source = replace(source, info=only_this_module)
     return missing_modules(target, [source])
 
 
@@ -64,7 +68,7 @@ async def compaction_warning(origin: Origin, database: int, series: Sequence[byt
         commands = (("TS.INFO", key.decode(errors="surrogateescape")) for key in keys)
         with origin.rewording_errors():
             replies = await origin.fleet.ask(origin.view.name, *in_database(database, *commands))
-        if database:
+        if database != 0:
             replies = replies[1:]  # the first is the reply to SELECT
         for key, reply in zip(keys, replies, strict=False):
             if _may_have_rules(reply):
@@ -97,9 +101,10 @@ async def search_index_warnings(fleet: Asker, target: View, origin: Origin) -> l
         [present] = await fleet.ask(target.name, ("FT._LIST",))
         lacking -= set(as_strings(present))
     # If the source refuses to list its indexes, only INFO can show that it has none.
-    is_known = isinstance(listed, list) or parse_fields(info).get("search_number_of_indexes") == "0"
-    if is_known and not lacking:
+    has_listed = isinstance(listed, list)
+    knows_indexes = has_listed or parse_fields(info).get("search_number_of_indexes") == "0"
+    if knows_indexes and not lacking:
         return []
-    names = f": {join_few(sorted(lacking))}" if lacking else ""
-    message = f"search indexes are not restored{names}."
+    name_suffix = f": {join_few(sorted(lacking))}" if lacking else ""
+    message = f"search indexes are not restored{name_suffix}."
     return [warning("module-data-skipped", message, hint="recreate them with FT.CREATE")]

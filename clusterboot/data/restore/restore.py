@@ -82,19 +82,19 @@ class Checked(NamedTuple):
 
 async def restore(session: Session, request: RestoreRequest) -> RestoreResult:
     """Restore all sources, and return what was restored. An error carries its `partial_result`."""
-    run = Restore(session, request)
+    job = Restore(session, request)
 
     def add_outcome(error: ClusterbootError) -> None:
-        error.partial_result = run.result
+        error.partial_result = job.result
 
     try:
         with on_early_exit(add_outcome):
-            await run.run()
+            await job.run()
     except ClusterbootError as error:
-        if run.writer:
-            error.problems = await with_evictions(session.fleet, run.writer.views, error.problems)
+        if job.writer:  # the copy has begun
+            error.problems = await with_evictions(session.fleet, job.writer.views, error.problems)
         raise
-    return run.result
+    return job.result
 
 
 async def save_target(session: Session, views: Views, detail: str = "") -> None:
@@ -181,7 +181,7 @@ class Restore:
         raise_problems(inventory.memory_refusals(views))
         functions = await plan_libraries(session, views, inventory.libraries, self._request.existing)
         self._set_plan(inventory, views, functions)
-        return Checked(views, sources, inventory, functions)
+        return Checked(views=views, sources=sources, inventory=inventory, functions=functions)
 
     async def copy(self, checked: Checked, big_keys: dict[bytes, int] | None = None) -> KeyWriter:
         """Write the functions and the keys. For `big_keys`, see `KeyWriter`."""
@@ -194,8 +194,8 @@ class Restore:
             big_keys=big_keys,
         )
         self.writer = writer
-        targets = count_of(len(slot_owners(checked.views)), "shard")
-        session.begin_phase("copy", f"into {targets}", "loading the functions")
+        shards_phrase = count_of(len(slot_owners(checked.views)), "shard")
+        session.begin_phase("copy", f"into {shards_phrase}", "loading the functions")
         for name, commands in checked.functions.items():
             await ask_or_raise(session.fleet, name, *commands)
             if commands:
@@ -218,12 +218,13 @@ class Restore:
             problems.append(await formats.file_format_refusal(session.fleet, file, views))
         if not request.existing:
             has_one_source = len(request.live_sources) == 1 and not request.files
-            only_source = live if has_one_source else ()
-            problems += target_checks.existing_keys_refusals(views, only_source, session.selection)
+            sole_source_servers = live if has_one_source else ()
+            problems += target_checks.existing_keys_refusals(views, sole_source_servers, session.selection)
         problems += target_checks.unwritable_problems(views)
+        receivers = target_checks.receivers(views)
         # A primary that rejects writes already has its problem.
-        writable = [view for view in target_checks.receivers(views) if view.writable or view.me.is_replica]
-        problems += await failed_save_refusals(session.fleet, writable)
+        to_check = [view for view in receivers if view.writable or view.me.is_replica]
+        problems += await failed_save_refusals(session.fleet, to_check)
         restores = [(view.name, ("RESTORE",)) for view in slot_owners(views)]
         problems += await missing_permissions(session.fleet, restores)
         raise_problems(problems)
@@ -231,6 +232,7 @@ class Restore:
     async def _live_sources(self, views: Views) -> tuple[list[Source], list[Origin]]:
         sources: list[Source] = []
         all_origins: list[Origin] = []
+        # The servers seen so far, by what they belong to. No source may repeat any of them.
         servers = {"the target": list(views.values())}
         for live in self._request.live_sources:
             self._session.begin_phase("check", live.name, f"checking {live.name}")
@@ -261,7 +263,7 @@ class Restore:
         session.begin_phase("check", count_of(len(files), "file"), "reading the files")
         for file in files:
             try:
-                for _ in verify_checksum(file):
+                for _ in verify_checksum(file):  # each step reads a chunk
                     session.deadline.note_progress()
                     await asyncio.sleep(0)  # let signals and the deadline interrupt
             except Refused as damaged:

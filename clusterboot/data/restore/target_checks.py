@@ -41,10 +41,10 @@ def existing_keys_refusals(
     nonempty = [view for view in slot_owners(views) if view.key_count]
     if not nonempty:
         return
-    keys = sum(view.key_count for view in nonempty)
+    key_count = sum(view.key_count for view in nonempty)
     first = nonempty[0].name
-    keys_on = "key, on" if keys == 1 else "keys, some on"
-    message = f"the target already has {keys:,} {keys_on} {first}."
+    keys_phrase = "key, on" if key_count == 1 else "keys, some on"
+    message = f"the target already has {key_count:,} {keys_phrase} {first}."
     hint = "check that the target is the right cluster. Then add '--existing keep' to restore only the "
     hint += "keys that it lacks, or '--existing replace' to overwrite keys with the same name"
     problem = refusal("target-has-keys", message, first, hint=hint)
@@ -77,6 +77,7 @@ def same_server_refusal(origin: Origin, others: Mapping[str, Iterable[View]]) ->
 
     Copying a cluster onto itself would overwrite new values with those read a moment earlier.
     """
+    # The same server has the same run ID, and its replicas have the same replication ID.
     ids = {origin.view.run_id, origin.view.info.get("master_replid", "")}
     ids.discard("")  # two IDs that are unknown do not match
     for other, views in others.items():
@@ -91,18 +92,18 @@ async def missing_databases(
     fleet: Asker, views: Views, used: Collection[int]
 ) -> tuple[str, list[int]] | None:
     """Return a node that lacks some of the `used` databases, and those databases. Raises NodeFailed."""
-    others = sorted(set(used) - {0})
-    if not others:
+    extra_databases = sorted(set(used) - {0})
+    if not extra_databases:
         return None
     needed = [(view.name, ("SELECT",)) for view in receivers(views)]
     raise_problems(await missing_permissions(fleet, needed))
     for view in receivers(views):
         # A node that has the highest database has all of them.
-        rejection = await select_rejection(fleet, view.name, others[-1])
+        rejection = await select_rejection(fleet, view.name, extra_databases[-1])
         if rejection is None:
             continue
         lacking = []
-        for number in others:
+        for number in extra_databases:
             rejection = await select_rejection(fleet, view.name, number)
             if rejection:
                 lacking.append(number)
@@ -114,12 +115,13 @@ def database_refusal(
     source: str, keys: Mapping[int, int], node: str, needed: int, command_with: CommandWith
 ) -> Problem:
     """Return the refusal for `keys`, counted by database, in databases that a node does not have."""
-    message = f"{source} has {count_of(sum(keys.values()), 'key')} in {describe_databases(list(keys))}, "
+    key_count = sum(keys.values())
+    message = f"{source} has {count_of(key_count, 'key')} in {describe_databases(list(keys))}, "
     message += f"which {node} does not have."
     hint = f"all databases fit only in Valkey 9 or later with 'cluster-databases {needed}'. "
     hint += "Or copy just one into database 0, with '--database 0' or:"
-    fullest = max(keys, key=lambda database: keys[database])
-    line = command_with("--database", str(fullest))
+    fullest_database = max(keys, key=lambda database: keys[database])
+    line = command_with("--database", str(fullest_database))
     return refusal("other-databases", message, node, hint=hint, extra_lines=(line,))
 
 

@@ -142,7 +142,8 @@ class KeyReader:
             if before_big_value:
                 await before_big_value(self)
             key = keys[index // len(names)]  # each key has one reply for each name
-            raise_problems([big_key_refusal(key, size)])
+            refusal_if_too_big = big_key_refusal(key, size)
+            raise_problems([refusal_if_too_big])
 
         if not keys:
             return []
@@ -164,7 +165,7 @@ def _parse_values(origin: Origin, keys: list[bytes], slots: list[int], replies: 
     """Return the values of the keys that exist, given each key's replies to DUMP and the expiry command."""
     dumps = cast("list[bytes]", replies[::2])
     expiry = cast("list[int]", replies[1::2])
-    values = Values(keys, slots, dumps, expiry)
+    values = Values(keys=keys, slots=slots, dumps=dumps, expiry=expiry)
     # A missing key has no dump, or an expiry of -2. This test is much faster than a loop over the keys.
     has_other_replies = set(map(type, dumps)) != {bytes} or set(map(type, expiry)) != {int}
     if has_other_replies or -2 in expiry:
@@ -173,7 +174,9 @@ def _parse_values(origin: Origin, keys: list[bytes], slots: list[int], replies: 
         values = values.only(exists)
     if origin.expiry_command == "PTTL":
         server_time = int(1000 * (time.time() + origin.clock_offset))
-        return values._replace(expiry=[ttl if ttl == -1 else server_time + ttl for ttl in values.expiry])
+        # A TTL of -1 means that the key never expires.
+        absolute_expiry = [ttl if ttl == -1 else server_time + ttl for ttl in values.expiry]
+        return values._replace(expiry=absolute_expiry)
     return values
 
 
@@ -202,7 +205,7 @@ class Batch(NamedTuple):
     async def sizes(self) -> list[int]:
         """Return each key's memory usage in bytes, or 0 if the key no longer exists."""
         sizes = await self.numbers("MEMORY USAGE")
-        self.scan.batch_sizes[self.database].record(len(sizes), sum(sizes))
+        self.scan.batch_sizes[self.database].record(keys=len(sizes), size=sum(sizes))
         return sizes
 
     async def numbers(self, command: str) -> list[int]:
@@ -220,7 +223,7 @@ class Batch(NamedTuple):
         replies = await self.scan.ask(self, "DUMP", self.origin.expiry_command)
         values = _parse_values(self.origin, self.keys, self.slots, replies)
         size = sum(map(len, values.dumps))
-        self.scan.batch_sizes[self.database].record(len(values.keys), size)
+        self.scan.batch_sizes[self.database].record(keys=len(values.keys), size=size)
         return values
 
 
@@ -276,7 +279,8 @@ class Scan:
         self.batch_sizes: dict[int, BatchSize] = {}
         # A worker holds this lock while it uses the cursor, and from a big value until its batch is done.
         self._turn = asyncio.Lock()
-        self._big_reader: KeyReader | None = None  # that of the worker that holds it for a big value
+        # The reader of the worker that holds the lock for a big value, if any worker does.
+        self._big_reader: KeyReader | None = None
 
     async def run(self, session: Session, handle: BatchHandler, max_keys: int) -> None:
         """Call `handle` for each batch of about `max_keys` keys or fewer. Several workers do so at a time."""
@@ -284,18 +288,18 @@ class Scan:
         match = () if selection.pattern is None else (b"MATCH", os.fsencode(selection.pattern))
         cursors: dict[int, bytes] = {}  # the workers of a database share its cursor
 
-        async def worker(database: int, size: BatchSize) -> None:
+        async def worker(database: int, batch_size: BatchSize) -> None:
             async with AsyncExitStack() as stack:
                 reader = KeyReader(self.origin, database, stack)
                 await reader.connect()
                 while True:
                     async with self._turn:
                         is_finished = cursors.get(database) == b"0"  # SCAN both starts and ends with 0
-                        if is_finished or not self.slots:
+                        if is_finished or not self.slots:  # a subclass drops the slots that move away
                             return
                         source = await reader.connect()
                         cursor = cursors.get(database) or b"0"
-                        command = encode_command(b"SCAN", cursor, b"COUNT", b"%d" % size.keys, *match)
+                        command = encode_command(b"SCAN", cursor, b"COUNT", b"%d" % batch_size.keys, *match)
                         with self.origin.rewording_errors():
                             next_cursor, *keys = await self._list_keys(source, command)
                         cursors[database] = next_cursor
@@ -307,9 +311,9 @@ class Scan:
                     self._note_progress(session)
 
         for database, key_count in selection.databases(self.origin.view).items():
-            size = BatchSize(self.origin, key_count, max_keys)
-            self.batch_sizes[database] = size
-            await run_all(worker(database, size) for _ in range(size.in_flight))
+            batch_size = BatchSize(self.origin, key_count=key_count, max_keys=max_keys)
+            self.batch_sizes[database] = batch_size
+            await run_all(worker(database, batch_size) for _ in range(batch_size.in_flight))
 
     async def _list_keys(self, source: RawConnection, command: bytes) -> list[bytes]:
         """Send SCAN, and return the next cursor and the keys."""
@@ -317,7 +321,8 @@ class Scan:
         return expect_strings(source, replies)
 
     async def _handle_batch(self, batch: Batch, handle: BatchHandler) -> None:
-        if len(self.slots) == SLOT_COUNT or self.slots.issuperset(batch.slots):
+        wants_all_slots = len(self.slots) == SLOT_COUNT
+        if wants_all_slots or self.slots.issuperset(batch.slots):
             wanted = batch
         else:
             wanted = batch.only([slot in self.slots for slot in batch.slots])
@@ -349,10 +354,11 @@ class Scan:
         SCAN returns keys in random order, so a batch rarely has several big keys. But it returns whole
         buckets, which may be many times the few keys that were asked for.
         """
-        size = self.batch_sizes[batch.database].keys
-        if len(batch.keys) < 2 * size:
+        keys_per_part = self.batch_sizes[batch.database].keys
+        is_small_enough = len(batch.keys) < 2 * keys_per_part
+        if is_small_enough:
             return [batch]
-        parts = zip(batches(batch.keys, size), batches(batch.slots, size), strict=True)
+        parts = zip(batches(batch.keys, keys_per_part), batches(batch.slots, keys_per_part), strict=True)
         return [batch._replace(keys=list(keys), slots=list(slots)) for keys, slots in parts]
 
     def _handle_rejections(self, batch: Batch, replies: list[RawReply]) -> None:

@@ -33,7 +33,7 @@ class ClusterSource:
     def __init__(self, session: LiveSession) -> None:
         self.name = session.name
         self._session = session
-        self._unreached: set[str] = set()
+        self._unreached: set[str] = set()  # node IDs
         self.skipped = 0  # in the last pass: the keys of other nodes' slots, and those that were read before
 
     async def origins(self) -> list[Origin]:
@@ -65,7 +65,7 @@ class ClusterSource:
         """Call `handle` for each batch of keys, one primary at a time, until all slots have been read."""
         read_keys = ScanPass()
         unread = ALL_SLOTS
-        keys = 0
+        key_count = 0
         self.skipped = 0
         while unread:
             views = await self.look()
@@ -76,12 +76,12 @@ class ClusterSource:
                 if slots:
                     scan = await self._scan(view, slots, read_keys, handle, max_keys)
                     unread = unread - Slots.from_numbers(scan.slots)
-                    keys += scan.keys
+                    key_count += scan.keys
                     self.skipped += scan.skipped
             made_progress = unread != unread_before
             stuck = NO_SLOTS if made_progress else unread
             await self._wait_for(stuck)
-        return KeyTotals(keys)
+        return KeyTotals(keys=key_count)
 
     async def _wait_for(self, slots: Slots) -> None:
         """If any slots cannot be read yet, report them and pause briefly."""
@@ -109,6 +109,7 @@ class ClusterSource:
             scan = NodeScan(origin, read_keys)
             await session.read(scan, handle, max_keys)
         except NodeFailed as failed:
+            # Only the problems of a source have been reworded to name it.
             target_has_failed = not failed.problems[0].source
             if target_has_failed:
                 raise
@@ -117,7 +118,7 @@ class ClusterSource:
             later = await self.look()
             if view.name in later and later[view.name].me.slots & slots:
                 raise
-            scan.slots.clear()
+            scan.slots.clear()  # no slot was read completely
         scan.record_read_keys()
         return scan
 
@@ -127,8 +128,8 @@ class ClusterSource:
         with self._session.rewording_errors():
             views, away = await self._look_at_members(self._session)
         problems = {}
-        for listed in views.outside_lines.values():
-            line = next(iter(listed.values()))  # any member's line about the node has its address
+        for lines_by_member in views.outside_lines.values():
+            line = next(iter(lines_by_member.values()))  # any member's line about the node has its address
             problems[line.id] = unreached_member_problem(line.address)
         problems.update(away)
         return views, list(problems.values())
@@ -142,13 +143,13 @@ class ClusterSource:
         """Return the views of the members that answer, and the other members' problems by ID."""
         views, away = await look_at_nodes(session)
         raise_problems(problem for problem in away.values() if problem.cause is Cause.CLUSTER_DISABLED)
-        with_slots = {line.id for line in views.lines if line.slots}
+        owner_ids = {line.id for line in views.lines if line.slots}
         # Skip unreachable replicas. Each attempt takes seconds, and nothing is read from them.
-        unreached_replicas = self._unreached - with_slots
-        skipped = views.name_by_id.keys() | unreached_replicas
+        unreached_replicas = self._unreached - owner_ids
+        skipped_ids = views.name_by_id.keys() | unreached_replicas
         first = next(node for node in session.topology.all_nodes if node.name in views)
         known = [views[first.name], *views.values()]  # `reach_members` gets the host of the first view
-        reached, failures = await reach_members(session.fleet, first.host, known, skipped)
+        reached, failures = await reach_members(session.fleet, first.host, known, skipped_ids)
         self._unreached |= failures.keys()
         tried = reached.keys() | failures.keys()
         unlisted = tried - away.keys()
@@ -164,9 +165,10 @@ class ClusterSource:
                     dropped.add(away[node_id].node)
                     del away[node_id]
         nodes = [node for node in session.topology.nodes if node.name not in dropped]
-        nodes += [Node(view.name, *address) for address, view in reached.values()]
+        for address, view in reached.values():
+            nodes.append(Node(name=view.name, host=address.host, port=address.port))
         session.topology = session.topology._replace(nodes=tuple(nodes))
-        failed_owners = {node_id: problem for node_id, problem in failures.items() if node_id in with_slots}
+        failed_owners = {node_id: problem for node_id, problem in failures.items() if node_id in owner_ids}
         return views, failed_owners | away
 
 

@@ -34,8 +34,11 @@ _COMMANDS = re.compile(
 # with a base file, which has the keys as of the last rewrite, and files with the later writes.
 AOF_PREAMBLE = b"\xfa\x0caof-preamble\xc0\x01"
 _AOF_BASE = b"\xfa\x08aof-base\xc0\x01"
-_NUMBERED_SUFFIX = r"\d+\.(?:base|incr)\.(?:rdb|aof)"  # as in appendonly.aof.1.base.rdb
-_AOF_PART = re.compile(rf"(?P<aof_name>.+)\.(?:{_NUMBERED_SUFFIX}|manifest)")
+_AOF_PART = re.compile(
+    r"(?P<aof_name>.+)\."  # such as appendonly.aof, and a dot
+    r"(?:\d+\.(?:base|incr)\.(?:rdb|aof)"  # then a numbered suffix, such as 1.base.rdb
+    r"|manifest)"  # or the suffix of the manifest
+)
 _DEFAULT_AOF = "appendonly.aof"
 _DEFAULT_AOF_DIRECTORY = "appendonlydir"
 # The header says when a save began. Unlike the time of the file, that does not change in a copy.
@@ -51,12 +54,13 @@ def other_format_problem(path: Path, head: bytes, *, gzipped: bool) -> Problem |
     for signature, (kind, command) in _PACKED.items():
         if re.match(signature, head, re.DOTALL):
             unpack = command
-            is_compressor = "-dc" in command
+            is_compressor = "-dc" in command  # decompress to standard output
             if is_compressor and _TAR_SUFFIXES.intersection(path.suffixes):
                 decompress, _, _ = command.partition(">")
                 unpack = decompress + "| tar -xvf - -C unpacked"
             hint = "unpack it, and name the RDB files or the backup in 'unpacked' as the source:"
-            line = f"mkdir -m 700 unpacked && {unpack.format(quote(str(path)))}"
+            quoted_path = quote(str(path))
+            line = f"mkdir -m 700 unpacked && {unpack.format(quoted_path)}"
             return _unreadable(path, kind).with_hint(hint, extra_lines=(line,))
     return None
 
@@ -91,7 +95,8 @@ def aof_base_refusal(path: Path, head: bytes) -> Problem | None:
     """Return a refusal if an RDB file is the base of an AOF that has later writes."""
     if not _is_aof_base(path, head):
         return None
-    if _last_write(path.parent, "*.incr.aof*") is None:
+    has_later_writes = _last_write(path.parent, "*.incr.aof*") is not None
+    if not has_later_writes:
         return None
     message = f"{path} is only the base of an AOF, and lacks all writes since the last rewrite."
     return with_aof_hint(refusal("backup-incomplete", message), path.parent)
@@ -100,16 +105,17 @@ def aof_base_refusal(path: Path, head: bytes) -> Problem | None:
 def aof_warnings(path: Path, head: bytes) -> Iterator[Problem]:
     """Yield a warning if an AOF may have later writes than an RDB file."""
     field = _SAVED_AT.search(head)
+    # If the header has no time, any AOF counts as newer.
     saved_at = int.from_bytes(field[1], "little") if field else 0
     if _is_aof_base(path, head) and not aof_name(path.parent):
         message = f"{path} is the base of an AOF, so it lacks any writes since the last rewrite."
         yield warning("aof-is-newer", message, hint="if you have the AOF's directory, name it as the source")
     if path.name != "dump.rdb":
         return
-    files_by_aof = {_DEFAULT_AOF_DIRECTORY: f"{_DEFAULT_AOF_DIRECTORY}/*", _DEFAULT_AOF: _DEFAULT_AOF}
-    for name, pattern in files_by_aof.items():
-        written = _last_write(path.parent, pattern)
-        if written is not None and int(written) > saved_at:  # the header has only whole seconds
+    pattern_by_aof = {_DEFAULT_AOF_DIRECTORY: f"{_DEFAULT_AOF_DIRECTORY}/*", _DEFAULT_AOF: _DEFAULT_AOF}
+    for name, pattern in pattern_by_aof.items():
+        written_at = _last_write(path.parent, pattern)
+        if written_at is not None and int(written_at) > saved_at:  # the header has only whole seconds
             message = f"the AOF next to {path} may have later writes."
             yield with_aof_hint(warning("aof-is-newer", message), path.parent / name)
 
@@ -131,11 +137,11 @@ def with_aof_hint(problem: Problem, aof: Path, *, gzipped: bool = False) -> Prob
     # The server gets a copy, because it may truncate or rewrite an AOF.
     name = aof_name(aof)
     if name:
-        files = quote(str(aof / name))
+        path_prefix = quote(str(aof / name))
         # Without its manifest, a server would ignore the other files and start empty.
         if not (aof / f"{name}.manifest").exists():
             return problem.with_hint(f"copy the whole AOF here, including {name}.manifest")
-        copy = f"mkdir aof/{_DEFAULT_AOF_DIRECTORY} && cp {files}.* aof/{_DEFAULT_AOF_DIRECTORY}"
+        copy = f"mkdir aof/{_DEFAULT_AOF_DIRECTORY} && cp {path_prefix}.* aof/{_DEFAULT_AOF_DIRECTORY}"
     elif aof.is_dir():
         return problem.with_hint("unpack all files of the AOF, and name their directory as the source")
     else:

@@ -71,7 +71,7 @@ class LiveSession(Session):
         # What each server had at first: its keys, its number of flushes, and how many keys match.
         self._first_views: dict[str, View] = {}
         self._flushes: dict[str, int] = {}
-        self._matches: dict[str, int] = {}
+        self._match_counts: dict[str, int] = {}
 
     def reword(self, problem: Problem) -> Problem:
         """Return the problem, reworded to name the source and with advice that applies to it."""
@@ -112,7 +112,8 @@ class LiveSession(Session):
                 f"check '{self._login.strip()}'; a source without a password needs no login"
             )
         # If the very first connection is closed or gets an invalid reply, the port may require TLS.
-        is_new_address = not self._has_file and not self._first_views
+        has_answered = bool(self._first_views)
+        is_new_address = not self._has_file and not has_answered
         if is_new_address and problem.cause in (Cause.NOT_REDIS | Cause.HUNG_UP):
             tls = "tls: {ca: ca.pem}  # add 'cert' and 'key' if it requires a client certificate"
             hint = "check the port; if it uses TLS, put these lines in old.yaml, "
@@ -162,7 +163,9 @@ class LiveSession(Session):
     def origin(self, view: View, slots: Slots) -> Origin:
         """Return the Origin for the source server that holds these slots. Its INFO must be fresh."""
         microseconds = to_int(view.info.get("server_time_usec", ""))
-        clock_offset = microseconds / 1e6 - time.time() if microseconds else 0.0
+        clock_offset = 0.0  # if the server does not report its time
+        if microseconds:
+            clock_offset = microseconds / 1e6 - time.time()
         return Origin(
             source=self.name,
             fleet=self.fleet,
@@ -202,7 +205,7 @@ class LiveSession(Session):
             if flushed:
                 listed = sum(self.selection.databases(after).values())
             else:  # only the first scan says how many keys match
-                had = self._matches.setdefault(name, listed)
+                had = self._match_counts.setdefault(name, listed)
         explained = increase(before, after, *EXPIRY_COUNTERS, "evicted_keys")
         # A replica counts no expired keys, because its primary deletes them.
         if before.info.get("role") == "slave" and not flushed:
@@ -222,9 +225,9 @@ class LiveSession(Session):
         for origin in origins:
             name = origin.view.name
             needed += [(name, (command,)) for command in ("SCAN", "DUMP", origin.expiry_command)]
-            others = [database for database in self.selection.databases(origin.view) if database != 0]
-            if others:
-                selects += [(name, ("SELECT", str(database))) for database in others]
+            extra_databases = [number for number in self.selection.databases(origin.view) if number != 0]
+            if extra_databases:
+                selects += [(name, ("SELECT", str(number))) for number in extra_databases]
                 selects.append((name, ("SELECT", "0")))  # these really run, so go back afterward
         raise_problems(await missing_permissions(self.fleet, needed, extra_probes=selects))
 
@@ -240,8 +243,10 @@ class WatchedSession(LiveSession):
             return problem.with_hint(
                 "the login applies to both addresses; if theirs differ, name a topology file for one"
             )
-        is_usual = self.side == "target" and self._has_file  # a cluster that clusterboot manages
-        return problem if is_usual else super()._with_source_hint(problem)
+        is_managed_target = self.side == "target" and self._has_file
+        if is_managed_target:  # the usual hints apply to a cluster that clusterboot manages
+            return problem
+        return super()._with_source_hint(problem)
 
     async def read(self, scan: Scan, handle: BatchHandler, max_keys: int) -> None:
         """Run a scan."""

@@ -19,8 +19,8 @@ from clusterboot.topology import Node
 from clusterboot.wire.ask import ask_or_raise
 from clusterboot.wire.replies import unreached_member_problem
 
-_NONZERO_PORT = r"[1-9]\d{0,4}"
-_REPLICA_ADDRESS = rf"ip=([^,]+),port=({_NONZERO_PORT}),"  # as in "ip=10.0.0.2,port=6379,state=online"
+# An IP address and a port other than 0, as in "ip=10.0.0.2,port=6379,state=online".
+_REPLICA_ADDRESS = r"ip=([^,]+),port=([1-9]\d{0,4}),"
 
 
 async def live_source(session: LiveSession) -> ServerSource | ClusterSource:
@@ -82,7 +82,8 @@ class ServerSource:
                 problems += failed.problems
                 continue
             info, databases = parse_info(reply)
-            view = as_cluster_node(View(name=name, ip="", peers=(), info=info, databases=databases))
+            standalone = View(name=name, ip="", peers=(), info=info, databases=databases)
+            view = as_cluster_node(standalone)
             # Behind NAT, a replica's address may lead to an unrelated server, or back to the primary.
             if name != server and not _replicates(view, views[server]):
                 problems.append(node_problem("replica-behind", f"{name} is not in sync with {server}.", name))
@@ -91,7 +92,7 @@ class ServerSource:
             host = session.topology.nodes[0].host
             for address in _replica_addresses(parse_fields(reply), host):
                 replica = str(address)
-                session.fleet.add(Node(replica, *address))
+                session.fleet.add(Node(name=replica, host=address.host, port=address.port))
                 if replica in names:  # two nodes have the same address, so one cannot be reached
                     problems.append(unreached_member_problem(replica))
                 else:
@@ -103,13 +104,13 @@ class ServerSource:
         [origin] = await self.origins()
         scan = Scan(origin)
         await self._session.read(scan, handle, max_keys)
-        return KeyTotals(scan.keys)
+        return KeyTotals(keys=scan.keys)
 
 
 def as_cluster_node(view: View, *, as_owner: bool = False) -> View:
     """Return a standalone server's view as that of a cluster node, which owns all slots or is a replica."""
-    owns = as_owner or view.info.get("role") == "master"
-    role = "master" if owns else "slave"
+    owns_slots = as_owner or view.info.get("role") == "master"
+    role = "master" if owns_slots else "slave"
     line = Peer(
         id=view.run_id,
         ip="",
@@ -119,7 +120,7 @@ def as_cluster_node(view: View, *, as_owner: bool = False) -> View:
         primary_id=None,
         epoch=0,
         connected=True,
-        slots=ALL_SLOTS if owns else NO_SLOTS,
+        slots=ALL_SLOTS if owns_slots else NO_SLOTS,
     )
     return replace(view, peers=(line,))
 
