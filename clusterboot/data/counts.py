@@ -48,14 +48,15 @@ def increase(before: View, after: View, *counters: str) -> int:
 
 def expiring_keys(view: View) -> int:
     """Return at most how many of a server's keys have a TTL, or fields with one."""
-    lines = " ".join(view.info.get(f"db{number}", "") for number in view.databases)
-    return sum(int(count) for count in _EXPIRING.findall(lines))
+    keyspace_text = " ".join(view.info.get(f"db{number}", "") for number in view.databases)
+    return sum(int(count) for count in _EXPIRING.findall(keyspace_text))
 
 
 def is_wide_gap(missing: int, total: int) -> bool:
     """Return whether more keys are missing than ordinary writes between two counts would explain."""
-    allowance = min(100, total / 2)  # among few keys, a few writes are already more than 1%
-    return missing > max(total / 100, allowance)
+    min_allowance = min(100, total / 2)  # among few keys, a few writes are already more than 1%
+    allowance = max(total / 100, min_allowance)
+    return missing > allowance
 
 
 async def with_fresh_info(fleet: Asker, view: View, timeout: float = ANSWER_SECONDS) -> View:
@@ -95,26 +96,27 @@ async def check_replica_keys(session: Session, primary: View, replica: View) -> 
     """
     fleet = session.fleet
     with suppress(NodeFailed):
-        samples = [await with_fresh_info(fleet, primary)]
+        primary_samples = [await with_fresh_info(fleet, primary)]
         for _ in range(_MAX_COMPARISONS):
             replica = await with_fresh_info(fleet, replica)
-            samples.append(await with_fresh_info(fleet, primary))
-            counts = {}  # the primary's keys, by offset
-            for sample in samples:
+            primary_samples.append(await with_fresh_info(fleet, primary))
+            primary_keys_by_offset = {}
+            for sample in primary_samples:
                 offset = to_int(sample.info.get("master_repl_offset", ""))
-                counts[offset] = sample.key_count
+                primary_keys_by_offset[offset] = sample.key_count
             if not replica.in_sync:
                 return False
-            exact = counts.get(replica.repl_offset)
+            exact = primary_keys_by_offset.get(replica.repl_offset)
             if exact is not None:
                 if replica.key_count < exact:
                     finding = f"the replica {replica.name} has only {replica.key_count:,} of the {exact:,} "
                     finding += f"keys on {primary.name}"
                     session.warn([drift_warning(finding, replica)])
                 return replica.key_count == exact
-            in_range = min(counts.values()) <= replica.key_count <= max(counts.values())
-            evicted = to_int(replica.info.get("evicted_keys", ""))
-            if in_range and not evicted:
+            primary_counts = primary_keys_by_offset.values()
+            in_range = min(primary_counts) <= replica.key_count <= max(primary_counts)
+            evicted_keys = to_int(replica.info.get("evicted_keys", ""))
+            if in_range and not evicted_keys:
                 return True
     return False
 

@@ -101,18 +101,17 @@ class PendingSaves:
         """Save the nodes. If one is lost, wait for it, and leave the rest to the next call."""
         self.check_targets(goal.views)
         try:
-            needs_new_look = await self._save(names, goal.views)
+            any_has_files = await self._save(names, goal.views)
+            if not any_has_files:
+                return goal
         except NodeFailed as failed:
             self._retries += 1
-            lasting = [problem for problem in failed.problems if problem.lasting is Lasting.UNTIL_FIXED]
-            if lasting:
-                advised = [problem.with_remarks("then rerun the same command") for problem in lasting]
+            must_fix = [problem for problem in failed.problems if problem.lasting is Lasting.UNTIL_FIXED]
+            if must_fix:
+                advised = [problem.with_remarks("then rerun the same command") for problem in must_fix]
                 raise NodeFailed(*advised) from failed
             if self._retries > _MAX_RETRIES:
                 raise
-            needs_new_look = True
-        if not needs_new_look:
-            return goal
         return await poll_goal(self._run)
 
     async def _save(self, names: Collection[str], views: Views) -> bool:
@@ -158,10 +157,13 @@ class PendingSaves:
 
     async def warn_of_unsaved(self) -> None:
         """Warn about the targets that have not saved when the run stops early."""
-        target_views = Views(self._targets)
-        targets = self._unsaved(names=target_views.keys(), views=target_views)
+        target_names = self._targets.keys()
+        targets = self._unsaved(target_names, Views(self._targets))
         answers = await asyncio.gather(*(self._needs_warning(view) for view in targets))
-        unsaved = [view.name for view, needs_warning in zip(targets, answers, strict=True) if needs_warning]
+        unsaved = []
+        for view, needs_warning in zip(targets, answers, strict=True):
+            if needs_warning:
+                unsaved.append(view.name)
         if unsaved:
             self._run.warn([stopped_early_warning(sorted(unsaved))])
 

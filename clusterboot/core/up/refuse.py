@@ -20,12 +20,12 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
     """Raise all problems that block the plan and can be found only by querying nodes. Changes nothing."""
     views = goal.views
     steps = goal.full_plan.steps
-    lost: Mapping[str, int] = {}
-    unchecked: Iterable[Problem] = ()
+    lost: Mapping[str, int] = {}  # by primary, the number of keys that clients cannot reach
+    count_failure_warnings: Iterable[Problem] = ()
     try:
         lost = await run.rebalance.count_unserved(goal)
     except NodeFailed as error:
-        unchecked = unchecked_warnings(error)
+        count_failure_warnings = unchecked_warnings(error)
     with_keys = (view for view in views.primaries if view.key_count)
     holders = [view.name for view in with_keys if not run.rebalance.gets_slots_back(view, lost)]
     problems = await keys_elsewhere_problems(run.fleet, steps, holders, lost)
@@ -40,10 +40,11 @@ async def check_before_changes(run: Run, goal: Goal) -> None:
     else:
         problems += lacking
     raise_problems(problems)
-    run.warn(unchecked)
-    unserved = list(run.rebalance.unfixed(unserved_warnings(views, lost)))
-    await warn_of_other_run(run, unserved)
-    run.warn(unserved)
+    run.warn(count_failure_warnings)
+    lost_key_warnings = unserved_warnings(views, lost)
+    unfixed_warnings = list(run.rebalance.unfixed(lost_key_warnings))
+    await warn_of_other_run(run, unfixed_warnings)
+    run.warn(unfixed_warnings)
 
 
 def _one_warning_per_user(lacking: Iterable[Problem]) -> list[Problem]:
@@ -57,6 +58,7 @@ def _one_warning_per_user(lacking: Iterable[Problem]) -> list[Problem]:
         first_by_advice.setdefault(problem.advice, problem)
         last_position[problem.advice] = position
     kept = sorted(first_by_advice.values(), key=lambda problem: last_position[problem.advice])
+    # A warning is a problem with `Exit.DONE`.
     return [problem._replace(exit=Exit.DONE) for problem in kept]
 
 
@@ -76,7 +78,8 @@ async def check_other_run(run: Run, goal: Goal) -> None:
 
 async def warn_of_other_run(run: Run, problems: Collection[Problem]) -> None:
     """If another active run may have caused `problems`, say so, and give no advice about its work."""
-    if run.lock is not None:
+    holds_lock = run.lock is not None
+    if holds_lock:
         return
     other_run = await other_run_warning(run.fleet, run.views, problems, until=run.deadline.end)
     if other_run:

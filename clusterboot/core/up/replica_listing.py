@@ -43,12 +43,14 @@ class ReplicaListing:
 
     def __init__(self, run: Run, goal: Goal) -> None:
         self._run = run
-        self._planned = {step.primary for step in goal.plan.steps if isinstance(step, Replicate)}
-        self._sent: set[tuple[str, bool]] = set()  # each primary, and whether it had a replica then
+        self._planned_primaries = {step.primary for step in goal.plan.steps if isinstance(step, Replicate)}
+        # The primaries that were sent WAIT before their first replica connected, and after that.
+        self._sent_without_replica: set[str] = set()
+        self._sent_with_replica: set[str] = set()
         self._done = run.mesh_only  # such a run attaches no replicas
 
     async def after_look(self, watch: Watch) -> bool:
-        """Advance the offsets that are still 0."""
+        """Advance the offsets that are still 0, and return whether any node was sent a command."""
         answering = [view for name, view in watch.views.items() if name not in watch.away]
         return await self._advance(answering)
 
@@ -58,14 +60,25 @@ class ReplicaListing:
         The first attempt puts the offset into the snapshot, but does nothing on Redis 7.0. The second one may
         reach the replica a second late, because after a sync the stream waits for an acknowledgment.
         """
-        states = {(view.name, _has_replica(view)) for view in views if _needs_offset(view)}
-        new_states = states - self._sent
-        due = sorted(name for name, has_replica in new_states if has_replica or name in self._planned)
+        with_replica = set()
+        awaiting_replica = set()
+        for view in views:
+            if not _needs_offset(view):
+                continue
+            if _has_replica(view):
+                with_replica.add(view.name)
+            elif view.name in self._planned_primaries:
+                awaiting_replica.add(view.name)
+        first_attempts = awaiting_replica - self._sent_without_replica
+        second_attempts = with_replica - self._sent_with_replica
+        due = sorted(first_attempts | second_attempts)
         if self._done or not due:
             return False
-        self._sent |= new_states
+        self._sent_without_replica |= first_attempts
+        self._sent_with_replica |= second_attempts
         # The next look reports the nodes that do not answer.
         replies, _ = await ask_all(due, lambda name: self._ask(name, _WAIT))
+        # If a node rejects WAIT, stop trying.
         self._done = any(isinstance(reply, Rejected) for reply in replies.values())
         return True
 
@@ -77,8 +90,8 @@ class ReplicaListing:
         """Wait briefly, and only once, until all nodes list all replicas. Return False if a node failed."""
         run = self._run
         views = run.views
-        owners = {view.id for view in views.primaries if view.me.slots}
-        replicas = {view.id for view in views.values() if view.me.primary_id in owners}
+        owner_ids = {view.id for view in views.primaries if view.me.slots}
+        replica_ids = {view.id for view in views.values() if view.me.primary_id in owner_ids}
         wait_seconds = self._wait_seconds(boosted=boosted)
         pings_come_soon = wait_seconds is not None
         behind = list(views)
@@ -88,7 +101,7 @@ class ReplicaListing:
             """Ask the nodes that are `behind` again. Sets `failed`, which must outlast a timeout."""
             nonlocal behind, failed
             replies, away = await ask_all(behind, lambda name: self._ask(name, _CLUSTER_SLOTS))
-            behind = [name for name, reply in replies.items() if _omits_any(reply, replicas)]
+            behind = [name for name, reply in replies.items() if _omits_any(reply, replica_ids)]
             failed = bool(away)
             return bool(behind) and not failed
 
@@ -100,11 +113,12 @@ class ReplicaListing:
             async with asyncio.timeout(limit):
                 await self._advance(views.values())
                 should_wait = pings_come_soon and not self._done
-                if replicas and should_wait:
+                if replica_ids and should_wait:
                     await poll_while(is_pending, pause=_POLL_SECONDS)
-                    sent_without_replica = {name for name, had_replica in self._sent if not had_replica}
-                    early = [views[name] for name in self._planned if name in sent_without_replica]
-                    await asyncio.gather(*(self._wait_for_stream(primary) for primary in early))
+                    advanced_early = [
+                        views[name] for name in self._planned_primaries if name in self._sent_without_replica
+                    ]
+                    await asyncio.gather(*(self._wait_for_stream(primary) for primary in advanced_early))
         self._done = True
         return not failed
 
@@ -119,12 +133,12 @@ class ReplicaListing:
         replicas = [name for name, view in views.items() if view.me.primary_id == primary.id]
         with suppress(NodeFailed):  # the cluster was Ready a moment ago
             _, info = await fleet.ask(primary.name, _WAIT, INFO_REPLICATION)
-            written = to_int(parse_fields(info).get("master_repl_offset", ""))
+            primary_offset = to_int(parse_fields(info).get("master_repl_offset", ""))
 
             async def is_behind() -> bool:
                 replies = await ask_each(fleet, replicas, INFO_REPLICATION)
                 offsets = (parse_fields(reply).get("slave_repl_offset", "") for reply in replies.values())
-                return any(to_int(offset) < written for offset in offsets)
+                return any(to_int(offset) < primary_offset for offset in offsets)
 
             await poll_while(is_behind, pause=_POLL_SECONDS)
 
@@ -152,7 +166,7 @@ def _needs_offset(view: View) -> bool:
     return view.info.get("master_repl_offset") == "0"
 
 
-def _omits_any(reply: Reply, replicas: set[str]) -> bool:
+def _omits_any(reply: Reply, replica_ids: set[str]) -> bool:
     """Return whether a reply to CLUSTER SLOTS lacks any of these IDs; False for an error reply."""
     if not isinstance(reply, list):
         return False
@@ -164,4 +178,4 @@ def _omits_any(reply: Reply, replicas: set[str]) -> bool:
         for replica in entry[3:]:
             if isinstance(replica, list) and len(replica) > 2:
                 listed.add(str(replica[2]))
-    return not replicas.issubset(listed)
+    return not replica_ids.issubset(listed)

@@ -186,9 +186,10 @@ class Run:
                 self.deadline.note_progress(event.slots, event.keys, key="moves")
             case events.Looked():
                 for view in self.views.values():
-                    synced = to_int(view.info.get("master_sync_read_bytes", ""))
-                    if synced:
-                        self.deadline.note_progress(synced, key=(view.id, view.me.primary_id))
+                    synced_bytes = to_int(view.info.get("master_sync_read_bytes", ""))
+                    if synced_bytes:
+                        replica_and_primary = (view.id, view.me.primary_id)
+                        self.deadline.note_progress(synced_bytes, key=replica_and_primary)
         self.request.report(event)
 
     async def acquire_lock(self, views: Views) -> bool:
@@ -208,7 +209,8 @@ class Run:
 
     def set_goal(self, goal: Goal | None) -> None:
         """Make `goal` the current goal."""
-        if self.goal is None and goal is not None:
+        is_first = self.goal is None
+        if is_first and goal is not None:
             self.initial_plan = goal.full_plan
             counts = {name: view.info.get("sync_full", "") for name, view in goal.views.items()}
             self.first_syncs = {name: to_int(count) for name, count in counts.items()}
@@ -222,11 +224,11 @@ async def look_again(run: Run) -> Views:
         listed = run.members.listed
         look = await look_at(run.fleet, listed.names)
         if not look.away:
-            away = run.members.away
+            already_away = run.members.away
             gone = run.rebalance.gone
-            members, views = await find_members(run.fleet, listed, look.views, away=away, gone=gone)
+            members, views = await find_members(run.fleet, listed, look.views, away=already_away, gone=gone)
             # Wait for a retiring member that has just stopped answering, as for any other node.
-            newly_away = members.away - away
+            newly_away = members.away - already_away
             if not newly_away:
                 run.members = members
                 return views
@@ -270,8 +272,10 @@ def accept_goal(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
         # Warn only once, because memory use fluctuates.
         run.rebalance.suggest(uneven_memory_warnings(run.topology, views))
     earlier_ids = run.goal.judge.ids if run.goal is not None else {}
-    ids = {name: node_id for name, node_id in earlier_ids.items() if name not in run.rebalance.new_ids}
-    raise_problems(mid_run_problems(ids, views, goal.refusals, acted=bool(run.actor.done)))
+    expected_ids = {
+        name: node_id for name, node_id in earlier_ids.items() if name not in run.rebalance.new_ids
+    }
+    raise_problems(mid_run_problems(expected_ids, views, goal.refusals, acted=bool(run.actor.done)))
     if is_first and run.rebalance.has_work(goal):
         warn_about_redundancy(run, run.topology, forecast_for(run, goal))
     warnings = run.rebalance.unfixed(goal.warnings)
@@ -281,7 +285,8 @@ def accept_goal(run: Run, goal: Goal, *, stuck: bool = False) -> Goal:
     run.warn(warnings)
     if leaving.leavers:
         run.rebalance.suggest(leaving.pending_warnings())
-    if stuck and goal.plan.groups == 1:
+    all_connected = goal.plan.groups == 1
+    if stuck and all_connected:
         goal = _with_one_sided_meets(run, goal)
     if is_first:
         run.report(events.Planned(target=goal.target, plan=goal.full_plan))
@@ -300,8 +305,8 @@ def _with_one_sided_meets(run: Run, goal: Goal) -> Goal:
     """
     from clusterboot.core.diagnosis.bus import BusView
 
-    unlisted = BusView(run.topology, goal.views).one_sided_pairs()
-    meets = one_sided_meets(run.topology, goal.views, unlisted)
+    one_sided_pairs = BusView(run.topology, goal.views).one_sided_pairs()
+    meets = one_sided_meets(run.topology, goal.views, one_sided_pairs)
     raise_problems(preflight.loopback_refusals(run.topology, meets, goal.views))
     plan = Plan(steps=(*goal.plan.steps, *meets), groups=1)
     return goal._replace(plan=plan)
@@ -329,7 +334,7 @@ async def adopt_lowered(run: Run, seconds: float | None = _OTHER_RUNS_SECONDS) -
     """Record the nodes that a killed run left lowered, so that this run reverts them.
 
     If another run is active, the lowered settings are in use and must not be reverted. If the check for
-    active runs takes longer than `seconds`, reverting is left to the next run.
+    active runs takes longer than `seconds`, reverting is left to the next run. None sets no limit.
     """
     if lowered_nodes(run.views) and not run.dry_run:
         with suppress(NodeFailed, TimeoutError):
@@ -342,7 +347,8 @@ async def adopt_lowered(run: Run, seconds: float | None = _OTHER_RUNS_SECONDS) -
 def result_so_far(run: Run, plan: Plan | None = None) -> UpResult:
     """Return what the run did and the state of the cluster, whether or not the goal was reached.
 
-    `plan` has the steps that were missing at the start. Call this only after `accept_goal` has set a goal.
+    `plan` has the steps that were missing at the start; without it, the result has the current goal's plan.
+    Call this only after `accept_goal` has set a goal.
     """
     goal = run.goal
     boost = run.boost.report()

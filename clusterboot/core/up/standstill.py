@@ -18,7 +18,7 @@ from clusterboot.core.up.run import Run
 from clusterboot.errors import Exit, OutOfTime, Problem, not_ready
 from clusterboot.wire.ask import now
 
-_MAX_REFUSALS_SHOWN = 5
+_MAX_REJECTIONS_SHOWN = 5
 # Investigate the reasons after this many seconds without any change.
 _IDLE_SECONDS = 2.0
 # Each later wait is this many times as long, because an investigation takes a second, during which the run
@@ -37,12 +37,12 @@ async def not_ready_reasons(run: Run, seconds: float = INVESTIGATION_SECONDS) ->
     findings = Findings(
         verdict=run.verdict, judge=run.goal.judge, views=run.views, causes=tuple(run.away.values())
     )
-    met = [(done.step.node, done.step.peer) for done in run.actor.done if isinstance(done.step, Meet)]
+    sent_meets = [(done.step.node, done.step.peer) for done in run.actor.done if isinstance(done.step, Meet)]
     return await find_reasons(
         run.fleet,
         run.topology,
         findings,
-        met,
+        sent_meets,
         run.dialed,
         seconds=seconds,
         in_run=True,
@@ -57,14 +57,15 @@ def out_of_time_error(run: Run, problems: Sequence[Problem]) -> OutOfTime:
     away = [problem for problem in problems if problem.exit is Exit.NODE and problem.node in ids]
     away_names = {problem.node for problem in away}
     answering = run.views.only(run.views.keys() - away_names)
-    is_unresponsive = {}  # by node ID
+    unresponsive_by_id = {}
     for problem in away:
         if problem.node:
-            is_unresponsive[ids[problem.node]] = problem.cause in UNRESPONSIVE
-    served = served_slots(answering, run.verdict.nodes, away=is_unresponsive)
+            unresponsive_by_id[ids[problem.node]] = problem.cause in UNRESPONSIVE
+    served = served_slots(answering, run.verdict.nodes, away=unresponsive_by_id)
     served_text = served_suffix(served)
     all_problems = [*step_failures(run), *problems]
     reasons = list(dict.fromkeys(all_problems))  # without repeats, in order
+    # The time is infinite if any reason may still clear.
     permanent = seconds_to_confirm_all(reasons) < inf
     headline = headline_problem(run, served_text, permanent=permanent)
     return OutOfTime(headline, *reasons)
@@ -105,9 +106,9 @@ def step_failures(run: Run) -> list[Problem]:
     Nodes that are loading or down are omitted, because `investigate.find_reasons` reports them.
     """
     planned = run.goal.plan.steps if run.goal is not None else ()
-    refusals = [run.actor.rejections[step] for step in planned if step in run.actor.rejections]
-    not_loading = [problem for problem in refusals if problem.cause is not Cause.LOADING]
-    shown = [problem._replace(exit=Exit.NOT_READY) for problem in not_loading[:_MAX_REFUSALS_SHOWN]]
+    rejections = [run.actor.rejections[step] for step in planned if step in run.actor.rejections]
+    not_loading = [problem for problem in rejections if problem.cause is not Cause.LOADING]
+    shown = [problem._replace(exit=Exit.NOT_READY) for problem in not_loading[:_MAX_REJECTIONS_SHOWN]]
     unreachable = run.actor.unreachable.values()
     not_down = [problem for problem in unreachable if problem.cause is not Cause.NOT_LISTENING]
     return not_down + shown
@@ -119,8 +120,8 @@ class Standstill:
     def __init__(self, run: Run, handshake: float) -> None:
         """Start the clock. A lost MEET is resent after `handshake` seconds at the earliest."""
         self._run = run
-        self._handshake = handshake
-        self._deadline = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
+        self._min_handshake_seconds = handshake
+        self._idle_clock = Deadline(bounded=False, long_pause=LONG_PAUSE_SECONDS)
         self._min_idle = _IDLE_SECONDS
         self._pause = _IDLE_SECONDS
         self._next_check_at = 0.0
@@ -131,23 +132,25 @@ class Standstill:
         `progress` has numbers that grow as the run progresses. With --wait the run continues, because the
         user may be fixing the cause.
         """
-        self._deadline.note_progress(*progress)
-        idle = self._deadline.idle_seconds
-        if idle < _IDLE_SECONDS:
+        self._idle_clock.note_progress(*progress)
+        idle = self._idle_clock.idle_seconds
+        progressed_recently = idle < _IDLE_SECONDS
+        if progressed_recently:
             self._min_idle = _IDLE_SECONDS
         if self._run.request.wait:
             return
         if idle < self._min_idle or now() < self._next_check_at:
             return
         problems = await not_ready_reasons(self._run)
-        handshake = self._run.boost.handshake_seconds(self._handshake)
+        meet_retry = self._run.boost.handshake_seconds(self._min_handshake_seconds)
         all_problems = [*step_failures(self._run), *problems]
-        give_up_after = seconds_to_confirm_all(all_problems, handshake)
+        give_up_after = seconds_to_confirm_all(all_problems, meet_retry)
         if idle >= give_up_after:
             raise out_of_time_error(self._run, problems)
         self._min_idle = min(give_up_after, idle * _BACKOFF_FACTOR)
-        if give_up_after == inf:
-            self._deadline.note_progress()  # a problem may still clear, so the idle time starts again
+        may_still_clear = give_up_after == inf
+        if may_still_clear:
+            self._idle_clock.note_progress()  # restarts the idle time
             # Back off, so that the queries do not hold up a long sync.
             self._pause = min(self._pause * _BACKOFF_FACTOR, _MAX_PAUSE_SECONDS)
             self._next_check_at = now() + self._pause

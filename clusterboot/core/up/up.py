@@ -79,11 +79,12 @@ async def start_run(
     """
     run = Run(request, dry_run=dry_run)
     run.rebalance = stages(run)
-    reverting = revert_on_failure(
-        run.boost, explain_error=partial(final_error, run), adopt_lowered=partial(adopt_lowered, run)
-    )
+    explain_error = partial(final_error, run)
+    adopt_lowered_nodes = partial(adopt_lowered, run)
+    reverting = revert_on_failure(run.boost, explain_error=explain_error, adopt_lowered=adopt_lowered_nodes)
     with on_early_exit(partial(add_outcome, run)):
         try:
+            # These exit from right to left, so `exit_stack` releases the lock last.
             async with run.exit_stack, reverting, run.deadline.enforced():
                 yield run
         except BaseException:
@@ -113,8 +114,8 @@ async def revert_timers(run: Run, goal: Goal) -> Goal:
     If a node stalls or fails during this, the cluster may no longer be Ready, so the nodes are polled again.
     """
     run.report(Phase("restore"))
-    stable = await run.boost.revert()
+    stayed_stable = await run.boost.revert()
     run.warn(run.boost.warnings)
-    if stable:
+    if stayed_stable:
         return goal
     return await poll_goal(run)

@@ -37,15 +37,18 @@ async def backup(session: Session, directory: NewBackup) -> BackupResult:
         snapshots = []
         for number, primary in enumerate(slot_owners(views), start=1):
             file = directory.create(f"{number}.rdb")
-            snapshots.append(Snapshot(session, primary, replicas_of(primary, views), file))
+            replicas = replicas_of(primary, views)
+            snapshots.append(Snapshot(session, primary, replicas, file))
         session.begin_phase("backup", count_of(len(snapshots), "shard"), "waiting for the files")
         transfers = [snapshot.receive() for snapshot in snapshots]
         confirmation = _confirm_slots(session, snapshots, views)
-        await run_all([*transfers, confirmation, report_progress(session, snapshots)])
+        reporting = report_progress(session, snapshots)
+        await run_all([*transfers, confirmation, reporting])
     shards = tuple(snapshot.manifest_entry() for snapshot in snapshots)
     topology = describe_with_access(session.topology, views, Path.cwd())
-    text = live_cluster_yaml(topology, topology.nodes[0].address, tls=topology.tls)
+    text = live_cluster_yaml(topology, source=topology.nodes[0].address, tls=topology.tls)
     listing = manifest.dumps(created, shards)
+    # The files get their final names in this order, and the manifest must be the last.
     directory.finish({manifest.TOPOLOGY_FILE: text, manifest.MANIFEST_FILE: listing})
     return BackupResult(
         directory=str(directory.directory),
@@ -66,9 +69,9 @@ async def _confirm_slots(session: Session, snapshots: Sequence[Snapshot], before
     await refuse_moving_slots(session.fleet, after)
     # Compare by shard: a failover moves no keys, but handing all slots to another primary does.
     # A shard goes by the ID of the primary that it had before. A node that was unknown then has none.
-    shard_of = {view.id: view.me.primary_id or view.id for view in before.values()}
+    shard_by_node_id = {view.id: view.me.primary_id or view.id for view in before.values()}
     slots_before = {view.id: view.me.slots for view in slot_owners(before)}
-    slots_after = {shard_of.get(view.id): view.me.slots for view in slot_owners(after)}
+    slots_after = {shard_by_node_id.get(view.id): view.me.slots for view in slot_owners(after)}
     if slots_before != slots_after:
         hint = "rerun the same command once the move has finished"
         raise Refused.of("slots-open", "slots have moved since the backup began.", hint=hint)

@@ -66,10 +66,11 @@ class NewBackup:
     def __enter__(self) -> NewBackup:
         directory = self.directory
         with _explain_write_errors(directory):
+            with_parents = (directory, *directory.parents)
             # These are the directories that `mkdir` is about to create, the innermost first.
-            self._created = [path for path in (directory, *directory.parents) if not os.path.lexists(path)]
-            exists = not self._created
-            if exists and not directory.is_dir():
+            self._new_directories = [path for path in with_parents if not os.path.lexists(path)]
+            already_exists = not self._new_directories
+            if already_exists and not directory.is_dir():
                 raise self._exists_error("is not a directory")
             directory.mkdir(mode=0o700, parents=True, exist_ok=True)
             self._descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
@@ -110,7 +111,8 @@ class NewBackup:
     def finish(self, texts: Mapping[str, str]) -> None:
         """Add the text files in `texts`, then give all files their final names in the order of creation."""
         for name, text in texts.items():
-            self.create(name).write(text.encode())
+            text_file = self.create(name)
+            text_file.write(text.encode())
         for file in self._files:
             file.sync()
         with _explain_write_errors(self.directory):
@@ -118,7 +120,7 @@ class NewBackup:
                 file.partial_path.rename(file.path)
                 # After a power failure, the manifest must never exist without the other files.
                 _sync_directory(self.directory)
-            for path in self._created:
+            for path in self._new_directories:
                 _sync_directory(path.parent)
         self._finished = True
 
@@ -134,7 +136,7 @@ class NewBackup:
             for path in (file.path, file.partial_path):
                 with suppress(OSError):
                     path.unlink()
-        for directory in self._created:
+        for directory in self._new_directories:
             with suppress(OSError):
                 directory.rmdir()
 
@@ -143,8 +145,11 @@ def _is_partial(name: str) -> bool:
     """Return whether `name` is that of a partial file left by `backup`."""
     if not name.endswith(_PARTIAL_SUFFIX):
         return False
-    stem = name.removesuffix(_PARTIAL_SUFFIX)
-    return stem in (MANIFEST_FILE, TOPOLOGY_FILE) or stem.removesuffix(".rdb").isdigit()
+    final_name = name.removesuffix(_PARTIAL_SUFFIX)
+    if final_name in (MANIFEST_FILE, TOPOLOGY_FILE):
+        return True
+    shard_number = final_name.removesuffix(".rdb")
+    return shard_number.isdigit()
 
 
 def _sync_directory(directory: Path) -> None:

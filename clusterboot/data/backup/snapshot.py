@@ -85,7 +85,8 @@ class Snapshot:
                 await self._receive_from(replica)
                 return
             except NodeFailed as failed:
-                # The replica may have just lost its primary (NOMASTERLINK), so try the next node.
+                # The replica may have just lost its primary (NOMASTERLINK), so try the next node, unless
+                # the transfer has begun or the command is forbidden.
                 if self.forked.is_set() or failed.problems[0].cause in Cause.FORBIDDEN:
                     raise
         check_backlog(self._session, self._primary, "a backup")
@@ -109,13 +110,13 @@ class Snapshot:
     async def _count_saved_keys(self) -> None:
         """Record how many keys the sender is saving. Raises NodeFailed if it has just lost some."""
         sender = self.sender
-        forked = await with_fresh_info(self._session.fleet, sender, _FORK_SECONDS)
-        restarted = forked.run_id != sender.run_id
-        drifted = sender.me.is_replica and increase(sender, forked, *DRIFT_COUNTERS) > 0
+        after_fork = await with_fresh_info(self._session.fleet, sender, _FORK_SECONDS)
+        restarted = after_fork.run_id != sender.run_id
+        drifted = sender.me.is_replica and increase(sender, after_fork, *DRIFT_COUNTERS) > 0
         if restarted or drifted:
             raise _outdated_data_error(sender)
-        keys_in_save = to_int(forked.info.get("current_save_keys_total", ""))  # 0 if it has already ended
-        self.all_keys = keys_in_save or forked.key_count
+        keys_in_save = to_int(after_fork.info.get("current_save_keys_total", ""))  # 0 if it has already ended
+        self.all_keys = keys_in_save or after_fork.key_count
 
     async def _receive_from(self, sender: View) -> None:
         self.sender = sender
@@ -146,13 +147,13 @@ class Snapshot:
         self.forked.set()
         self._waiting_since = now()
         file = self._file
-        synced = 0
+        synced_bytes = 0
         async with aclosing(connection.rdb_file()) as chunks:
             async for chunk in chunks:
                 file.write(chunk)
                 self._session.deadline.note_progress()
-                if file.size - synced >= _FSYNC_BYTES:
-                    synced = file.size
+                if file.size - synced_bytes >= _FSYNC_BYTES:
+                    synced_bytes = file.size
                     await asyncio.to_thread(file.sync)
         await asyncio.to_thread(file.sync)
         self.keys = self.all_keys
@@ -165,16 +166,16 @@ class Snapshot:
         with suppress(NodeFailed):  # a node that stays silent makes no progress
             fields = await self._read_persistence()
             self.saving = is_saving(fields)
-            delayed = 0.0
+            delay_seconds = 0.0
             if not forked and not self.saving:
-                delayed = min(now() - since, self._allowed_delay)
-            saved = save_progress(self.sender, fields)
+                delay_seconds = min(now() - since, self._allowed_delay)
+            save_counters = save_progress(self.sender, fields)
             this_wait = (self, since)  # the counters start over with each request and each fork
-            self._session.deadline.note_progress(delayed, *saved, key=this_wait)
+            self._session.deadline.note_progress(delay_seconds, *save_counters, key=this_wait)
             if forked:
-                sent = to_int(fields.get("current_save_keys_processed", ""))
-                sent = min(sent, self.all_keys)
-                self.keys = max(self.keys, sent)
+                processed_keys = to_int(fields.get("current_save_keys_processed", ""))
+                sent_keys = min(processed_keys, self.all_keys)
+                self.keys = max(self.keys, sent_keys)
 
     @property
     def _allowed_delay(self) -> int:
@@ -221,16 +222,17 @@ async def report_progress(session: Session, snapshots: Sequence[Snapshot]) -> No
         waiting = [snapshot for snapshot in running if not snapshot.forked.is_set()]
         session.activity = _describe_activity(waiting, running)
         if not waiting:
-            session.report(Note(""))
+            session.report(Note(""))  # clears the note
         elif all(snapshot.requested for snapshot in waiting):  # before that, the senders have not been chosen
             session.report(Note(session.activity))
-        if len(waiting) == len(snapshots):
+        none_has_forked = len(waiting) == len(snapshots)
+        if none_has_forked:
             start = now()  # exclude the initial wait from the transfer rate
         await asyncio.sleep(_PROGRESS_SECONDS)
         requested = [snapshot for snapshot in running if snapshot.requested]
         await asyncio.gather(*(snapshot.check_progress() for snapshot in requested))
         size = sum(snapshot.size for snapshot in snapshots)
-        if size:
+        if size > 0:
             keys = sum(snapshot.keys for snapshot in snapshots)
             all_keys = sum(snapshot.all_keys for snapshot in snapshots)
             session.report(CopyProgress(keys=keys, total_keys=all_keys, size=size, seconds=now() - start))
@@ -276,8 +278,12 @@ async def _send_replconf(connection: RawConnection, sender: View) -> None:
     if sender.kind == "valkey":
         # Without this, Valkey 9.1 sends an older format, and disconnects if a hash field has a TTL.
         options.append(f"version {sender.version}")
-    commands = [encode_command(b"REPLCONF", *option.encode().split()) for option in options]
-    replies = await connection.ask("REPLCONF", b"".join(commands), len(commands), max_bytes=2**16)
+    commands = []
+    for option in options:
+        words = option.encode().split()
+        commands.append(encode_command(b"REPLCONF", *words))
+    request = b"".join(commands)
+    replies = await connection.ask("REPLCONF", request, len(commands), max_bytes=2**16)
     for reply in replies:
         if isinstance(reply, Rejected) and reply.denied:
             raise NodeFailed(permission_problem(sender.name, [reply]))

@@ -17,14 +17,15 @@ async def compare(session: Session, source: LiveSession, target: LiveSession) ->
         target_side = await look_at_side(target)
         source_ids = {view.run_id for view in source_side.owners}
         target_ids = {view.run_id for view in target_side.owners}
-        if source_ids & target_ids:
+        shared_ids = source_ids & target_ids
+        if shared_ids:
             message = f"{source.name} and {target.name} are the same server or cluster."
             raise Refused(refusal("named-twice", message, hint="name two different ones"))
         for side in (source_side, target_side):
             await side.keys.origins()  # only for its checks
             await side.refuse_unreadable()
         session.begin_phase("compare", f"{source.name} with {target.name}", "comparing the keys")
-        comparison = Comparison(source_side, target_side)
+        comparison = Comparison(source=source_side, target=target_side)
         await comparison.run()
     return CompareResult(
         keys=comparison.compared,

@@ -63,7 +63,7 @@ async def look_at_side(session: LiveSession) -> Side:
     """Return a server or cluster. Raises unless all its slots are served."""
     keys = await live_source(session)
     views = await keys.look()
-    return Side(session, keys, views)
+    return Side(session=session, keys=keys, views=views)
 
 
 class _Reader:
@@ -83,7 +83,11 @@ class _Reader:
             reply = MISSING if command == "PTTL" else None
             return [reply] * len(keys)
         encoded = encode_per_key([command], keys)
-        return await self._ask(command, slots_of(keys), encoded, name_of=lambda index: command)
+
+        def name_of(index: int) -> str:
+            return command
+
+        return await self._ask(command, slots_of(keys), encoded, name_of)
 
     async def run(self, keys: Sequence[bytes], commands: Sequence[Words]) -> list[Any]:
         """Return the reply to each key's command, or None if the command is empty."""
@@ -99,8 +103,8 @@ class _Reader:
             return name.decode()
 
         replies = await self._ask("read", slots, encoded, name_of)
-        unread = iter(replies)  # only the commands that were sent have one
-        return [next(unread) if words else None for words in commands]
+        remaining_replies = iter(replies)  # only the commands that were sent have one
+        return [next(remaining_replies) if words else None for words in commands]
 
     async def _ask(
         self, label: str, slots: Sequence[int], commands: Sequence[bytes], name_of: Callable[[int], str]
@@ -112,7 +116,7 @@ class _Reader:
                 return replies
             for index, reply in enumerate(replies):
                 if isinstance(reply, Rejected):
-                    error = Rejected(reply, reply.user, name_of(index))
+                    error = Rejected(reply, user=reply.user, command=name_of(index))
                     node = self._router.owners[slots[index]]
                     raise_errors(node, error, ignore=_KEY_HAS_CHANGED)
         return replies
@@ -124,7 +128,7 @@ class _Readers(NamedTuple):
 
 
 @asynccontextmanager
-async def _count_all(keys: set[bytes], differing: dict[bytes, str]) -> AsyncIterator[None]:
+async def _keep_all(keys: set[bytes], differing: dict[bytes, str]) -> AsyncIterator[None]:
     """The filter that removes nothing."""
     yield
 
@@ -132,15 +136,15 @@ async def _count_all(keys: set[bytes], differing: dict[bytes, str]) -> AsyncIter
 class Comparison:
     """Counts the source's `compared` keys, and the differences by kind. `named` has the first ones."""
 
-    def __init__(self, source: Side, target: Side, only_stable: Filter = _count_all) -> None:
+    def __init__(self, source: Side, target: Side, only_stable: Filter = _keep_all) -> None:
         """Take both sides, and a filter for the keys that are changing."""
         self._source = source
         self._target = target
         self._only_stable = only_stable
         self._max_keys = max_batch_keys(target.views)
         self.compared = 0
-        self._listed = 0
-        self._size = 0
+        self._listed_keys = 0
+        self._compared_bytes = 0
         self.counts: Counter[str] = Counter()
         self.named: list[Difference] = []
         self._stack = AsyncExitStack()
@@ -168,12 +172,12 @@ class Comparison:
     async def _compare_source_keys(self, batch: Batch) -> None:
         compared = await self._compare(batch.database, batch.keys)
         self.compared += compared
-        self._listed += len(batch.keys)
+        self._listed_keys += len(batch.keys)
         expected = sum(view.key_count for view in self._source.owners)
         progress = CopyProgress(
-            keys=self._listed,
-            total_keys=max(self._listed, expected),
-            size=self._size,
+            keys=self._listed_keys,
+            total_keys=max(self._listed_keys, expected),
+            size=self._compared_bytes,
             seconds=now() - self._start,
         )
         self._source.session.report(progress)
@@ -197,7 +201,7 @@ class Comparison:
         else:
             source = _Reader(self._source, database, self._stack)
             target = _Reader(self._target, database, self._stack)
-            readers = _Readers(source, target)
+            readers = _Readers(source=source, target=target)
         yield readers
         idle.append(readers)
 
@@ -205,18 +209,19 @@ class Comparison:
         """Record the differences, and return how many of the keys were stable enough to compare."""
         stable = set(keys)
         differing: dict[bytes, str] = {}
+        # The filter may remove keys from `stable` and `differing` in place.
         async with self._only_stable(stable, differing), self._readers(database) as readers:
             stable_at_start = list(stable)
             replies = await readers.source.per_key("MEMORY USAGE", stable_at_start)
-            sizes = [size or 0 for size in replies]
-            self._size += sum(sizes)
+            sizes = [size or 0 for size in replies]  # a key that is gone has no size
+            self._compared_bytes += sum(sizes)
             for part in _parts(stable_at_start, sizes):
                 differing |= await _find_differences(readers, part)
         self.counts.update(differing.values())
         for key, kind in differing.items():
             if len(self.named) >= _MAX_NAMED:
                 break
-            self.named.append(Difference(key, database, kind))
+            self.named.append(Difference(key=key, database=database, kind=kind))
         return len(stable)
 
 
@@ -241,17 +246,18 @@ async def _find_differences(readers: _Readers, sizes: dict[bytes, int]) -> dict[
     keys = list(sizes)
     start = now()
     source_ttls, target_ttls = await asyncio.gather(*(reader.per_key("PTTL", keys) for reader in readers))
-    tolerance = _TOLERANCE_MS + int(1000 * (now() - start))
+    elapsed_ms = int(1000 * (now() - start))
+    tolerance = _TOLERANCE_MS + elapsed_ms
     field_ttls = (readers.source.has_field_ttls, readers.target.has_field_ttls)
     differing = {}
     small = []
     unsettled = {}  # for each key, whether its fields may have TTLs in the source, and in the target
-    for key, source, target in zip(keys, source_ttls, target_ttls, strict=True):
-        difference = ""
-        if source != target:
-            difference = differences.ttl_difference(source, target, tolerance)
-        if MISSING in (source, target):
-            holder = readers.target if source == MISSING else readers.source
+    for key, source_ttl, target_ttl in zip(keys, source_ttls, target_ttls, strict=True):
+        difference = differences.NO_DIFFERENCE
+        if source_ttl != target_ttl:
+            difference = differences.ttl_difference(source_ttl, target_ttl, tolerance)
+        if MISSING in (source_ttl, target_ttl):
+            holder = readers.target if source_ttl == MISSING else readers.source
             if difference and holder.has_field_ttls:  # it may be a hash whose fields have all expired
                 unsettled[key] = field_ttls
                 continue
@@ -262,9 +268,9 @@ async def _find_differences(readers: _Readers, sizes: dict[bytes, int]) -> dict[
         if difference:
             differing[key] = difference
     source_dumps, target_dumps = await asyncio.gather(*(reader.per_key("DUMP", small) for reader in readers))
-    for key, source, target in zip(small, source_dumps, target_dumps, strict=True):
-        if not differences.same_dump(source, target):
-            unsettled[key] = (_has_field_ttls(source), _has_field_ttls(target))
+    for key, source_dump, target_dump in zip(small, source_dumps, target_dumps, strict=True):
+        if not differences.same_dump(source_dump, target_dump):
+            unsettled[key] = (_has_field_ttls(source_dump), _has_field_ttls(target_dump))
     checks = {}
     for key, field_ttls_of_key in unsettled.items():
         facts = Key(name=key, size=sizes[key], tolerance=tolerance, field_ttls=field_ttls_of_key)
@@ -276,7 +282,8 @@ async def _find_differences(readers: _Readers, sizes: dict[bytes, int]) -> dict[
 def _has_field_ttls(dump: bytes | None) -> bool:
     if not dump:
         return False
-    return dump[0] in differences.FIELD_TTL_TYPES
+    value_type = dump[0]
+    return value_type in differences.FIELD_TTL_TYPES
 
 
 async def _run_checks(readers: _Readers, checks: dict[bytes, Check]) -> dict[bytes, str]:
@@ -294,13 +301,14 @@ async def _run_checks(readers: _Readers, checks: dict[bytes, Check]) -> dict[byt
             readers.source.run(keys, source_commands), readers.target.run(keys, target_commands)
         )
         commands = {}
-        for key, source, target in zip(keys, source_replies, target_replies, strict=True):
-            if isinstance(source, Rejected) or isinstance(target, Rejected):
+        for key, source_reply, target_reply in zip(keys, source_replies, target_replies, strict=True):
+            if isinstance(source_reply, Rejected) or isinstance(target_reply, Rejected):
                 differing[key] = differences.VALUE_DIFFERS
                 continue
             try:
-                commands[key] = checks[key].send((source, target))
+                commands[key] = checks[key].send((source_reply, target_reply))
             except StopIteration as done:
-                if done.value:
-                    differing[key] = done.value
+                difference = done.value
+                if difference:
+                    differing[key] = difference
     return differing

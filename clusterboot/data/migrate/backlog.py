@@ -86,25 +86,27 @@ class Backlog:
         if positions is None or name in writes.HARMLESS:
             self._add_keyless(name, words)
             return
+        # Only writes to database 0 can be followed.
         if self._database:
             raise Obstacle(name, self._database)
         self.writes += 1
         keys = words[positions.keys]
-        named = keys
-        if len(keys) != 1 or positions.movable:
+        named_keys = keys
+        has_one_fixed_key = len(keys) == 1 and not positions.movable
+        if not has_one_fixed_key:
             keys = writes.changed_keys(name, words, positions)
-            named = writes.named_keys(name, words, positions)
-            self._count_cross_slot(name.decode(), named)
+            named_keys = writes.named_keys(name, words, positions)
+            self._count_cross_slot(name.decode(), named_keys)
         if self._transaction is not None:
-            self._transaction.append((name, named))
-        size = end - start
+            self._transaction.append((name, named_keys))
+        command_size = end - start
         for key in keys:
-            size_per_key = size // len(keys)
+            size_per_key = command_size // len(keys)
             if size_per_key >= BIG_KEY_BYTES:  # so big a command makes its keys big
                 self._sizes.setdefault(key, size_per_key)
             if key in self._sizes or key in self.replayed:
                 plain_name, plain_words = writes.plain_form(name, words, key)
-                self._add_big(key, plain_name, plain_words, end)
+                self._add_big(key, plain_name, plain_words, offset=end)
             else:
                 self.changed.add(key)
 
@@ -123,14 +125,15 @@ class Backlog:
     def _end_transaction(self) -> None:
         commands = self._transaction or []
         self._transaction = None
-        if len(commands) < 2:
+        has_several_writes = len(commands) >= 2
+        if not has_several_writes:
             return
-        named: list[bytes] = []
+        named_keys: list[bytes] = []
         for name, keys in commands:
             # Keys that expire during one command are deleted in a transaction too.
             if name not in (b"DEL", b"UNLINK"):
-                named += keys
-        self._count_cross_slot("MULTI or a script", named)
+                named_keys += keys
+        self._count_cross_slot("MULTI or a script", named_keys)
 
     def _count_cross_slot(self, label: str, keys: Iterable[bytes]) -> None:
         slots = {slot_of_bytes(key) for key in keys}
@@ -144,7 +147,7 @@ class Backlog:
         if name in writes.LIST_MOVES:
             self._add_move(key, words, offset)
         elif name in writes.LENGTH_COMMANDS:
-            self._replay(words, key, length=writes.LENGTH_COMMANDS[name])
+            self._replay(words, key, length_command=writes.LENGTH_COMMANDS[name])
         elif name in writes.TTL_CHANGES:
             if key not in self.replayed:  # a replayed key gets its TTL at the cutover
                 self._propose(key)
@@ -155,33 +158,37 @@ class Backlog:
         """Add what LMOVE does to one of its lists. It is called for the source list first."""
         source = words[1]
         target = words[2]
-        together = slot_of_bytes(source) == slot_of_bytes(target)
+        same_slot = slot_of_bytes(source) == slot_of_bytes(target)
         # A list needs this command only if it is replayed, and was copied before the command.
-        source_needs_it = source in self.replayed and self.replayed[source] < offset
-        target_needs_it = target in self.replayed and self.replayed[target] < offset
-        if together and source_needs_it and target_needs_it:
+        source_needs_move = source in self.replayed and self.replayed[source] < offset
+        target_needs_move = target in self.replayed and self.replayed[target] < offset
+        if same_slot and source_needs_move and target_needs_move:
             if self._replays:
                 _, last_words = self._replays[-1]
                 if last_words is words:  # the call for the source list has added it
                     return
-            self._replay(words, source, target, length=b"LLEN")
+            self._replay(words, source, target, length_command=b"LLEN")
         elif key == source and source != target:
-            self._replay(writes.pop_of(words), key, length=b"LLEN")
-        elif together:  # only the source list knows the element, so both have to be replayed
-            linked = self._linked.get(source, {source}) | self._linked.get(target, {target})
+            self._replay(writes.pop_of(words), key, length_command=b"LLEN")
+        elif same_slot:  # only the source list knows the element, so both have to be replayed
+            source_group = self._linked.get(source, {source})
+            target_group = self._linked.get(target, {target})
+            linked = source_group | target_group
             for member in linked:
                 self._linked[member] = linked
             self._propose(key)
         else:
             self.copy_again([key])
 
-    def _replay(self, words: Words, *keys: bytes, length: bytes) -> None:
-        if keys[0] in self.replayed:
+    def _replay(self, words: Words, *keys: bytes, length_command: bytes) -> None:
+        """Queue a command for replay. If its first key is not replayed yet, propose that key instead."""
+        first_key = keys[0]
+        if first_key in self.replayed:
             self._replays.append((keys, words))
             for key in keys:
-                self.lengths[key] = length
+                self.lengths[key] = length_command
         else:
-            self._propose(keys[0])
+            self._propose(first_key)
 
     def _propose(self, key: bytes) -> None:
         """Have a key copied once more, and replayed from then on if there is room."""
@@ -234,7 +241,8 @@ class Backlog:
         changed = self.changed
         self.changed = set()
         for key in self._copy_seconds.keys() & changed:
-            if len(self._copy_seconds[key]) >= _MAX_COPIES:
+            copy_count = len(self._copy_seconds[key])
+            if copy_count >= _MAX_COPIES:
                 changed.remove(key)
                 if key in self._rewritten or key not in self.waiting:  # only a rewrite restarts the wait
                     self.waiting[key] = now
@@ -249,7 +257,7 @@ class Backlog:
         self._replays = []
         self._rewritten = set()
         batches = list(self._batches(changed))
-        return Work(replays, batches, groups)
+        return Work(replays=replays, batches=batches, groups=groups)
 
     def _take_groups(self, changed: set[bytes]) -> list[list[bytes]]:
         """Return the keys to replay from now on, and remove them from `changed`."""
@@ -277,13 +285,13 @@ class Backlog:
         for start in range(0, len(small), _BATCH_KEYS):
             yield small[start : start + _BATCH_KEYS]
         batch: list[bytes] = []
-        total = 0
+        batch_bytes = 0
         for key in sorted(big, key=self._sizes.__getitem__):  # the smallest first
-            if batch and total + self._sizes[key] > _HUGE_KEY_BYTES:
+            if batch and batch_bytes + self._sizes[key] > _HUGE_KEY_BYTES:
                 yield batch
                 batch = []
-                total = 0
+                batch_bytes = 0
             batch.append(key)
-            total += self._sizes[key]
+            batch_bytes += self._sizes[key]
         if batch:
             yield batch

@@ -56,14 +56,15 @@ class Cutover:
         # A promoted replica is no longer listed by its primary, so members are only ever added.
         self._sources = source.views
         self._targets = target.views
-        self._flushes: dict[str, int] = {}
+        self._flushes_at_start: dict[str, int] = {}
 
     async def check_source(self, *, attached: bool) -> list[refusals.SourceNode]:
         """Return the source's nodes. Raises if they cannot be followed or fenced."""
         session = self._source.session
         views = await with_fence_settings(session, self._sources)
         self._sources = views
-        if fenced := [name for name, view in views.items() if is_fenced(view)]:
+        fenced = [name for name, view in views.items() if is_fenced(view)]
+        if fenced:
             raise_problems([fenced_problem(fenced)])
         nodes = await read_source_nodes(session, views, self._commands)
         raise_problems(refusals.source_refusals(nodes, attached=attached))
@@ -81,7 +82,7 @@ class Cutover:
 
     async def begin(self) -> None:
         """Record what the target has been through before the first write."""
-        self._flushes = await count_flushes(self._session.fleet, self._target.owners)
+        self._flushes_at_start = await count_flushes(self._session.fleet, self._target.owners)
 
     async def watch(self) -> None:
         """Raise as soon as a primary on either side changes, instead of hours later. Never returns."""
@@ -100,15 +101,19 @@ class Cutover:
         return problems
 
     def _changes(self, side: Side, views: Views) -> Iterator[Problem]:
-        yield from refusals.role_changes(side.views, views, is_source=side is self._source)
+        is_source = side is self._source
+        yield from refusals.role_changes(side.views, views, is_source=is_source)
         known = views.only(side.views)  # a member that has joined since has nothing to compare with
         for view in slot_owners(known):
-            if side is self._source:
-                used = [number for number, keys in view.databases.items() if keys]
-                if problem := refusals.database_refusal(view.name, used):
+            if is_source:
+                used_databases = [number for number, key_count in view.databases.items() if key_count]
+                if problem := refusals.database_refusal(view.name, used_databases):
                     yield problem
-            elif evicted := increase(side.views[view.name], view, "evicted_keys"):
-                yield full_problem(view.name, evicted)
+            else:
+                at_start = side.views[view.name]
+                evicted_keys = increase(at_start, view, "evicted_keys")
+                if evicted_keys:
+                    yield full_problem(view.name, evicted_keys)
 
     def _refuse_changes(self, sources: Views, targets: Views) -> None:
         problems = list(self._changes(self._source, sources))
@@ -127,7 +132,8 @@ class Cutover:
     async def check_members(self) -> None:
         """Raise unless all members of both sides answer, and the target is in sync and accepts writes."""
 
-        async def unreached() -> list[Problem]:
+        async def refresh_members() -> list[Problem]:
+            """Update the views of both sides, and return a problem for each member that is away."""
             sources, source_away = await self._source.keys.members()
             targets, target_away = await self._target.keys.members()
             self._sources = self._sources.with_views(sources)
@@ -135,11 +141,11 @@ class Cutover:
             self._refuse_changes(sources, targets)
             problems = [refusals.unreached_problem(problem, is_source=True) for problem in source_away]
             problems += [refusals.unreached_problem(problem, is_source=False) for problem in target_away]
-            note = f"waiting for {problems[0].node}" if problems else ""
+            note = f"waiting for {problems[0].node}" if problems else ""  # "" clears the note
             self._session.report(Note(note))
             return problems
 
-        still_unreached = await poll_while(unreached, _MEMBER_SECONDS, pause=_WATCH_SECONDS)
+        still_unreached = await poll_while(refresh_members, _MEMBER_SECONDS, pause=_WATCH_SECONDS)
         raise_problems(still_unreached)
         await self._read_all()
         raise_problems(unwritable_problems(self._targets))
@@ -153,13 +159,13 @@ class Cutover:
         views = self._targets
         behind = []
 
-        async def wait(owner: View, replica: View) -> None:
+        async def record_if_behind(owner: View, replica: View) -> None:
             caught_up = await catches_up_within(self._session.fleet, owner, replica, seconds)
             if not caught_up:
                 behind.append(replica.name)
 
         pairs = [(owner, replica) for owner in slot_owners(views) for replica in replicas_of(owner, views)]
-        await run_all(wait(owner, replica) for owner, replica in pairs)
+        await run_all(record_if_behind(owner, replica) for owner, replica in pairs)
         if behind:
             message = (
                 f"a failover in the target would lose keys, because {join_few(behind)} did not catch up."
@@ -172,25 +178,28 @@ class Cutover:
 
         On any failure, the source serves as before, unless the `Fence` still has nodes.
         """
-        seconds = 0.0  # how long the last pause took
+        last_pause_seconds = 0.0
         slow_keys: dict[bytes, float] = {}
         for attempt in range(_MAX_PAUSES):
             async with following.in_background():
-                await asyncio.sleep(_SECONDS_BETWEEN_PAUSES if attempt > 0 else 0)
+                delay = _SECONDS_BETWEEN_PAUSES if attempt > 0 else 0
+                await asyncio.sleep(delay)
                 await self.check_members()
             await following.catch_up(max_pause)
             start = now()
             try:
                 with self._source.session.rewording_errors():
-                    await pause_writes(self._source.session.fleet, self._owners, max_pause)
+                    await pause_writes(self._source.session.fleet, self._source_owner_names, max_pause)
                 await following.collect()
                 # A huge key may have changed just before the pause.
                 slow_keys = following.slow_keys()
-                if sum(slow_keys.values()) <= ROUND_SHARE * max_pause:
+                slow_keys_seconds = sum(slow_keys.values())
+                round_limit = ROUND_SHARE * max_pause
+                if slow_keys_seconds <= round_limit:
                     await following.apply(paused=True)
                     paused_for = now() - start
-                    two_rounds = 2 * ROUND_SHARE * max_pause
-                    if paused_for <= two_rounds:  # half of the pause is left
+                    two_rounds_limit = 2 * ROUND_SHARE * max_pause
+                    if paused_for <= two_rounds_limit:  # half of the pause is left
                         await self._fence_and_finish(following, max_pause + _FENCED_SECONDS)
                         return now() - start
             except BaseException:
@@ -198,17 +207,17 @@ class Cutover:
                 giving_back = asyncio.ensure_future(self._give_back())
                 await finish_tasks([giving_back], _LIFT_SECONDS)
                 raise
-            seconds = now() - start
+            last_pause_seconds = now() - start
             await self.resume_writes()
-        raise OutOfTime(slow_round_problem(seconds, slow_keys, max_pause))
+        raise OutOfTime(slow_round_problem(last_pause_seconds, slow_keys, max_pause))
 
     @property
-    def _owners(self) -> list[str]:
+    def _source_owner_names(self) -> list[str]:
         return [view.name for view in self._source.owners]
 
     async def resume_writes(self) -> None:
         """End the pause, if it has not run out."""
-        await resume_writes(self._source.session.fleet, self._owners)
+        await resume_writes(self._source.session.fleet, self._source_owner_names)
 
     async def _give_back(self) -> None:
         # Lift first, or the paused writes would fail.
@@ -220,18 +229,18 @@ class Cutover:
             async with asyncio.timeout(seconds):
                 with self._source.session.rewording_errors():
                     await self._fence.put_up(self._sources)
-                owners = self._sources.only(self._owners)
-                fenced = await read_roles(self._source.session, owners)
+                owners = self._sources.only(self._source_owner_names)
+                owners_at_fence = await read_roles(self._source.session, owners)
                 await following.collect()
                 await following.apply(paused=True)
                 await run_all(follower.finish() for follower in following.followers)
-                await self._prove(fenced)
+                await self._prove(owners_at_fence)
         except TimeoutError:
             message = f"the cutover was not finished within {duration(seconds)}."
             hint = "check that all nodes on both sides answer"
             raise OutOfTime(not_ready("out-of-time", message, hint=hint)) from None
 
-    async def _prove(self, fenced: Views) -> None:
+    async def _prove(self, owners_at_fence: Views) -> None:
         """Raise unless the target has all writes, on its replicas too, and the source takes no more."""
         await self._read_all()
         for view in self._sources.values():
@@ -240,13 +249,14 @@ class Cutover:
                 message = f"in the source, {view.name} lost its fence during the migration."
                 raise NodeFailed(node_problem("source-changed", message, view.name))
         flushes = await count_flushes(self._session.fleet, self._target.owners)
-        if flushed := [name for name, count in flushes.items() if count > self._flushes[name]]:
+        flushed = [name for name, count in flushes.items() if count > self._flushes_at_start[name]]
+        if flushed:
             raise NodeFailed(refusals.differing_problem(f"in the target, {flushed[0]} was flushed."))
         problem = refusals.count_problem(
-            source_before=slot_owners(fenced),
+            source_before=slot_owners(owners_at_fence),
             source_after=slot_owners(self._sources),
             target=slot_owners(self._targets),
             unserved=self._source.keys.skipped + self._target.keys.skipped,
         )
-        raise_problems([problem])
+        raise_problems([problem])  # does nothing if `problem` is None
         await self._wait_for_replicas(_FENCED_SECONDS / 2)

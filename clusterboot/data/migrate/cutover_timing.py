@@ -15,8 +15,10 @@ LONGEST_PAUSE = 60
 _PATIENCE_SECONDS = 10.0
 _PATIENCE_ROUNDS = 5
 # The work has shrunk if it is below this share of the least so far.
-_SHRUNK = 0.9
-_QUIETER = "if the writers can stop, use 'clusterboot restore' instead. Otherwise, wait for a quieter time"
+_SHRUNK_SHARE = 0.9
+_QUIETER_TIME_ADVICE = (
+    "if the writers can stop, use 'clusterboot restore' instead. Otherwise, wait for a quieter time"
+)
 
 
 class CatchUp:
@@ -24,28 +26,28 @@ class CatchUp:
 
     def __init__(self, max_pause: float, now: float) -> None:
         self._max_pause = max_pause
-        self._needed = inf
-        self._least = inf
+        self._needed_seconds = inf
+        self._least_seconds = inf
         self._shrunk_at = now
-        self._rounds = 0
+        self._rounds_since_shrunk = 0
 
     def record_round(self, seconds: float, slow_keys: Mapping[bytes, float], now: float) -> None:
         """Record how long a round took, and which huge keys it left out."""
-        self._needed = seconds + sum(slow_keys.values())
-        self._rounds += 1
-        if self._needed < _SHRUNK * self._least:
-            self._least = self._needed
+        self._needed_seconds = seconds + sum(slow_keys.values())
+        self._rounds_since_shrunk += 1
+        if self._needed_seconds < _SHRUNK_SHARE * self._least_seconds:
+            self._least_seconds = self._needed_seconds
             self._shrunk_at = now
-            self._rounds = 0
+            self._rounds_since_shrunk = 0
 
     @property
     def is_ready(self) -> bool:
         """Whether the work that remained after the last round fits in the pause."""
-        return self._needed <= ROUND_SHARE * self._max_pause
+        return self._needed_seconds <= ROUND_SHARE * self._max_pause
 
     def is_hopeless(self, now: float) -> bool:
         """Return whether the remaining work has stopped shrinking."""
-        return self._rounds >= _PATIENCE_ROUNDS and now - self._shrunk_at >= _PATIENCE_SECONDS
+        return self._rounds_since_shrunk >= _PATIENCE_ROUNDS and now - self._shrunk_at >= _PATIENCE_SECONDS
 
 
 def _or_longer_pause(round_seconds: float, max_pause: float) -> str:
@@ -57,32 +59,32 @@ def _or_longer_pause(round_seconds: float, max_pause: float) -> str:
 
 def distance_refusal(source_seconds: float, target_seconds: float, max_pause: float) -> Problem | None:
     """Return a refusal if the round trips to both sides alone would make a round too slow."""
-    needed = 2 * (source_seconds + target_seconds)
-    if needed <= ROUND_SHARE * max_pause:
+    round_seconds = 2 * (source_seconds + target_seconds)
+    if round_seconds <= ROUND_SHARE * max_pause:
         return None
     message = (
         f"a round trip takes {milliseconds(source_seconds)} to the source and {milliseconds(target_seconds)} "
     )
     message += f"to the target, too long for a pause of {duration(max_pause)}."
-    hint = f"run clusterboot closer to them{_or_longer_pause(needed, max_pause)}"
+    hint = f"run clusterboot closer to them{_or_longer_pause(round_seconds, max_pause)}"
     return refusal("cannot-follow", message, hint=hint)
 
 
 def slow_round_problem(round_seconds: float, slow_keys: Mapping[bytes, float], max_pause: float) -> Problem:
     """Return why the remaining work does not fit in the pause."""
     slow_seconds = sum(slow_keys.values())
-    longer = _or_longer_pause(round_seconds + slow_seconds, max_pause)
+    longer_pause_advice = _or_longer_pause(round_seconds + slow_seconds, max_pause)
     if slow_seconds > round_seconds:
-        key = max(slow_keys, key=lambda name: slow_keys[name])
-        message = f"the key {quoted_key(key)} keeps being rewritten, and copying it takes "
-        message += f"{duration(slow_keys[key])}."
-        return not_ready("key-too-busy", message, hint=f"stop its writer{longer}")
+        slowest_key = max(slow_keys, key=lambda name: slow_keys[name])
+        message = f"the key {quoted_key(slowest_key)} keeps being rewritten, and copying it takes "
+        message += f"{duration(slow_keys[slowest_key])}."
+        return not_ready("key-too-busy", message, hint=f"stop its writer{longer_pause_advice}")
     message = f"the target stays {duration(round_seconds)} behind, but a pause of {duration(max_pause)} "
     message += f"allows only {duration(ROUND_SHARE * max_pause)}."
-    return not_ready("too-many-writes", message, hint=f"{_QUIETER}{longer}")
+    return not_ready("too-many-writes", message, hint=f"{_QUIETER_TIME_ADVICE}{longer_pause_advice}")
 
 
 def overflow_problem(node: str) -> Problem:
     """Return the problem for a backlog that would use up this machine's memory."""
     message = f"{node} gets more writes than clusterboot can follow."
-    return not_ready("too-many-writes", message, node, hint=_QUIETER)
+    return not_ready("too-many-writes", message, node, hint=_QUIETER_TIME_ADVICE)
