@@ -29,6 +29,10 @@ _POLL_SECONDS = 0.02
 _REMOVE_ATTEMPTS = 50
 # Seconds to wait for processes to exit after SIGKILL.
 _KILL_SECONDS = 2.0
+# In place of a process group's ID, for a `ProcessTree` that has only descendants.
+NO_GROUP = 0
+# This signal is never delivered. Sending it only checks that the receiver exists.
+_PROBE_SIGNAL = 0
 
 
 def adopt_orphans() -> bool:
@@ -55,27 +59,27 @@ def _prctl(option: int, value: int) -> bool:
 
 
 class ProcessTree:
-    """The descendants of this process, and the members of the process group `group` unless that is 0."""
+    """The descendants of this process, and the members of the process group `group` if there is one."""
 
     def __init__(
-        self, subreaper: bool, excluded: Callable[[], Collection[int]] = lambda: (), group: int = 0
+        self, subreaper: bool, excluded: Callable[[], Collection[int]] = lambda: (), group: int = NO_GROUP
     ) -> None:
         """`subreaper` is the result of `adopt_orphans`. `excluded` returns PIDs to skip, with descendants."""
         self._is_subreaper = subreaper
         self._excluded = excluded
         # If orphans are adopted, `descendants` already finds all members of the group.
-        self._group = 0 if subreaper else group
+        self._group = NO_GROUP if subreaper else group
         self._known: set[int] = set()
 
     def running_pids(self) -> set[int]:
         """Return the processes that are still running."""
-        below = descendants(os.getpid(), self._excluded())
+        current_descendants = descendants(os.getpid(), self._excluded())
         if self._is_subreaper:
-            return below
+            return current_descendants
         # Orphans are no longer descendants, so remember the processes that were seen earlier.
-        self._known = {pid for pid in self._known | below if _process_exists(pid)}
+        self._known = {pid for pid in self._known | current_descendants if _process_exists(pid)}
         running = set(self._known)
-        if self._group and _group_exists(self._group):
+        if self._group != NO_GROUP and _group_exists(self._group):
             running.add(self._group)  # the group's ID stands for its members, which may be unknown
         return running
 
@@ -102,21 +106,21 @@ class ProcessTree:
 
     def _signal_all(self, signum: int) -> None:
         pids = self.running_pids()
-        if self._group:
+        if self._group != NO_GROUP:
             try_on_process(os.killpg, self._group, signum)
         for pid in pids:
             with suppress(OSError):  # it may have exited
-                got_group_signal = self._group != 0 and os.getpgid(pid) == self._group
+                got_group_signal = self._group != NO_GROUP and os.getpgid(pid) == self._group
                 if not got_group_signal:
                     os.kill(pid, signum)
 
 
 def _process_exists(pid: int) -> bool:
-    return try_on_process(os.kill, pid, 0)  # signal 0 is never delivered
+    return try_on_process(os.kill, pid, _PROBE_SIGNAL)
 
 
 def _group_exists(group: int) -> bool:
-    return try_on_process(os.killpg, group, 0)
+    return try_on_process(os.killpg, group, _PROBE_SIGNAL)
 
 
 def descendants(pid: int, excluded: Collection[int] = ()) -> set[int]:
@@ -141,7 +145,8 @@ def _pids_with_parents() -> Iterator[tuple[int, int]]:
         with os.popen("ps -A -o pid= -o ppid= -o state=") as lines:  # noqa: S605, S607 (a fixed command)
             for line in lines:
                 child, parent, state = line.split()
-                if state[0] != "Z":
+                is_zombie = state[0] == "Z"
+                if not is_zombie:
                     yield int(child), int(parent)
         return
     for name in os.listdir("/proc"):  # noqa: PTH208
@@ -150,7 +155,7 @@ def _pids_with_parents() -> Iterator[tuple[int, int]]:
                 # The command name is in parentheses and may contain any character.
                 _, _, after_name = file.read().rpartition(b")")
                 proc_state, ppid, *_ = after_name.split()
-                if proc_state not in (b"Z", b"X"):
+                if proc_state not in (b"Z", b"X"):  # zombie or dead
                     yield int(name), int(ppid)
 
 

@@ -74,44 +74,45 @@ def spawn(
     key = spawned.cluster_key(file, topology.all_nodes)
     new_cluster = _new_cluster(topology, file)
     recorded = spawned.read_cluster(key) or new_cluster
-    local = spawned.local_nodes(topology.nodes)
+    local_nodes = spawned.local_nodes(topology.nodes)
     topology = _with_module_paths(topology, file)
     has_tls = topology.tls is not None
-    silent = [node for node in local if not any_server_answers(node.host, node.port, tls=has_tls)]
-    warnings = spawn_plan.difference_warnings(topology, local, recorded.nodes, passwords)
+    silent_nodes = [node for node in local_nodes if not any_server_answers(node.host, node.port, tls=has_tls)]
+    warnings = spawn_plan.difference_warnings(topology, local_nodes, recorded.nodes, passwords)
     unchanged = SpawnResult(data_kept=recorded.data_kept, warnings=warnings)
-    if not silent:
+    if not silent_nodes:
         return unchanged
-    spawn_plan.check_spawnable(topology, file, silent, passwords)
+    spawn_plan.check_spawnable(topology, file, silent_nodes, passwords)
     binary = find_server(topology.servers.command)
     with records.lock_record(key, wait=timeout) as record:
         # Read it again, because another run may have changed it before we got the lock.
         recorded = _cluster_in_use(key) or new_cluster
         root = records.make_servers_directory(key)
         servers = []
-        for node in silent:
+        for node in silent_nodes:
             password = passwords.get(node.name)
             server = spawn_plan.server_for(topology, node, root, password, optional=binary.optional_settings)
             servers.append(server)
         plan = _checked_plan(servers, recorded)
         if not plan:
             return unchanged
-        empty = [server for server, mode in plan.items() if mode in ("new", "empty")]
-        kept = recorded.data_kept or any(server.keeps_data for server in plan)
+        empty_servers = [server for server, mode in plan.items() if mode in ("new", "empty")]
+        data_kept = recorded.data_kept or any(server.keeps_data for server in plan)
         try:
             certificates = _prepare_tls(topology, root)
-            restarted_empty = [server.name for server in empty if plan[server] == "empty"]
-            check(empty, restarted_empty)
-            cluster = new_cluster._replace(nodes=recorded.nodes, data_kept=kept)
+            restarted_empty = [server.name for server in empty_servers if plan[server] == "empty"]
+            check(empty_servers, restarted_empty)
+            cluster = new_cluster._replace(nodes=recorded.nodes, data_kept=data_kept)
             _start(plan, binary, deadline, record, cluster)
         except BaseException:
             _undo_start(plan, record, recorded)
             raise
+    started_all_servers = len(plan) == len(local_nodes)
     return SpawnResult(
         names=tuple(server.name for server in plan),
         server=binary.title,
-        keys_loaded=recorded.data_kept and len(plan) == len(local),
-        data_kept=kept,
+        keys_loaded=recorded.data_kept and started_all_servers,
+        data_kept=data_kept,
         warnings=warnings,
         certificates=certificates,
     )
@@ -119,7 +120,8 @@ def spawn(
 
 def _with_module_paths(topology: Topology, file: Path) -> Topology:
     config = with_module_paths(topology.servers.config, [file.parent])
-    return topology._replace(servers=topology.servers._replace(config=config))
+    servers = topology.servers._replace(config=config)
+    return topology._replace(servers=servers)
 
 
 def _prepare_tls(topology: Topology, root: Path) -> tuple[Path, ...]:
@@ -185,15 +187,15 @@ def _start(
     plan: Mapping[Server, StartMode], binary: Binary, deadline: float, record: Record, cluster: SpawnedCluster
 ) -> None:
     """Start the servers in a plan, recording each server as part of `cluster` before it runs."""
-    # The loop takes the plan's servers out of `others`, which leaves the nodes whose records stay the same.
-    others = {node.endpoint: node for node in cluster.nodes}
+    # This starts with all nodes, and the loop takes out the plan's servers.
+    unchanged_nodes = {node.endpoint: node for node in cluster.nodes}
     former_processes = []
     for server in plan:
-        former = others.pop(server.endpoint, None)
+        former = unchanged_nodes.pop(server.endpoint, None)
         former_processes.append(former.process if former else None)
 
     def write_record(processes: Iterable[process.Process | None]) -> None:
-        nodes = [
+        planned_nodes = [
             SpawnedNode(
                 name=server.name,
                 host=server.host,
@@ -205,13 +207,14 @@ def _start(
             )
             for server, child in zip(plan, processes, strict=True)
         ]
-        updated = cluster._replace(nodes=(*others.values(), *nodes))
+        updated = cluster._replace(nodes=(*unchanged_nodes.values(), *planned_nodes))
         record.write(spawned.encode(updated))
 
     for server, mode in plan.items():
         prepare_restart(server.directory)
         (server.directory / SAVED_OFFSET).unlink(missing_ok=True)
-        spawn_plan.link_saved_keys(binary, server, killed=mode != "saved")
+        was_saved = mode == "saved"
+        spawn_plan.link_saved_keys(binary, server, killed=not was_saved)
     # Keep the old PIDs on record until the new ones exist. They show which servers were killed, not saved.
     write_record(former_processes)
     start(binary, list(plan), timeout=deadline - time.monotonic(), record=write_record)
@@ -270,11 +273,11 @@ def stop(
 
 
 def _terminate(running: Sequence[SpawnedNode]) -> None:
-    names = {node.process: node.name for node in running if node.process is not None}
-    survivors = process.terminate(list(names))
+    name_by_process = {node.process: node.name for node in running if node.process is not None}
+    survivors = process.terminate(list(name_by_process))
     problems = []
     for survivor in survivors:
-        name = names[survivor]
+        name = name_by_process[survivor]
         message = f"{name}: the server (process {survivor.pid}) did not stop."
         hint = f"kill it manually, then run '{DOWN}' again"
         problems.append(node_problem("server-not-stopped", message, name, hint=hint))
@@ -283,10 +286,11 @@ def _terminate(running: Sequence[SpawnedNode]) -> None:
 
 def _save(record: Record, cluster: SpawnedCluster, running: Sequence[SpawnedNode], deadline: float) -> None:
     """Stop the servers and save their keys. Even if this fails, a later `spawn` never deletes those keys."""
-    groups = shutdown.stop_order(running, others_died=len(running) < len(cluster.nodes))
+    others_died = len(running) < len(cluster.nodes)
+    replicas, primaries = shutdown.stop_order(running, others_died=others_died)
     record.write(spawned.encode(cluster._replace(data_kept=True)))
     try:
-        for group in groups:
+        for group in (replicas, primaries):
             shutdown.save_and_stop(group, deadline)
     finally:
         saved = [node for node in running if shutdown.exited_cleanly(node)]

@@ -53,6 +53,8 @@ LINGER_SECONDS = 0.5
 _IGNORED_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGPIPE)
 _STANDARD_FDS = (0, 1, 2)
 _MAX_REQUEST_BYTES = 1 << 16
+# In place of the PID of the user's command, while it is not running.
+_NO_COMMAND = 0
 
 
 def main(directory: str, server: str, control: int, inherited: Sequence[int]) -> None:
@@ -71,11 +73,12 @@ def main(directory: str, server: str, control: int, inherited: Sequence[int]) ->
         os.set_inheritable(fd, False)
     is_subreaper = cleanup.adopt_orphans()
     pid = os.fork()
-    if pid == 0:
+    if pid == 0:  # in the child
         try:
-            Guardian(directory, server, control, command_fds=(*streams, *inherited)).guard()
+            guardian = Guardian(directory, server, control, command_fds=(*streams, *inherited))
+            guardian.guard()
         finally:
-            os._exit(1)
+            os._exit(1)  # reached only after an error, because `Guardian.guard` exits by itself
     for fd in (control, *streams, *inherited):
         os.close(fd)
     os.chdir("/")
@@ -110,13 +113,13 @@ class Guardian:
         self._reader = SocketReader(control)
         self._input = io.BufferedReader(self._reader)
         self._server_pids: dict[int, int] = {}
-        self._restarted: set[int] = set()
+        self._restarted_ports: set[int] = set()
         self._is_directory_open = False
-        self._requests = -1  # the FIFO's descriptor, once there is one
-        self._command_pid = 0  # while no command is running
-        self._leads_group = False
-        self._tree: cleanup.ProcessTree | None = None
-        self._exited_at = 0.0
+        self._requests_fd = -1  # the FIFO's descriptor, once there is one
+        self._command_pid = _NO_COMMAND
+        self._command_leads_group = False
+        self._command_tree: cleanup.ProcessTree | None = None
+        self._command_exited_at = 0.0
 
     def guard(self) -> None:
         """Execute the lines from the socket until it closes, then stop everything and exit."""
@@ -131,9 +134,9 @@ class Guardian:
                     cleanup.try_on_process(os.killpg, self._server_pids[number], signal.SIGKILL)
                 elif verb == "command":
                     self._start_command(number)
-                elif verb == "signal" and self._command_pid:
+                elif verb == "signal" and self._command_pid != _NO_COMMAND:
                     # Signal the whole process group only if the command leads it.
-                    kill = os.killpg if self._leads_group else os.kill
+                    kill = os.killpg if self._command_leads_group else os.kill
                     cleanup.try_on_process(kill, self._command_pid, number)
                 signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
         finally:
@@ -158,21 +161,21 @@ class Guardian:
 
     def _stop_command(self) -> None:
         """Stop the command and its descendants. If it has exited, they first get `LINGER_SECONDS`."""
-        if self._tree is None:
+        if self._command_tree is None:  # no command was ever started
             return
-        if not self._command_pid:
-            all_exited = self._tree.wait(self._exited_at + LINGER_SECONDS)
+        if self._command_pid == _NO_COMMAND:
+            all_exited = self._command_tree.wait(self._command_exited_at + LINGER_SECONDS)
             if all_exited:
                 return
-        self._tree.terminate(GRACE_SECONDS)
+        self._command_tree.terminate(GRACE_SECONDS)
 
     def _reap(self, *_: object) -> None:
         with suppress(ChildProcessError):
             for pid, status in _reap_children():
                 code = os.waitstatus_to_exitcode(status)
                 if pid == self._command_pid:
-                    self._command_pid = 0
-                    self._exited_at = time.monotonic()
+                    self._command_pid = _NO_COMMAND
+                    self._command_exited_at = time.monotonic()
                     self._send(f"over {pid} {code}")
                 # Use a copy, because the handler for the next SIGCHLD can run in the middle of this one.
                 for port, server_pid in self._server_pids.copy().items():
@@ -200,7 +203,7 @@ class Guardian:
             os.symlink(line, f"{state}.new")  # noqa: PTH211 (pathlib would double the startup time)
             os.replace(f"{state}.new", state)  # noqa: PTH105
         # clusterboot may not be reading by now, so hundreds of restarts would fill the socket.
-        if port not in self._restarted:
+        if port not in self._restarted_ports:
             self._send(line)
 
     def _open_directory(self) -> None:
@@ -210,17 +213,17 @@ class Guardian:
         with suppress(OSError):  # some file systems have no FIFOs; `own_servers` then says so
             os.mkfifo(f"{self._directory}/{REQUESTS}", 0o600)
             # As a writer too, so that it never reads the end of the input.
-            self._requests = os.open(f"{self._directory}/{REQUESTS}", os.O_RDWR | os.O_NONBLOCK)
-            self._reader.watch(self._requests, self._restart_servers)
+            self._requests_fd = os.open(f"{self._directory}/{REQUESTS}", os.O_RDWR | os.O_NONBLOCK)
+            self._reader.watch(self._requests_fd, self._restart_servers)
 
     def _restart_servers(self) -> None:
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGCHLD])
         with suppress(OSError):
-            words = os.read(self._requests, _MAX_REQUEST_BYTES).split()
+            words = os.read(self._requests_fd, _MAX_REQUEST_BYTES).split()
             ports = (int(word) for word in words if word.isdigit())
             for port in ports:
                 if port not in self._server_pids:
-                    self._restarted.add(port)
+                    self._restarted_ports.add(port)
                     self._start_server(port)
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGCHLD])
 
@@ -229,7 +232,7 @@ class Guardian:
             self._open_directory()
         parent = os.getpid()
         pid = os.fork()
-        if pid == 0:
+        if pid == 0:  # in the child
             try:
                 os.setpgid(0, 0)  # lead a new process group
                 cleanup.signal_on_parent_exit(parent, signal.SIGKILL)
@@ -253,10 +256,11 @@ class Guardian:
         if len(packed) < length:
             return  # clusterboot was killed while it was sending the command.
         group, ignore, path, argv, env = marshal.loads(packed)  # noqa: S302 (from our own parent)
+        leads_group = group == 0  # 0 asks for a new process group
         parent = os.getpid()
         errno_reader, errno_writer = os.pipe()
         pid = os.fork()
-        if pid == 0:
+        if pid == 0:  # in the child
             try:
                 os.setpgid(0, group)
                 cleanup.signal_on_parent_exit(parent, signal.SIGTERM)
@@ -272,7 +276,7 @@ class Guardian:
                 os.write(errno_writer, str(error.errno).encode())
             finally:
                 os._exit(127)
-        if group == 0:
+        if leads_group:
             _make_group_leader(pid)
         # Leave the command's session. The system treats a parent in the same session but in another process
         # group as a shell that can resume the command after Ctrl-Z, and the guardian never resumes it.
@@ -281,15 +285,16 @@ class Guardian:
         for fd in self._command_fds:
             os.close(fd)
         with open(errno_reader, "rb") as report:  # noqa: PTH123
-            reason = report.read()  # empty if the exec succeeded, which closes the pipe
-        if reason:
+            exec_errno = report.read()  # empty if the exec succeeded, which closes the pipe
+        if exec_errno:
             os.waitpid(pid, 0)
-            self._send(f"failed {reason.decode()} 0")
+            self._send(f"failed {exec_errno.decode()} 0")
             return
         self._command_pid = pid
-        self._leads_group = group == 0
-        own_group = pid if self._leads_group else 0
-        self._tree = cleanup.ProcessTree(
+        self._command_leads_group = leads_group
+        own_group = pid if leads_group else cleanup.NO_GROUP
+        # Pass the method itself, because the servers' PIDs change when they restart.
+        self._command_tree = cleanup.ProcessTree(
             self._is_subreaper, excluded=self._server_pids.values, group=own_group
         )
         self._send(f"began {pid} {group}")
@@ -336,7 +341,7 @@ def _reap_children() -> Iterator[tuple[int, int]]:
     """Yield the PID and wait status of each exited child. Raises ChildProcessError if no child is left."""
     while True:
         pid, status = os.waitpid(-1, os.WNOHANG)
-        if pid == 0:
+        if pid == 0:  # the remaining children are still running
             return
         yield pid, status
 

@@ -68,10 +68,10 @@ class GuardianClient:
         self.directory = Path(os.path.realpath(tempfile.gettempdir()), name)
         self.pids: dict[int, int] = {}
         self.server_exits: dict[int, int] = {}
-        self.command_pid = 0
+        self.command_pid = 0  # until the command has started
         self.exit_status: int | None = None
         self.exec_errno: int | None = None
-        self._unread = b""
+        self._partial_line = b""
         self._lock: int | None = None
         self._socket, control = socket.socketpair()
         if runs_command:
@@ -84,6 +84,7 @@ class GuardianClient:
             inherited = []
             cwd = "/"
             process_group = None
+        # In the order of the parameters of `guardian.main`.
         arguments = (str(self.directory), server, control.fileno(), inherited)
         argv, env = python_command("clusterboot.local.guardian.main", *arguments)
         with control:
@@ -112,7 +113,7 @@ class GuardianClient:
     def send(self, verb: str, number: int) -> None:
         """Send one line to the guardian. Raises ClusterbootError if it was killed."""
         if verb == "start":
-            self.server_exits.pop(number, None)
+            self.server_exits.pop(number, None)  # forget any earlier exit on this port
         self._write(f"{verb} {number}\n".encode())
 
     def poll(self) -> None:
@@ -143,6 +144,7 @@ class GuardianClient:
         ignored = [int(number) for number in ignore]
         variables = {os.fsencode(name): os.fsencode(value) for name, value in env.items()}
         arguments = [os.fsencode(argument) for argument in argv]
+        # `Guardian._start_command` unpacks these in the same order.
         data = marshal.dumps((group, ignored, os.fsencode(path), arguments, variables))
         line = f"command {len(data)}\n".encode()
         self._write(line + data)
@@ -177,7 +179,8 @@ class GuardianClient:
             verb, pid = read_state(str(path))
             if verb == "started":
                 cleanup.try_on_process(os.killpg, pid, signal.SIGKILL)
-        if self.command_pid and self.exit_status is None:
+        is_command_running = self.command_pid != 0 and self.exit_status is None
+        if is_command_running:
             for pid in {self.command_pid} | cleanup.descendants(self.command_pid):
                 cleanup.try_on_process(os.kill, pid, signal.SIGKILL)
         cleanup.remove_directory(str(self.directory))
@@ -199,8 +202,8 @@ class GuardianClient:
                 return
             if not data:
                 return
-            lines = (self._unread + data).split(b"\n")
-            self._unread = lines.pop()  # the start of a line that is not complete yet
+            lines = (self._partial_line + data).split(b"\n")
+            self._partial_line = lines.pop()  # whatever follows the last line break
             for line in lines:
                 verb, first, second = line.decode().split()
                 self._handle(verb, int(first), int(second))
@@ -232,17 +235,18 @@ def _guardian_killed_error() -> ClusterbootError:
 
 def find_command(name: str) -> str:
     """Return the path of a command. Raises CommandNotStarted if it does not exist or cannot be executed."""
-    if os.sep in name:
+    is_path = os.sep in name
+    if is_path:
         candidates = [name]
     else:
         candidates = [os.path.join(entry, name) for entry in os.get_exec_path()]  # noqa: PTH118
-    reason = ""
+    reason = ""  # why a candidate cannot be executed; stays empty if none exists
     for path in candidates:
         try:
             is_directory = stat.S_ISDIR(os.stat(path).st_mode)  # noqa: PTH116
         except (OSError, ValueError) as error:
             # Like a shell, skip unreadable directories on PATH.
-            if isinstance(error, PermissionError) and os.sep in name:
+            if isinstance(error, PermissionError) and is_path:
                 reason = "permission denied"
             continue
         if not is_directory and os.access(path, os.X_OK):
@@ -295,12 +299,14 @@ def execute(
         poller.poll()
         guardian.poll()
         if guardian.exec_errno is not None:
-            raise _not_executable_error(command[0], os.strerror(guardian.exec_errno).lower())
+            reason = os.strerror(guardian.exec_errno).lower()
+            raise _not_executable_error(command[0], reason)
         with suppress(BlockingIOError):
             for signum in os.read(wakeup_fd, 256):
                 # If the command has started, a signal from the terminal has already reached it.
                 from_terminal = signum in _TERMINAL_SIGNALS and _foreground_group() == os.getpgrp()
-                if from_terminal and guardian.command_pid:
+                has_started = guardian.command_pid != 0
+                if from_terminal and has_started:
                     continue
                 guardian.send("signal", signum)
     if guardian.exit_status >= 0:

@@ -16,7 +16,8 @@ def install_command(*packages: str, force: bool = False) -> str:
         command = ["pipx", "inject"]
         if force:
             command.append("--force")
-        command.append(Path(sys.prefix).name)
+        environment_name = Path(sys.prefix).name
+        command.append(environment_name)
     elif find_spec("pip") is None:  # uv environments have no pip
         command = ["uv", "pip", "install", "--python", sys.executable]
         if force:
@@ -25,7 +26,7 @@ def install_command(*packages: str, force: bool = False) -> str:
         command = [sys.executable, "-m", "pip", "install"]
         if force:
             command.append("--force-reinstall")
-    return join([*command, *packages])
+    return join([*command, *packages])  # quotes the words for a shell
 
 
 def reinstall_remedy() -> Remedy:
@@ -33,9 +34,10 @@ def reinstall_remedy() -> Remedy:
     from importlib import metadata  # slower to import than all of the above
 
     try:
-        needed = metadata.requires("clusterboot") or ()
+        requirements = metadata.requires("clusterboot") or ()
     except metadata.PackageNotFoundError:  # running from a source tree
         return {"hint": "install clusterboot as described in its README"}
-    packages = (package for package in needed if ";" not in package)  # skip the dependencies of extras
+    # Skip the dependencies of extras, which have a marker after a semicolon.
+    packages = (requirement for requirement in requirements if ";" not in requirement)
     command = install_command(*packages, force=True)
     return {"hint": "reinstall its dependencies:", "extra_lines": (command,)}

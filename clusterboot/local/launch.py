@@ -28,11 +28,14 @@ _MAX_LINES = 3
 _MAX_CHARACTERS = 600
 _MIN_FREE_BYTES = 1 << 20
 
-_PID_AND_ROLE = r"\d+:\w"
-_TIMESTAMP = r"\d+ \w+ \d{4} [\d:.]+"
 # As in "4711:M 21 Nov 2026 01:16:00.123 # Server initialized", whose level is #. Some errors have only the
 # text.
-_LOG_LINE = re.compile(rf"(?:{_PID_AND_ROLE} {_TIMESTAMP} (?P<level>\S) )?\s*(?P<text>.*)")
+_LOG_LINE = re.compile(
+    r"(?:\d+:\w "  # PID and role
+    r"\d+ \w+ \d{4} [\d:.]+ "  # date and time
+    r"(?P<level>\S) )?"
+    r"\s*(?P<text>.*)"
+)
 # Lines that never explain an exit: log levels below warning, advice on tuning the system, and a heading.
 _LOW_LEVELS = ("*", "-", ".")
 _NOISE = ("WARNING", "***")
@@ -53,8 +56,9 @@ def exited_problem(server: Server, status: int, offset: int = 0) -> Problem:
     A negative `status` is the signal that killed it. The log is read from byte `offset`.
     """
     log = read_log(server, offset)
-    if taken := _PORT_IN_USE.search(log):
-        return server.port_in_use_problem(int(taken[1]))
+    if match := _PORT_IN_USE.search(log):
+        taken_port = int(match[1])
+        return server.port_in_use_problem(taken_port)
     if server.tls and _NO_TLS.search(log):
         message = "this server was built without TLS, like the one that clusterboot[embedded] installs."
         hint = "put a server with TLS on PATH: 'apt install redis-server', 'brew install valkey' or "
@@ -78,8 +82,8 @@ def with_unprotected_bus(server: Server, offset: int = 0) -> Server | None:
     (clusterBusPortProtectionUnmet in config.c). Other versions do not start if the setting is present, so it
     is added only after a server has logged that it needs it.
     """
-    own = {name.lower() for name, _ in server.settings}
-    if BUS_PROTECTED_MODE in own:
+    setting_names = {name.lower() for name, _ in server.settings}
+    if BUS_PROTECTED_MODE in setting_names:
         return None
     if f"{BUS_PROTECTED_MODE} is enabled but" not in read_log(server, offset):
         return None
@@ -89,8 +93,9 @@ def with_unprotected_bus(server: Server, offset: int = 0) -> Server | None:
 def no_answer_problem(server: Server, timeout: float) -> Problem:
     """Return the problem for a running server that has not answered within `timeout` seconds."""
     lines = last_lines(read_log(server, offset=0))
-    log = f"; its log ends with: {lines}" if lines else ""
-    message = f"the server started but did not answer on port {server.port} in {round(timeout, 1):g} s{log}."
+    ending = f"; its log ends with: {lines}" if lines else ""
+    seconds = round(timeout, 1)
+    message = f"the server started but did not answer on port {server.port} in {seconds:g} s{ending}."
     hint = "check bind and unixsocket in servers.config (or 'run --set'), or increase --timeout"
     return server.problem("server-mute", message, hint=hint, exit=Exit.NOT_READY)
 
@@ -155,10 +160,11 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
     check_supported(binary, servers)
     check_ports(servers)
     deadline = Deadline(timeout)
-    created = [server.directory for server in servers if not server.directory.exists()]
+    new_directories = [server.directory for server in servers if not server.directory.exists()]
     started: dict[Endpoint, _StartedServer] = {}
 
     def launch(batch: Sequence[Server]) -> None:
+        """Add the servers to `started`, record all processes so far, and only then let the new ones run."""
         for server in batch:
             server.write_config()
         with process.defer_signals():
@@ -176,9 +182,9 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
         status = launched.child.poll()
         if status is None:
             return None if is_answering(server) else server
-        if changed := with_unprotected_bus(server, launched.log_offset):
-            launch([changed])
-            return changed
+        if replacement := with_unprotected_bus(server, launched.log_offset):
+            launch([replacement])
+            return replacement
         return exited_problem(server, status, launched.log_offset)
 
     try:
@@ -186,8 +192,9 @@ def start(binary: Binary, servers: Sequence[Server], *, timeout: float, record: 
         wait_for_servers(servers, check, deadline)
     except BaseException:
         with process.defer_signals():
-            process.terminate([launched.process for launched in started.values() if launched.process])
-            for directory in created:
+            processes = [launched.process for launched in started.values() if launched.process]
+            process.terminate(processes)
+            for directory in new_directories:
                 shutil.rmtree(directory, ignore_errors=True)
         raise
 
@@ -203,9 +210,9 @@ def relaunch(binary: Binary, server: Server, record: OnStart) -> subprocess.Pope
 
 def _launch(binary: Binary, server: Server) -> _StartedServer:
     """Start a process that becomes the server once a line is written to its stdin (see `_GATED_EXEC`)."""
-    log = os.open(server.directory / LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
+    log_fd = os.open(server.directory / LOG, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW, 0o600)
     try:
-        offset = os.fstat(log).st_size
+        log_offset = os.fstat(log_fd).st_size
         port_option = "--tls-port" if server.tls else "--port"
         child = subprocess.Popen(
             # The port is also in the config file. Here it distinguishes the servers in the process list.
@@ -215,8 +222,8 @@ def _launch(binary: Binary, server: Server) -> _StartedServer:
             # server reads the password from its config file.
             env={name: value for name, value in os.environ.items() if value != server.password},
             stdin=subprocess.PIPE,
-            stdout=log,
-            stderr=log,
+            stdout=log_fd,
+            stderr=log_fd,
             umask=0o077,
             # Keep Ctrl-C and a terminal hangup from reaching the server.
             start_new_session=True,
@@ -226,11 +233,13 @@ def _launch(binary: Binary, server: Server) -> _StartedServer:
         problem = server.problem("server-not-started", message, hint="give the path to another server")
         raise NodeFailed(problem) from error
     finally:
-        os.close(log)
+        os.close(log_fd)
     _children.append(child)
     assert child.stdin is not None, "it is a pipe"
     identity = process.identify(child.pid, server.directory)
-    return _StartedServer(server=server, child=child, gate=child.stdin, process=identity, log_offset=offset)
+    return _StartedServer(
+        server=server, child=child, gate=child.stdin, process=identity, log_offset=log_offset
+    )
 
 
 def wait_for_servers(
@@ -243,9 +252,9 @@ def wait_for_servers(
     """
     while True:
         states = [check(server) for server in silent]
-        dead = [state for state in states if isinstance(state, Problem)]
-        if dead:
-            raise error_from(dict.fromkeys(dead))  # without duplicates, in order
+        problems = [state for state in states if isinstance(state, Problem)]
+        if problems:
+            raise error_from(dict.fromkeys(problems))  # without duplicates, in order
         silent = [state for state in states if isinstance(state, Server)]
         if not silent:
             return

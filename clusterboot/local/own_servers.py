@@ -79,6 +79,7 @@ class OwnServer(ABC):
         """The server, with the settings in its config file."""
         node = self._node
         settings = read_config(self.directory)
+        listens_with_tls = ("tls-port", str(node.port)) in settings
         return Server(
             name=node.name,
             host=node.host,
@@ -87,7 +88,7 @@ class OwnServer(ABC):
             bus_port=node.bus_port,
             settings=tuple(settings),
             password=self._password,
-            tls=("tls-port", str(node.port)) in settings,
+            tls=listens_with_tls,
         )
 
     @property
@@ -129,7 +130,7 @@ class OwnServer(ABC):
         """Where its replication ended, if a fault has saved its keys and it has taken no write since."""
         with suppress(OSError, ValueError):
             history, offset = (self.directory / SAVED_OFFSET).read_text().split()
-            return Saved(history, int(offset))
+            return Saved(history=history, offset=int(offset))
         return None
 
     @property
@@ -148,7 +149,10 @@ class OwnServer(ABC):
     @property
     def has_all_keys_on_disk(self) -> bool:
         """Whether a fault has saved its keys, or it has an AOF."""
-        return self.saved_offset is not None or dict(self.server.settings).get("appendonly") == "yes"
+        if self.saved_offset is not None:
+            return True
+        settings = dict(self.server.settings)
+        return settings.get("appendonly") == "yes"
 
     @property
     def has_keys_on_disk(self) -> bool:
@@ -210,10 +214,10 @@ class _GuardedServer(OwnServer):
 
     def _launch(self) -> None:
         # The guardian ignores the request until it has noticed that the last process has exited.
-        end = time.monotonic() + _WAIT_SECONDS
+        deadline = time.monotonic() + _WAIT_SECONDS
         while True:
             verb, _ = guardian.read_state(str(self.directory))
-            if verb != "started" or time.monotonic() >= end:
+            if verb != "started" or time.monotonic() >= deadline:
                 break
             time.sleep(_POLL_SECONDS)
         with _open_requests(self.directory.parent) as requests:
@@ -236,7 +240,7 @@ class _SpawnedServer(OwnServer):
         super().__init__(node, self._recorded.directory, password)
         self._key = key
         self._data_kept = cluster.data_kept
-        self._command = command
+        self._server_command = command
         self._child: subprocess.Popen[bytes] | None = None
 
     def find_process(self) -> process.Process | None:
@@ -244,10 +248,12 @@ class _SpawnedServer(OwnServer):
 
     @property
     def _keeps_files(self) -> bool:
+        # The files also matter if the cluster's data is kept, even if the server's settings save nothing.
         return self._data_kept or super()._keeps_files
 
     def _launch(self) -> None:
-        binary = Binary(self._recorded.binary) if self._recorded.binary else find_server(self._command)
+        is_binary_known = self._recorded.binary != ""
+        binary = Binary(self._recorded.binary) if is_binary_known else find_server(self._server_command)
         with records.lock_record(self._key, wait=_WAIT_SECONDS) as record:
             cluster = spawned.read_cluster(self._key)
             if cluster is None:
@@ -257,9 +263,10 @@ class _SpawnedServer(OwnServer):
                 [started] = processes
                 if started is not None:
                     self._recorded = self._recorded._replace(process=started)
-                new = self._recorded
-                nodes = tuple(new if node.endpoint == new.endpoint else node for node in cluster.nodes)
-                record.write(spawned.encode(cluster._replace(nodes=nodes)))
+                updated = self._recorded
+                nodes = [updated if node.endpoint == updated.endpoint else node for node in cluster.nodes]
+                updated_cluster = cluster._replace(nodes=tuple(nodes))
+                record.write(spawned.encode(updated_cluster))
 
             self._child = launch.relaunch(binary, self.server, write_record)
 
@@ -305,10 +312,10 @@ def _spawned_servers(
     if all(node.process is None for node in cluster.nodes):
         message = "the servers of this cluster were stopped with 'down --keep-data'."
         raise Refused.of("fault-impossible", message, hint=f"run '{UP} --spawn'")
-    recorded = {node.endpoint for node in cluster.nodes if node.directory.is_dir()}
+    recorded_endpoints = {node.endpoint for node in cluster.nodes if node.directory.is_dir()}
     servers: dict[str, OwnServer] = {}
     for node in spawned.local_nodes(topology.nodes):
-        if Endpoint(node.host, node.port) in recorded:
+        if Endpoint(node.host, node.port) in recorded_endpoints:
             _, password = credentials[node.name]
             command = topology.servers.command
             servers[node.name] = _SpawnedServer(node, password, key=key, cluster=cluster, command=command)
@@ -321,7 +328,8 @@ def needs_healing(file: Path, topology: Topology, credentials: Mapping[str, Cred
         for server in own_servers(file, topology, credentials).values():
             if server.state == "running":
                 continue
-            if server.saved_offset is not None or isinstance(server, _GuardedServer):
+            was_saved_by_fault = server.saved_offset is not None
+            if was_saved_by_fault or isinstance(server, _GuardedServer):
                 return True
     return False
 

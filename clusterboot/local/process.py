@@ -48,14 +48,18 @@ def defer_signals() -> Iterator[None]:
         yield
         return
     caught: list[int] = []
-    handlers = {}
+
+    def remember(received: int, _frame: object) -> None:
+        caught.append(received)
+
+    previous_handlers = {}
     for status in SIGNAL_EXITS:
         signum = status - 128  # signal n gives the exit status 128 + n
-        handlers[signum] = signal.signal(signum, lambda received, _: caught.append(received))
+        previous_handlers[signum] = signal.signal(signum, remember)
     try:
         yield
     finally:
-        for signum, handler in handlers.items():
+        for signum, handler in previous_handlers.items():
             # None stands for a handler set by C code, which Python cannot restore.
             signal.signal(signum, signal.SIG_DFL if handler is None else handler)
         for signum in caught:
@@ -94,13 +98,15 @@ def is_running(process: Process) -> bool:
 
 
 def _exists(process: Process) -> bool:
+    """Return whether its PID still belongs to a process with the same start time and boot ID."""
     return identify(process.pid, process.directory) == process
 
 
 def is_paused(process: Process) -> bool:
     """Return whether a signal such as SIGSTOP has paused a process."""
     if sys.platform != "linux":
-        return _command_output("ps", "-o", "state=", "-p", str(process.pid)).startswith("T")
+        state = _command_output("ps", "-o", "state=", "-p", str(process.pid))
+        return state.startswith("T")
     with contextlib.suppress(OSError):
         return _stat_fields(process.pid)[_STATE_INDEX] == "T"
     return False
@@ -117,6 +123,7 @@ def send_signal(process: Process, signum: int) -> None:
 
 def terminate(processes: Collection[Process]) -> list[Process]:
     """Stop the processes with SIGTERM, then SIGKILL, and return the survivors. Reused PIDs are skipped."""
+    # The second round does nothing if SIGTERM has stopped all of the processes.
     for signum in (signal.SIGTERM, signal.SIGKILL):
         running = [process for process in processes if is_running(process)]
         for process in running:
@@ -138,7 +145,7 @@ def _wait_for_exit(running: list[Process]) -> list[Process]:
 
 @functools.cache
 def boot_id() -> str:
-    """Return the ID of this machine's current boot."""
+    """Return the ID of this machine's current boot, or "" if the system does not tell."""
     if sys.platform != "linux":
         return _command_output("sysctl", "-n", "kern.bootsessionuuid")
     with contextlib.suppress(OSError):
@@ -151,9 +158,9 @@ def _start_time_linux(pid: int) -> str | None:
     with contextlib.suppress(FileNotFoundError, ProcessLookupError, PermissionError):
         fields = _stat_fields(pid)
         # The state is that of the main thread. The ports stay open until the last thread has exited.
-        threads = int(fields[_THREADS_INDEX])
+        thread_count = int(fields[_THREADS_INDEX])
         is_zombie_or_dead = fields[_STATE_INDEX] in ("Z", "X")
-        if is_zombie_or_dead and threads <= 1:
+        if is_zombie_or_dead and thread_count <= 1:
             return None
         return fields[_START_TIME_INDEX]
     return None
@@ -169,10 +176,10 @@ def _stat_fields(pid: int) -> list[str]:
 def _start_time_ps(pid: int) -> str | None:
     """Return a process's start time as ps prints it, to the second."""
     output = _command_output("ps", "-o", "state=,lstart=", "-p", str(pid))
-    state, _, started = output.partition(" ")
-    if not started or state.startswith("Z"):
+    state, _, start_time = output.partition(" ")
+    if not start_time or state.startswith("Z"):
         return None
-    return started.strip()
+    return start_time.strip()
 
 
 def _command_output(*command: str) -> str:

@@ -27,14 +27,18 @@ PIDFILE = "server.pid"
 # Exists while a server's RDB file has all of its keys, and holds its replication offset (see `own_servers`).
 SAVED_OFFSET = "saved-offset"
 _MAX_PORT = 65535
-_AFTER_SPACE = r"(?<= )"
-_NO_ACL_RULE_START = r"[^-+~&%( ]"
 # In the setting "user", any word after the username may be a password, unless it is short or starts like a
 # rule.
-_POSSIBLE_PASSWORD = _AFTER_SPACE + _NO_ACL_RULE_START + r"\S{3,}"
-# Parts of a replica's own line in nodes.conf: "… myself,slave PRIMARY_ID PING_SENT PONG_RECEIVED EPOCH …"
-_FIELDS_BEFORE_OWN_EPOCH = rb"( myself,slave\S* \w+ \d+ \d+)"
-_NONZERO_EPOCH = rb" [1-9]\d*"
+_POSSIBLE_PASSWORD = re.compile(
+    r"(?<= )"  # after a space
+    r"[^-+~&%( ]"  # not the first character of an ACL rule
+    r"\S{3,}"
+)
+# A replica's own line in nodes.conf: "… myself,slave PRIMARY_ID PING_SENT PONG_RECEIVED EPOCH …"
+_REPLICA_WITH_EPOCH = (
+    rb"( myself,slave\S* \w+ \d+ \d+)"  # the fields before the epoch
+    rb" [1-9]\d*"  # an epoch other than 0
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,7 +67,7 @@ class Server:
     @property
     def ports(self) -> tuple[int, int]:
         """The client port and the bus port."""
-        bus_port = self.bus_port or self.port + BUS_OFFSET
+        bus_port = self.bus_port or (self.port + BUS_OFFSET)
         return self.port, bus_port
 
     @property
@@ -87,7 +91,7 @@ class Server:
             if may_be_secret(name):
                 secrets.append(value.strip())
             if name.lower() == "user":  # servers also repeat the one word that they reject
-                secrets += re.findall(_POSSIBLE_PASSWORD, value)
+                secrets += _POSSIBLE_PASSWORD.findall(value)
         nonempty = [secret for secret in secrets if secret]
         # Longest first, because a shorter secret may be part of a longer one.
         return tuple(sorted(nonempty, key=len, reverse=True))
@@ -160,12 +164,13 @@ def prepare_restart(directory: Path) -> None:
     # A replica saves its primary's epoch, which Redis 6.2 loads as its own. CLUSTER FAILOVER TAKEOVER then
     # gets no new epoch, and the nodes never agree (clusterBumpConfigEpochWithoutConsensus).
     with suppress(OSError):
-        nodes = directory / "nodes.conf"
-        new = directory / "nodes.new"
-        text, count = re.subn(_FIELDS_BEFORE_OWN_EPOCH + _NONZERO_EPOCH, rb"\1 0", nodes.read_bytes())
-        if count:
-            new.write_bytes(text)
-            new.replace(nodes)
+        nodes_file = directory / "nodes.conf"
+        new_file = directory / "nodes.new"
+        old_text = nodes_file.read_bytes()
+        new_text, match_count = re.subn(_REPLICA_WITH_EPOCH, rb"\1 0", old_text)  # set the epoch to 0
+        if match_count:
+            new_file.write_bytes(new_text)
+            new_file.replace(nodes_file)
 
 
 def _quote(value: str) -> str:
@@ -201,9 +206,9 @@ def check_supported(binary: Binary, servers: Sequence[Server]) -> None:
         if has_fixed_bus_port and bus_port != server.port + BUS_OFFSET:
             message = f"{binary.title} cannot use bus port {bus_port}. Before Redis 7.0, the bus port is "
             message += f"always the client port + {BUS_OFFSET}."
-            usable = server.port + BUS_OFFSET <= _MAX_PORT
-            instead = "remove bus_port" if usable else f"use a port up to {_MAX_PORT - BUS_OFFSET}"
-            hint = f"{instead}, or use a newer server"
+            is_default_in_range = server.port + BUS_OFFSET <= _MAX_PORT
+            fix = "remove bus_port" if is_default_in_range else f"use a port up to {_MAX_PORT - BUS_OFFSET}"
+            hint = f"{fix}, or use a newer server"
             problems.append(server.problem("bus-port-unsupported", message, hint=hint, exit=Exit.USAGE))
     raise_problems(problems)
 
@@ -214,9 +219,9 @@ def check_ports(servers: Sequence[Server]) -> None:
     owners: dict[tuple[str, int], str] = {}
     for server in servers:
         for port, port_kind in zip(server.ports, ("port", "bus port"), strict=True):
-            own = f"the {port_kind} of {server.name}"
-            owner = owners.setdefault((server.host, port), own)  # the first to claim a port owns it
-            if owner != own:
+            claimant = f"the {port_kind} of {server.name}"
+            owner = owners.setdefault((server.host, port), claimant)  # the first to claim a port owns it
+            if owner != claimant:
                 message = f"its {port_kind} {port} is also {owner}."
                 hint = "give one of the nodes different ports"
                 problems.append(server.problem("port-twice", message, hint=hint, exit=Exit.USAGE))
@@ -270,7 +275,8 @@ def is_answering(server: Server) -> bool:
         reply = read_reply(connection)
     if not reply:
         return False
-    if reply.startswith("-") or is_info_from(server.directory, reply):
+    is_error = reply.startswith("-")
+    if is_error or is_info_from(server.directory, reply):
         return True
     raise NodeFailed(server.port_in_use_problem(server.port))
 
@@ -309,7 +315,9 @@ def _with_tls(connection: socket.socket, config: Mapping[str, str]) -> socket.so
     passphrase = config.get(f"{prefix}-key-file-pass", "")
     if cert and key:
         with suppress(OSError, ValueError):  # it is needed only with tls-auth-clients yes
-            context.load_cert_chain(unquote(cert), unquote(key), unquote(passphrase))
+            context.load_cert_chain(
+                certfile=unquote(cert), keyfile=unquote(key), password=unquote(passphrase)
+            )
     return context.wrap_socket(connection)
 
 

@@ -17,7 +17,7 @@ def merge_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) ->
 
     Within either, a repeatable setting keeps all of its values, and any other setting only the last.
     """
-    values: dict[str, list[str]] = {}
+    values_by_name: dict[str, list[str]] = {}
     for settings in (defaults, overrides):
         layer: dict[str, list[str]] = {}
         for name, value in settings:
@@ -25,10 +25,10 @@ def merge_settings(defaults: Iterable[Setting], overrides: Iterable[Setting]) ->
                 layer.setdefault(name, []).append(value)
             else:
                 layer[name] = [value]
-        values |= layer
+        values_by_name |= layer  # a name keeps its place, and gets only this layer's values
     merged: list[Setting] = []
-    for name, lines in values.items():
-        merged += [(name, value) for value in lines]
+    for name, values in values_by_name.items():
+        merged += [(name, value) for value in values]
     return tuple(merged)
 
 

@@ -45,17 +45,17 @@ def stop_order(
         with suppress(OSError):
             connection = send(node.endpoint, node.directory, "INFO", _INFO_SECONDS)
             reply = read_reply(connection)
-        info = set(reply.splitlines())
+        info_lines = set(reply.splitlines())
         is_error = reply.startswith("-")
-        is_replica = "role:slave" in info
-        has_lost_primary = is_replica and "master_link_status:down" in info
+        is_replica = "role:slave" in info_lines
+        has_lost_primary = is_replica and "master_link_status:down" in info_lines
         if not is_error and not is_info_from(node.directory, reply):
             # Either nothing answered, or a different server is on its port.
             hint = f"if it is suspended, resume it with 'kill -CONT {node.pid}', then rerun the same "
             hint += "command; no server has been stopped"
             problems.append(stuck_problem(node, hint))
-        elif reply.startswith("-LOADING") or "loading:1" in info:
-            problems.append(unsaved_problem(node.name, "it is still loading them", "retry in a moment"))
+        elif reply.startswith("-LOADING") or "loading:1" in info_lines:
+            problems.append(unsaved_problem(node.name, "it is still loading them", hint="retry in a moment"))
         elif reply.startswith("-BUSY"):
             # Do not quote the reply, because it suggests SHUTDOWN NOSAVE.
             hint = "wait for the script to finish, or stop it with SCRIPT KILL or FUNCTION KILL, then rerun "
@@ -63,7 +63,8 @@ def stop_order(
             problems.append(unsaved_problem(node.name, "it is busy with a script or a function", hint))
         elif is_error:
             hint = "restore the password that the server was started with, then rerun the same command"
-            problems.append(unsaved_problem(node.name, reply.removeprefix("-"), hint))
+            reason = reply.removeprefix("-")
+            problems.append(unsaved_problem(node.name, reason, hint))
         elif others_died and has_lost_primary:
             reason = "it replicates a server that has exited, and may have the only copy of them"
             hint = "wait up to 30 seconds for it to take over, then rerun the same command; if it does not "
@@ -98,20 +99,21 @@ def save_and_stop(nodes: Sequence[SpawnedNode], deadline: float) -> None:
         error = read_reply(connection).removeprefix("-")
         if not error:
             _wait_for_exit(node, deadline)
-        log = f"for details, see {node.log}"
+        see_log = f"for details, see {node.log}"
         if error:
-            hint = f"free up space if its disk is full, then {retry_hint}; {log}"
+            hint = f"free up space if its disk is full, then {retry_hint}; {see_log}"
             problems.append(unsaved_problem(node.name, error, hint))
         elif node.running:
             hint = "it exits once it has finished; increase --timeout to wait longer"
             problems.append(unsaved_problem(node.name, "it is still writing them", hint))
         elif not exited_cleanly(node):
-            hint = f"run '{UP} --spawn' to restart it; {log}"
+            hint = f"run '{UP} --spawn' to restart it; {see_log}"
             problems.append(unsaved_problem(node.name, "it was killed", hint))
     raise_problems(problems)
 
 
 def _wait_for_exit(node: SpawnedNode, deadline: float) -> None:
+    # Once the deadline has passed, `_seconds_left` returns `_POLL_SECONDS`.
     while node.running and _seconds_left(deadline) > _POLL_SECONDS:
         time.sleep(_POLL_SECONDS)
 

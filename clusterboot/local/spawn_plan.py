@@ -44,27 +44,28 @@ def check_spawnable(
     """Raise UsageError with every reason why `nodes` cannot be spawned."""
     problems: list[Problem] = []
 
-    def refuse(message: str, hint: str, node: str | None = None) -> None:
+    def refuse(message: str, *, hint: str, node: str | None = None) -> None:
         problems.append(Problem("spawn-unsupported", message, node=node, hint=hint, exit=Exit.USAGE))
 
     if throwaway_directory(file):
-        refuse("this is a throwaway cluster, and a spawned server would outlive it.", f"run '{HEAL}'")
+        refuse("this is a throwaway cluster, and a spawned server would outlive it.", hint=f"run '{HEAL}'")
     tls = topology.tls
     needs_public_ca = tls is not None and tls.verify and tls.ca is None
     if needs_public_ca:
         hint = "use 'tls: {ca: tls/ca.pem}'; --spawn creates the file"
         refuse(
-            "spawned servers cannot get a certificate from a public CA, and the topology has no tls.ca.", hint
+            "spawned servers cannot get a certificate from a public CA, and the topology has no tls.ca.",
+            hint=hint,
         )
     distinct_passwords = {passwords.get(node.name) for node in nodes}
     if len(distinct_passwords) > 1:
         hint = "use the same auth for all nodes, or start the servers yourself"
-        refuse("servers with different passwords cannot be spawned yet.", hint)
+        refuse("servers with different passwords cannot be spawned yet.", hint=hint)
     for node in nodes:
         username = node.auth.username if node.auth else None
         if username is not None and username != "default":
             message = f"{node.name}: a server with the user {username} cannot be spawned yet."
-            refuse(message, "use the default user, or start the server yourself", node.name)
+            refuse(message, hint="use the default user, or start the server yourself", node=node.name)
     raise_problems(problems)
 
 
@@ -75,7 +76,7 @@ def server_for(
 
     Each of the default settings below is applied only if its name is in `optional`.
     """
-    defaults = {
+    optional_defaults = {
         # Without this, other nodes take the node's address from its packets. Their source address is
         # 127.0.0.1 for all of 127.0.0.0/8, and has the wrong address family if some nodes use IPv6.
         "cluster-announce-ip": node.host,
@@ -86,11 +87,11 @@ def server_for(
         # `difference_warnings` does not report it as a change.
         BUS_PROTECTED_MODE: "no",
     }
-    settings = {name: value for name, value in defaults.items() if name in optional}
+    defaults = {name: value for name, value in optional_defaults.items() if name in optional}
     if tls := topology.tls:
-        settings.update(spawned_files(tls, root).settings)
+        defaults.update(spawned_files(tls, root).settings)
         if tls.ca is None:  # the client's certificate, if it has one, is from an unknown CA
-            settings["tls-auth-clients"] = "no"
+            defaults["tls-auth-clients"] = "no"
     overrides = {}
     if appendonly := dict(topology.servers.config).get("appendonly"):
         overrides["appendonly"] = appendonly.strip("\"'").lower()  # normalized the way servers read it
@@ -107,7 +108,7 @@ def server_for(
         port=node.port,
         directory=root / directory_name(node.host, node.port),
         bus_port=node.bus_port,
-        settings=merge_settings(settings.items(), chosen),
+        settings=merge_settings(defaults.items(), chosen),
         password=password,
         tls=tls is not None,
     )
@@ -156,23 +157,25 @@ def difference_warnings(
             continue
         are_binaries_known = wanted_binary is not None and server.binary != ""
         if are_binaries_known and server.binary != wanted_binary:
-            names_by_difference[f"{server.binary}, but servers.command is now {command}"].append(node.name)
+            difference = f"{server.binary}, but servers.command is now {command}"
+            names_by_difference[difference].append(node.name)
         with suppress(OSError):
-            old = _unquoted(read_config(server.directory))
+            old_lines = _unquoted(read_config(server.directory))
             root = server.directory.parent
             # An optional setting that the server was started without is no difference.
-            old_names = {name for name, _ in old}
+            old_names = {name for name, _ in old_lines}
             wanted = server_for(topology, node, root, passwords.get(node.name), optional=old_names)
-            differing_lines = set(old).symmetric_difference(_unquoted(wanted.configuration))
-            settings = sorted({name for name, _ in differing_lines})
-            if settings:
-                what = f"with settings that differ from the topology ({join_few(settings)})"
-                names_by_difference[what].append(node.name)
+            wanted_lines = _unquoted(wanted.configuration)
+            differing_lines = set(old_lines).symmetric_difference(wanted_lines)
+            differing_settings = sorted({name for name, _ in differing_lines})
+            if differing_settings:
+                difference = f"with settings that differ from the topology ({join_few(differing_settings)})"
+                names_by_difference[difference].append(node.name)
     hint = f"run '{DOWN} --keep-data', then '{UP} --spawn' to restart without losing keys"
     warnings = []
-    for what, names in names_by_difference.items():
-        servers = count_of(len(names), "spawned server")
-        message = f"{servers} {inflect('runs', names)} {what}: {join_few(names)}."
+    for difference, names in names_by_difference.items():
+        subject = count_of(len(names), "spawned server")
+        message = f"{subject} {inflect('runs', names)} {difference}: {join_few(names)}."
         node_name = names[0] if len(names) == 1 else None
         warnings.append(warning("spawned-otherwise", message, node_name, hint=hint))
     return tuple(warnings)
@@ -235,7 +238,7 @@ def link_saved_keys(binary: Binary, server: Server, *, killed: bool) -> None:
         if not killed:
             shutil.rmtree(aof_dir, ignore_errors=True)
             aof.unlink(missing_ok=True)
-        loaded = aof if loads_aof else server.directory / new["dbfilename"]
-        if loaded != rdb:
-            loaded.unlink(missing_ok=True)
-            loaded.hardlink_to(rdb)
+        file_to_load = aof if loads_aof else server.directory / new["dbfilename"]
+        if file_to_load != rdb:
+            file_to_load.unlink(missing_ok=True)
+            file_to_load.hardlink_to(rdb)
