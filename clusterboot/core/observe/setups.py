@@ -80,7 +80,7 @@ def users_by_node(replies: Mapping[str, Reply]) -> dict[str, Users]:
     for name, reply in replies.items():
         lines = tuple(as_strings(reply))
         if not lines:
-            continue
+            continue  # the node rejected the command
         if lines not in parsed:
             parsed[lines] = parse_users(lines)
         users[name] = parsed[lines]
@@ -89,20 +89,23 @@ def users_by_node(replies: Mapping[str, Reply]) -> dict[str, Users]:
 
 def rejection_notes(replies: Mapping[str, Iterable[Reply]]) -> Iterator[Problem]:
     """Yield one note on all that could not be compared, if `replies` include errors."""
-    names = []
+    rejecting_nodes = []
     errors: list[Rejected] = []
     for name, node_replies in replies.items():
         rejected = [reply for reply in node_replies if isinstance(reply, Rejected)]
         if rejected:
-            names.append(name)
+            rejecting_nodes.append(name)
             errors += rejected
     rejected_commands = {error.command for error in errors}
     commands = [command for command in _SUBJECTS if command in rejected_commands]
     if not commands:
         return
-    rejects = with_verb(names, "rejects") if len(names) <= 2 else f"{len(names)} nodes reject"
+    if len(rejecting_nodes) <= 2:
+        who_rejects = with_verb(rejecting_nodes, "rejects")
+    else:
+        who_rejects = f"{len(rejecting_nodes)} nodes reject"
     subjects = join_words([_SUBJECTS[command] for command in commands])
-    message = f"could not compare {subjects}, because {rejects} {join_words(commands)}."
+    message = f"could not compare {subjects}, because {who_rejects} {join_words(commands)}."
     rules: set[str] = set()
     for error in errors:
         if error.denied:
@@ -110,4 +113,4 @@ def rejection_notes(replies: Mapping[str, Iterable[Reply]]) -> Iterator[Problem]
     hint = None
     if rules:
         hint = f"optionally, give clusterboot's user {join_words(sorted(rules))}"
-    yield warning("not-compared", message, names[0], hint=hint, kind=Kind.NOT_PERMITTED)
+    yield warning("not-compared", message, rejecting_nodes[0], hint=hint, kind=Kind.NOT_PERMITTED)

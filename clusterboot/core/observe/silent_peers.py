@@ -26,14 +26,15 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
     """
     if now() + _POLL_SECONDS >= until:
         return views
-    lost: set[str] = set()
-    replies = dict.fromkeys(views, "")
-    linked: set[str] = set()  # the nodes without a view that some node still lists as healthy
+    replies = dict.fromkeys(views, "")  # each node's latest CLUSTER NODES reply; empty until it answers
+    # These three sets hold the IDs of nodes without a view. Every poll updates `lost` and `undecided`.
+    linked: set[str] = set()  # still listed as healthy by some node
     for lines in views.outside_lines.values():
         linked.update(line.id for line in lines.values() if line.healthy)
-    undecided = set(linked)
+    lost: set[str] = set()  # owing a pong in the latest replies
+    undecided = set(linked)  # not yet seen to send a pong or to owe one
 
-    async def ask(name: str) -> None:
+    async def refresh_reply(name: str) -> None:
         with suppress(NodeFailed, TimeoutError):
             async with asyncio.timeout(_POLL_SECONDS):
                 [reply] = await fleet.ask(name, CLUSTER_NODES)
@@ -42,7 +43,7 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
     async def poll() -> bool:
         """Update `lost` and `undecided`, and return whether to poll again."""
         nonlocal lost, undecided
-        await asyncio.gather(*(ask(name) for name in views))
+        await asyncio.gather(*(refresh_reply(name) for name in views))
         overdue: set[str] = set()
         heard: set[str] = set()
         for reply in replies.values():
@@ -50,17 +51,18 @@ async def disconnect_silent_peers(fleet: Asker, views: Views, silent: int, until
             heard |= parsing.recently_heard_ids(reply)
         lost = overdue - views.name_by_id.keys()
         undecided -= lost | heard
-        found_all = len(lost & linked) >= silent
-        return bool(undecided) and not found_all
+        confirmed_count = len(lost & linked)
+        are_all_confirmed = confirmed_count >= silent
+        return bool(undecided) and not are_all_confirmed
 
-    def updated(view: View) -> View:
+    def with_lost_peers(view: View) -> View:
         view = replace(view, peers=parsing.with_disconnected(view.peers, lost))
         last_pongs = parsing.last_pong_times(replies[view.name], view)
         return replace(view, last_heard={**last_pongs, **view.last_heard})
 
     # Leave half of the remaining time for the caller's other queries.
-    own_half = (until - now()) / 2
+    available_seconds = (until - now()) / 2
     last_poll_seconds = 2 * _POLL_SECONDS  # a pause and a reply
-    seconds = min(_MAX_WAIT_SECONDS, own_half - last_poll_seconds)
+    seconds = min(_MAX_WAIT_SECONDS, available_seconds - last_poll_seconds)
     await poll_while(poll, seconds, pause=_POLL_SECONDS)
-    return Views({name: updated(view) for name, view in views.items()})
+    return Views({name: with_lost_peers(view) for name, view in views.items()})

@@ -24,7 +24,7 @@ async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pa
     [info] = await ask_or_raise(fleet, name, ("INFO", "everything"))
     # Leave out subcommands, which INFO lists as "config|get".
     used_commands = [command for command in command_calls(as_text(info)) if "|" not in command]
-    commands, functions, subscribers, *config = await fleet.ask(
+    command_details, libraries, subscribers, *config_replies = await fleet.ask(
         name,
         ("COMMAND", "INFO", *used_commands),
         ("FUNCTION", "LIST"),
@@ -34,13 +34,13 @@ async def examine_server(topology: Topology, fleet: Asker, *, login: str, ask_pa
     match subscribers:
         case [_channel, int(count)]:
             sentinels = count
-        case _:
+        case _:  # the server rejected the command
             sentinels = 0
     server = Standalone(
         info=as_text(info),
-        commands=as_list(commands),
-        config=parse_config(*config),
-        libraries=len(as_list(functions)),
+        commands=as_list(command_details),
+        config=parse_config(*config_replies),
+        libraries=len(as_list(libraries)),
         sentinels=sentinels,
     )
     return conversion_report(topology, server, login=login, ask_pass=ask_pass)

@@ -85,12 +85,12 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
         raise NodeFailed(problem)
     if isinstance(info_reply, Rejected):
         role, dbsize = await fleet.ask(name, ask.ROLE, ask.DBSIZE)
-        info, keys = _info_from_role(name, info_reply, role, dbsize)
+        info, databases = _info_from_role(name, info_reply, role, dbsize)
     else:
-        info, keys = parsing.parse_info(info_reply)
+        info, databases = parsing.parse_info(info_reply)
     if info.get("loading") == "1":
         raise NodeFailed(replies.loading_problem(name))
-    view = View(name, ip=fleet.ip(name), peers=(), info=info, databases=keys)
+    view = View(name, ip=fleet.ip(name), peers=(), info=info, databases=databases)
     queries: list[Command] = [ask.CLUSTER_NODES, *_CONFIG_QUERIES]
     # Check whether the node rejects writes, but only if INFO leaves that in doubt.
     if "min_slaves_good_slaves" in info:
@@ -100,14 +100,17 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
         queries.append(ask.PING)
     async with gate:
         nodes, *other_replies = await fleet.ask(name, *queries)
-    misconf = misconf_reply(other_replies[-1]) if sends_ping else ""
+    misconf = ""
+    if sends_ping:
+        ping_reply = other_replies[-1]
+        misconf = misconf_reply(ping_reply)
     view = replace(view, config=_kept_config(other_replies), misconf=misconf)
     view = with_peers(fleet, view, cluster, nodes)
     view = await with_verified_links(fleet, view, nodes)
-    misses_primary = False
+    sees_failed_primary = False
     if view.me.slots:
-        misses_primary = any("fail" in peer.flags and "master" in peer.flags for peer in view.peers)
-    if started_without_aof(view) or was_promoted(view) or misses_primary:
+        sees_failed_primary = any("fail" in peer.flags and "master" in peer.flags for peer in view.peers)
+    if started_without_aof(view) or was_promoted(view) or sees_failed_primary:
         view = await _with_history(fleet, view)
     last_heard = parsing.last_pong_times(as_text(nodes), view)
     return replace(view, last_heard=last_heard) if last_heard else view
@@ -115,15 +118,17 @@ async def survey(fleet: Asker, name: str, gate: AbstractAsyncContextManager[obje
 
 async def _with_history(fleet: Asker, view: View) -> View:
     """Return the view with the facts that `started_without_aof`, `was_promoted` and `took_over` need."""
-    reads: list[Command] = []
+    config_queries: list[Command] = []
     if started_without_aof(view):
-        reads = [("CONFIG", "GET", AOF_PREAMBLE), ("CONFIG", "GET", "save")]
-    stats, *config = await fleet.ask(view.name, ask.COMMAND_STATS, *reads)
+        config_queries = [("CONFIG", "GET", AOF_PREAMBLE), ("CONFIG", "GET", "save")]
+    stats, *config_replies = await fleet.ask(view.name, ask.COMMAND_STATS, *config_queries)
     facts = {fact: "1" for fact, command in _HISTORY_COMMANDS.items() if command in as_text(stats)}
     counters = parsing.parse_fields(stats)
     if any(parsing.has_succeeded(counters, command) for command in _PROMOTING_COMMANDS):
         facts["promoted_by_command"] = "1"
-    return replace(view, info={**view.info, **facts}, config={**view.config, **parse_config(*config)})
+    info = {**view.info, **facts}
+    config = {**view.config, **parse_config(*config_replies)}
+    return replace(view, info=info, config=config)
 
 
 def sentinel_problem(name: str, info: Reply) -> Problem | None:
@@ -158,39 +163,39 @@ async def _cluster_info_problem(fleet: Asker, name: str, info: Reply, refused: R
     settings = ["'cluster-enabled yes'"]
     if needs_unprotected_bus(view):
         settings.append(f"'{BUS_PROTECTED_MODE} no'")
-    others = {number: keys for number, keys in sorted(databases.items()) if number}
+    other_databases = {number: keys for number, keys in sorted(databases.items()) if number != 0}
     message = problem.message
     if databases:
         key_count = sum(databases.values())
-        outside = ""
-        if others:
-            outside = f", {sum(others.values())} of them outside database 0"
-        message += f" It has {count_of(key_count, 'key')}{outside}."
+        outside_clause = ""
+        if other_databases:
+            outside_clause = f", {sum(other_databases.values())} of them outside database 0"
+        message += f" It has {count_of(key_count, 'key')}{outside_clause}."
     first_step = ""
     # A node with such keys starts only if it supports several databases, which Valkey 9 introduced.
     supports_databases = view.kind == "valkey" and view.version.major >= 9
-    if others and supports_databases:
+    if other_databases and supports_databases:
         # Clients may select any of the server's current databases, even one that is empty right now.
         [reply] = await fleet.ask(name, ("CONFIG", "GET", "databases"))
-        configured = to_int(parse_config(reply).get("databases", ""))
-        in_use = max(others) + 1
-        settings.append(f"'cluster-databases {max(configured, in_use)}'")
-    elif others:
-        first_step = f"move the keys in {describe_databases(list(others))} to database 0 "
-        first_step += f"('SELECT {min(others)}', 'MOVE key 0'), or delete them. Then "
+        configured_count = to_int(parse_config(reply).get("databases", ""))
+        needed_count = max(other_databases) + 1
+        settings.append(f"'cluster-databases {max(configured_count, needed_count)}'")
+    elif other_databases:
+        first_step = f"move the keys in {describe_databases(list(other_databases))} to database 0 "
+        first_step += f"('SELECT {min(other_databases)}', 'MOVE key 0'), or delete them. Then "
     step = first_step + ENABLE_CLUSTER.format(join_words(settings))
     return problem._replace(message=message).with_hint(server_steps=step)
 
 
 def _info_from_role(
-    name: str, refused: Rejected, role: Reply, keys: Reply
+    name: str, refused: Rejected, role: Reply, dbsize: Reply
 ) -> tuple[dict[str, str], dict[int, int]]:
     """Return the main INFO fields and key count from ROLE and DBSIZE. Raises NodeFailed if those fail too."""
-    if isinstance(keys, Rejected) and keys.startswith(("LOADING", "MASTERDOWN")):
-        raise NodeFailed(explain_reply(keys, name))
-    if isinstance(role, Rejected) or isinstance(keys, Rejected):
+    if isinstance(dbsize, Rejected) and dbsize.startswith(("LOADING", "MASTERDOWN")):
+        raise NodeFailed(explain_reply(dbsize, name))
+    if isinstance(role, Rejected) or isinstance(dbsize, Rejected):
         raise NodeFailed(explain_reply(refused, name))
-    databases = {0: keys} if isinstance(keys, int) else {}
+    databases = {0: dbsize} if isinstance(dbsize, int) else {}
     return role_fields(role), databases
 
 
@@ -198,7 +203,8 @@ def role_fields(reply: Reply) -> dict[str, str]:
     """Convert a ROLE reply to the equivalent INFO replication fields."""
     fields = replies.as_strings(reply)
     role = fields[0] if fields else ""
-    if role != "slave" or len(fields) < 4:
+    has_link_fields = len(fields) >= 4
+    if role != "slave" or not has_link_fields:
         return {"role": role}
     _role, host, _port, state, *_ = fields
     return {
@@ -210,7 +216,10 @@ def role_fields(reply: Reply) -> dict[str, str]:
 
 
 def misconf_reply(reply: Reply) -> str:
-    """Return the reply to PING if it shows that the node rejects writes (MISCONF) or forbids PING."""
+    """Return the reply to PING if it shows that the node rejects writes (MISCONF) or forbids PING.
+
+    Returns "" for any other reply.
+    """
     if not isinstance(reply, Rejected):
         return ""
     if reply.startswith("MISCONF") or reply.denied_or_unknown:

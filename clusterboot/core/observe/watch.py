@@ -55,11 +55,11 @@ class Watch:
         self.is_small = len(views) <= survey.SMALL_CLUSTER
         self._restarted = {name for name, view in views.items() if view.just_restarted}
         self._complete: set[str] = set()
-        self._rounds = 0
-        self._last_read_round = dict.fromkeys(views, 0)
+        self._round_number = 0
+        self._last_read_round = dict.fromkeys(views, 0)  # 0 until a round reads the node
         lines_per_node = max(1, len(views))
-        self._min_size = max(_MIN_SAMPLE, _LINES_PER_ROUND // lines_per_node)
-        self._sample_size = self._min_size
+        self._min_sample_size = max(_MIN_SAMPLE, _LINES_PER_ROUND // lines_per_node)
+        self._sample_size = self._min_sample_size
 
     @property
     def known_total(self) -> int:
@@ -68,8 +68,8 @@ class Watch:
 
     def sample_at_least(self, count: int) -> None:
         """In a large cluster, read at least `count` nodes in full in every round."""
-        self._min_size = max(count, self._min_size)
-        self._sample_size = self._min_size
+        self._min_sample_size = max(count, self._min_sample_size)
+        self._sample_size = self._min_sample_size
 
     async def look(self, *, may_be_ready: bool) -> None:
         """Poll all nodes once, in no more detail than necessary.
@@ -108,7 +108,7 @@ class Watch:
             self._sample_size *= 4
         else:
             # While any node in the sample is incomplete, there is no need to read more.
-            self._sample_size = self._min_size
+            self._sample_size = self._min_sample_size
         return Look(views=look.views.with_views(full.views), away={**look.away, **full.away})
 
     def _next_sample(self, views: Mapping[str, View]) -> list[str]:
@@ -124,7 +124,8 @@ class Watch:
         half = self._sample_size // 2
         longest_unread = names[:half]
         promising = [name for name in names[half:] if self._may_be_complete(views[name])]
-        return longest_unread + promising[-half:]
+        most_recently_read = promising[-half:]
+        return longest_unread + most_recently_read
 
     def _may_be_complete(self, view: View) -> bool:
         if view.known_nodes < len(self._judge.ids):
@@ -134,7 +135,7 @@ class Watch:
     def reset_completed(self) -> None:
         """Forget which nodes were complete, because roles have just changed."""
         self._complete.clear()
-        self._sample_size = self._min_size
+        self._sample_size = self._min_sample_size
 
     @property
     def _all_may_be_complete(self) -> bool:
@@ -144,7 +145,8 @@ class Watch:
         sample was complete and the next one covers all remaining nodes, all of which may be complete.
         """
         incomplete = self.views.keys() - self._complete
-        last_sample_was_complete = self._sample_size > self._min_size
+        # The sample grows only after a complete one (see `_read_sample`).
+        last_sample_was_complete = self._sample_size > self._min_sample_size
         if last_sample_was_complete and self._sample_size >= len(incomplete):
             return all(self._may_be_complete(self.views[name]) for name in incomplete)
         return not incomplete
@@ -154,12 +156,12 @@ class Watch:
         queries = [ask.CLUSTER_INFO]
         if view.me.is_replica or not view.in_sync:
             queries.append(_replication_query(view))
-        cluster, *replication = await self._fleet.ask(name, *queries, timeout=self.timeout)
+        cluster, *replication_replies = await self._fleet.ask(name, *queries, timeout=self.timeout)
         self._answered_at[name] = now()
         raise_errors(name, cluster)
         view = replace(view, cluster=parse_fields(cluster))
-        if replication:
-            view = _with_replication(view, replication[0])
+        if replication_replies:
+            view = _with_replication(view, replication_replies[0])
         return view
 
     async def _read_in_full(self, names: Iterable[str]) -> Look:
@@ -171,21 +173,22 @@ class Watch:
                 queries = [ask.CLUSTER_INFO, ask.CLUSTER_NODES, _replication_query(view)]
                 if view.misconf:
                     queries.append(ask.PING)
-                cluster, nodes, link, *ping = await self._fleet.ask(name, *queries, timeout=self.timeout)
+                replies = await self._fleet.ask(name, *queries, timeout=self.timeout)
+                cluster, nodes, replication, *ping_replies = replies
                 self._answered_at.setdefault(name, now())
                 view = survey.with_peers(self._fleet, view, cluster, nodes)
-                view = _with_replication(view, link)
-                if ping:
-                    view = replace(view, misconf=survey.misconf_reply(ping[0]))
+                view = _with_replication(view, replication)
+                if ping_replies:
+                    view = replace(view, misconf=survey.misconf_reply(ping_replies[0]))
                 if name in self._restarted:
                     view = await survey.with_verified_links(self._fleet, view, nodes)
                 return view
 
-        self._rounds += 1
+        self._round_number += 1
         look = await look_with(names, read)
         self.views = self.views.with_views(look.views)
         for name, view in look.views.items():
-            self._last_read_round[name] = self._rounds
+            self._last_read_round[name] = self._round_number
             if self._judge.health(view).ready:
                 self._complete.add(name)
             else:
@@ -199,7 +202,7 @@ def _replication_query(view: View) -> Command:
 
 def _with_replication(view: View, reply: Reply) -> View:
     """Return the view updated from a reply to INFO replication or ROLE. An error reply changes nothing."""
-    if isinstance(reply, list):
+    if isinstance(reply, list):  # only ROLE replies with a list
         fields = survey.role_fields(reply)
     else:
         fields, _databases = parse_info(reply)

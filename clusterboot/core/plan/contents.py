@@ -133,7 +133,8 @@ def stats_on_value(view: View) -> str:
 def no_stats_refusal(view: View) -> Problem:
     """Return the refusal to balance by load when a node does not track it."""
     needed = "at least Redis 8.2 or Valkey 8.0"
-    if stats_on_value(view):
+    can_track_load = bool(stats_on_value(view))
+    if can_track_load:
         needed = "permission to run CLUSTER SLOT-STATS and CONFIG SET cluster-slot-stats-enabled"
     message = f"{view.name} does not track load per slot, which requires {needed}."
     hint = "set 'balance: memory' in the topology file, which works on all servers"
@@ -167,7 +168,7 @@ class _Round:
         self._sizes = [sizes.get(slot, 0) + base_size for slot in range(SLOT_COUNT)]
         self._unit_share = sum(self._sizes) / sum(weights.values())  # for a weight of 1
         self._data_sizes = contents.memory if contents.by == "load" else contents.sizes
-        self._runs = _RUNS_PER_SOURCE if contents.by == "load" else 1
+        self._runs_per_source = _RUNS_PER_SOURCE if contents.by == "load" else 1
         self.owners = list(owners)
         if big_first:
             self._place_big_slots()
@@ -223,10 +224,10 @@ class _Round:
 
     def _percent_off(self, name: str) -> float:
         """Return how far a primary is from its share, in percent."""
-        low, high = sorted((self._totals[name], self._goals[name]))
-        if not low:
-            return 100 if high else 0
-        return 100 * (high / low - 1)
+        smaller, larger = sorted((self._totals[name], self._goals[name]))
+        if smaller == 0:
+            return 0 if larger == 0 else 100
+        return 100 * (larger / smaller - 1)
 
     def _imbalance(self) -> float:
         return sum(abs(self._totals[name] - goal) for name, goal in self._goals.items())
@@ -262,7 +263,8 @@ class _Round:
         to_send, to_receive = amounts_to_move(self._totals, self._goals, tolerance)
         for name in sorted(to_send, key=lambda name: to_send[name], reverse=True):
             remaining = self._move_off(name, to_send[name], to_receive)
-            if name not in self._weights:
+            is_retiring = name not in self._weights
+            if is_retiring:
                 self._drain(remaining)
 
     def _move(self, slots: Iterable[int], target: str) -> None:
@@ -275,11 +277,13 @@ class _Round:
         """Move `amount` off a primary, as far as its slots fit elsewhere. Return the slots that it keeps."""
         remaining = [slot for slot, name in enumerate(self.owners) if name == source]
         final_total = self._totals[source] - amount
-        run_size = amount / self._runs
+        run_size = amount / self._runs_per_source
         negligible = 0 if source in self._dedicated else self._slack
         while to_receive:
             # Empty primaries come first, because the slots that fit anywhere may run out.
-            target = max(to_receive, key=lambda name: (not self._totals[name], to_receive[name]))
+            empty_targets = [name for name in to_receive if self._totals[name] == 0]
+            candidates = empty_targets or list(to_receive)
+            target = max(candidates, key=lambda name: to_receive[name])
             room = min(self._totals[source] - final_total, to_receive[target])
             if room <= negligible:
                 break
@@ -300,37 +304,37 @@ class _Round:
         Prefer the run with the least data for its size, then the run that creates the fewest new ranges. If
         no run qualifies, return the biggest run below `most`.
         """
-        # Running totals: the size of remaining[start:stop] is sums[stop] - sums[start].
-        sums = [0.0, *accumulate(self._sizes[slot] for slot in remaining)]
-        data = [0, *accumulate(self._data_sizes.get(slot, 0) for slot in remaining)]
+        # Running totals: the size of remaining[start:stop] is size_sums[stop] - size_sums[start].
+        size_sums = [0.0, *accumulate(self._sizes[slot] for slot in remaining)]
+        data_sums = [0, *accumulate(self._data_sizes.get(slot, 0) for slot in remaining)]
         best_cost: tuple[bool, float] | None = None
-        best_ranges = 0
-        best_slots = slice(0, 0)
+        best_added_ranges = 0
+        best_slice = slice(0, 0)
         end = 0  # where the shortest run from `start` that reaches `least` stops
         for start in range(len(remaining)):
-            while end < len(remaining) and sums[end] - sums[start] < least:
+            while end < len(remaining) and size_sums[end] - size_sums[start] < least:
                 end += 1
             stop = end
-            if sums[end] - sums[start] > most:
+            if size_sums[end] - size_sums[start] > most:
                 stop -= 1
             if stop <= start:
                 continue
-            size = sums[stop] - sums[start]
+            size = size_sums[stop] - size_sums[start]
             is_too_small = size < least
             if is_too_small:
                 penalty = -size
             else:
-                penalty = (data[stop] - data[start]) / size
-            cost = (is_too_small, penalty)
+                penalty = (data_sums[stop] - data_sums[start]) / size
+            cost = (is_too_small, penalty)  # a run that is too small costs more than any that qualifies
             if best_cost is not None and cost > best_cost:
                 continue
-            ranges = self._ranges_added(remaining[start], remaining[stop - 1], target)
+            added_ranges = self._ranges_added(remaining[start], remaining[stop - 1], target)
             is_cheaper = best_cost is None or cost < best_cost
-            if is_cheaper or ranges < best_ranges:  # if it is not cheaper, it costs the same
+            if is_cheaper or added_ranges < best_added_ranges:  # if it is not cheaper, it costs the same
                 best_cost = cost
-                best_ranges = ranges
-                best_slots = slice(start, stop)
-        return remaining[best_slots]
+                best_added_ranges = added_ranges
+                best_slice = slice(start, stop)
+        return remaining[best_slice]
 
     def _ranges_added(self, low: int, high: int, target: str) -> int:
         """Return how many ranges a move adds: each end is cut from the source's, or joins the target's."""

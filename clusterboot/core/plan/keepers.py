@@ -44,8 +44,11 @@ def _nodes_with_same_keys(view: View, views: Views) -> set[str]:
 
 def _may_have_had_keys(view: View) -> bool:
     """Return whether a node is a primary without slots that has owned some, or whose keys were merged."""
-    if view.me.is_replica or len(view.peers) == 1:
+    if view.me.is_replica:
         return False
-    has_changed = to_int(view.info.get("rdb_changes_since_last_save", "")) > 0
+    knows_only_itself = len(view.peers) == 1
+    if knows_only_itself:
+        return False
+    has_unsaved_changes = to_int(view.info.get("rdb_changes_since_last_save", "")) > 0
     may_have_owned_slots = view.me.epoch > 0  # a node without slots joins with epoch 0
-    return may_have_owned_slots or has_changed
+    return may_have_owned_slots or has_unsaved_changes

@@ -32,9 +32,9 @@ def _unowned_refusal(owner: str, others: Sequence[str], owner_id: str, slots: Sl
         "open-slot-unclear",
         f"{_slots_are(slots)} open from an unfinished move, and no node serves {it_or_them(slots)}. "
         f"{join_words(others)} may have the keys but {inflect('does', others)} not answer.",
-        owner,
-        others[0],
-        "rerun the same command",
+        node=owner,
+        peer=others[0],
+        hint="rerun the same command",
         server_steps=join_steps(
             f"if {join_words(others)} still {inflect('has its', others)} data, list {it_or_them(others)} "
             f"under 'nodes', run '{STATUS}' to see how to start {it_or_them(others)} safely, and stop here",
@@ -51,9 +51,9 @@ def _unclear_keys_refusal(owner: str, others: Sequence[str], owner_id: str, slot
         "open-slot-unclear",
         f"{_slots_are(slots)} open from an unfinished move off {owner}. It is unclear which keys are valid, "
         f"because {join_words(others)} also {inflect('holds', others)} some.",
-        owner,
-        others[0],
-        "rerun the same command",
+        node=owner,
+        peer=others[0],
+        hint="rerun the same command",
         server_steps=join_steps(
             f"run 'CLUSTER SETSLOT {slot} STABLE' on {owner}",
             f"connect to {join_words(others)} with redis-cli and run "
@@ -73,9 +73,9 @@ def _lost_target_refusal(owner: str, others: Sequence[str], owner_id: str, slots
         "open-slot-lost",
         f"{_slots_are(slots)} open from an unfinished move from {owner} to node {others[0]}, which is gone. "
         "Any keys that were already moved exist only on that node.",
-        owner,
-        others[0],
-        "rerun the same command",
+        node=owner,
+        peer=others[0],
+        hint="rerun the same command",
         server_steps=join_steps(
             "start that node again with its data",
             f"only if its data is lost, run 'CLUSTER SETSLOT n STABLE' on {owner} for each of these slots. "
@@ -174,13 +174,13 @@ def disputed_slots(views: Views) -> Slots:
     """Return the slots for which some primary lists an owner other than the primary that serves them."""
     owned = _slots_by_owner(views)
     # Equal lines share one object, so N² lines take only about N comparisons.
-    lines = {}
+    distinct_lines = {}
     for view in views.primaries:
         for peer in view.peers:
             if not peer.is_replica:
-                lines[id(peer)] = peer
+                distinct_lines[id(peer)] = peer
     differences = []
-    for peer in lines.values():
+    for peer in distinct_lines.values():
         served = owned.get(peer.id, NO_SLOTS)
         differences += [peer.slots - served, served - peer.slots]
     return union(differences)
@@ -193,6 +193,7 @@ def slotless_nodes_with_keys(views: Views) -> tuple[str, ...]:
 
 def lone_nodes_with_keys(views: Views) -> frozenset[str]:
     """Return the nodes that know no other node, and have keys but no slots."""
+    # A node's peers include the node itself.
     return frozenset(name for name in slotless_nodes_with_keys(views) if len(views[name].peers) == 1)
 
 
@@ -257,13 +258,13 @@ class _Planner:
         self._views = views
         self._keys = keys
         self._merged = merged
-        self._names = views.name_by_id
+        self._name_by_id = views.name_by_id
         owned = _slots_by_owner(views)
         self._owners: dict[int, str] = {}
         for node_id, slots in owned.items():
             for slot in slots:
-                self._owners[slot] = self._names[node_id]
-        self._unlisted = [peer for peer in views.lines if peer.id not in self._names and peer.slots]
+                self._owners[slot] = self._name_by_id[node_id]
+        self._absent_owners = [peer for peer in views.lines if peer.id not in self._name_by_id and peer.slots]
         self._primaries = [view.name for view in views.primaries]
         # Both map a node and a slot to the ID of the node at the other end of the move.
         self._migrating = {view.name: dict(view.me.migrating) for view in views.primaries}
@@ -294,25 +295,25 @@ class _Planner:
         """Turn each decision and its slots into one step or problem."""
         outcomes = []
         for decision, slots in self._decisions.items():
-            make, *arguments = decision
-            outcomes.append(make(*arguments, Slots.from_numbers(slots)))
+            make_outcome, *arguments = decision
+            outcomes.append(make_outcome(*arguments, Slots.from_numbers(slots)))
 
-        def only(kind: type[Item]) -> tuple[Item, ...]:
+        def outcomes_of(kind: type[Item]) -> tuple[Item, ...]:
             return tuple(outcome for outcome in outcomes if isinstance(outcome, kind))
 
-        moves = only(MoveSlots)
+        moves = outcomes_of(MoveSlots)
         version_refusals = []
         for move in moves:
             problem = move_version_refusal(self._views[move.node], self._views[move.peer], "copy")
             if problem:
                 version_refusals.append(problem)
         return Settlement(
-            add_slots=only(AddSlots),
-            set_owners=only(SetOwner),
-            leftovers=only(Leftover),
-            set_stable=only(SetStable),
+            add_slots=outcomes_of(AddSlots),
+            set_owners=outcomes_of(SetOwner),
+            leftovers=outcomes_of(Leftover),
+            set_stable=outcomes_of(SetStable),
             moves=moves,
-            problems=(*version_refusals, *only(Problem)),
+            problems=(*version_refusals, *outcomes_of(Problem)),
         )
 
     def _plan_slot(self, slot: int, *, is_open: bool) -> None:
@@ -320,10 +321,10 @@ class _Planner:
         if owner is None:
             # The owner lost the slot through DELSLOTS, or through a SETSLOT NODE that the target never got.
             owner = self._new_owner(slot)
-            away = self._absent_ids(slot)
-            if away:
+            absent_ids = self._absent_ids(slot)
+            if absent_ids:
                 if is_open:
-                    self._refuse(_unowned_refusal, slot, owner, away)
+                    self._refuse(_unowned_refusal, slot, owner, absent_ids)
                 return
             self._decisions[AddSlots, owner].append(slot)
         self._announce_owner(slot, owner)
@@ -347,13 +348,14 @@ class _Planner:
         target_id = self._migrating[owner].get(slot)
         named_target = self._shard_primary(target_id) if target_id else None
         # If the MIGRATING target is no longer known, assume that a node with keys is its promoted replica.
-        lost_id = None if named_target else target_id
+        lost_target_id = None if named_target else target_id
         # Ignore an IMPORTING state that does not name the owner. It remains from an interrupted deletion of
         # leftovers (`moves.half_moved_slots`), not from a move.
         receivers = [name for name in importers if name not in self._merged]
         if not target_id:
+            # A source of None is not currently a primary, so the owner may have taken over from it.
             receivers = [name for name in receivers if self._source_of(name, slot) in (None, owner)]
-        if lost_id:
+        if lost_target_id:
             targets = with_keys
         else:
             targets = [name for name in with_keys if name == named_target or name in receivers]
@@ -369,8 +371,8 @@ class _Planner:
         with_leftovers = [name for name in with_keys if name not in targets]
         self._add_leftovers(slot, valid_on=(owner, *targets), with_keys=with_leftovers)
         target = targets[0] if targets else None
-        if lost_id and target is None:
-            self._refuse(_lost_target_refusal, slot, owner, [lost_id])
+        if lost_target_id and target is None:
+            self._refuse(_lost_target_refusal, slot, owner, [lost_target_id])
             return
         if target is None and named_target in importers:
             # No key has moved yet, but both ends are open, so a move was intended. Finish it if possible.
@@ -388,7 +390,7 @@ class _Planner:
 
     def _source_of(self, importer: str, slot: int) -> str | None:
         """Return the source that a node imports a slot from, or None if it is not currently a primary."""
-        name = self._names.get(self._importing[importer][slot])
+        name = self._name_by_id.get(self._importing[importer][slot])
         if name is None or self._views[name].me.is_replica:
             return None
         return name
@@ -398,10 +400,10 @@ class _Planner:
 
         Such a node is either listed as the slot's owner or named as the source or target of its move.
         """
-        ids = [peer.id for peer in self._unlisted if slot in peer.slots]
+        ids = [peer.id for peer in self._absent_owners if slot in peer.slots]
         ids += [targets[slot] for targets in self._migrating.values() if slot in targets]
         ids += [sources[slot] for sources in self._importing.values() if slot in sources]
-        absent = [id_ for id_ in ids if id_ and id_ not in self._names]
+        absent = [id_ for id_ in ids if id_ and id_ not in self._name_by_id]
         return tuple(dict.fromkeys(absent))  # without duplicates, in order
 
     def _new_owner(self, slot: int) -> str:
@@ -419,10 +421,10 @@ class _Planner:
 
         def rank(name: str) -> tuple[bool, int, bool]:
             keys_by_slot = self._keys.get(name, {})
-            keys = keys_by_slot.get(slot, 0)
-            is_source_with_keys = keys > 0 and name in sources
+            key_count = keys_by_slot.get(slot, 0)
+            is_source_with_keys = key_count > 0 and name in sources
             is_importing = slot in self._importing[name]
-            return is_source_with_keys, keys, is_importing
+            return is_source_with_keys, key_count, is_importing  # compared in this order, and True wins
 
         return max(self._primaries, key=rank)
 
@@ -438,31 +440,33 @@ class _Planner:
         for name in with_keys:
             self._decisions[Leftover, name, valid_on].append(slot)
 
-    def _refuse(self, problem: Callable[..., Problem], slot: int, owner: str, others: Iterable[str]) -> None:
+    def _refuse(
+        self, make_problem: Callable[..., Problem], slot: int, owner: str, others: Iterable[str]
+    ) -> None:
         owner_id = self._views[owner].id
-        self._decisions[problem, owner, tuple(others), owner_id].append(slot)
+        self._decisions[make_problem, owner, tuple(others), owner_id].append(slot)
 
     def _announce_owner(self, slot: int, owner: str) -> None:
         """Announce a slot's owner to nodes that list a different owner or have a stale MIGRATING state.
 
         A node that has not met the owner yet would reject the command. It learns the owner when they meet.
         """
-        node_id = self._views[owner].id
+        owner_id = self._views[owner].id
         for name in self._primaries:
             if name == owner:
                 continue
-            stale = slot in self._migrating[name] or not self._lists_owner(name, slot, owner)
-            if stale and self._views[name].line_for(node_id):
-                self._decisions[SetOwner, name, node_id].append(slot)
+            is_outdated = slot in self._migrating[name] or not self._lists_owner(name, slot, owner)
+            if is_outdated and self._views[name].line_for(owner_id):
+                self._decisions[SetOwner, name, owner_id].append(slot)
 
     def _shard_primary(self, node_id: str) -> str | None:
         """Return the node's name if it is a primary, its primary's name if it is a replica, or None."""
-        name = self._names.get(node_id)
+        name = self._name_by_id.get(node_id)
         if name is None:
             return None
         me = self._views[name].me
         if me.is_replica:
-            return self._names.get(me.primary_id or "")
+            return self._name_by_id.get(me.primary_id or "")
         return name
 
     def _claims(self, name: str, slot: int) -> bool:

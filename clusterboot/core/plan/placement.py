@@ -72,20 +72,22 @@ def place_nodes(
     if topology.slots == "none":
         # A mesh only: no slots, no replicas and no warnings.
         return Placement({node.name: current.get(node.name, Place("primary")) for node in topology.nodes})
-    fresh = fresh_primaries(topology, formats)
-    primaries = _live_primaries(topology, current, fresh, formats) if current else fresh
-    slots = _assign_slots(topology, primaries, current, planned=fresh, elsewhere=elsewhere)
-    fresh_primary_of = _assign_replicas(topology, primaries=fresh, current={}, fresh={}, formats=formats)
+    planned = fresh_primaries(topology, formats)
+    primaries = _live_primaries(topology, current, planned, formats) if current else planned
+    slots = _assign_slots(topology, primaries, current, planned=planned, elsewhere=elsewhere)
+    planned_primary_of = _assign_replicas(
+        topology, primaries=planned, current={}, planned_primary_of={}, formats=formats
+    )
     if current:
-        primary_of = _assign_replicas(topology, primaries, current, fresh=fresh_primary_of, formats=formats)
+        primary_of = _assign_replicas(topology, primaries, current, planned_primary_of, formats)
     else:
-        primary_of = fresh_primary_of
+        primary_of = planned_primary_of
     places = {}
     for node in topology.nodes:
         if node.name in primaries:
             places[node.name] = Place("primary", slots=slots.get(node.name, NO_SLOTS))
         else:
-            places[node.name] = Place("replica", primary_of[node.name])
+            places[node.name] = Place("replica", primary=primary_of[node.name])
     return placement_of(topology, places, formats)
 
 
@@ -104,13 +106,13 @@ def primary_count(topology: Topology) -> int:
     `nodes // (1 + replicas)`. A node that is declared as a replica never counts.
     """
     nodes = topology.nodes
-    limit = sum(declared_role(node) != "replica" for node in nodes)
+    eligible = [node for node in nodes if declared_role(node) != "replica"]
     if topology.primaries is not None:
-        slotless = sum(node.slots == NO_SLOTS for node in nodes)
-        return min(topology.primaries + slotless, limit)
+        slotless = [node for node in nodes if node.slots == NO_SLOTS]
+        return min(topology.primaries + len(slotless), len(eligible))
     if all(declared_role(node) for node in nodes):
-        return limit
-    return min(len(nodes) // (1 + topology.replicas), limit)
+        return len(eligible)
+    return min(len(nodes) // (1 + topology.replicas), len(eligible))
 
 
 def declared_role(node: Node) -> Role | None:
@@ -133,8 +135,9 @@ def fresh_primaries(topology: Topology, formats: RdbFormats) -> set[str]:
     declared = declared_primaries(topology)
     undeclared = [node for node in topology.nodes if node.name not in declared and not declared_role(node)]
     taken = [node for node in topology.nodes if node.name in declared]
-    missing = max(0, primary_count(topology) - len(declared))
-    options = [declared | set(option) for option in _primary_choices(undeclared, taken, missing, formats)]
+    vacancies = max(0, primary_count(topology) - len(declared))
+    choices = _primary_choices(undeclared, taken, vacancies, formats)
+    options = [declared | set(choice) for choice in choices]
     fitting = [option for option in options if _can_replicate(topology, option, current={}, formats=formats)]
     if not fitting:
         return options[0]
@@ -143,16 +146,18 @@ def fresh_primaries(topology: Topology, formats: RdbFormats) -> set[str]:
     nodes = {node.name: node for node in topology.nodes}
 
     def total_closeness(option: set[str]) -> int:
-        primary_of = _assign_replicas(topology, primaries=option, current={}, fresh={}, formats=formats)
+        primary_of = _assign_replicas(
+            topology, primaries=option, current={}, planned_primary_of={}, formats=formats
+        )
         return sum(spread.closeness(nodes[primary], nodes[name]) for name, primary in primary_of.items())
 
     return min(fitting[:_MAX_CHOICES], key=total_closeness)
 
 
-def _live_primaries(topology: Topology, current: Places, fresh: set[str], formats: RdbFormats) -> set[str]:
+def _live_primaries(topology: Topology, current: Places, planned: set[str], formats: RdbFormats) -> set[str]:
     """Return the primaries when some nodes already have a place.
 
-    `fresh` holds the primaries that would be chosen if all nodes were fresh. They are preferred.
+    `planned` holds the primaries that would be chosen if all nodes were fresh. They are preferred.
     """
     chosen = {name for name, place in current.items() if place.role == "primary"}
     replicated = {node.replica_of for node in topology.nodes if node.replica_of}
@@ -167,20 +172,21 @@ def _live_primaries(topology: Topology, current: Places, fresh: set[str], format
     def drawbacks(node: Node) -> tuple[bool, bool, bool]:
         was_replaced = node.name in replaced
         is_undeclared = node.name not in declared
-        is_unplanned = node.name not in fresh
+        is_unplanned = node.name not in planned
         return was_replaced, is_undeclared, is_unplanned
 
     candidates.sort(key=drawbacks)
     free = [node for node in candidates if node.name not in current]
     vacancies = max(0, primary_count(topology) - len(chosen))
-    first = free[:vacancies]
-    options = [chosen | {node.name for node in first}]
+    preferred = free[:vacancies]
+    options = [chosen | {node.name for node in preferred}]
     if formats:
-        fixed = chosen | {node.name for node in first if node.name in declared}
+        fixed = chosen | {node.name for node in preferred if node.name in declared}
         taken = [node for node in topology.nodes if node.name in fixed]
         undeclared = [node for node in free if node.name not in declared]
-        missing = len(chosen) + len(first) - len(fixed)
-        options += [fixed | set(option) for option in _primary_choices(undeclared, taken, missing, formats)]
+        missing_count = len(chosen) + len(preferred) - len(fixed)
+        choices = _primary_choices(undeclared, taken, missing_count, formats)
+        options += [fixed | set(choice) for choice in choices]
     for option in options:
         if _can_replicate(topology, option, current, formats):
             return option
@@ -197,8 +203,8 @@ def _primary_choices(
     candidate_formats = [formats.get(node.name) for node in candidates]
     for quotas in spread.quotas_by_format(candidate_formats, count):
         picked: list[Node] = []
-        for version, quota in quotas.items():
-            same_format = [node for node in candidates if formats.get(node.name) == version]
+        for rdb_format, quota in quotas.items():
+            same_format = [node for node in candidates if formats.get(node.name) == rdb_format]
             picked += spread.pick_evenly(same_format, [*taken, *picked], quota)
         yield [node.name for node in picked]
 
@@ -207,9 +213,9 @@ def _can_replicate(topology: Topology, primaries: set[str], current: Places, for
     """Whether every replica that still needs a primary can get one with a compatible version."""
     if not formats:
         return True
-    given = _fixed_primary_of(topology, primaries, current)
-    free = [node.name for node in topology.nodes if node.name not in primaries and node.name not in given]
-    counts = Counter(given.values())
+    fixed = _fixed_primary_of(topology, primaries, current)
+    free = [node.name for node in topology.nodes if node.name not in primaries and node.name not in fixed]
+    counts = Counter(fixed.values())
     existing = {name: counts[name] for name in primaries}
     height, _extra = spread.fill_level(existing.values(), len(free))
     return spread.VersionFit(formats, counts=existing, replicas=free, height=height).possible
@@ -217,15 +223,18 @@ def _can_replicate(topology: Topology, primaries: set[str], current: Places, for
 
 def _current_primary_of(topology: Topology, primaries: set[str], current: Places) -> dict[str, str]:
     """Return the current primary of each existing replica, and of each former primary after a failover."""
-    replicates = {name: place.primary or name for name, place in current.items() if place.role == "replica"}
+    # A replica whose primary is unknown maps to itself.
+    current_primary_of = {
+        name: place.primary or name for name, place in current.items() if place.role == "replica"
+    }
     for node in topology.nodes:
         if node.replica_of is None:
             continue
         has_taken_over = node.name in primaries and node.replica_of not in primaries
         if has_taken_over:
             # If a primary came back empty, the node that took over from it is now its primary.
-            replicates.setdefault(node.replica_of, node.name)
-    return replicates
+            current_primary_of.setdefault(node.replica_of, node.name)
+    return current_primary_of
 
 
 def _assign_slots(
@@ -236,18 +245,18 @@ def _assign_slots(
     `planned` holds the primaries that would be chosen for fresh nodes. If one of them is not in `primaries`,
     another primary gets its share.
     """
-    replicates = _current_primary_of(topology, primaries, current)
+    current_primary_of = _current_primary_of(topology, primaries, current)
     served = {name: place.slots for name, place in current.items() if place.slots}
     unserved = union(served.values()).complement() - elsewhere
     nodes = [node for node in topology.nodes if node.name in planned]
     slots_or_weights = {node.name: node.weight if node.slots is None else node.slots for node in nodes}
-    fresh = allot_slots(slots_or_weights)
+    planned_slots = allot_slots(slots_or_weights)
     unassigned = NO_SLOTS
-    for name, whole in fresh.items():
-        primary = replicates.get(name, name)
-        share = whole & unserved
+    for name, whole_share in planned_slots.items():
+        primary = current_primary_of.get(name, name)
+        share = whole_share & unserved
         # A node that took over inherits the share, unless it has a share of its own.
-        has_other_share = primary != name and primary in fresh
+        has_other_share = primary != name and primary in planned_slots
         if primary in primaries and not has_other_share:
             served[primary] = served.get(primary, NO_SLOTS) | share
         else:
@@ -265,46 +274,56 @@ def _assign_slots(
 
 def _fixed_primary_of(topology: Topology, primaries: set[str], current: Places) -> dict[str, str]:
     """Return the primary of each replica that already exists or whose primary the topology names."""
-    replicates = _current_primary_of(topology, primaries, current)
+    current_primary_of = _current_primary_of(topology, primaries, current)
     replicas = [node for node in topology.nodes if node.name not in primaries]
-    primary_of = {node.name: replicates[node.name] for node in replicas if node.name in replicates}
+    primary_of = {
+        node.name: current_primary_of[node.name] for node in replicas if node.name in current_primary_of
+    }
     for node in replicas:
         if node.name in primary_of or node.replica_of is None:
             continue
-        primary = replicates.get(node.replica_of, node.replica_of)
+        primary = current_primary_of.get(node.replica_of, node.replica_of)
         if primary in primaries:
             primary_of[node.name] = primary
     return primary_of
 
 
 def _assign_replicas(
-    topology: Topology, primaries: set[str], current: Places, fresh: Mapping[str, str], formats: RdbFormats
+    topology: Topology,
+    primaries: set[str],
+    current: Places,
+    planned_primary_of: Mapping[str, str],
+    formats: RdbFormats,
 ) -> dict[str, str]:
     """Return every replica's primary.
 
-    `fresh` maps each replica to the primary that it would get if all nodes were fresh. That choice is kept
-    where it still fits.
+    `planned_primary_of` maps each replica to the primary that it would get if all nodes were fresh. That
+    choice is kept where it still fits.
     """
     nodes = {node.name: node for node in topology.nodes}
-    replicates = _current_primary_of(topology, primaries, current)
+    current_primary_of = _current_primary_of(topology, primaries, current)
     primary_of = _fixed_primary_of(topology, primaries, current)
     free = [node for node in topology.nodes if node.name not in primaries and node.name not in primary_of]
     preferred: dict[str, str] = {}
-    for name, planned in fresh.items():
-        primary = replicates.get(planned, planned)  # another node may have taken over from the planned one
+    for name, planned in planned_primary_of.items():
+        # Another node may have taken over from the planned primary.
+        primary = current_primary_of.get(planned, planned)
         replica = nodes[name]
         if spread.closeness(nodes[primary], replica) <= spread.closeness(nodes[planned], replica):
             preferred[name] = primary
     chosen = [node for node in topology.nodes if node.name in primaries]
     existing = Counter(primary_of.values())
-    return primary_of | spread.assign_replicas(free, chosen, existing, preferred, formats)
+    assigned = spread.assign_replicas(
+        replicas=free, primaries=chosen, existing=existing, preferred=preferred, formats=formats
+    )
+    return primary_of | assigned
 
 
 def few_primaries_warnings(count: int) -> Iterator[Problem]:
     """Yield a warning if `count` primaries are too few for an automatic failover."""
     if count < 3:
-        few = count_of(count, "primary", "primaries")
-        message = f"with only {few}, there is no majority to approve a failover when one fails."
+        primaries_phrase = count_of(count, "primary", "primaries")
+        message = f"with only {primaries_phrase}, there is no majority to approve a failover when one fails."
         hint = "use at least three primaries if the cluster must survive the loss of one"
         yield warning("few-primaries", message, hint=hint, kind=Kind.FEW_PRIMARIES)
 

@@ -23,10 +23,10 @@ def shared_domain_warnings(
         replicas = _replicas_sharing(domain, topology, primary_of)
         if replicas:
             pairs = [f"{name} with {primary_of[name]}" for name in replicas]
-            share = count_of(len(pairs), "replica shares", "replicas share")
-            message = f"{share} a {domain} with {inflect('its', pairs)} primary: {join_few(pairs)}."
+            replicas_share = count_of(len(pairs), "replica shares", "replicas share")
+            message = f"{replicas_share} a {domain} with {inflect('its', pairs)} primary: {join_few(pairs)}."
             hint = _unpin_hint(domain, topology, primary_of, formats)
-            if not hint:
+            if hint is None:
                 hint = _replace_hint(domain, replicas)
             warnings[domain] = warning(code, f"{message} They can fail together.", hint=hint)
     return warnings
@@ -36,10 +36,12 @@ def rebalance_hint(
     domain: str, topology: Topology, before: Mapping[str, str], after: Mapping[str, str]
 ) -> str:
     """Return the hint to rebalance, or "" if that does not help. Both maps have each replica's primary."""
-    left = _replicas_sharing(domain, topology, after)
-    if len(left) >= len(_replicas_sharing(domain, topology, before)):
+    sharing_after = _replicas_sharing(domain, topology, after)
+    sharing_before = _replicas_sharing(domain, topology, before)
+    is_improvement = len(sharing_after) < len(sharing_before)
+    if not is_improvement:
         return ""
-    which = "some of them" if left else "them"
+    which = "some of them" if sharing_after else "them"
     return f"run '{REBALANCE}' to separate {which}"
 
 
@@ -67,17 +69,19 @@ def _pairs(topology: Topology, primary_of: Mapping[str, str]) -> list[tuple[Node
     return pairs
 
 
-def _unpin_hint(domain: str, topology: Topology, primary_of: Mapping[str, str], formats: RdbFormats) -> str:
-    """Return the edit that frees the replicas if only `replica_of` keeps them in place, otherwise ""."""
+def _unpin_hint(
+    domain: str, topology: Topology, primary_of: Mapping[str, str], formats: RdbFormats
+) -> str | None:
+    """Return the edit that frees the replicas if only `replica_of` keeps them in place, otherwise None."""
     pairs = _pairs(topology, primary_of)
     pinned = [replica.name for replica, _ in pairs if replica.replica_of]
     if not pinned:
-        return ""
+        return None
     primaries = [node for node in topology.nodes if node.name not in primary_of]
     best = improved_pairs(pairs, primaries, fixed=Counter(), formats=formats)
     moved = [name for name in pinned if best[name] != primary_of[name]]
     if not moved or _replicas_sharing(domain, topology, best):
-        return ""
+        return None
     return f"replace 'replica_of' with 'role: replica' for {join_words(moved)}, then run '{REBALANCE}'"
 
 

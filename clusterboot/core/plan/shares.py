@@ -69,23 +69,23 @@ def plan_moves(
     if unknown:
         raise ValueError(f"the slots of {sorted(unknown)} are unknown")
     # Explicitly assigned slots go to their primary. All other slots are pooled and distributed by weight.
-    fixed = {name: want for name, want in wanted.items() if isinstance(want, Slots)}
-    explicit = union(fixed.values())
-    steps: dict[tuple[str, str], Slots] = {}
+    explicit_by_owner = {name: want for name, want in wanted.items() if isinstance(want, Slots)}
+    explicit = union(explicit_by_owner.values())
+    moving: dict[tuple[str, str], Slots] = {}
     pool: dict[str, Slots] = {}
     for name, slots in owned.items():
         pool[name] = slots - explicit
-        misplaced = (slots & explicit) - fixed.get(name, NO_SLOTS)
+        misplaced = (slots & explicit) - explicit_by_owner.get(name, NO_SLOTS)
         if not misplaced:
             continue
-        for owner, want in fixed.items():
-            part = misplaced & want
+        for owner, owner_slots in explicit_by_owner.items():
+            part = misplaced & owner_slots
             if part:
-                steps[name, owner] = part
+                moving[name, owner] = part
     for pair, slots in _share_pool(pool, wanted, tolerance).items():
-        steps[pair] = steps.get(pair, NO_SLOTS) | slots
-    pairs = sort_pairs(steps, owned)
-    return tuple(MoveSlots(source, target, steps[source, target]) for source, target in pairs)
+        moving[pair] = moving.get(pair, NO_SLOTS) | slots
+    pairs = sort_pairs(moving, owned)
+    return tuple(MoveSlots(source, target, moving[source, target]) for source, target in pairs)
 
 
 def _share_pool(
@@ -125,7 +125,7 @@ def _slots_to_give(slots: Slots, count: int) -> Slots:
         is_last = (low, high) == ranges[-1]
         if leaves_remainder and not is_last:
             continue
-        if count:
+        if count > 0:
             taken = min(count, size)
             given.append((high - taken + 1, high))
             count -= taken
@@ -133,16 +133,16 @@ def _slots_to_give(slots: Slots, count: int) -> Slots:
 
 
 def _match(
-    owned: Mapping[str, Slots],
+    pool: Mapping[str, Slots],
     offered: Mapping[str, Slots],
     to_receive: Mapping[str, int],
     goal: Mapping[str, int],
     slack: Mapping[str, int],
 ) -> dict[tuple[str, str], Slots]:
     """Return the `offered` slots by source and target, from the tidier of two drafts."""
-    in_order = _Draft(owned, to_receive)
+    in_order = _Draft(pool, to_receive)
     in_order.give_in_order(offered.values())
-    by_neighbors = _Draft(owned, to_receive)
+    by_neighbors = _Draft(pool, to_receive)
     given = by_neighbors.give_to_neighbors(union(offered.values()))
     by_neighbors.give_in_order(slots - given for slots in offered.values())
     drafts = (in_order, by_neighbors)
@@ -164,10 +164,11 @@ class _Piece(NamedTuple):
 class _Draft:
     """One way to distribute the slots that move."""
 
-    def __init__(self, owned: Mapping[str, Slots], to_receive: Mapping[str, int]) -> None:
+    def __init__(self, pool: Mapping[str, Slots], to_receive: Mapping[str, int]) -> None:
         # Each slot's owner before and after the moves. The extra entry is the neighbor of slots 0 and 16383.
+        # That entry and the slots outside `pool` have the owner "", which never has room.
         self._before = [""] * (SLOT_COUNT + 1)
-        for name, slots in owned.items():
+        for name, slots in pool.items():
             for low, high in slots.ranges:
                 self._before[low : high + 1] = [name] * (high - low + 1)
         self._after = self._before.copy()
@@ -194,7 +195,8 @@ class _Draft:
 
     def give_in_order(self, offered: Iterable[Slots]) -> None:
         """Fill one target after another, starting with each source's highest slots, which also move first."""
-        targets = [name for name in reversed(self._room) if self._room[name]]  # a stack: the next is last
+        # A stack of the targets that have room, with the next one at the end.
+        targets = [name for name in reversed(self._room) if self._room[name]]
         for slots in offered:
             rest = slots
             while rest:
@@ -211,7 +213,8 @@ class _Draft:
         planned = Counter(self._after)
         counts = planned.copy()
 
-        def allows(name: str, change: int) -> bool:
+        def can_change_by(name: str, change: int) -> bool:
+            """Whether `change` may be added to a primary's entry in `counts`, which the loop updates."""
             count = counts[name] + change
             if count <= 0 or goal[name] <= 0:
                 return False
@@ -225,8 +228,8 @@ class _Draft:
             neighbors = [self._after[slot] for slot in (low - 1, high + 1) if self._before[slot] == source]
             if target in neighbors:
                 continue
-            takers = [name for name in neighbors if allows(name, size)]
-            if takers and allows(target, -size):
+            takers = [name for name in neighbors if can_change_by(name, size)]
+            if takers and can_change_by(target, -size):
                 taker = min(takers, key=lambda name: counts[name] - goal[name])
                 self._give(low, high, taker)
                 counts[taker] += size
@@ -235,13 +238,13 @@ class _Draft:
     def _pieces(self) -> list[_Piece]:
         pieces = []
         low = 0
-        for source, owned in groupby(self._before):
-            end = low + len(list(owned))
-            for target, slots in groupby(self._after[low:end]):
-                size = len(list(slots))
+        for source, source_run in groupby(self._before):
+            end = low + len(list(source_run))
+            for target, target_run in groupby(self._after[low:end]):
+                size = len(list(target_run))
                 if source != target:
                     high = low + size - 1
-                    pieces.append(_Piece(low, high, source, target))
+                    pieces.append(_Piece(low=low, high=high, source=source, target=target))
                 low += size
         return pieces
 
@@ -254,7 +257,8 @@ class _Draft:
 
     def range_count(self) -> int:
         """Return how many ranges the primaries have after the moves."""
-        return sum(1 for name, _ in groupby(self._after) if name)
+        range_owners = [name for name, _ in groupby(self._after) if name]  # "" is not a primary
+        return len(range_owners)
 
 
 def sort_pairs(pairs: Iterable[tuple[str, str]], owned: Iterable[str]) -> list[tuple[str, str]]:
@@ -286,17 +290,17 @@ def amounts_to_move(
     changes = dict(deficit)
     for name in flexible:
         changes[name] = 0
-    missing = sum(changes.values())
+    net_change = sum(changes.values())  # must end at 0, so that as much is given as is taken
     furthest_first = sorted(flexible, key=lambda name: -abs(deficit[name]))  # ties keep their order
     for name in furthest_first:
-        needs_sources = missing > 0
-        needs_targets = missing < 0
+        needs_sources = net_change > 0
+        needs_targets = net_change < 0
         if needs_sources and deficit[name] < 0:
             surplus = -deficit[name]
-            changes[name] = -min(surplus, missing)
+            changes[name] = -min(surplus, net_change)
         elif needs_targets and deficit[name] > 0:
-            changes[name] = min(deficit[name], -missing)
-        missing += changes[name]
+            changes[name] = min(deficit[name], -net_change)
+        net_change += changes[name]
     to_send = {name: -amount for name, amount in changes.items() if amount < 0}
     to_receive = {name: amount for name, amount in changes.items() if amount > 0}
     return to_send, to_receive

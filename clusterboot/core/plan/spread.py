@@ -26,11 +26,11 @@ def pick_evenly(candidates: Sequence[Node], taken: Iterable[Node], count: int) -
 
     def interleave(nodes: Sequence[Node], domain: Callable[[Node], object]) -> list[Node]:
         """Sort `nodes` by how many nodes from the same zone or host precede them, then by topology order."""
-        before = Counter(domain(node) for node in taken)
+        preceding = Counter(domain(node) for node in taken)
         rank: dict[str, tuple[int, int]] = {}
         for node in nodes:
-            rank[node.name] = before[domain(node)], order[node.name]
-            before[domain(node)] += 1
+            rank[node.name] = preceding[domain(node)], order[node.name]
+            preceding[domain(node)] += 1
         return sorted(nodes, key=lambda node: rank[node.name])
 
     by_host = interleave(candidates, lambda node: (node.zone, node.host))
@@ -54,15 +54,15 @@ def fill_level(counts: Iterable[int], more: int) -> tuple[int, int]:
     Returns the height that the low counts reach, and how many of them end up one higher. Counts above that
     height do not change. There must be at least one count.
     """
-    heights = sorted(counts)
-    total = more + sum(heights)
+    sorted_counts = sorted(counts)
+    total = more + sum(sorted_counts)
     while True:
-        level, extra = divmod(total, len(heights))
-        highest = heights[-1]
-        if level >= highest:
-            return level, extra
+        height, extra = divmod(total, len(sorted_counts))
+        highest = sorted_counts[-1]
+        if height >= highest:
+            return height, extra
         # The other counts will not reach the highest one, so leave it out.
-        heights.pop()
+        sorted_counts.pop()
         total -= highest
 
 
@@ -85,7 +85,7 @@ def assign_replicas(
     if not replicas:
         return {}
     count = Counter({node.name: existing.get(node.name, 0) for node in primaries})
-    height, extra = fill_level(count.values(), len(replicas))
+    height, extra_places = fill_level(count.values(), len(replicas))
     names = [node.name for node in replicas]
     fit = VersionFit(formats or {}, counts=count, replicas=names, height=height)
     if not fit.possible:  # ignore the versions
@@ -95,13 +95,13 @@ def assign_replicas(
         primary = preferred.get(node.name)
         if primary is None or primary not in count:
             continue
-        limit = height + 1 if extra else height
+        limit = height + 1 if extra_places > 0 else height
         if count[primary] >= limit:
             continue
-        assigned = fit.try_assign(primary, node.name, count[primary])
-        if assigned:
+        was_assigned = fit.try_assign(primary, node.name, count[primary])
+        if was_assigned:
             if count[primary] == height:
-                extra -= 1
+                extra_places -= 1
             count[primary] += 1
             kept[node.name] = primary
     unassigned = [node for node in replicas if node.name not in kept]
@@ -128,7 +128,7 @@ def improved_pairs(
         replica, primary = pair
         return replica is not None and before[replica.name] == primary.name
 
-    improved.sort(key=is_unchanged)
+    improved.sort(key=is_unchanged)  # the changed pairs come first
     return _swap_for_distance(improved, primaries, count, fit)
 
 
@@ -138,14 +138,14 @@ def _even_out(
     """Move replicas from the fullest primaries to those with at least two replicas fewer. Updates `count`."""
     improved = list(pairs)
     while improved:
-        fullest = max(count[primary.name] for _, primary in improved)
+        highest_count = max(count[primary.name] for _, primary in improved)
         best_rank: tuple[int, int] | None = None
         best_move: tuple[int, Node] | None = None
         for index, (replica, primary) in enumerate(improved):
-            if count[primary.name] != fullest:
+            if count[primary.name] != highest_count:
                 continue
             for node in primaries:
-                if count[node.name] + 2 <= fullest and _fits(fit, node, replica):
+                if count[node.name] + 2 <= highest_count and _fits(fit, node, replica):
                     rank = (count[node.name], closeness(node, replica))
                     if best_rank is None or rank < best_rank:
                         best_rank = rank
@@ -165,33 +165,34 @@ def _assign_round_robin(
 ) -> list[_Pair]:
     """Deal out `replicas`. In each turn, the primary with the fewest gets the replica furthest from it."""
     # A domain is a zone, host and format. Each has a stack of replicas, with the next one at the end.
-    stacks: dict[tuple[str | None, str, RdbFormat], list[Node]] = {}
+    stack_by_domain: dict[tuple[str | None, str, RdbFormat], list[Node]] = {}
     for node in reversed(replicas):
         domain = (node.zone, node.host, fit.formats.get(node.name))
-        stacks.setdefault(domain, []).append(node)
-    domains = list(stacks.values())
+        stack_by_domain.setdefault(domain, []).append(node)
+    stacks = list(stack_by_domain.values())
     order = {node.name: index for index, node in enumerate(replicas)}
     queue = [(count[node.name], index) for index, node in enumerate(primaries)]
     heapify(queue)
     pairs: list[_Pair] = []
 
     def furthest_then_fullest(stack: list[Node]) -> tuple[int, int, int]:
-        """Rank a domain for this turn's `primary`. Taking from the fullest leaves later ones a choice."""
+        """Rank a stack for this turn's `primary`. Taking from the fullest leaves later ones a choice."""
         next_replica = stack[-1]
         return closeness(primary, next_replica), -len(stack), order[next_replica.name]
 
-    while domains:
+    while stacks:
         existing, index = heappop(queue)
         primary = primaries[index]
-        domains.sort(key=furthest_then_fullest)
-        for nodes in domains:
-            assigned = fit.try_assign(primary.name, nodes[-1].name, existing)
-            if assigned:
+        stacks.sort(key=furthest_then_fullest)
+        for stack in stacks:
+            was_assigned = fit.try_assign(primary.name, stack[-1].name, existing)
+            if was_assigned:
                 heappush(queue, (existing + 1, index))
                 count[primary.name] += 1
-                pairs.append((nodes.pop(), primary))
+                replica = stack.pop()
+                pairs.append((replica, primary))
                 break
-        domains = [nodes for nodes in domains if nodes]
+        stacks = [stack for stack in stacks if stack]
         # If no replica fit, this primary gets no more turns. Giving it one would leave another replica
         # without a compatible primary.
     return pairs
@@ -213,11 +214,11 @@ def _swap_for_distance(
     while may_improve:
         may_improve = False
         for left, (replica, primary) in enumerate(pairs):
-            current = closeness(primary, replica)
-            if not current:
-                continue
+            own_closeness = closeness(primary, replica)
+            if own_closeness == 0:
+                continue  # already as distant as possible
             for right, (other_replica, other_primary) in enumerate(pairs):
-                unswapped = current + closeness(other_primary, other_replica)
+                unswapped = own_closeness + closeness(other_primary, other_replica)
                 swapped = closeness(primary, other_replica) + closeness(other_primary, replica)
                 if unswapped <= swapped:
                     continue
@@ -281,6 +282,7 @@ class VersionFit:
             return True
         if existing > self._height or not self.can_replicate(primary, replica):
             return False
+        # Use up the replica and its place, and give them back if the rest no longer fit.
         self._adjust(primary, replica, existing, delta=-1)
         if self.possible:
             return True
@@ -288,11 +290,11 @@ class VersionFit:
         return False
 
     def _adjust(self, primary: str, replica: str, existing: int, delta: int) -> None:
-        sent = self.formats.get(primary)
+        primary_format = self.formats.get(primary)
         self._unassigned[self.formats.get(replica)] += delta
-        self._room[sent] += delta
+        self._room[primary_format] += delta
         if existing < self._height:
-            self._need[sent] += delta
+            self._need[primary_format] += delta
 
 
 def _has_enough_matches(
@@ -332,21 +334,22 @@ def quotas_by_format(candidates: Iterable[RdbFormat], count: int) -> Iterator[di
     unranked = [version for version in known if version not in ranked]
     limits = [available[version] for version in unranked]
     most_unknown = min(available[None], count)  # None is the unknown format
-    for unknown in range(most_unknown + 1):
-        left = count - unknown
-        base: dict[RdbFormat, int] = {None: unknown}
+    for unknown_quota in range(most_unknown + 1):
+        remaining = count - unknown_quota
+        quotas: dict[RdbFormat, int] = {None: unknown_quota}
         for version in ranked:
-            base[version] = min(available[version], left)
-            left -= base[version]
-        for split in _splits(left, limits):
-            yield base | dict(zip(unranked, split, strict=True))
+            quotas[version] = min(available[version], remaining)
+            remaining -= quotas[version]
+        for split in _splits(remaining, limits):
+            unranked_quotas = dict(zip(unranked, split, strict=True))
+            yield quotas | unranked_quotas
 
 
 def _splits(count: int, limits: Sequence[int]) -> Iterator[tuple[int, ...]]:
     """Yield every way to write `count` as a sum whose terms do not exceed `limits`."""
     if not limits:
-        if not count:
-            yield ()
+        if count == 0:
+            yield ()  # the sum of no terms
         return
     first_limit, *other_limits = limits
     least = max(0, count - sum(other_limits))

@@ -189,18 +189,18 @@ def connected_groups(views: Views, *, connected: bool = True) -> list[list[str]]
     `connected`, a link in at least one direction is also required, because nodes that all restarted at new
     addresses need a MEET.
     """
-    bit = {view.id: 1 << index for index, view in enumerate(views.values())}
+    bit_by_id = {view.id: 1 << index for index, view in enumerate(views.values())}
     listed = []
     linked = []
     for view in views.values():
-        mask = 0
-        broken = 0
+        listed_mask = 0
+        broken_mask = 0
         for peer in view.peers:
-            mask |= bit.get(peer.id, 0)
+            listed_mask |= bit_by_id.get(peer.id, 0)
             if not peer.connected:
-                broken |= bit.get(peer.id, 0)
-        listed.append(mask)
-        linked.append(mask & ~broken)
+                broken_mask |= bit_by_id.get(peer.id, 0)
+        listed.append(listed_mask)
+        linked.append(listed_mask & ~broken_mask)
     names = list(views)
     if not connected:
         linked = listed  # count every line as a link
@@ -214,7 +214,7 @@ def mutual_groups(listed: Sequence[int], linked: Sequence[int]) -> list[int]:
     `listed[i]` is the mask of the nodes that node i lists, and `linked[i]` of those that it has a link to.
     Two nodes belong together if each lists the other and at least one of them has a link to the other.
     """
-    unseen = (1 << len(listed)) - 1
+    unseen = (1 << len(listed)) - 1  # every node's bit
     groups: list[int] = []
     while unseen:
         members = 0
@@ -323,15 +323,19 @@ def _meet_steps(topology: Topology, groups: Sequence[Sequence[str]], views: View
     def meet(name: str, peer: str) -> Meet:
         view = views[peer] if views else None
         host, port, bus_port = meet_address(nodes[peer], view)
-        return Meet(name, peer, host, port, bus_port)
+        return Meet(node=name, peer=peer, host=host, port=port, bus_port=bus_port)
 
     if topology.strategy == "chain":
         # Each group's last node meets the next group's first node, in topology order.
         return tuple(meet(left[-1], right[0]) for left, right in pairwise(groups))
     preferred = topology.hub or topology.nodes[0].name
-    # On a tie, the preferred hub's group wins.
-    largest = max(groups, key=lambda members: (len(members), preferred in members))
-    hub = preferred if preferred in largest else largest[0]
+    largest_size = max(len(members) for members in groups)
+    largest_groups = [members for members in groups if len(members) == largest_size]
+    if any(preferred in members for members in largest_groups):
+        hub = preferred
+    else:
+        first_largest = largest_groups[0]
+        hub = first_largest[0]
     return tuple(meet(hub, members[0]) for members in groups if hub not in members)
 
 
@@ -347,23 +351,25 @@ def _epoch_steps(target: Placement, views: Views | None) -> Iterable[SetEpoch]:
     joins a live cluster keeps epoch 0, because it must never outrank the existing nodes.
     """
     views = views or Views()
-    serving = any(view.state_ok and view.me.slots for view in views.values())
-    used = {view.me.epoch for view in views.values()}
+    is_serving = any(view.state_ok and view.me.slots for view in views.values())
+    used_epochs = {view.me.epoch for view in views.values()}
     chosen = _outranking_epochs(views)
     epoch = 0
-    replicas_first = sorted(target.places, key=lambda name: target.places[name].role == "primary")
-    for name in replicas_first:
+    replicas = [name for name, place in target.places.items() if place.role != "primary"]
+    primaries = [name for name, place in target.places.items() if place.role == "primary"]
+    for name in replicas + primaries:
         place = target.places[name]
-        is_founding_replica = place.role == "replica" and not serving
+        is_founding_replica = place.role == "replica" and not is_serving
         if not place.slots and not is_founding_replica:
             continue
         epoch += 1
         view = views.get(name)
         if view is not None:
-            is_too_late = view.me.epoch or len(view.peers) > 1 or view.me.slots
+            knows_others = len(view.peers) > 1
+            is_too_late = view.me.epoch != 0 or knows_others or bool(view.me.slots)
             if is_too_late:
                 continue
-        while epoch in used:
+        while epoch in used_epochs:
             epoch += 1
         chosen[name] = epoch
     return (SetEpoch(name, chosen[name]) for name in target.places if name in chosen)
@@ -378,12 +384,13 @@ def _outranking_epochs(views: Views) -> dict[str, int]:
     owners = [name for name, view in views.items() if view.me.slots]
     if len(owners) < 2:
         return {}
-    alone = [name for name in owners if views[name].key_count and len(views[name].peers) == 1]
-    if not alone:
+    # A node's peers include the node itself.
+    alone_with_keys = [name for name in owners if views[name].key_count and len(views[name].peers) == 1]
+    if not alone_with_keys:
         return {}
     highest = max(peer.epoch for peer in views.lines)
     epochs = {}
-    for epoch, name in enumerate(alone, start=highest + 1):
-        if not views[name].me.epoch:
+    for epoch, name in enumerate(alone_with_keys, start=highest + 1):
+        if views[name].me.epoch == 0:
             epochs[name] = epoch
     return epochs
