@@ -69,6 +69,7 @@ class Connection(AbstractConnection):
         """Take a numeric address or the path of a Unix socket, and the TLS arguments of `open_connection`."""
         if not password:
             username = None
+        # The base class keeps the credentials, and its `connect` logs in with them.
         super().__init__(
             # Without a username, the old form of AUTH is sent, which servers before Redis 6 also understand.
             username=username,
@@ -117,7 +118,10 @@ class Connection(AbstractConnection):
         `user_data` means that the replies contain user data. `on_progress` is called for each MiB that is
         sent, and for each MiB of user data that is received.
         """
-        self._replies.reset_limits(on_progress if user_data else None)
+        if user_data:
+            self._replies.reset_limits(on_progress)  # a callback also selects the higher limits
+        else:
+            self._replies.reset_limits()
         assert self._writer is not None, "connect comes first"
         writer = self._writer  # `abort` may clear the attribute in the meantime
         await write_chunks(writer, encode(commands), on_progress)
@@ -203,18 +207,19 @@ async def exchange(
     """
     if pacing is None:
         pacing = Pacing(commands=max(1, len(commands)))  # a single packet
-    size = pacing.commands
-    packets = deque(commands[start : start + size] for start in range(0, len(commands), size))
+    packet_size = pacing.commands
+    packet_starts = range(0, len(commands), packet_size)
+    packets = deque(commands[start : start + packet_size] for start in packet_starts)
     user_data = _returns_user_data(commands)
     # With more unanswered commands than this, another packet would exceed the depth.
-    max_unanswered = size * (pacing.depth - 1)
+    max_unanswered = packet_size * (pacing.depth - 1)
     replies: list[Reply] = []
     sent_count = 0
     next_packet_at = 0.0  # loop time
     # Each round either sends a packet or reads replies.
     while packets or len(replies) < sent_count:
-        unanswered = sent_count - len(replies)
-        if packets and unanswered <= max_unanswered:
+        unanswered_count = sent_count - len(replies)
+        if packets and unanswered_count <= max_unanswered:
             if pacing.interval:
                 await asyncio.sleep(next_packet_at - now())
                 next_packet_at = now() + pacing.interval
@@ -228,9 +233,9 @@ async def exchange(
         command = commands[len(replies)]  # the oldest one without a reply
         line_filter = command.line_filter if isinstance(command, FilteredCommand) else ""
         try:
-            received = await connection.receive(unanswered, line_filter)
+            received = await connection.receive(unanswered_count, line_filter)
         except (OSError, ValueError) as error:
-            if problem := _explain(error, node, command, replies):
+            if problem := _explain_missing_reply(error, node, command, replies):
                 raise NodeFailed(problem) from error
             raise
         if isinstance(received[0], Rejected):  # `receive` returns an error only as the first reply
@@ -255,7 +260,9 @@ def _returns_user_data(commands: Sequence[Command]) -> bool:
     return False
 
 
-def _explain(error: Exception, node: str, command: Command, replies: list[Reply]) -> Problem | None:
+def _explain_missing_reply(
+    error: Exception, node: str, command: Command, replies: list[Reply]
+) -> Problem | None:
     """Return why `command` got no reply, if the node or the reply reader gave a reason."""
     if replies and isinstance(replies[0], Rejected):
         # The server gave the reason and hung up: too many clients, or protected mode.

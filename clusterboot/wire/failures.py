@@ -29,6 +29,8 @@ _NO_CONNECTION_TEXTS = {
     Cause.TIMED_OUT: "no answer",
     Cause.NO_ROUTE: "no route",
 }
+# Pass this as `ip` for a message that shows the node's address from the topology, but no IP that was tried.
+_ADDRESS_WITHOUT_IP = ""
 # X509_V_ERR_*
 _NOT_YET_VALID = 9
 _EXPIRED = 10
@@ -64,7 +66,7 @@ def _network_problem(exception: BaseException, node: Node, ip: str, tls: Tls | N
     if isinstance(exception, socket.gaierror):
         hint = "check the name and this machine's name server"
         text = "cannot be found because its hostname does not resolve."
-        return _problem("name-not-resolved", text, node, hint, ip="")
+        return _problem("name-not-resolved", text, node, hint, ip=_ADDRESS_WITHOUT_IP)
     if isinstance(exception, ConnectionRefusedError):
         return _not_listening_problem(node, ip, tls)
     if isinstance(exception, (ConnectionResetError, ConnectionAbortedError, BrokenPipeError)):
@@ -98,16 +100,17 @@ def _handshake_problem(error: ssl.SSLError, node: Node, tls: Tls | None) -> Prob
     cert = tls.cert if tls else None
     if reason in ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG"):
         hint = "remove 'tls' from the topology, or use the server's tls-port"
-        return _problem("tls-not-spoken", "does not use TLS.", node, hint, ip="")
+        return _problem("tls-not-spoken", "does not use TLS.", node, hint, ip=_ADDRESS_WITHOUT_IP)
     if _is_version_mismatch(reason):
-        least = ""
+        minimum_note = ""
         if tls and tls.min_version:
-            least = f" (tls.min_version is {tls.min_version})"
+            minimum_note = f" (tls.min_version is {tls.min_version})"
         hint = "lower tls.min_version, or allow more versions in the server's tls-protocols"
-        return _problem("tls-version", f"and clusterboot have no TLS version in common{least}.", node, hint)
+        text = f"and clusterboot have no TLS version in common{minimum_note}."
+        return _problem("tls-version", text, node, hint)
     # Before TLS 1.3, there is no separate alert for a missing client certificate.
-    missing = cert is None and reason.endswith("ALERT_HANDSHAKE_FAILURE")
-    if missing or reason == "TLSV13_ALERT_CERTIFICATE_REQUIRED":
+    failed_without_cert = cert is None and reason.endswith("ALERT_HANDSHAKE_FAILURE")
+    if failed_without_cert or reason == "TLSV13_ALERT_CERTIFICATE_REQUIRED":
         return client_cert_problem(node, cert=None)
     if cert is not None and reason in _ALERTS:
         return client_cert_problem(node, cert, _ALERTS[reason])
@@ -132,8 +135,8 @@ def client_cert_problem(node: Node, cert: Path | None, reason: str = "") -> Prob
         hint = "set tls.cert and tls.key, or set 'tls-auth-clients no' on the server"
         text = "requires a client certificate, but the topology does not specify one."
         problem = _problem("tls-client-certificate", text, node, hint)
-        for_options = f"{node.name} requires a client certificate, but none was given."
-        return problem._replace(option_message=for_options)
+        option_message = f"{node.name} requires a client certificate, but none was given."
+        return problem._replace(option_message=option_message)
     hint = "set tls.cert to a certificate signed by a CA in the server's tls-ca-cert-file"
     text = f"rejects the client certificate {cert}: {reason}."
     return _problem("tls-client-certificate", text, node, hint)
@@ -153,14 +156,16 @@ def _server_cert_problem(error: ssl.SSLCertVerificationError, node: Node, tls: T
         text = f"presents a certificate that {state}, or one of its CA certificates {state}."
         return _problem("tls-expired", text, node, hint)
     if code in _UNKNOWN_CA:
-        cas = f"a CA in tls.ca ({tls.ca})" if tls.ca else "a CA that this system trusts"
+        trusted_signer = f"a CA in tls.ca ({tls.ca})" if tls.ca else "a CA that this system trusts"
         hint = "set tls.ca to the CA that issued the nodes' certificates"
-        text = f"presents a certificate that is not signed by {cas}."
+        text = f"presents a certificate that is not signed by {trusted_signer}."
         problem = _problem("tls-unknown-ca", text, node, hint)
         if tls.ca is None:
             return problem
-        for_options = f"{node.name} presents a certificate that is not signed by a CA in --tls-ca ({tls.ca})."
-        return problem._replace(option_message=for_options)
+        option_message = (
+            f"{node.name} presents a certificate that is not signed by a CA in --tls-ca ({tls.ca})."
+        )
+        return problem._replace(option_message=option_message)
     hint = f"issue a new certificate for {node.name}"
     text = f"presents a certificate that cannot be trusted: {error.verify_message}."
     return _problem("tls-failed", text, node, hint)
@@ -205,9 +210,9 @@ def dns_timeout_problem(node: Node) -> Problem:
 
 def connect_timeout_problem(node: Node, ip: str, seconds: float | None) -> Problem:
     """Return the problem for a connection that timed out. `seconds` is None if the kernel timed it out."""
-    spent = "in time" if seconds is None else f"within {_format_seconds(seconds)}"
+    within_limit = "in time" if seconds is None else f"within {_format_seconds(seconds)}"
     hint = _with_timeout_hint("check the address, and check for firewalls that drop packets", seconds)
-    text = f"cannot be reached: it did not answer {spent}."
+    text = f"cannot be reached: it did not answer {within_limit}."
     return _problem("connect-timeout", text, node, hint, ip)
 
 
@@ -262,18 +267,18 @@ def login_problem(reply: Rejected, node: Node, password: str) -> Problem:
         notes.append(f"the username has {join_words(username_flaws)}")
     if password_flaws := _flaws_in(password):
         notes.append(f"{source} has {join_words(password_flaws)}")
-    check = AUTH_HINT
+    check_hint = AUTH_HINT
     if auth.password_env or auth.password_file:
-        check = f"check {source}"
+        check_hint = f"check {source}"
         if auth.username:
-            check += f", and the username {auth.username}"
+            check_hint += f", and the username {auth.username}"
     if not notes:
-        return problem.with_hint(check)
+        return problem.with_hint(check_hint)
     message = f"{problem.message.removesuffix('.')}. Note that {join_words(notes)}."
-    hint = f"remove any stray characters, or {check}"
-    variable = re.fullmatch(r"\$\{(\w+)\}", password)
-    if auth.password and variable:
-        hint = f"replace 'password' with 'password_env: {variable[1]}' in the topology"
+    hint = f"remove any stray characters, or {check_hint}"
+    unexpanded_variable = re.fullmatch(r"\$\{(\w+)\}", password)
+    if auth.password and unexpanded_variable:
+        hint = f"replace 'password' with 'password_env: {unexpanded_variable[1]}' in the topology"
     return problem._replace(message=message).with_hint(hint)
 
 
@@ -283,21 +288,25 @@ def _flaws_in(credential: str) -> list[str]:
     text = credential.removeprefix("\ufeff")
     line = text.rstrip("\r\n")
     word = line.strip()
+    is_quoted = re.fullmatch("['\"‘’“”„«»].*['\"‘’“”«»]", word, re.DOTALL) is not None
+    is_variable = re.fullmatch(r"\$\{?\w+\}?|\{\{.*\}\}", word) is not None  # $NAME, ${NAME} or {{ name }}
     flaws = {
         "a leading byte-order mark": text != credential,
         "an extra trailing line break": line != text,  # a file's final line break is already stripped
         "several lines": "\n" in line,
         "a leading space": line != line.lstrip(),
         "a trailing space": line != line.rstrip(),
-        "quotes around it": re.fullmatch("['\"‘’“”„«»].*['\"‘’“”«»]", word, re.DOTALL),
-        "the form of an unexpanded variable": re.fullmatch(r"\$\{?\w+\}?|\{\{.*\}\}", word),
+        "quotes around it": is_quoted,
+        "the form of an unexpanded variable": is_variable,
     }
     return [flaw for flaw, is_present in flaws.items() if is_present]
 
 
 def _with_timeout_hint(hint: str, seconds: float | None) -> str:
-    short = seconds is not None and seconds < _SHORT_TIMEOUT_SECONDS
-    return f"{hint}, or allow more time with --timeout" if short else hint
+    """Return `hint`, and also suggest --timeout if the limit of `seconds` was short."""
+    if seconds is not None and seconds < _SHORT_TIMEOUT_SECONDS:
+        return f"{hint}, or allow more time with --timeout"
+    return hint
 
 
 def _format_seconds(seconds: float) -> str:

@@ -15,6 +15,8 @@ _INTEGER = ord(":")
 _STATUS = ord("+")
 _ERROR = ord("-")
 _KINDS_WITH_LENGTH = (_STRING, _LIST)
+# The length of a value that has only one line. On a string or a list, it means nil.
+_NO_BODY = -1
 # The reply to COMMAND has ten levels.
 _MAX_DEPTH = 16
 _MAX_LINE_BYTES = 2**16
@@ -39,7 +41,8 @@ def parse_values(data: bytes) -> tuple[list[Nested], list[int], int]:
             ends.append(position)
     except _Incomplete as incomplete:
         needed_size = incomplete.args[0]
-        return values, ends, needed_size - len(data)
+        missing_bytes = needed_size - len(data)
+        return values, ends, missing_bytes
 
 
 def _read_items(data: bytes, start: int, count: int, depth: int) -> tuple[list[Nested], int]:
@@ -55,16 +58,15 @@ def _read_items(data: bytes, start: int, count: int, depth: int) -> tuple[list[N
         kind = data[start]
         text = data[start + 1 : line_end]
         start = line_end + 2  # after the \r\n
-        # A string or a list with the length -1 is nil. Like the other kinds, it has only this line.
-        length = int(text) if kind in _KINDS_WITH_LENGTH else -1
+        length = int(text) if kind in _KINDS_WITH_LENGTH else _NO_BODY
         if kind == _STRING and length >= 0:
             end = start + length
-            if end + 2 > size:
+            if end + 2 > size:  # a \r\n follows the string
                 raise _Incomplete(end + 2)
             items.append(data[start:end])
             start = end + 2
         elif kind == _LIST and length >= 0 and depth < _MAX_DEPTH:
-            inner, start = _read_items(data, start, length, depth + 1)
+            inner, start = _read_items(data, start, count=length, depth=depth + 1)
             items.append(inner)
         else:
             items.append(_one_line_value(kind, text))

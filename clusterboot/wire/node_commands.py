@@ -32,8 +32,8 @@ class Spec(NamedTuple):
 
 
 _DEFAULT_SPEC = Spec()
-_PUBLIC = Spec("all")
-_READ_RULE = ("+@read",)
+_PUBLIC = Spec(visibility="all")
+_READ_RULES = ("+@read",)
 _REPLAY_RULES = ("+@list", "+@set", "+@hash", "+@sortedset", "+@stream", "+@bitmap", "+@string")
 # Commands with the same properties share a row.
 _TABLE = {
@@ -74,11 +74,11 @@ _TABLE = {
     "LSET, HINCRBY, ZADD, XDEL, SETBIT, SETRANGE": Spec(probe=f"{_NO_KEY} x x", rules=_REPLAY_RULES),
     "SREM": Spec(probe=f"{_NO_KEY} x", rules=_REPLAY_RULES),
     "DEL, UNLINK, WATCH": Spec(probe=_TWO_KEYS),
-    "SCAN": Spec("command", rules=_READ_RULE),
-    "MEMORY USAGE, OBJECT ENCODING, DUMP, PEXPIRETIME": Spec(probe=_NO_KEY, rules=(*_READ_RULE, "~*")),
-    "TYPE, EXISTS, PTTL, STRLEN, LLEN, ZCARD, HLEN, SCARD, ARCOUNT": Spec(probe=_NO_KEY, rules=_READ_RULE),
-    "HSCAN, SSCAN": Spec(probe=f"{_NO_KEY} 0", rules=_READ_RULE),
-    "GETRANGE, LRANGE, ZRANGE": Spec(probe=f"{_NO_KEY} 0 0", rules=_READ_RULE),
+    "SCAN": Spec("command", rules=_READ_RULES),
+    "MEMORY USAGE, OBJECT ENCODING, DUMP, PEXPIRETIME": Spec(probe=_NO_KEY, rules=(*_READ_RULES, "~*")),
+    "TYPE, EXISTS, PTTL, STRLEN, LLEN, ZCARD, HLEN, SCARD, ARCOUNT": Spec(probe=_NO_KEY, rules=_READ_RULES),
+    "HSCAN, SSCAN": Spec(probe=f"{_NO_KEY} 0", rules=_READ_RULES),
+    "GETRANGE, LRANGE, ZRANGE": Spec(probe=f"{_NO_KEY} 0 0", rules=_READ_RULES),
 }
 # The same table with one entry per command.
 _SPECS: dict[str, Spec] = {}

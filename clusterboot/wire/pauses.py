@@ -40,12 +40,12 @@ def call_after_pauses(callback: Callable[[float], None]) -> Iterator[None]:
 async def timeout_without_pauses(seconds: float, latest: float = inf) -> AsyncIterator[asyncio.Timeout]:
     """Like `asyncio.timeout`, but each pause extends the limit, up to `latest` (loop time)."""
 
-    def extend(paused: float) -> None:
+    def extend(paused_seconds: float) -> None:
         end = limit.when()  # `limit` is set below, before any timer can fire
         if end is None or limit.expired():
             return
         if end < latest:
-            limit.reschedule(min(end + paused, latest))
+            limit.reschedule(min(end + paused_seconds, latest))
 
     with call_after_pauses(extend):
         async with asyncio.timeout(seconds) as limit:

@@ -20,34 +20,33 @@ async def missing_permissions(
     `extra_probes` has additional commands that test permissions. These are harmless, so they are run as they
     are, and it is not an error if a node does not support them. Raises NodeFailed.
     """
-    # By node and probe: whether the node must support that command.
-    probes: dict[str, dict[Command, bool]] = defaultdict(dict)
+    # Every probe to send, by node, and whether the node must support that command.
+    must_support: dict[str, dict[Command, bool]] = defaultdict(dict)
     for node, extra_probe in extra_probes:
-        probes[node][extra_probe] = False
+        must_support[node][extra_probe] = False
     for node, planned in commands:
         probe = acl_probe(command_name(planned))
-        probes[node][probe] = True
-    requests = [fleet.ask(node, *node_probes.keys()) for node, node_probes in probes.items()]
-    answers = await asyncio.gather(*requests)
+        must_support[node][probe] = True
+    requests = [fleet.ask(node, *probes.keys()) for node, probes in must_support.items()]
+    replies_per_node = await asyncio.gather(*requests)
     unsupported: list[Problem] = []
-    denied: defaultdict[str, list[Rejected]] = defaultdict(list)
+    refused_by_node: defaultdict[str, list[Rejected]] = defaultdict(list)
     # Collect each user's missing ACL rules across all nodes, so that every hint lists them all. In a later
     # run, a node may need the permissions that only another node needs now.
     rules_by_user: defaultdict[str, list[str]] = defaultdict(list)
-    for node, replies in zip(probes, answers, strict=True):
-        for probe, reply in zip(probes[node], replies, strict=True):
-            must_exist = probes[node][probe]
+    for node, replies in zip(must_support, replies_per_node, strict=True):
+        for probe, reply in zip(must_support[node], replies, strict=True):
             if not isinstance(reply, Rejected):
                 continue
             if reply.denied:
-                denied[node].append(reply)
+                refused_by_node[node].append(reply)
                 for rule in missing_rules([reply]):
                     if rule not in rules_by_user[reply.user]:
                         rules_by_user[reply.user].append(rule)
-            elif must_exist and reply.denied_or_unknown:
+            elif must_support[node][probe] and reply.denied_or_unknown:  # not denied, so unknown
                 unsupported.append(explain_reply(reply, node))
     not_allowed = []
-    for node, refused in denied.items():
+    for node, refused in refused_by_node.items():
         user = refused[0].user
         not_allowed.append(permission_problem(node, refused, rules_by_user[user]))
     return not_allowed + unsupported

@@ -45,6 +45,8 @@ _OK = b"+OK\r\n"
 _INTEGERS = re.compile(rb"(?::-?[0-9]+\r\n)+")
 _SIZE_BY_HEADER = {b"$%d" % size: size for size in range(_CACHED_SIZES)}
 _COMMON_REPLIES: dict[bytes, RawReply] = {b":-1": -1, b"$-1": None}
+# A result of `_parse`: no data remains, the next reply lacks at least 1 byte, and there are 0 extra replies.
+_ALL_PARSED = (b"", 1, 0)
 
 
 class _Headers(dict[int, bytes]):
@@ -171,15 +173,16 @@ class RawConnection:
         size = sum(map(len, pieces))
         # Repeating a request is not progress. Its size and its start tell it from the others.
         samples = [bytes(piece[:_SAMPLE_BYTES]) for piece in pieces[:_SAMPLED_PIECES]]
-        sending = progress_counter("send", self.node, size, *samples)
-        receiving = progress_counter("receive", self.node, size, *samples)
-        watch = self._watch_send_queue(sending) if size > _SMALL_REQUEST_BYTES else nullcontext()
+        on_sent = progress_counter("send", self.node, size, *samples)
+        on_received = progress_counter("receive", self.node, size, *samples)
+        is_big_request = size > _SMALL_REQUEST_BYTES
+        send_queue_watch = self._watch_send_queue(on_sent) if is_big_request else nullcontext()
         async with self._translate_errors():
-            with watch:
+            with send_queue_watch:
                 for piece in pieces:
-                    await write_chunks(self._writer, piece, sending)
-                replies = await self._read_replies(label, count, max_bytes, receiving, on_big_reply)
-        self._log(label, size, count, replies, start)
+                    await write_chunks(self._writer, piece, on_sent)
+                replies = await self._read_replies(label, count, max_bytes, on_received, on_big_reply)
+        self._log(label, size=size, count=count, replies=replies, start=start)
         return replies
 
     async def ask_nested(self, label: str, commands: bytes | Pieces, count: int) -> list[Nested]:
@@ -196,8 +199,9 @@ class RawConnection:
                 values, ends, missing = parse_values(rest)
                 replies += values
                 if ends:
-                    rest = rest[ends[-1] :]
-        self._log(label, len(request), count, replies, start)
+                    parsed_size = ends[-1]
+                    rest = rest[parsed_size:]
+        self._log(label, size=len(request), count=count, replies=replies, start=start)
         if not any_rejected(replies):  # quicker than the loop below
             return replies
         for index, reply in enumerate(replies):
@@ -229,10 +233,10 @@ class RawConnection:
         loop = asyncio.get_running_loop()
         timer: asyncio.TimerHandle
 
-        def poll(previous: int) -> None:
+        def poll(previously_unsent: int) -> None:
             nonlocal timer
             unsent = self._unsent_bytes()
-            if unsent != previous:
+            if unsent != previously_unsent:
                 on_progress()
             timer = loop.call_later(_SEND_POLL_SECONDS, poll, unsent)
 
@@ -260,7 +264,7 @@ class RawConnection:
 
     async def _read_replies(
         self,
-        name: str,
+        label: str,
         count: int,
         max_bytes: float,
         on_progress: Callable[[int], object],
@@ -269,8 +273,9 @@ class RawConnection:
         replies: list[RawReply] = []
         rest = b""  # received, but not parsed yet
         missing = 1  # the least number of bytes that the next reply lacks
-        expected = count
-        while len(replies) < expected:
+        expected_count = count  # changes if a reply is a list, whose items count as replies
+        while len(replies) < expected_count:
+            # A string that is unfinished although it lacks no bytes is longer than its header says.
             string_exceeds_its_length = missing <= 0
             if string_exceeds_its_length or missing > max_bytes:
                 raise ValueError("reply is too long")
@@ -278,8 +283,9 @@ class RawConnection:
                 # Only a string can be this long, and `rest` has its header and its beginning.
                 _header, _, beginning = rest.partition(b"\r\n")
                 if on_big_reply:
+                    reply_index = len(replies)
                     size = len(beginning) + missing - 2  # without the final \r\n
-                    await on_big_reply(len(replies), size)
+                    await on_big_reply(reply_index, size)
                 replies.append(await self._read_big_string(beginning, missing, on_progress))
                 max_bytes -= missing
                 rest = b""
@@ -288,9 +294,9 @@ class RawConnection:
             data = await self._read_more(rest, missing, on_progress)
             received_size = len(data) - len(rest)
             max_bytes -= received_size
-            rest, missing, extra_replies = self._parse(name, data, replies)
-            expected += extra_replies
-        if len(replies) != expected or len(replies) < count:  # empty lists can lower `expected`
+            rest, missing, extra_reply_count = self._parse(label, data, replies)
+            expected_count += extra_reply_count
+        if len(replies) != expected_count or len(replies) < count:  # empty lists lower `expected_count`
             raise ValueError("number of replies does not match number of commands")
         return replies
 
@@ -314,7 +320,7 @@ class RawConnection:
         value.truncate(end)
         return value.getvalue()
 
-    def _parse(self, name: str, data: bytes, replies: list[RawReply]) -> tuple[bytes, int, int]:
+    def _parse(self, label: str, data: bytes, replies: list[RawReply]) -> tuple[bytes, int, int]:
         """Add the complete replies in `data` to `replies`.
 
         Returns the remaining data, the minimum number of bytes needed to complete it, and how many extra
@@ -325,15 +331,15 @@ class RawConnection:
             ok_count = len(data) // len(_OK)
             if data == _OK * ok_count:
                 replies += [b"OK"] * ok_count
-                return b"", 1, 0
+                return _ALL_PARSED
         if _INTEGERS.fullmatch(data):
             replies += map(int, data[1:].split(b":"))  # `int` ignores the line ends
-            return b"", 1, 0
+            return _ALL_PARSED
         # A copy spends most of its time here, and one `split` is much faster than reading reply by reply.
-        *complete, last = data.split(b"\r\n")
-        lines = iter(complete)
+        *complete_lines, partial_line = data.split(b"\r\n")
+        lines = iter(complete_lines)
         size_of = _SIZE_BY_HEADER.get
-        extra_replies = 0
+        extra_reply_count = 0
         for line in lines:
             size = size_of(line)
             if size is None:  # anything but the header of a short string
@@ -344,12 +350,12 @@ class RawConnection:
                 if kind == b":":
                     replies.append(int(line[1:]))
                     continue
-                if kind == b"*" and name in ("SCAN", "EXEC"):
+                if kind == b"*" and label in ("SCAN", "EXEC"):
                     item_count = max(0, int(line[1:]))
-                    extra_replies += item_count - 1  # the items take the place of the list
+                    extra_reply_count += item_count - 1  # the items take the place of the list
                     continue
                 if kind != b"$":
-                    replies.append(self._line_reply(name, line))
+                    replies.append(self._line_reply(label, line))
                     continue
                 size = int(line[1:])
             # `line` is the header of a string, which is usually all of the next line.
@@ -359,19 +365,19 @@ class RawConnection:
                 pieces = _bulk_pieces(size, string_lines)
                 value = b"\r\n".join(pieces)
                 if not pieces or len(value) < size:  # incomplete; even an empty string has one line
-                    rest = b"\r\n".join([line, *pieces, last])
+                    rest = b"\r\n".join([line, *pieces, partial_line])
                     full_size = len(line) + 2 + size + 2  # the header and the string, each with its \r\n
-                    return rest, full_size - len(rest), extra_replies
+                    return rest, full_size - len(rest), extra_reply_count
             replies.append(value)
-        if len(last) > _MAX_LINE_BYTES:
+        if len(partial_line) > _MAX_LINE_BYTES:
             raise ValueError("line is too long")
-        return last, 1, extra_replies
+        return partial_line, 1, extra_reply_count
 
-    def _line_reply(self, name: str, line: bytes) -> RawReply:
+    def _line_reply(self, label: str, line: bytes) -> RawReply:
         if line[:1] == b"+":
             return line[1:]
         if line[:1] == b"-":
-            return Rejected(line[1:].decode(errors="replace"), user=self._user, command=name)
+            return Rejected(line[1:].decode(errors="replace"), user=self._user, command=label)
         raise ValueError("not a valid RESP2 reply")
 
     async def _read_more(

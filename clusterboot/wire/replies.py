@@ -158,7 +158,7 @@ class FilteredCommand(tuple[str, ...]):
 
     def __new__(cls, command: Command, line_filter: str) -> Self:
         """Take the command and the text that the wanted lines contain."""
-        filtered = super().__new__(cls, command)
+        filtered = super().__new__(cls, command)  # a tuple's items cannot be set later
         filtered.line_filter = line_filter
         return filtered
 
@@ -172,7 +172,7 @@ class Rejected(str):
 
     def __new__(cls, text: str, user: str = "default", command: str = "") -> Self:
         """Take the text, the user and the command, such as "CLUSTER MEET"."""
-        rejected = super().__new__(cls, text)
+        rejected = super().__new__(cls, text)  # a string's text cannot be set later
         rejected.user = user
         rejected.command = command
         return rejected
@@ -207,12 +207,12 @@ class Rejected(str):
     @property
     def retryable(self) -> bool:
         """Whether the node will accept the same command within seconds."""
-        return any(words in self for words in _RETRYABLE)
+        return any(phrase in self for phrase in _RETRYABLE)
 
     @property
     def denied_or_unknown(self) -> bool:
         """Whether the user is not allowed to run the command, or the server does not have it."""
-        problem = explain_reply(self, node="")
+        problem = explain_reply(self, node="")  # only the cause is used, so the node needs no name
         return problem.cause in Cause.FORBIDDEN
 
     @property
@@ -237,7 +237,9 @@ def parse_config(*replies: Reply) -> dict[str, str]:
     settings: dict[str, str] = {}
     for reply in replies:
         texts = as_strings(reply)  # names and values alternate
-        settings.update(zip(texts[::2], texts[1::2], strict=False))
+        names = texts[::2]
+        values = texts[1::2]
+        settings.update(zip(names, values, strict=False))
     return settings
 
 
@@ -261,7 +263,8 @@ def explain_reply(reply: Rejected, node: str) -> Problem:
             kill_command = re.search(r"\w+ KILL", reply)
             or_kill = _KILL_HINT.format(kill_command[0]) if kill_command else ""
             hint = hint_template.format(or_kill=or_kill)
-            problem = node_problem(code, message, node, hint=hint, extra_lines=_EXTRA_LINES.get(code, ()))
+            extra_lines = _EXTRA_LINES.get(code, ())
+            problem = node_problem(code, message, node, hint=hint, extra_lines=extra_lines)
             if code in _OPTION_MESSAGES:
                 option_message = _OPTION_MESSAGES[code].format(node=node)
                 return problem._replace(option_message=option_message)
@@ -304,7 +307,8 @@ def permission_problem(node: str, refused: Sequence[Rejected], rules: Iterable[s
         actions.append(f"access all {kind}s")
     user = refused[0].user
     message = f"{node} does not allow the user {user} to {' or to '.join(actions)}."
-    remedy = acl_remedy(user, rules or missing_rules(refused))
+    rules_to_grant = rules or missing_rules(refused)
+    remedy = acl_remedy(user, rules_to_grant)
     return node_problem("no-permission", message, node, **remedy)
 
 
@@ -326,13 +330,13 @@ def _without_repeats(words: Iterable[str]) -> list[str]:
 
 def acl_remedy(user: str, rules: Iterable[str]) -> Remedy:
     """Return the remedy that grants `rules` to a user, quoted to work in both a shell and redis-cli."""
-    arguments = [_quote(word) for word in (user, *rules)]
+    arguments = [_quote_if_needed(word) for word in (user, *rules)]
     line = "ACL SETUSER " + " ".join(arguments)
     hint = "run this as an administrator on each node that lacks the permission:"
     return {"hint": hint, "extra_lines": (line,)}
 
 
-def _quote(word: str) -> str:
+def _quote_if_needed(word: str) -> str:
     if re.fullmatch(r"[\w+@=:.,/-]+", word):
         return word
     # Inside double quotes, these four characters still need a backslash: " \ $ `

@@ -29,7 +29,7 @@ async def resolve(host: str, port: int) -> tuple[str, ...]:
     loop = asyncio.get_running_loop()
     answer: asyncio.Future[tuple[str, ...]] = loop.create_future()
 
-    def deliver(outcome: tuple[str, ...] | OSError) -> None:
+    def deliver(outcome: tuple[str, ...] | OSError) -> None:  # runs in the event loop
         if answer.done():  # canceled
             return
         if isinstance(outcome, OSError):
@@ -37,7 +37,7 @@ async def resolve(host: str, port: int) -> tuple[str, ...]:
         else:
             answer.set_result(outcome)
 
-    def look_up() -> None:
+    def look_up() -> None:  # runs in the thread
         outcome: tuple[str, ...] | OSError
         try:
             infos = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM)
@@ -72,12 +72,12 @@ async def resolve_announced(
             return node
         if node.announce:  # the name comes from the topology
             announce = node.announce
-            end = until
+            deadline = until
         else:
             announce = Announce(host)
-            end = asyncio.get_running_loop().time() + _LOOKUP_SECONDS
+            deadline = asyncio.get_running_loop().time() + _LOOKUP_SECONDS
         try:
-            async with asyncio.timeout_at(end):
+            async with asyncio.timeout_at(deadline):
                 addresses = await resolve(host, node.port)
         except OSError as error:
             # Only a name from the topology must resolve here. If the name comes from the node's settings, it
@@ -88,7 +88,7 @@ async def resolve_announced(
                 message = f"other nodes cannot meet {node.name}, because its announced name {host} {fault}."
                 hint = "check announce.host in the topology, and this machine's name server"
                 return node_problem("name-not-resolved", message, node.name, hint=hint)
-            addresses = ()
+            addresses = ()  # so `reached_ip` is chosen below
         ip = _ip_for_other_nodes(addresses, reached_ip)
         numeric_announce = announce._replace(host=ip)
         return node._replace(announce=numeric_announce)

@@ -73,10 +73,10 @@ class ReplyReader:
         With `on_progress`, the higher limits for user data apply, and it is called for each MiB received.
         """
         self._on_progress = on_progress
-        self._received = 0  # the bytes since the last full MiB
-        self._factor = _DATA_FACTOR if on_progress else 1
-        self._bytes_left = self._factor * MAX_BYTES
-        self._elements_left = self._factor * MAX_ELEMENTS
+        self._bytes_since_full_mib = 0
+        self._limit_factor = _DATA_FACTOR if on_progress else 1
+        self._bytes_left = self._limit_factor * MAX_BYTES
+        self._elements_left = self._limit_factor * MAX_ELEMENTS
 
     async def read(self, line_filter: str = "", depth: int = 1) -> Reply:
         """Return the next reply. Error replies are `Rejected` values.
@@ -92,15 +92,15 @@ class ReplyReader:
         kind = line[:1]
         content = line[1:]
         if kind == "+":
-            return _decode(content, "replace")
+            return _decode(content, errors="replace")
         if kind == "-":
-            return Rejected(_decode(content, "replace"))
+            return Rejected(_decode(content, errors="replace"))
         if kind == ":":
             return int(content)
         if kind not in ("$", "*"):
             raise ValueError("not a valid RESP2 reply")
         length = int(content)
-        if length == -1:
+        if length == -1:  # nil
             return None
         if length < 0:
             raise ValueError(f"invalid reply length {length}")
@@ -115,7 +115,7 @@ class ReplyReader:
     async def _read_list(self, length: int, depth: int) -> list[Reply]:
         self._elements_left -= length
         if self._elements_left < 0:
-            raise ReplyTooLong(f"more than {self._factor * MAX_ELEMENTS:,} elements")
+            raise ReplyTooLong(f"more than {self._limit_factor * MAX_ELEMENTS:,} elements")
         elements: list[Reply] = []
         while len(elements) < length:
             # Take what the two quick readers can parse, and then one element in the slow way.
@@ -160,7 +160,7 @@ class ReplyReader:
                     numbers = "".join(lines)  # such as ":1:0:25"
                     replies += map(int, numbers[1:].split(":"))
                 else:
-                    replies += [_decode(line[1:], "replace") for line in lines]
+                    replies += [_decode(line[1:], errors="replace") for line in lines]
                 offset = match.end() - len(tail)
                 continue
             # A string is "$LENGTH\r\nTEXT\r\n".
@@ -186,16 +186,18 @@ class ReplyReader:
                 raise ValueError("line is too long")
             await self._receive()
             end = self._data.find("\r\n", self._offset)
-        line = self._consume(end + 2 - self._offset)  # with its \r\n
+        line_length = end - self._offset
+        line = self._consume(line_length + 2)  # with its \r\n
         return line[:-2]  # without it
 
     async def _read_lines_with(self, line_filter: str, length: int) -> str:
         """Return the lines of a bulk reply that contain `line_filter`. Only those count toward MAX_BYTES."""
         matches = []
         tail = ""  # the start of a line that is not complete yet
-        while length:
-            part = await self._read_exactly(min(length, _CHUNK_BYTES))
-            length -= len(part)
+        unread_bytes = length
+        while unread_bytes:
+            part = await self._read_exactly(min(unread_bytes, _CHUNK_BYTES))
+            unread_bytes -= len(part)
             *lines, tail = (tail + part).split("\n")
             for line in lines:
                 if line_filter in line:
@@ -209,7 +211,8 @@ class ReplyReader:
         if length > self._bytes_left:
             raise self._size_error()
         buffered = len(self._data) - self._offset
-        await self._receive(missing=length - buffered)  # does nothing if enough is buffered
+        if buffered < length:
+            await self._receive(missing=length - buffered)
         return self._consume(length)
 
     async def _receive(self, missing: int = 1) -> None:
@@ -221,18 +224,17 @@ class ReplyReader:
                 raise ConnectionResetError("the stream ended in the middle of a reply")
             parts.append(data.decode("latin-1"))
             missing -= len(data)
-            self._received += len(data)
-            if self._received >= _MEBIBYTE:
-                self._received %= _MEBIBYTE
+            self._bytes_since_full_mib += len(data)
+            if self._bytes_since_full_mib >= _MEBIBYTE:
+                self._bytes_since_full_mib %= _MEBIBYTE
                 if self._on_progress:
                     self._on_progress()
-        if parts:
-            unread = self._data[self._offset :]
-            self._data = "".join([unread, *parts])
-            self._offset = 0
+        unread = self._data[self._offset :]
+        self._data = "".join([unread, *parts])
+        self._offset = 0
 
     def _size_error(self) -> ReplyTooLong:
-        mebibytes = self._factor * MAX_BYTES // _MEBIBYTE
+        mebibytes = self._limit_factor * MAX_BYTES // _MEBIBYTE
         return ReplyTooLong(f"more than {mebibytes:,} MiB")
 
     def _consume(self, length: int) -> str:

@@ -34,7 +34,11 @@ def tls_context(tls: Tls) -> ssl.SSLContext:
         context.load_default_certs()
     else:
         _check_pem_file(tls.ca, setting="ca", pem_label=_PEM_CERTIFICATE, content="certificate")
-        _load(lambda: context.load_verify_locations(cafile=tls.ca), setting="ca", path=tls.ca)
+
+        def load_ca() -> None:
+            context.load_verify_locations(cafile=tls.ca)
+
+        _load(load_ca, setting="ca", path=tls.ca)
     if tls.cert is not None and tls.key is not None:
         cert = tls.cert
         key = tls.key
@@ -44,7 +48,10 @@ def tls_context(tls: Tls) -> ssl.SSLContext:
         def refuse_to_ask() -> str:  # otherwise OpenSSL would prompt for the passphrase and wait
             raise _file_error("key", key, "it is encrypted, and passphrases are not supported")
 
-        _load(lambda: context.load_cert_chain(cert, key, password=refuse_to_ask), setting="key", path=key)
+        def load_cert_and_key() -> None:
+            context.load_cert_chain(certfile=cert, keyfile=key, password=refuse_to_ask)
+
+        _load(load_cert_and_key, setting="key", path=key)
     return context
 
 
@@ -70,7 +77,7 @@ def _load(load: Callable[[], None], setting: str, path: Path) -> None:
         if error.reason == "KEY_VALUES_MISMATCH":
             reason = "it does not match the certificate in tls.cert"
             option_reason = "it does not match the certificate in --tls-cert"
-            raise _file_error(setting, path, reason, option_reason) from None
+            raise _file_error(setting, path, reason, option_reason=option_reason) from None
         reason = ssl_reason(error) or "the file is damaged"
         raise _file_error(setting, path, f"OpenSSL rejected it ({reason})") from None
     except OSError as error:
@@ -84,11 +91,12 @@ def ssl_reason(error: ssl.SSLError) -> str:
 
 
 def _file_error(setting: str, path: Path, reason: str, option_reason: str = "") -> UsageError:
-    """Return the error for an unusable file. `option_reason` is needed only if `reason` names a key."""
+    """Return the error for an unusable file. `option_reason` is needed only if `reason` names a setting."""
     hint = f"correct tls.{setting} in the topology; paths are relative to the topology file's directory"
     message = f"tls.{setting} ({path}) cannot be used: {reason}."
-    for_options = f"--tls-{setting} ({path}) cannot be used: {option_reason or reason}."
-    return UsageError(Problem("tls-file", message, hint=hint, exit=Exit.USAGE, option_message=for_options))
+    option_message = f"--tls-{setting} ({path}) cannot be used: {option_reason or reason}."
+    problem = Problem("tls-file", message, hint=hint, exit=Exit.USAGE, option_message=option_message)
+    return UsageError(problem)
 
 
 async def read_certificate(context: ssl.SSLContext, ip: str, port: int) -> Certificate | None:

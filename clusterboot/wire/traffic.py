@@ -18,7 +18,7 @@ from clusterboot.wire.replies import Command, Login, Rejected, Reply
 
 _PUBLIC_SETTINGS = re.compile(r"(cluster|repl-diskless)-[a-z-]+|tls-(cluster|replication)|(tls-)?port")
 _STATUS_REPLIES = ("OK", "QUEUED", "NOKEY")
-_EMPTY = '""'
+_EMPTY_QUOTES = '""'
 # The part of an error that is safe to show when the command is redacted. Servers echo arguments and code in
 # quotes or after a colon. MIGRATE echoes its target's error.
 _SAFE_ERROR_PREFIX = re.compile(
@@ -76,7 +76,8 @@ class Recorder:
     def on_reply(self, reply: Reply) -> None:
         """Report the oldest unanswered command with this reply."""
         command, sent_at = self._pending.popleft()
-        self._report(command, sent_at, redact_reply(command, reply), failed=isinstance(reply, Rejected))
+        shown_reply = redact_reply(command, reply)
+        self._report(command, sent_at, shown_reply, failed=isinstance(reply, Rejected))
 
     def on_failure(self, error: BaseException) -> None:
         """Report the unanswered commands, with the reason."""
@@ -105,9 +106,9 @@ def redact_command(command: Command) -> str:
         if isinstance(word, Login):
             shown.append(f"(login of {word}, if any)")
         else:
-            shown.append(word or _EMPTY)
+            shown.append(word or _EMPTY_QUOTES)
     if hidden and visible[-1] == "KEYS":
-        shown.append(_size_placeholder(hidden, "key"))
+        shown.append(_size_placeholder(hidden, noun="key"))
     elif len(hidden) == 1:
         shown.append(_size_placeholder(hidden[0]))  # in bytes
     elif hidden:
@@ -126,7 +127,7 @@ def _visible_word_count(command: Command) -> int:
         has_password = "AUTH" in plain_words or "AUTH2" in plain_words
         if not has_password:
             return len(before_keys) + 1  # up to and including the word KEYS
-    return name.count(" ") + 1  # only the name
+    return name.count(" ") + 1  # only the one or two words of the name
 
 
 def redact_reply(command: Command, reply: Reply) -> str:
@@ -144,7 +145,8 @@ def redact_reply(command: Command, reply: Reply) -> str:
         return _redact_settings(words) if has_only_strings else _size_placeholder(reply)
     if name == "EXEC" and isinstance(reply, list):
         # clusterboot uses transactions only to read and change settings.
-        return ", ".join(redact_reply(("CONFIG", "GET"), settings) for settings in reply)
+        # So each result in the list is redacted like a reply to CONFIG GET.
+        return ", ".join(redact_reply(("CONFIG", "GET"), result) for result in reply)
     noun = "key" if name == "CLUSTER GETKEYSINSLOT" else "item"
     return _size_placeholder(reply, noun)
 
@@ -172,7 +174,7 @@ def _redact_settings(words: Sequence[str]) -> str:
     shown = []
     for setting, value in zip(words[::2], words[1::2], strict=False):  # names and values alternate
         if not value:
-            shown.append(f"{setting} {_EMPTY}")
+            shown.append(f"{setting} {_EMPTY_QUOTES}")
         elif _PUBLIC_SETTINGS.fullmatch(setting):
             shown.append(f"{setting} {value}")
         else:
