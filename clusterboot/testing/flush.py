@@ -11,24 +11,25 @@ from clusterboot.errors import NodeFailed, node_problem
 from clusterboot.wire.ask import CLUSTER_NODES, INFO_REPLICATION, Asker, as_text, ask_all, ask_or_raise
 
 _FLUSH_SECONDS = 600.0
-_REPLICA_MILLISECONDS = "5000"
+_WAIT_MILLISECONDS = "5000"
 
 
 async def flush(fleet: Asker, names: Iterable[str]) -> None:
     """Run FLUSHALL on the current primaries among `names`. Raises NodeFailed unless that covers all slots."""
 
     async def flush_node(name: str) -> Slots:
+        """Flush a node if it is a primary, and return its slots."""
         nodes, replication = await ask_or_raise(fleet, name, CLUSTER_NODES, INFO_REPLICATION)
         own = next(peer for peer in parse_nodes(as_text(nodes), fleet.peer_cache) if peer.myself)
         if not own.is_replica:
             # WAIT covers only the writes of its own connection.
-            replicas = parse_fields(replication).get("connected_slaves", "0")
-            wait = ("WAIT", replicas, _REPLICA_MILLISECONDS)
+            replica_count = parse_fields(replication).get("connected_slaves", "0")
+            wait = ("WAIT", replica_count, _WAIT_MILLISECONDS)
             await ask_or_raise(fleet, name, ("FLUSHALL",), wait, timeout=_FLUSH_SECONDS)
         return own.slots
 
-    flushed, failed = await ask_all(names, flush_node)
-    missed = ALL_SLOTS - union(flushed.values())
+    flushed_slots, failed = await ask_all(names, flush_node)
+    missed = ALL_SLOTS - union(flushed_slots.values())
     if not missed:
         return
     if failed:

@@ -53,7 +53,8 @@ HOST = "127.0.0.1"
 # Client ports. Each bus port is the client port + 10000. Both stay clear of other services, which use ports
 # below 10000, and of outgoing connections, which use ports from 32768 up.
 PORTS = range(10000, 22001)
-_FIRST_PORTS = range(1, 65536 - BUS_OFFSET)
+# The client ports whose bus port is a valid port too.
+_USABLE_PORTS = range(1, 65536 - BUS_OFFSET)
 # These settings are not allowed, because clusterboot and the replicas could no longer log in.
 _AUTH_SETTINGS = (*LOGIN_SETTINGS, "masteruser", "aclfile")
 _ANNOUNCE_SETTINGS = ("cluster-announce-ip", "cluster-announce-hostname")
@@ -80,19 +81,19 @@ def topology_on_ports(topology: Topology, ports: Sequence[int]) -> Topology:
     from clusterboot.core.plan.placement import place_nodes
 
     pairs = list(zip(topology.nodes, ports, strict=True))
-    names = {}
+    new_names = {}  # by old name
     for node, port in pairs:
-        names[node.name] = f"{HOST}:{port}" if node.name == node.address else node.name
+        new_names[node.name] = f"{HOST}:{port}" if node.name == node.address else node.name
     places = place_nodes(topology).places if topology.slots != "none" else {}
     nodes = []
     for node, port in pairs:
-        moved = Node(name=names[node.name], host=HOST, port=port, zone=node.zone, weight=node.weight)
+        moved = Node(name=new_names[node.name], host=HOST, port=port, zone=node.zone, weight=node.weight)
         if place := places.get(node.name):
             slots = place.slots if place.role == "primary" else None
-            primary = names.get(place.primary) if place.primary else None
+            primary = new_names.get(place.primary) if place.primary else None
             moved = moved._replace(role=place.role, replica_of=primary, slots=slots)
         nodes.append(moved)
-    hub = names.get(topology.hub) if topology.hub else None
+    hub = new_names.get(topology.hub) if topology.hub else None
     return topology._replace(nodes=tuple(nodes), hub=hub, tls=None, retire=(), warnings=())
 
 
@@ -221,11 +222,12 @@ class ThrowawayCluster:
     def url(self) -> str:
         """The URL of the first primary, or of the first node until the cluster is formed."""
         rows = self.result.nodes if self.result is not None else ()
-        first = next((row.address for row in rows if row.role == "primary"), self.addresses[0])
+        primary_addresses = (row.address for row in rows if row.role == "primary")
+        address = next(primary_addresses, self.addresses[0])
         # With an empty username, redis-cli fails to log in.
         login = f"default:{self.password}@" if self.password else ""
         scheme = "rediss" if self.tls else "redis"
-        return f"{scheme}://{login}{first}"
+        return f"{scheme}://{login}{address}"
 
     @property
     def environment(self) -> dict[str, str]:
@@ -255,19 +257,20 @@ class ThrowawayCluster:
 
         Raises NodeFailed if a server dies, and OutOfTime `timeout` seconds after the servers were started.
         """
-        retries = _MAX_RETRIES * len(self._servers) if self.first_port is None else 0
+        has_random_ports = self.first_port is None
+        retries_left = _MAX_RETRIES * len(self._servers) if has_random_ports else 0
 
         def check(server: Server) -> Server | None:
             """Return None once the server answers. Otherwise return it, or the server that replaces it."""
-            nonlocal retries
+            nonlocal retries_left
             self.guardian.poll()
             index = self._servers.index(server)
             try:
-                if self._is_answering(index):
+                if self._probe(index):
                     return None
             except NodeFailed as error:
-                retries -= 1
-                if error.problems[0].kind is not Kind.PORT_TAKEN or retries < 0:
+                retries_left -= 1
+                if error.problems[0].kind is not Kind.PORT_TAKEN or retries_left < 0:
                     raise
                 self._start_on_another_port(index)
             return self._servers[index]
@@ -275,13 +278,13 @@ class ThrowawayCluster:
         self._deadline.seconds = timeout
         wait_for_servers(self._servers, check, self._deadline)
 
-    def _is_answering(self, index: int) -> bool:
+    def _probe(self, index: int) -> bool:
         """Return whether a server answers. Restart it if it exited for lack of `BUS_PROTECTED_MODE`."""
         server = self._servers[index]
         if server.port not in self.guardian.server_exits:
             return is_answering(server)
-        if changed := with_unprotected_bus(server):
-            self._start(index, changed)
+        if reconfigured_server := with_unprotected_bus(server):
+            self._start(index, reconfigured_server)
             return False
         status = self.guardian.server_exits[server.port]
         raise error_from([exited_problem(server, status)])
@@ -319,9 +322,9 @@ class ThrowawayCluster:
         """Copy the servers' logs to `directory`, one file per node and without passwords. Raises OSError."""
         directory.mkdir(parents=True, exist_ok=True)
         for node, server in zip(self.topology.nodes, self._servers, strict=True):
-            named = node.name != node.address
+            has_own_name = node.name != node.address
             # CI artifact names cannot contain ":". Using "+" is safe, because no node name contains it.
-            name = node.name.replace(":", "+") if named else directory_name(server.host, server.port)
+            name = node.name.replace(":", "+") if has_own_name else directory_name(server.host, server.port)
             if (server.directory / LOG).exists():
                 (directory / f"{name}.log").write_text(read_log(server, offset=0), encoding="utf-8")
 
@@ -352,10 +355,10 @@ class ThrowawayCluster:
         if first is None:
             return free_ports(count)
         last = first + count - 1
-        if first not in _FIRST_PORTS or last not in _FIRST_PORTS:
+        if first not in _USABLE_PORTS or last not in _USABLE_PORTS:
             message = f"{count_of(count, 'node')} cannot start at port {first}: each also needs the port "
             message += f"{BUS_OFFSET} higher, for the cluster bus."
-            raise usage_error(message, f"use a first port from 1 to {_FIRST_PORTS.stop - count}")
+            raise usage_error(message, f"use a first port from 1 to {_USABLE_PORTS.stop - count}")
         return range(first, first + count)
 
     def _new_server(self, port: int) -> Server:

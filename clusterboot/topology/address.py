@@ -87,17 +87,17 @@ class AddressPattern:
     @property
     def count(self) -> int:
         """The number of addresses, computed without generating them."""
-        host_count = prod(len(host_range) for host_range, _digits in self.host_ranges)
+        host_count = prod(len(host_range) for host_range, _width in self.host_ranges)
         return host_count * len(self.ports)
 
     def addresses(self) -> Iterator[tuple[str, int, int | None]]:
         """Yield host, port and bus port (or None), host by host. Raises AddressError at an invalid host."""
-        padded = []
-        for host_range, digits in self.host_ranges:
-            padded.append([str(number).zfill(digits) for number in host_range])
+        padded_ranges = []
+        for host_range, width in self.host_ranges:
+            padded_ranges.append([str(number).zfill(width) for number in host_range])
         no_bus_ports = [None] * len(self.ports)
         bus_ports = self.bus_ports or no_bus_ports
-        for numbers in product(*padded):
+        for numbers in product(*padded_ranges):
             host = check_host(self.host.format(*numbers))
             for port, bus_port in zip(self.ports, bus_ports, strict=True):
                 yield host, port, bus_port
@@ -114,11 +114,11 @@ def parse(text: str) -> AddressPattern:
             raise LoginInAddressError("an address must be host:port, without a scheme or credentials")
         scheme = text.partition("://")[0] + "://"
         raise AddressError(f"an address must be host:port, without {excerpt(scheme)}")
-    text = _BRACED_PORTS.sub(r"\1-\2", text)
-    address, bus = _split_bus_port(text)
-    host, port = _split_host_port(address)
-    ports = _parse_ports(port, "port")
-    bus_ports = _parse_ports(bus, "bus port") if bus else None
+    text = _BRACED_PORTS.sub(r"\1-\2", text)  # {7001..7006} becomes 7001-7006
+    address, bus_text = _split_bus_port(text)
+    host, port_text = _split_host_port(address)
+    ports = _parse_ports(port_text, noun="port")
+    bus_ports = _parse_ports(bus_text, noun="bus port") if bus_text else None
     if bus_ports is not None and len(bus_ports) != len(ports):
         raise AddressError(_port_count_message(ports, bus_ports))
     template, host_ranges = _parse_host(host)
@@ -141,12 +141,13 @@ def _parse_host(host: str) -> tuple[str, tuple[tuple[range, int], ...]]:
     """Return the `host` and the `host_ranges` of an `AddressPattern`."""
     pieces = _BRACES.split(host)  # alternates between text and ranges
     texts = pieces[::2]
+    range_texts = pieces[1::2]
     if any("{" in text or "}" in text for text in texts):
         raise AddressError(f"{excerpt(host)} has an unmatched brace; a range looks like {{0..5}}")
     template = "{}".join(texts)
-    host_ranges = tuple(_parse_range(piece) for piece in pieces[1::2])
+    host_ranges = tuple(_parse_range(piece) for piece in range_texts)
     for end in (0, -1):  # an invalid host is usually at one end of a range
-        numbers = [str(host_range[end]).zfill(digits) for host_range, digits in host_ranges]
+        numbers = [str(host_range[end]).zfill(width) for host_range, width in host_ranges]
         check_host(template.format(*numbers))  # raises if it is invalid
     return template, host_ranges
 
@@ -219,8 +220,8 @@ def parse_endpoint(text: str) -> Endpoint | None:
 def _split_host_port(address: str) -> tuple[str, str]:
     """Split host:port or [host]:port into host and port, dropping the brackets."""
     if address.startswith("["):
-        host, closed, rest = address[1:].partition("]")
-        has_port = closed and rest.startswith(":")
+        host, closing_bracket, rest = address[1:].partition("]")
+        has_port = closing_bracket and rest.startswith(":")
         if not has_port:
             raise AddressError(f"{excerpt(address)} has no port; an IPv6 address looks like [::1]:7001")
         if ":" not in host:
@@ -229,8 +230,8 @@ def _split_host_port(address: str) -> tuple[str, str]:
         return host, rest.removeprefix(":")
     host, colon, port = address.rpartition(":")
     if not colon:
-        is_host = re.fullmatch(r"(\d+\.){3}\d+|[A-Za-z][\w.-]{,60}", address)
-        example = f"{address}:6379" if is_host else EXAMPLES
+        is_ipv4_or_hostname = re.fullmatch(r"(\d+\.){3}\d+|[A-Za-z][\w.-]{,60}", address)
+        example = f"{address}:6379" if is_ipv4_or_hostname else EXAMPLES
         raise AddressError(f"{excerpt(address)} has no port; use host:port, as in {example}")
     if ":" in host:
         if _parse_ipv6(address) or _parse_ipv6(host):
@@ -277,10 +278,10 @@ def _parse_range(piece: str) -> tuple[range, int]:
     first, last = match.groups()
     if int(first) > int(last):
         given = _braced_range(first, last)
-        suggestion = _braced_range(first=last, last=first)
+        suggestion = _braced_range(last, first)  # the same ends, swapped
         raise AddressError(f"the range {given} is reversed; use {suggestion}")
-    padded = any(len(end) > 1 and end.startswith("0") for end in (first, last))
-    width = max(len(first), len(last)) if padded else 0
+    is_padded = any(len(end) > 1 and end.startswith("0") for end in (first, last))
+    width = max(len(first), len(last)) if is_padded else 0
     return range(int(first), int(last) + 1), width
 
 
@@ -301,7 +302,7 @@ def check_host(host: str) -> str:
     is_hostname = len(host) <= 253 and all(map(_DNS_LABEL.fullmatch, labels))
     if is_hostname and not host_range:  # a range such as 10.0.0.1-6 also has valid labels
         return host
-    if re.search("[@＠﹫]", host):
+    if re.search("[@＠﹫]", host):  # '@', or its fullwidth or small form
         raise LoginInAddressError("a host cannot contain '@'")
     for pattern, message in _NOT_IN_A_HOST.items():
         if re.search(pattern, host):
@@ -329,8 +330,8 @@ def _check_ipv4(host: str) -> str:
     for octet in octets:
         if len(octet) > 1 and octet.startswith("0"):
             # inet_aton reads such numbers as octal, other parsers as decimal.
-            wrong = f"has a leading zero in {excerpt(octet)}, which different programs interpret differently"
-            raise AddressError(f"{excerpt(host)} {wrong}")
+            reason = f"has a leading zero in {excerpt(octet)}, which different programs interpret differently"
+            raise AddressError(f"{excerpt(host)} {reason}")
         if len(octet) > 3 or int(octet) > 255:
             raise AddressError(f"{excerpt(host)} is not a valid IPv4 address: {excerpt(octet)} is above 255")
     is_any_or_broadcast = host in ("0.0.0.0", "255.255.255.255")  # noqa: S104 - nothing binds to it

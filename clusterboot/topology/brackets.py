@@ -34,6 +34,7 @@ _AUTH_KEYWORD = (
     r"(?!:\d+\b)"  # and is not a host, as in auth:6379
     r"|\s-a\s"  # or the option of redis-cli
 )
+_AUTH_KEYWORD_OR_COMMENT = _AUTH_KEYWORD + r"|\s#"
 
 
 def bracket_typo(text: str, place: Span) -> Typo | None:
@@ -43,12 +44,14 @@ def bracket_typo(text: str, place: Span) -> Typo | None:
     """
     if typo_in_lines(text, place.line):
         return None  # the brackets are not at fault, as in nodes:[h:1]
-    *above, line = text.splitlines()[: place.line]
+    lines_up_to_error = text.splitlines()[: place.line]
+    *lines_above, line = lines_up_to_error
     is_about_nodes = re.match(r" *- |nodes:|retire:", line)
-    if re.search(_AUTH_KEYWORD, _last_key_line(above)) and not is_about_nodes:
+    if re.search(_AUTH_KEYWORD, _last_key_line(lines_above)) and not is_about_nodes:
         return None  # this may be a password on the line below its key
     # Ignore a comment, and anything that may be a password.
-    safe_part, *_ignored = re.split(rf"{_AUTH_KEYWORD}|\s#", line[:MAX_LENGTH])
+    safe_part, *_ignored = re.split(_AUTH_KEYWORD_OR_COMMENT, line[:MAX_LENGTH])
+    # Skip the values that end before the error.
     values = [value for value in re.finditer(_VALUE, safe_part) if value.end() >= place.column]
     if not values:
         return None
@@ -56,6 +59,7 @@ def bracket_typo(text: str, place: Span) -> Typo | None:
     if first.start() >= place.column:
         return None  # the parser failed before this value, not inside it
     replacement_hint = _replacement_hint(values)
+    # The last key before the value owns it, except for the keys of mappings that are already closed.
     before_first = re.sub(_ONE_LINE_MAPPING, "", safe_part[: first.start()])
     keys = re.findall(r"(\w+): ", before_first)
     if replacement_hint:
@@ -64,10 +68,10 @@ def bracket_typo(text: str, place: Span) -> Typo | None:
         hint = 'write it like 10.0.0.1:7001-7006, "redis-{1..6}:6379" or "[::1]:7001"'
     else:
         return None  # other text, such as a zone, only needs quotes
-    brackets = "[ ] as a list" if "[" in first.group() else "{ } as a mapping"
-    message = f"YAML reads {brackets}, not as part of this address"
+    how_yaml_reads = "[ ] as a list" if "[" in first.group() else "{ } as a mapping"
+    message = f"YAML reads {how_yaml_reads}, not as part of this address"
     span = Span(line=place.line, column=first.start() + 1)
-    return Typo(message, span, hint)
+    return Typo(message=message, span=span, hint=hint)
 
 
 def _last_key_line(lines: list[str]) -> str:
@@ -113,7 +117,7 @@ def _replacement(value: re.Match[str]) -> tuple[str, str] | None:
         new = f"[{new}]"
     elif before.endswith(":"):
         return None  # this is the value of another key, such as 'replica_of'
-    elif len(nodes) > 1 and before.strip() == "-":
+    elif len(nodes) > 1 and before.strip() == "-":  # one list entry has to become several
         entries = "".join(f"\n- {node}" for node in nodes)
         return f"this line with:{entries}", condition
     if not nodes:
@@ -130,8 +134,8 @@ def _mapping_around(line: str, index: int) -> str:
 
 
 def _read_mapping(text: str) -> object:
-    """Return the values of a mapping as if its ranges had quotes, or nothing if that fails."""
-    with_quotes = re.sub(_VALUE, r'"\g<0>"', text)
+    """Return the values of a mapping as if its ranges had quotes, or an empty mapping if that fails."""
+    with_quotes = re.sub(_VALUE, r'"\g<0>"', text)  # \g<0> is the whole match
     with suppress(TopologyError):
         values, _span = read_yaml(with_quotes, Problems(file=""))
         return values

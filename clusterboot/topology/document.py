@@ -21,6 +21,9 @@ MAX_DEPTH = 32
 MAX_VALUES = 100_000
 _LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 _TAG_PREFIX = "tag:yaml.org,2002:"
+# The tags that are allowed: no tag, YAML's non-specific tag "!", and the standard tags for these types.
+_SCALAR_TAGS = (None, "!", _TAG_PREFIX + "str")
+_COLLECTION_TAGS = (None, "!", _TAG_PREFIX + "map", _TAG_PREFIX + "seq")
 
 EMPTY: Final = object()
 """A key or an entry without a value (YAML's null)."""
@@ -50,6 +53,8 @@ _YAML_KEYWORDS: dict[str, object] = {
     **dict.fromkeys((".nan", ".NaN", ".NAN"), float("nan")),
 }
 _Value = tuple[Any, Span]
+# The size of an anchor that is unknown or is still being read. A complete value has a size of at least 1.
+_NO_SIZE = 0
 
 
 def decode(data: bytes, problems: Problems) -> str:
@@ -64,14 +69,14 @@ def decode(data: bytes, problems: Problems) -> str:
     try:
         return data.decode(encoding).removeprefix("\ufeff")
     except UnicodeDecodeError as error:
-        valid = data[: error.start].decode(encoding).removeprefix("\ufeff")
+        valid_text = data[: error.start].decode(encoding).removeprefix("\ufeff")
         message = f"the file has a byte (0x{data[error.start]:02x}) that is not valid {encoding.upper()}, "
         if encoding == "utf-8":
             message += "the encoding of topology files"
         else:
             message += "which its byte-order mark declares"
-        end_of_valid = span_of_index(valid, len(valid))
-        problems.fail("topology-encoding", message, end_of_valid, hint)
+        end_of_valid = span_of_index(valid_text, len(valid_text))
+        problems.fail("topology-encoding", message, span=end_of_valid, hint=hint)
 
 
 def _starts_like_utf16(data: bytes) -> bool:
@@ -117,7 +122,7 @@ class _Parser:
         self._events: Any = yaml.parse(text, Loader=_LOADER)
         self._text = text
         self._problems = problems
-        # By anchor name: the value, its span, and how many values it contains (0 while it is being read).
+        # By anchor name: the value, its span, and its size, which is how many values it contains.
         self._anchors: dict[str, tuple[Any, Span, int]] = {}
         self._value_count = 0
 
@@ -140,12 +145,12 @@ class _Parser:
         if isinstance(event, yaml.AliasEvent):
             return self._resolve_alias(event.anchor or "", span)
         if event.anchor:
-            self._anchors[event.anchor] = (INVALID, span, 0)  # a placeholder until the value is read
+            self._anchors[event.anchor] = (INVALID, span, _NO_SIZE)  # a placeholder until the value is read
         span.source = self._text[event.start_mark.index : event.end_mark.index]
         if isinstance(event, yaml.ScalarEvent):
             span.text = event.value
             span.unquoted = event.implicit[0]  # PyYAML's flag for a plain scalar without a tag
-            if event.tag in (None, "!", _TAG_PREFIX + "str"):
+            if event.tag in _SCALAR_TAGS:
                 value = plain_value(event.value) if span.unquoted else event.value
             else:
                 self._report_tag(span)
@@ -153,7 +158,7 @@ class _Parser:
             message = f"this is nested more than {MAX_DEPTH} levels deep; a topology file needs only 4"
             self._problems.fail("topology-nesting", message, span)
         else:
-            if event.tag not in (None, "!", _TAG_PREFIX + "map", _TAG_PREFIX + "seq"):
+            if event.tag not in _COLLECTION_TAGS:
                 self._report_tag(span)
             if isinstance(event, yaml.SequenceStartEvent):
                 value = self._read_list(span, depth + 1)
@@ -178,12 +183,12 @@ class _Parser:
 
     def _read_mapping(self, span: Span, depth: int) -> dict[str, Any]:
         values: dict[str, Any] = {}
-        merged: list[_Value] = []
+        to_merge: list[_Value] = []
         for event in self._events:
             if isinstance(event, yaml.MappingEndEvent):
                 break
             _, key_span = self._read_value(event, depth)
-            key = key_span.text
+            key = key_span.text  # None for a list or a mapping
             value_event = next(self._events)
             value, value_span = self._read_value(value_event, depth)
             if key is None:
@@ -191,7 +196,7 @@ class _Parser:
                 hint = "if a value starts with '{' or '[', put it in quotes"
                 self._problems.add("topology-key", message, key_span, hint=hint)
             elif key == "<<" and key_span.unquoted:
-                merged += self._mappings_to_merge(value, value_span)
+                to_merge += self._mappings_to_merge(value, value_span)
             elif key in values:
                 # Do not show the key. Under auth it may be a password, as in {hunter2, hunter2}.
                 message = f"this key appears twice, first on line {span.keys[key].line}"
@@ -201,7 +206,7 @@ class _Parser:
                 values[key] = value
                 span.keys[key] = key_span
                 span.items[key] = value_span
-        for source, source_span in merged:
+        for source, source_span in to_merge:
             self._add_to_count(len(source), span)
             for key, value in source.items():
                 if key not in values:
@@ -222,14 +227,15 @@ class _Parser:
         return []
 
     def _resolve_alias(self, name: str, span: Span) -> _Value:
-        value, value_span, size = self._anchors.get(name, (INVALID, span, 0))
-        self._add_to_count(size + 1, span)
-        is_known_and_complete = size > 0
+        value, value_span, size = self._anchors.get(name, (INVALID, span, _NO_SIZE))
+        self._add_to_count(size + 1, span)  # the alias itself counts too
+        is_known_and_complete = size > _NO_SIZE
         if is_known_and_complete:
             return value, value_span
         # Do not show the name, because it may be a password that starts with *.
         message = "'*' starts a YAML alias, but no anchor ('&') with that name comes before it"
-        if name in self._anchors:
+        is_being_read = name in self._anchors
+        if is_being_read:
             message = "this alias refers to a value that contains the alias itself"
         hint = "if the '*' is part of the value, put the value in quotes"
         self._problems.add("topology-alias", message, span, hint=hint)

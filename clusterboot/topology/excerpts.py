@@ -52,14 +52,15 @@ def span_of_index(text: str, index: int, start: Span | None = None) -> Span:
     if start is None:
         start = Span(line=1, column=1)
     column = len(lines[-1])
-    if len(lines) == 1:  # only the first line of `text` may begin in the middle of a line
+    is_on_first_line = len(lines) == 1
+    if is_on_first_line:  # only the first line of `text` may begin in the middle of a line
         column += start.column - 1
     return Span(line=start.line + len(lines) - 1, column=column)
 
 
 def may_have_password(text: str) -> bool:
     """Return whether `text` may contain a password before an @, as in user:password@host."""
-    return any(char in text for char in "@＠﹫")
+    return any(char in text for char in "@＠﹫")  # '@', or its fullwidth or small form
 
 
 def is_showable(text: str) -> bool:

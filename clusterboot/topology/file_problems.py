@@ -59,13 +59,13 @@ class Problems:
             return
         if self.is_full():
             return
-        location = Location(self._file, *position)
+        location = Location(self._file, *position)  # with its line and column, if it has a position
         problem = Problem(code, message, node=node, peer=peer, hint=hint, exit=Exit.USAGE, location=location)
         self._problems[position, message] = problem._replace(option_message=option_message)
 
     def warn(self, code: str, message: str, span: Span, node: str | None, hint: str) -> None:
         """Add a warning about something that is valid, but probably a mistake."""
-        location = Location(self._file, span.line, span.column)
+        location = Location(self._file, line=span.line, column=span.column)
         problem = Problem(code, message, node=node, hint=hint, exit=Exit.DONE, location=location)
         self.warnings += (problem,)
 
@@ -73,7 +73,7 @@ class Problems:
         """Add a problem that prevents further checks, and raise TopologyError with all problems."""
         self.add(code, message, span, hint=hint)
         self.raise_if_any()
-        raise AssertionError("a problem was added")
+        raise AssertionError("a problem was added")  # unreachable, but NoReturn needs it
 
     def is_full(self) -> bool:
         """Return whether the limit has been reached. If so, `raise_if_any` mentions further problems."""
@@ -89,5 +89,6 @@ class Problems:
             more = f"there are more problems; only the first {MAX_PROBLEMS} found are listed"
             code = "topology-more-problems"
             hint = "fix the problems above first"
-            problems.append(Problem(code, more, hint=hint, exit=Exit.USAGE, location=Location(self._file)))
+            whole_file = Location(self._file)
+            problems.append(Problem(code, more, hint=hint, exit=Exit.USAGE, location=whole_file))
         raise TopologyError(*problems) from None

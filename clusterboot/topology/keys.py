@@ -130,9 +130,9 @@ def _parse_member(text: str) -> AddressPattern | str:
         return text.lower()
     if re.fullmatch("[0-9a-fA-F]{20,}", text):
         raise ValueError(f"a node ID has 40 hex digits, but {excerpt(text)} has {len(text)}")
+    # Text that may have a password is left to `parse`, because this message would quote it.
     if ":" not in text and not may_have_password(text):
-        unknown = f"{excerpt(text)} is neither an address (host:port)"
-        raise ValueError(f"{unknown} nor a node ID (40 hex digits)")
+        raise ValueError(f"{excerpt(text)} is neither an address (host:port) nor a node ID (40 hex digits)")
     return parse(text)
 
 
@@ -179,7 +179,8 @@ _TLS = {"oneOf": [_BOOLEAN, {"$ref": "#/$defs/TlsForm"}]}
 _NAME = _schema("string", maxLength=128, pattern=r"^[A-Za-z0-9_\[][A-Za-z0-9_.:\[\]-]*$")
 _PATH = _schema("string", maxLength=4096, minLength=1)
 _VARIABLE = _schema("string", maxLength=1000, pattern="^[A-Za-z_][A-Za-z0-9_]*$")
-_REPEATED_SETTING = {"anyOf": [*_SETTING["anyOf"], {"items": _SETTING, "type": "array"}]}
+_SETTING_LIST = {"items": _SETTING, "type": "array"}
+_REPEATED_SETTING = {"anyOf": [*_SETTING["anyOf"], _SETTING_LIST]}
 _SETTINGS = _schema(
     "object",
     additionalProperties=_SETTING,
@@ -239,6 +240,7 @@ NODES = Spec("a list of at least one node", {"items": _NODE, "minItems": 1, "typ
 _ADDRESS_OR_ID = f"{_ADDRESS}, a node ID of 40 hex digits, or a mapping with 'host' and 'port' or with 'id'"
 MEMBER = Spec(_ADDRESS_OR_ID, _MEMBER, _parse_member, section="retire")
 MEMBERS = Spec("a list of members to remove", {"items": _MEMBER, "type": "array"}, entry=MEMBER)
+# The section named "" is the top level of the file.
 TOPOLOGY = Spec("a mapping with the keys 'version' and 'nodes'", {"type": "object"}, section="")
 
 _BUS_PORT = Key(PORT, "Cluster bus port. Default: the one that the node reports, otherwise port + 10000.")

@@ -30,11 +30,11 @@ def load(data: bytes | str, file: str) -> Topology:
         from clusterboot.topology import brackets, syntax
 
         locations = [problem.location for problem in error.problems if problem.location]
-        lines = [location.line for location in locations if location.line]
-        foreign = syntax.find_foreign_format(text, lines, parsed=problems.is_yaml)
-        if foreign:
+        problem_lines = [location.line for location in locations if location.line]
+        foreign_format = syntax.find_foreign_format(text, problem_lines, parsed=problems.is_yaml)
+        if foreign_format:
             # Report only the line from another format, not all the problems that it caused.
-            message, span, hint = foreign
+            message, span, hint = foreign_format
             Problems(file).fail("topology-syntax", message, span, hint)
         if problems.is_yaml:
             raise
@@ -45,7 +45,8 @@ def load(data: bytes | str, file: str) -> Topology:
         if failed_at is None:
             raise
         if failed_at.line and failed_at.column:
-            typo = brackets.bracket_typo(text, Span(failed_at.line, failed_at.column))
+            place = Span(line=failed_at.line, column=failed_at.column)
+            typo = brackets.bracket_typo(text, place)
             if typo:
                 message, span, hint = typo
                 Problems(file).fail("topology-syntax", message, span, hint)
@@ -71,19 +72,20 @@ def _load(text: str, directory: Path, problems: Problems) -> Topology:
     check_addresses(drafts, retiring, problems)
     check_auth_tls_servers(span, (*drafts, *retiring), problems)
     problems.raise_if_any()
-    auth = given.get("auth")
-    nodes = tuple(_build_node(draft, auth) for draft in drafts)
-    retire = tuple(_build_retire_entry(draft, auth) for draft in retiring)
+    default_auth = given.get("auth")
+    nodes = tuple(_build_node(draft, default_auth) for draft in drafts)
+    retire = tuple(_build_retire_entry(draft, default_auth) for draft in retiring)
     return topology._replace(nodes=nodes, hub=hub, retire=retire, warnings=problems.warnings)
 
 
-def _build_node(draft: NodeDraft, auth: Auth | None) -> Node:
+def _build_node(draft: NodeDraft, default_auth: Auth | None) -> Node:
     """Return the node with its own auth, or with the top-level auth if it has none."""
     fields = {field: getattr(draft, field) for field in Node._fields}
-    fields["auth"] = draft.auth or auth
+    fields["auth"] = draft.auth or default_auth
     return Node(**fields)
 
 
-def _build_retire_entry(draft: NodeDraft, auth: Auth | None) -> RetireEntry:
-    node = _build_node(draft, auth) if draft.host else None
+def _build_retire_entry(draft: NodeDraft, default_auth: Auth | None) -> RetireEntry:
+    has_address = bool(draft.host)  # a member may be listed only by its ID
+    node = _build_node(draft, default_auth) if has_address else None
     return RetireEntry(name=draft.name, id=draft.id, node=node, line=draft.span.line)

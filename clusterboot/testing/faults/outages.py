@@ -43,11 +43,11 @@ async def kill(cluster: LocalCluster, server: OwnServer) -> None:
 async def _wait_for_exit(cluster: LocalCluster, server: OwnServer) -> None:
     endpoint = server.server.endpoint
 
-    async def is_alive() -> str | None:
+    async def why_wait() -> str | None:
         has_exited = server.state == "stopped" and not is_listening(*endpoint)
         return None if has_exited else f"{server.name} has not exited"
 
-    await cluster.wait(is_alive)
+    await cluster.wait(why_wait)
 
 
 async def pause(cluster: LocalCluster, server: OwnServer) -> None:
@@ -56,10 +56,10 @@ async def pause(cluster: LocalCluster, server: OwnServer) -> None:
         raise impossible(f"{server.name} is stopped, so it cannot be paused.", "restart it first")
     await _stop(cluster, server, signal.SIGSTOP)
 
-    async def is_running() -> str | None:
+    async def why_wait() -> str | None:
         return f"{server.name} is still running" if server.state == "running" else None
 
-    await cluster.wait(is_running)
+    await cluster.wait(why_wait)
 
 
 async def _stop(cluster: LocalCluster, server: OwnServer, signum: int) -> None:
@@ -67,11 +67,11 @@ async def _stop(cluster: LocalCluster, server: OwnServer, signum: int) -> None:
     try:
         if server.state == "running":
             server.note_saved(None)
-            loss = None
+            save_problem = None
             with _unless_stuck():
-                loss = await _save_keys(cluster, server)
-            if loss and signum == signal.SIGKILL:
-                raise NodeFailed(loss)
+                save_problem = await _save_keys(cluster, server)
+            if save_problem and signum == signal.SIGKILL:
+                raise NodeFailed(save_problem)
     except BaseException:
         await _unpause(cluster, [server.name])
         raise
@@ -111,21 +111,22 @@ async def _save_keys(cluster: LocalCluster, server: OwnServer) -> Problem | None
         has_copy = has_running_primary or has_synced_replica
     reply: Reply = None
 
-    async def is_busy() -> bool:
+    async def save_is_turned_away() -> bool:
+        """Send SAVE and keep its reply in `reply`. Return whether another save is in progress."""
         nonlocal reply
         [reply] = await fleet.ask(name, ("SAVE",), timeout=_SAVE_SECONDS)
         return "in progress" in str(reply)
 
-    await poll_while(is_busy, _SAVE_SECONDS, POLL_SECONDS)
+    await poll_while(save_is_turned_away, seconds=_SAVE_SECONDS, pause=POLL_SECONDS)
     if reply == "OK":
         history = view.info.get("master_replid", "0")
         offset = to_int(view.info.get("master_repl_offset", "0"))
-        server.note_saved(Saved(history, offset))
+        server.note_saved(Saved(history=history, offset=offset))
     is_on_disk = server.saved_offset is not None or server.server.keeps_data
     if is_on_disk or has_copy or not view.key_count:
         return None
     hint = f"free up space in {server.directory}, or allow SAVE; to lose the keys, kill the process yourself"
-    return unsaved_problem(name, "saving failed and no replica has them, so it was not killed", hint)
+    return unsaved_problem(name, "saving failed and no replica has them, so it was not killed", hint=hint)
 
 
 async def _unpause(cluster: LocalCluster, names: Collection[str]) -> None:
@@ -150,28 +151,29 @@ async def restart(cluster: LocalCluster, server: OwnServer) -> None:
         server.check_ports()
     look = await cluster.look()
     _check_shard(cluster, server, look.views)
-    await kill(cluster, server)  # a paused server is killed only now that it is known to be able to start
+    # A paused server is killed only now that it is known to be able to start. A stopped one is left as it is.
+    await kill(cluster, server)
     await revive(cluster, stopped=[server])
 
 
 def _check_shard(cluster: LocalCluster, server: OwnServer, views: Views) -> None:
     """Raise Refused if starting a primary would lose keys that another server, which is down, may have."""
-    own = cluster.saved_line(server.name)
-    if own is None:
+    own_line = cluster.saved_line(server.name)
+    if own_line is None:
         return
     for name in cluster.names_in("paused", "stopped"):
         other = cluster.servers[name]
-        line = cluster.saved_line(name)
-        if line is None or other is server:
+        other_line = cluster.saved_line(name)
+        if other_line is None or other is server:
             continue
         has_keys = other.state == "paused" or other.has_keys_on_disk
-        is_replica_with_keys = line.primary_id == own.id and has_keys
+        is_replica_with_keys = other_line.primary_id == own_line.id and has_keys
         if is_replica_with_keys and server.saved_offset is None:
             message = f"{server.name} stopped without saving, and its replica {name}, which is "
             message += f"{other.state}, would lose its keys by copying it."
             raise impossible(message)
         # Without a running node to tell it of its successor, it would serve its old keys.
-        if shards.replaces(line, own) and not shards.knows_claim(views, line):
+        if shards.replaces(other_line, own_line) and not shards.knows_claim(views, other_line):
             raise impossible(
                 f"{server.name} has older keys than {name}, which replaced it and is {other.state}."
             )
@@ -182,16 +184,16 @@ async def revive(
 ) -> None:
     """Resume the `paused` servers and start the `stopped` ones, and return once all have rejoined."""
     try:
-        async with cluster.quick_syncs() as include_new_servers:
+        async with cluster.quick_syncs() as extend_quick_syncs:
             if paused:
                 killed = await _resume(cluster, paused)
                 stopped = [*stopped, *killed]
-                await include_new_servers()
+                await extend_quick_syncs()
             lines = {server.name: cluster.saved_line(server.name) for server in stopped}
             unsaved = {server.name for server in stopped if server.saved_offset is None}
             for names in shards.start_order(lines, unsaved):
                 servers = [cluster.servers[name] for name in names]
-                await _start(cluster, servers, then=include_new_servers)
+                await _start(cluster, servers, extend_quick_syncs)
             await cluster.settle_for_clients()
     finally:
         # Only now, because a server may answer and then exit, for example on a full disk.
@@ -215,9 +217,10 @@ async def _resume(cluster: LocalCluster, servers: Sequence[OwnServer]) -> list[O
         await kill(cluster, server)
 
     async def kill_if_hung(problem: Problem) -> None:
-        # Its writes are still paused, so its saved keys are current.
+        """Kill a resumed server that stays silent and has saved its keys, and add it to `killed`."""
         server = cluster.servers[problem.node or ""]
         is_hung = problem.cause is Cause.SILENT and server in servers
+        # Its writes are still paused, so its saved keys are current.
         if is_hung and server.saved_offset is not None:
             server.signal(signal.SIGKILL)
             await _wait_for_exit(cluster, server)
@@ -243,33 +246,34 @@ async def _resume(cluster: LocalCluster, servers: Sequence[OwnServer]) -> list[O
 
 def _is_outdated(cluster: LocalCluster, server: OwnServer, views: Views) -> bool:
     """Return whether a paused server has missed too much to resume safely."""
-    own = cluster.saved_line(server.name)
+    own_line = cluster.saved_line(server.name)
     saved = server.saved
-    if own is None or saved is None or server.state != "paused":
+    if own_line is None or saved is None or server.state != "paused":
         return False
     # After two failovers it would first follow the wrong node, which Redis 8 then takes for a primary.
-    successors = (view for view in views.primaries if shards.replaces(view.me, own))
+    successors = (view for view in views.primaries if shards.replaces(view.me, own_line))
+    # master_replid2 is the replication ID that a node had before it was promoted.
     if any(view.info.get("master_replid2") != saved.history for view in successors):
         return True
     # If it lacks writes that only a server that is down has, it must not serve clients or be elected.
     for name in cluster.names_in("paused", "stopped"):
-        line = cluster.saved_line(name)
-        offset = cluster.servers[name].saved_offset
-        if line is None or offset is None or shards.was_replaced(views, line):
+        other_line = cluster.saved_line(name)
+        other_offset = cluster.servers[name].saved_offset
+        if other_line is None or other_offset is None or shards.was_replaced(views, other_line):
             continue
-        is_primary_ahead = line.id == own.primary_id and offset > saved.offset
-        if shards.replaces(line, own) or is_primary_ahead:
+        is_primary_ahead = other_line.id == own_line.primary_id and other_offset > saved.offset
+        if shards.replaces(other_line, own_line) or is_primary_ahead:
             return True
     return False
 
 
 async def _start(
-    cluster: LocalCluster, servers: Sequence[OwnServer], then: Callable[[], Awaitable[None]]
+    cluster: LocalCluster, servers: Sequence[OwnServer], extend_quick_syncs: Callable[[], Awaitable[None]]
 ) -> None:
     """Start servers, after replacing those that are still primaries wherever a replica has their keys."""
     views = await cluster.settle(shards.disagreement)
     for server in servers:
-        replaced = await _replace(cluster, server, views)
+        replaced = await _replace_if_needed(cluster, server, views)
         if replaced:
             # Each takeover needs the epoch of the last one.
             views = await cluster.settle(partial(_unreplaced_reason, cluster, server))
@@ -277,15 +281,15 @@ async def _start(
     for server in servers:
         server.start()
 
-    async def is_starting() -> str | None:
+    async def why_wait() -> str | None:
         silent = [server.name for server in servers if server.is_starting()]
         return f"{silent[0]} does not answer" if silent else None
 
-    await cluster.wait(is_starting)
-    await then()
+    await cluster.wait(why_wait)
+    await extend_quick_syncs()
 
 
-async def _replace(cluster: LocalCluster, server: OwnServer, views: Views) -> bool:
+async def _replace_if_needed(cluster: LocalCluster, server: OwnServer, views: Views) -> bool:
     """Promote a replica of a stopped server, if that is needed or saves time. Return whether it was."""
     line = cluster.saved_line(server.name)
     if line is None or not line.slots or shards.was_replaced(views, line):

@@ -31,7 +31,8 @@ async def primary_of(cluster: LocalCluster, slot: int) -> str:
 
     def find_reason(views: Views) -> str | None:
         owner = cluster.owner_name(views, slot)
-        if owner in views:
+        is_owner_running = owner in views
+        if is_owner_running:
             return shards.unserved_reason(views)
         line = cluster.saved_line(owner)
         if line and shards.will_be_replaced(views, line.id):
@@ -48,7 +49,8 @@ async def failover(cluster: LocalCluster, slot: int) -> str:
     owner = cluster.owner_name(views, slot)
     replica = _choose_replica(cluster, views, owner)
     async with cluster.quick_syncs():
-        if owner in views:
+        is_owner_running = owner in views
+        if is_owner_running:
             await _hand_over(cluster, views, owner, replica)
         else:
             await take_over(cluster, replica)
@@ -58,7 +60,8 @@ async def failover(cluster: LocalCluster, slot: int) -> str:
 
 def _choose_replica(cluster: LocalCluster, views: Views, owner: str) -> View:
     """Return the replica that can replace a primary without losing keys. Raises Refused if there is none."""
-    line = views[owner].me if owner in views else cluster.saved_line(owner)
+    is_owner_running = owner in views
+    line = views[owner].me if is_owner_running else cluster.saved_line(owner)
     assert line is not None, "its line has shown that it owns the slot"
     replicas = shards.replicas_of(views, line.id)
     if not replicas:
@@ -70,7 +73,7 @@ def _choose_replica(cluster: LocalCluster, views: Views, owner: str) -> View:
         message = f"{owner} has a half-moved slot, which its replica does not know of, so keys could be lost."
         raise impossible(message)
     server = cluster.servers[owner]
-    if owner in views:
+    if is_owner_running:
         return replicas[0]
     replica = shards.successor(views, line.id, server.saved_offset, has_files=server.has_keys_on_disk)
     if replica:
@@ -89,23 +92,23 @@ async def take_over(cluster: LocalCluster, replica: View) -> None:
             raise
 
 
-async def _is_still_primary(cluster: LocalCluster, name: str) -> str | None:
+async def _still_primary_reason(cluster: LocalCluster, name: str) -> str | None:
     fields = await read_replication(cluster.fleet, name)
     if fields.get("role") == "master":
         return f"{name} does not know that its replica has taken over"
     return None
 
 
-async def _hand_over(cluster: LocalCluster, views: Views, primary: str, replica: View) -> None:
+async def _hand_over(cluster: LocalCluster, views: Views, owner: str, replica: View) -> None:
     """Hold back a primary's writes until its replica has taken over. Its clients then get MOVED."""
     try:
-        await ask_or_raise(cluster.fleet, primary, _PAUSE_BRIEFLY)
-        await wait_for_replicas(cluster.fleet, views[primary], views)
+        await ask_or_raise(cluster.fleet, owner, _PAUSE_BRIEFLY)
+        await wait_for_replicas(cluster.fleet, views[owner], views)
     except BaseException:
         with suppress(NodeFailed):
-            await cluster.fleet.ask(primary, UNPAUSE)
+            await cluster.fleet.ask(owner, UNPAUSE)
         raise
     # From here on, an error leaves the pause to expire: a replaced primary would lose the writes it takes.
     await take_over(cluster, replica)
-    await cluster.wait(lambda: _is_still_primary(cluster, primary))
-    await cluster.fleet.ask(primary, UNPAUSE)
+    await cluster.wait(lambda: _still_primary_reason(cluster, owner))
+    await cluster.fleet.ask(owner, UNPAUSE)

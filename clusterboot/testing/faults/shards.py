@@ -28,10 +28,10 @@ def stale_lines(views: Views) -> Iterator[Stale]:
                 continue
             subject = views[views.name_by_id[line.id]]
             # A replica lists its primary's epoch for itself.
-            same_epoch = line.is_replica or line.epoch == subject.me.epoch
-            is_current = line.healthy and line.assignment == subject.me.assignment and same_epoch
+            is_epoch_current = line.is_replica or line.epoch == subject.me.epoch
+            is_current = line.healthy and line.assignment == subject.me.assignment and is_epoch_current
             if not is_current:
-                yield Stale(lister, subject)
+                yield Stale(lister=lister, subject=subject)
 
 
 def corrections(views: Views) -> Iterator[tuple[str, tuple[str, ...]]]:
@@ -48,7 +48,7 @@ def corrections(views: Views) -> Iterator[tuple[str, tuple[str, ...]]]:
                 if has_missed_claim:
                     yield view.name, ("CLUSTER", "SETSLOT", str(slot), "NODE", owner.id)
         # A replica may keep following its primary after that has become a replica itself.
-        followed = views.primary_of(view)
+        followed = views.primary_of(view)  # `view` itself, unless it follows a running node
         if followed is not view and followed.me.primary_id in owners:
             yield view.name, ("CLUSTER", "REPLICATE", followed.me.primary_id)
 
@@ -63,7 +63,7 @@ def disagreement(views: Views) -> str | None:
             return f"{lister.name} still flags {subject.name} as failed"
         return f"{lister.name} has not heard from {subject.name}"
     for view in views.values():
-        primary = view.line_for(view.me.primary_id or "")
+        primary = view.line_for(view.me.primary_id or "")  # None if the node is a primary itself
         if primary and primary.is_replica:
             return f"{view.name} still follows a former primary"
     return None
@@ -124,8 +124,8 @@ def start_order(lines: Mapping[str, Peer | None], unsaved: Container[str]) -> li
         successors = [line for line in lines.values() if line and replaces(line, own)]
         return name in unsaved, len(successors)
 
-    groups = group_pairs((rank(name), name) for name in lines)
-    return [groups[key] for key in sorted(groups)]
+    names_by_rank = group_pairs((rank(name), name) for name in lines)
+    return [names_by_rank[key] for key in sorted(names_by_rank)]  # False sorts before True
 
 
 def replicas_of(views: Views, primary_id: str) -> list[View]:
@@ -136,19 +136,19 @@ def replicas_of(views: Views, primary_id: str) -> list[View]:
 
 def listable_replicas(views: Views) -> list[View]:
     """Return the replicas that clients should find in CLUSTER SLOTS (isReplicaAvailable)."""
-    owners = {view.id for view in views.primaries if view.me.slots}
-    return [view for view in views.values() if view.me.primary_id in owners and view.repl_offset > 0]
+    owner_ids = {view.id for view in views.primaries if view.me.slots}
+    return [view for view in views.values() if view.me.primary_id in owner_ids and view.repl_offset > 0]
 
 
 def has_followed(replica: View) -> bool:
     """Return whether a replica has been in sync since it started. If not, its keys may be of any age."""
-    down = replica.info.get("master_link_down_since_seconds", "0")
+    down_seconds = replica.info.get("master_link_down_since_seconds", "0")
     # For a link that was never up, Redis 6.2 reports the seconds since 1970, and later versions -1.
-    was_never_up = down == "-1"
-    if was_never_up or not down.isdigit():
+    was_never_up = down_seconds == "-1"
+    if was_never_up or not down_seconds.isdigit():
         return False
     max_seconds_since_start = replica.uptime + 1
-    return to_int(down) <= max_seconds_since_start
+    return to_int(down_seconds) <= max_seconds_since_start
 
 
 def will_be_replaced(views: Views, primary_id: str) -> bool:

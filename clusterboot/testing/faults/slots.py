@@ -25,10 +25,11 @@ async def move(cluster: LocalCluster, slot: int, to: str | None) -> str:
     views, source, target = await _plan_move(cluster, slot, to)
     slots = Slots.from_numbers([slot])
     mover = _new_mover(cluster)
-    keys = await count_keys(cluster.fleet, source, slots)
+    keys_by_slot = await count_keys(cluster.fleet, source, slots)
     cluster.changed = True
     step = MoveSlots(node=source.name, peer=target.name, slots=slots)
-    await mover.run([PlannedMove(step, keys_by_slot=keys, method="copy")], views)
+    planned = PlannedMove(step, keys_by_slot=keys_by_slot, method="copy")
+    await mover.run([planned], views)
     raise_problems(mover.stuck.values())
     await cluster.settle()
     return target.name
@@ -70,7 +71,7 @@ async def close_open_slots(cluster: LocalCluster, views: Views) -> None:
 
 async def _plan_move(cluster: LocalCluster, slot: int, to: str | None) -> tuple[Views, View, View]:
     """Return the views, and the source and target of a slot's move. Raises Refused if it cannot move."""
-    wanted = None if to is None else cluster.find_server(to).name
+    wanted_name = None if to is None else cluster.find_server(to).name
     # A server that misses the move could claim the slot again, or follow the wrong primary.
     down = cluster.names_in("paused", "stopped")
     if down:
@@ -79,10 +80,10 @@ async def _plan_move(cluster: LocalCluster, slot: int, to: str | None) -> tuple[
     views = await cluster.settle()
     source = views[cluster.owner_name(views, slot)]
     others = [view for view in views.primaries if view is not source]
-    importing = [view for view in others if slot in dict(view.me.importing)]
-    importing_ids = [view.id for view in importing]
+    importers = [view for view in others if slot in dict(view.me.importing)]
+    importer_ids = [view.id for view in importers]
     migrating_to_ids = [to_id for number, to_id in source.me.migrating if number == slot]
-    if importing_ids != migrating_to_ids:
+    if importer_ids != migrating_to_ids:
         raise impossible(f"slot {slot} is half moved, and its source or target has failed over since.")
     if not others:
         hint = "start the cluster with at least two primaries"
@@ -92,17 +93,19 @@ async def _plan_move(cluster: LocalCluster, slot: int, to: str | None) -> tuple[
     # By default, prefer a primary with slots, because the replicas of one without cannot take over.
     with_slots = [view for view in others if view.me.slots]
     without_slots = [view for view in others if not view.me.slots]
-    targets = importing or (with_slots + without_slots)
+    targets = importers or (with_slots + without_slots)  # a half-moved slot can go only to its importer
     for target in targets:
-        if wanted is None or wanted == target.name:
+        if wanted_name is None or wanted_name == target.name:
             return views, source, target
-    if wanted == source.name:
+    if wanted_name == source.name:
         why = "that node already owns it"
-    elif importing:
+    elif importers:
         why = f"it is half moved to {targets[0].name}"
     else:
         why = "that node is a replica"
-    raise impossible(f"slot {slot} cannot move to {wanted}, because {why}.", f"move it to {targets[0].name}")
+    raise impossible(
+        f"slot {slot} cannot move to {wanted_name}, because {why}.", f"move it to {targets[0].name}"
+    )
 
 
 def _new_mover(cluster: LocalCluster) -> Mover:
