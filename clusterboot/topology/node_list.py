@@ -25,8 +25,8 @@ def expand(key: str, entries: Entries, span: Span, problems: Problems) -> list[N
     for entry in entries:
         total += entry.count if isinstance(entry, AddressPattern) else 1
     if total > MAX_NODES:
-        number = f"{total:,}" if total < 10**12 else "more than 10^12"
-        message = f"'{key}' expands to {number} nodes, but a topology can have at most {MAX_NODES:,}"
+        total_text = f"{total:,}" if total < 10**12 else "more than 10^12"
+        message = f"'{key}' expands to {total_text} nodes, but a topology can have at most {MAX_NODES:,}"
         problems.fail("topology-too-many-nodes", message, span.at(key))
     drafts: list[NodeDraft] = []
     list_span = span.items[key]
@@ -35,7 +35,7 @@ def expand(key: str, entries: Entries, span: Span, problems: Problems) -> list[N
         if isinstance(entry, AddressPattern):
             try:
                 for host, port, bus_port in entry.addresses():
-                    drafts.append(NodeDraft(host, port, bus_port, span=place))
+                    drafts.append(NodeDraft(host=host, port=port, bus_port=bus_port, span=place))
             except AddressError as error:
                 problems.add(
                     "topology-invalid-address", str(error), place, option_message=error.option_message
@@ -76,7 +76,9 @@ def _find_by_address(text: str, index: Index) -> NodeDraft | None:
 
 def check_unique(drafts: list[NodeDraft], problems: Problems) -> Index:
     """Return the drafts by name and by address, and report duplicate names and addresses."""
-    index = _check_listed_once(drafts, "topology-duplicate-address", "list each node once", problems)
+    index = _check_listed_once(
+        drafts, code="topology-duplicate-address", hint="list each node once", problems=problems
+    )
     for draft in drafts:
         if "name" not in draft.span.keys:
             continue
@@ -101,9 +103,9 @@ def _check_listed_once(drafts: Iterable[NodeDraft], code: str, hint: str, proble
         first = index.setdefault(draft.endpoint, draft)
         if first is not draft:
             duplicates.append((draft, first))
-    for draft, first, subject in _group_by_entry(duplicates):
-        message = f"{subject} listed twice, first on line {first.span.line}"
-        without_line = f"{subject} listed twice"
+    for draft, first, subject_and_verb in _group_by_entry(duplicates):
+        message = f"{subject_and_verb} listed twice, first on line {first.span.line}"
+        without_line = f"{subject_and_verb} listed twice"
         problems.add(code, message, draft.span, node=draft.name, hint=hint, option_message=without_line)
     return index
 
@@ -117,8 +119,8 @@ def _group_by_entry(
     """
     groups: dict[tuple[int, int], list[tuple[NodeDraft, NodeDraft]]] = {}
     for draft, other in pairs:
-        entries = (id(draft.span), id(other.span))  # the drafts of one entry share its span
-        groups.setdefault(entries, []).append((draft, other))
+        entry_ids = (id(draft.span), id(other.span))  # the drafts of one entry share its span
+        groups.setdefault(entry_ids, []).append((draft, other))
     for group in groups.values():
         draft, other = group[0]
         address = excerpt(str(Endpoint(draft.host, draft.port)))
@@ -162,11 +164,11 @@ def _check_bus_ports(drafts: list[NodeDraft], problems: Problems) -> None:
     too_high: dict[int, list[NodeDraft]] = {}
     for draft in drafts:
         announced_bus_port = draft.announce.bus_port if draft.announce else None
-        bus_port = draft.bus_port or announced_bus_port
+        has_bus_port = bool(draft.bus_port or announced_bus_port)
         if draft.bus_port == draft.port:
             message = f"{excerpt(draft.name)} has the same bus port and client port; they must differ"
             problems.add("topology-bus-port", message, draft.span.at("bus_port"), node=draft.name)
-        elif draft.port + BUS_OFFSET > MAX_PORT and not bus_port:
+        elif draft.port + BUS_OFFSET > MAX_PORT and not has_bus_port:
             too_high.setdefault(id(draft.span), []).append(draft)  # one group per entry in the file
     for group in too_high.values():
         draft = group[0]
@@ -218,17 +220,18 @@ def _check_member_entry(member: NodeDraft, problems: Problems) -> bool:
 
 def _check_retiring(retiring: list[NodeDraft], drafts: list[NodeDraft], problems: Problems) -> None:
     """Find retiring members that are listed twice, or that share an address or name with one of `drafts`."""
-    once = "list each member once"
-    ids: dict[str, NodeDraft] = {}
+    once_hint = "list each member once"
+    first_by_id: dict[str, NodeDraft] = {}
     for member in retiring:
         if not member.id:
             continue
-        first = ids.setdefault(member.id, member)
+        first = first_by_id.setdefault(member.id, member)
         if first is not member:
             message = f"the ID {member.id} is listed twice, first on line {first.span.line}"
-            problems.add("topology-retire", message, member.span.at("id"), node=member.name, hint=once)
+            problems.add("topology-retire", message, member.span.at("id"), node=member.name, hint=once_hint)
     with_address = [member for member in retiring if member.host]
-    _check_listed_once(with_address, "topology-retire", once, problems)  # the index is not needed here
+    # This reports duplicate addresses. The index that it returns is not needed here.
+    _check_listed_once(with_address, code="topology-retire", hint=once_hint, problems=problems)
     staying: dict[Endpoint, NodeDraft] = {}
     for node in drafts:
         if node.announce:
@@ -240,9 +243,9 @@ def _check_retiring(retiring: list[NodeDraft], drafts: list[NodeDraft], problems
     for member in with_address:
         if member.endpoint in staying:
             conflicts.append((member, staying[member.endpoint]))
-    for member, draft, subject in _group_by_entry(conflicts):
+    for member, draft, subject_and_verb in _group_by_entry(conflicts):
         where = "listed under 'nodes'" if draft.endpoint == member.endpoint else "announced by the node"
-        message = f"{subject} also {where} on line {draft.span.line}"
+        message = f"{subject_and_verb} also {where} on line {draft.span.line}"
         hint = "list it only under 'nodes' to keep it, or only under 'retire' to remove it"
         problems.add("topology-retire", message, member.span, node=member.name, peer=draft.name, hint=hint)
     _check_names(retiring, drafts, problems)

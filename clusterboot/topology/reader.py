@@ -21,6 +21,7 @@ UNKNOWN: Final = object()
 # These tables use the terms of JSON Schema.
 _JSON_TYPES = {str: "string", int: "integer", float: "number", bool: "boolean", list: "array", dict: "object"}
 _LIMIT_CHECKS: dict[str, Callable[[Any, Any], object]] = {
+    # A check takes the value, and then the limit from the schema.
     "minimum": ge,
     "exclusiveMinimum": gt,
     "maximum": le,
@@ -77,8 +78,8 @@ class _Reader:
         option_reason = None
         # Reject a list with more than MAX_NODES entries without reading them.
         is_long_list = isinstance(value, list) and len(value) > MAX_NODES
-        too_many_nodes = is_long_list and spec in (NODES, MEMBERS)
-        if _has_type(value, spec.schema) and not too_many_nodes:
+        has_too_many_nodes = is_long_list and spec in (NODES, MEMBERS)
+        if _has_type(value, spec.schema) and not has_too_many_nodes:
             inner = self._read_entries(spec, value, span, path)
             if inner is INVALID:
                 return INVALID
@@ -93,7 +94,10 @@ class _Reader:
                     if isinstance(parsed, Path):
                         return self._directory / parsed
                     return parsed
-        self.violations.append(Violation(path, span, value, spec, reason, option_reason))
+        violation = Violation(
+            path=path, span=span, value=value, spec=spec, reason=reason, option_reason=option_reason
+        )
+        self.violations.append(violation)
         return INVALID
 
     def _read_section(self, spec: Spec, values: dict[str, Any], span: Span, path: KeyPath) -> Any:
@@ -136,7 +140,8 @@ def _has_type(value: Any, schema: Schema) -> bool:
 
 
 def _is_within_limits(value: Any, schema: Schema) -> bool:
-    for keyword in _LIMIT_CHECKS.keys() & schema.keys():
+    limit_keywords = _LIMIT_CHECKS.keys() & schema.keys()
+    for keyword in limit_keywords:
         check = _LIMIT_CHECKS[keyword]
         if not check(value, schema[keyword]):
             return False

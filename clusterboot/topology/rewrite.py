@@ -75,6 +75,7 @@ _ONLY_PORTS = (
     r"(?:(?:-|:|\.\.)\d+|(?:, ?\d+)+)"  # the end of a range, or the rest of a list
     rf"{_CLOSE_BRACKET}?"
 )
+# redis-{1..6} and redis[01:06].example.com
 _ONLY_HOSTS = rf"[\w.-]+{_OPEN_BRACKET}[\d.:,-]+{_CLOSE_BRACKET}[\w.-]*"
 
 Entry = tuple[str, dict[str, Any]]
@@ -97,21 +98,23 @@ def rewrite_hint(path: KeyPath, values: Any, span: Span) -> str | None:
     else:
         for step in path:
             value = value[step]
-        if len(path) == 1 and isinstance(value, list):
+        is_top_level_key = len(path) == 1
+        if is_top_level_key and isinstance(value, list):
             return None  # it is empty, or too long
-    nodes, condition = rewrite_nodes(value)
+    nodes, assumption = rewrite_nodes(value)
     if not nodes:
         return None
-    if len(path) < 2:  # the whole file, or a whole list
+    is_whole_file_or_list = len(path) < 2
+    if is_whole_file_or_list:
         head = f"use this instead:\n{path[0]}:" if path else "use this instead:\nversion: 1\nnodes:"
-        return condition + head + "".join(f"\n  - {node}" for node in nodes)
+        return assumption + head + "".join(f"\n  - {node}" for node in nodes)
     # In a mapping, the problem points at one value, but the text replaces all keys.
     head = "replace the whole entry with:" if isinstance(value, dict) else "use this instead:"
     list_span = span.at(*path[:-1])
     is_in_brackets = list_span.source == "["
     if is_in_brackets or len(nodes) == 1:
-        return f"{condition}{head} {', '.join(nodes)}"
-    return condition + head + "".join(f"\n- {node}" for node in nodes)
+        return f"{assumption}{head} {', '.join(nodes)}"
+    return assumption + head + "".join(f"\n- {node}" for node in nodes)
 
 
 def rewrite_nodes(value: Any) -> tuple[list[str], str]:
@@ -170,8 +173,9 @@ def _format_nodes(value: Any) -> Iterator[str]:
         if "name" in keys and pattern.count > 1:
             raise AddressError  # several nodes cannot share a name
         for host, port, bus_port in pattern.addresses():
-            # The None only puts the name first, if `keys` has one.
-            text = format_mapping({"name": None, "host": host, "port": port, "bus_port": bus_port, **keys})
+            # A name in `keys` replaces the None and so comes first. `format_mapping` omits a None.
+            fields = {"name": None, "host": host, "port": port, "bus_port": bus_port, **keys}
+            text = format_mapping(fields)
             if "auth" in keys or not is_showable(text):
                 raise AddressError
             yield text
@@ -183,7 +187,8 @@ def translate_node_key(key: str, value: Any) -> tuple[str, Any]:
     if role and isinstance(value, bool):
         # As in 'master: true' or 'slave: false'.
         is_primary = value if role == "primary" else not value
-        return "role", "primary" if is_primary else "replica"
+        meant_role = "primary" if is_primary else "replica"
+        return "role", meant_role
     key = _KEY_BY_FOREIGN_KEY.get(key.lower(), key)
     if key == "role":
         return key, _ROLES.get(str(value).lower(), value)
@@ -209,8 +214,9 @@ def _nodes_in(value: Any) -> Iterator[Entry]:
 def _nodes_in_mapping(values: Mapping[str, Any]) -> Iterator[Entry]:
     """Yield the nodes in a mapping that describes one node, one shard, or nodes by name or address."""
     keys = dict(translate_node_key(key, value) for key, value in values.items())
-    if len(keys) < len(values):
-        raise AddressError  # two keys mean the same, such as 'hostname' and 'ip'
+    has_synonyms = len(keys) < len(values)  # two keys mean the same, such as 'hostname' and 'ip'
+    if has_synonyms:
+        raise AddressError
     if "host" in keys:
         yield from _nodes_with_host(keys)
     elif all(key in _ROLES for key in values):
@@ -281,7 +287,8 @@ def _nodes_in_item(key: str, value: Any, keys: dict[str, Any]) -> Iterator[Entry
 def _short_form(host: str, port: Any) -> str:
     """Return host and port in short form. YAML may have read an unquoted port as a list or a mapping."""
     if isinstance(port, list | dict):
-        port = ",".join(map(str, port)).replace(":", "-")  # Ansible writes [7001:7006]
+        port_list = ",".join(map(str, port))
+        port = port_list.replace(":", "-")  # Ansible writes [7001:7006]
     if re.fullmatch(r"[\da-fA-F.]*:[\da-fA-F.]*:[\da-fA-F:.]*", host):
         host = f"[{host}]"  # IPv6
     if not port or host.endswith(f":{port}"):
@@ -298,13 +305,13 @@ def _addresses_in(text: str) -> Iterator[str]:
     spaces_before_port = r" +(?=\d+(?!\S))"
     text = re.sub(host_word + spaces_before_port, r"\1:", text)  # 10.0.0.1 7001, as in redis.conf
     text = re.sub(_BRACED_LIST, _expand_list, text)
-    host = ""  # of the previous address
+    previous_host = ""
     for piece in re.findall(r"[^\s,;\\]+", text):
-        for pattern, form in _ADDRESS_REWRITES:
-            piece = re.sub(pattern, form, piece)
+        for pattern, replacement in _ADDRESS_REWRITES:
+            piece = re.sub(pattern, replacement, piece)
         if re.fullmatch(r"[\d-]+", piece):  # another port, as in a:7001,7002
-            piece = f"{host}:{piece}"
-        host = piece.rpartition(":")[0]
+            piece = f"{previous_host}:{piece}"
+        previous_host = piece.rpartition(":")[0]
         yield piece
 
 

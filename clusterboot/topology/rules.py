@@ -29,14 +29,15 @@ def resolve_nodes(
 ) -> str | None:
     """Check references between nodes and to `retiring`, fill in roles, and return the hub's name."""
     index = check_unique(drafts, problems)
-    find = partial(_find_node, index, index_drafts(retiring), problems)
+    retiring_index = index_drafts(retiring)
+    find = partial(_find_node, index, retiring_index, problems)
     _check_roles(drafts, find, problems)
     if problems:
         primaries = 0  # check the counts only if no other problem could distort them
     elif topology.primaries is None:
         primaries = _check_counts(drafts, topology, span, problems)
     else:
-        primaries = _check_primaries(drafts, topology, span, problems, retires=bool(retiring))
+        primaries = _check_primaries(drafts, topology, span, problems, has_retiring=bool(retiring))
     _check_unused_keys(drafts, topology, problems)
     if topology.slots == "none" and topology.balance != "slots":
         message = "'balance' has no effect with slots: none, which assigns no slots"
@@ -54,18 +55,18 @@ def resolve_nodes(
 
 
 def _find_node(
-    index: Index, retiring: Index, problems: Problems, text: str, place: Span, name: str | None
+    index: Index, retiring_index: Index, problems: Problems, text: str, place: Span, referrer: str | None
 ) -> NodeDraft | None:
     """Return the node whose name or address is `text`. If there is none, report a problem at `place`.
 
-    `name` is the name of the node that contains the reference.
+    `referrer` is the name of the node that contains the reference.
     """
     if node := find_draft(text, index):
         return node
     if problems.is_full():
         return None  # searching for the closest name is slow
     peer = None
-    if member := find_draft(text, retiring):
+    if member := find_draft(text, retiring_index):
         peer = member.name
         line = member.span.line
         message = f"{excerpt(member.name)} is under 'retire' on line {line}; use a node that stays"
@@ -74,7 +75,7 @@ def _find_node(
         question = f"; did you mean {excerpt(closest)}?" if closest else ""
         given = "given here" if may_have_password(text) else excerpt(text)
         message = f"no node has the name or address {given}{question}"
-    problems.add("topology-unknown-node", message, place, node=name, peer=peer)
+    problems.add("topology-unknown-node", message, place, node=referrer, peer=peer)
     return None
 
 
@@ -186,36 +187,38 @@ def _check_counts(drafts: list[NodeDraft], topology: Topology, span: Span, probl
     If `replicas` is not set and some nodes are replicas, all other nodes become primaries.
     """
     total = len(drafts)
-    explicit = sum(draft.role == "primary" for draft in drafts)
-    replicas = sum(draft.role == "replica" for draft in drafts)
+    roles = [draft.role for draft in drafts]
+    explicit_primaries = roles.count("primary")
+    explicit_replicas = roles.count("replica")
     if "replicas" not in span.keys:
-        if replicas == total:
+        if explicit_replicas == total:
             message = "every node is a replica; at least one must be a primary"
             problems.add("topology-replicas", message, span.at("nodes"))
-        if replicas:
+        if explicit_replicas:
             for draft in drafts:
                 if draft.role is None:
                     draft.role = "primary"
-        return total - replicas
+        return total - explicit_replicas
     primaries = total // (1 + topology.replicas)
     max_replicas = total - primaries
     layout = f"{count_of(primaries, 'primary', 'primaries')} and {count_of(max_replicas, 'replica')}"
     rule = f"replicas: {topology.replicas} turns {count_of(total, 'node')} into {layout}"
-    message = ""
+    message = ""  # stays empty if the numbers fit
     hint: str | None = "remove 'replicas' so that every node that is not a replica becomes a primary"
     if primaries == 0:
         needed = 1 + topology.replicas
         message = f"replicas: {topology.replicas} needs at least {needed} nodes, but the file lists {total}"
         hint = None
-    elif explicit > primaries:
-        message = f"{rule}, but role, slots or replica_of define {count_of(explicit, 'primary', 'primaries')}"
-    elif replicas > max_replicas:
-        message = f"{rule}, but role or replica_of define {count_of(replicas, 'replica')}"
-    total_hint = _per_primary_hint(topology.replicas, total)
+    elif explicit_primaries > primaries:
+        primaries_text = count_of(explicit_primaries, "primary", "primaries")
+        message = f"{rule}, but role, slots or replica_of define {primaries_text}"
+    elif explicit_replicas > max_replicas:
+        message = f"{rule}, but role or replica_of define {count_of(explicit_replicas, 'replica')}"
+    per_primary_hint = _per_primary_hint(replicas=topology.replicas, nodes=total)
     if message:
-        problems.add("topology-replicas", message, span.at("replicas"), hint=total_hint or hint)
-    elif total_hint:
-        problems.warn("topology-replicas", rule, span.at("replicas"), node=None, hint=total_hint)
+        problems.add("topology-replicas", message, span.at("replicas"), hint=per_primary_hint or hint)
+    elif per_primary_hint:
+        problems.warn("topology-replicas", rule, span.at("replicas"), node=None, hint=per_primary_hint)
     return primaries
 
 
@@ -238,7 +241,7 @@ def _per_primary_hint(replicas: int, nodes: int) -> str | None:
 
 
 def _check_primaries(
-    drafts: list[NodeDraft], topology: Topology, span: Span, problems: Problems, *, retires: bool
+    drafts: list[NodeDraft], topology: Topology, span: Span, problems: Problems, *, has_retiring: bool
 ) -> int:
     """Check `primaries` against the roles and nodes, and return it plus the primaries with slots: none."""
     assert topology.primaries is not None, "the caller has checked it"
@@ -248,48 +251,50 @@ def _check_primaries(
         message = "'primaries' has no effect with slots: none, which assigns no slots"
         problems.add("topology-no-effect", message, place, hint="remove 'primaries', or set slots: auto")
         return 0
-    empty = sum(draft.slots == NO_SLOTS for draft in drafts)
-    replicas = sum(draft.role == "replica" for draft in drafts)
-    least = sum(draft.role == "primary" for draft in drafts) - empty
-    most = len(drafts) - replicas - empty
-    left = len(drafts) - wanted - empty  # the nodes that are left for replicas
+    slotless = len([draft for draft in drafts if draft.slots == NO_SLOTS])
+    roles = [draft.role for draft in drafts]
+    replicas = roles.count("replica")
+    least = roles.count("primary") - slotless
+    most = len(drafts) - replicas - slotless
+    left_for_replicas = len(drafts) - wanted - slotless
     if wanted < least:
         defined = f"role, slots or replica_of define {least} primaries with slots"
         message = f"'primaries' is {wanted}, but {defined}"
         hint = f"set primaries: {least}, or remove those keys from the nodes that should become replicas"
         problems.add("topology-primaries", message, place, hint=hint)
     elif wanted > most:
-        nodes = f"only {count_of(most, 'node')}" if most else "no node"
-        message = f"'primaries' is {wanted}, but {nodes} can own slots"
-        message += _not_counted_clause(replicas, empty, retires)
+        nodes_text = f"only {count_of(most, 'node')}" if most else "no node"
+        message = f"'primaries' is {wanted}, but {nodes_text} can own slots"
+        message += _not_counted_clause(replicas=replicas, slotless=slotless, has_retiring=has_retiring)
         hint = "add nodes"
         if replicas:
             hint += ", or remove role and replica_of from some replicas"
         if most:
             hint = f"set primaries: {most}, or {hint}"
         problems.add("topology-primaries", message, place, hint=hint)
-    elif left < wanted * topology.replicas:
-        needed = wanted * (1 + topology.replicas) + empty
+    elif left_for_replicas < wanted * topology.replicas:
+        needed = wanted * (1 + topology.replicas) + slotless
         message = f"primaries: {wanted} with replicas: {topology.replicas} needs {needed} nodes, "
         message += f"but the file lists {len(drafts)}, "
-        verb = "is" if left == 1 else "are"
-        message += f"so {count_of(left, 'node')} {verb} left for replicas"
-        hint = f"add {count_of(needed - len(drafts), 'node')}, or set replicas: {left // wanted}"
-        counted_all_replicas = left == topology.replicas and left >= wanted
+        verb = "is" if left_for_replicas == 1 else "are"
+        message += f"so {count_of(left_for_replicas, 'node')} {verb} left for replicas"
+        per_primary = left_for_replicas // wanted
+        hint = f"add {count_of(needed - len(drafts), 'node')}, or set replicas: {per_primary}"
+        counted_all_replicas = left_for_replicas == topology.replicas and left_for_replicas >= wanted
         if counted_all_replicas:
-            hint = f"'replicas' is per primary; did you mean {left // wanted}?"
+            hint = f"'replicas' is per primary; did you mean {per_primary}?"
         problems.warn("topology-replicas", message, span.at("replicas"), node=None, hint=hint)
-    return wanted + empty
+    return wanted + slotless
 
 
-def _not_counted_clause(replicas: int, empty: int, retires: bool) -> str:
+def _not_counted_clause(replicas: int, slotless: int, has_retiring: bool) -> str:
     """Return the end of a message that lists the kinds of nodes in this file that cannot own slots."""
     kinds = []
     if replicas:
         kinds.append("replicas (set by role or replica_of)")
-    if empty:
+    if slotless:
         kinds.append("nodes with slots: none")
-    if retires:
+    if has_retiring:
         kinds.append("nodes under 'retire'")
     return f"; {join_words(kinds)} do not count" if kinds else ""
 
@@ -300,20 +305,20 @@ def _check_overlaps(drafts: list[NodeDraft], problems: Problems) -> None:
     for number, slots in enumerate(given):
         for low, high in slots.ranges:
             claims.append((low, high, number))
-    top = -1  # the highest slot claimed so far
-    owner = -1  # the number of the node that claims it
+    highest_claimed = -1  # no slot is claimed yet
+    owner = -1  # the number of the node that claims `highest_claimed`
     for low, high, number in sorted(claims):  # by their first slot
-        if low <= top and number != owner:
+        if low <= highest_claimed and number != owner:
             first = drafts[min(number, owner)]
             second = drafts[max(number, owner)]
             shared = given[number] & given[owner]
-            are_given = f"{shared.phrase} {inflect('is', shared)} assigned"
-            message = f"{are_given} to both {excerpt(first.name)} and {excerpt(second.name)}"
+            subject_and_verb = f"{shared.phrase} {inflect('is', shared)} assigned"
+            message = f"{subject_and_verb} to both {excerpt(first.name)} and {excerpt(second.name)}"
             place = second.span.at("slots")
             hint = "assign each slot to only one primary"
             problems.add("topology-slots", message, place, node=second.name, peer=first.name, hint=hint)
-        if high > top:
-            top = high
+        if high > highest_claimed:
+            highest_claimed = high
             owner = number
 
 
@@ -323,9 +328,9 @@ def _check_coverage(drafts: list[NodeDraft], primaries: int, problems: Problems)
     if not given:
         return
     free = _free_slots(drafts)
-    takers = primaries - len(given)  # the primaries that share the free slots
+    taker_count = primaries - len(given)  # the primaries that share the free slots
     place = given[-1].span.at("slots")
-    if free and not takers:
+    if free and taker_count == 0:
         message = f"no primary is left for slots {free.summary}, because every primary has its own 'slots'"
         hint = "assign these slots to a primary, or remove 'slots' from one primary"
         for draft in given:
@@ -333,9 +338,10 @@ def _check_coverage(drafts: list[NodeDraft], primaries: int, problems: Problems)
                 hint = range_hint
                 break
         problems.add("topology-slots", message, place, hint=hint)
-    elif takers > len(free):
-        slots = f"{len(free)} of {SLOT_COUNT} slots {inflect('is', free)} left"
-        message = f"{slots} for {count_of(takers, 'primary', 'primaries')} without 'slots' in the file"
+    elif taker_count > len(free):
+        free_clause = f"{len(free)} of {SLOT_COUNT} slots {inflect('is', free)} left"
+        takers_text = count_of(taker_count, "primary", "primaries")
+        message = f"{free_clause} for {takers_text} without 'slots' in the file"
         hint = (
             "leave them some slots, give them slots: none, or remove every 'slots' for an even distribution"
         )
@@ -367,14 +373,14 @@ def _warn_of_slot_pairs(drafts: list[NodeDraft], problems: Problems) -> None:
 
 def _check_weights(drafts: list[NodeDraft], primaries: int, topology: Topology, problems: Problems) -> None:
     """Check that each weight yields at least one slot. Skipped if clusterboot chooses the primaries."""
-    candidates = sum(draft.role != "replica" for draft in drafts)
+    candidates = [draft for draft in drafts if draft.role != "replica"]
     if topology.primaries:
-        has_choice = primaries < candidates
+        has_choice = primaries < len(candidates)
     else:
         has_choice = topology.replicas > 0
     if has_choice and any(draft.role is None for draft in drafts):
         return
-    takers = [draft for draft in drafts if draft.role != "replica" and draft.slots is None]
+    takers = [draft for draft in candidates if draft.slots is None]
     if not takers:
         return
     shares = split_by_weight(_free_slots(drafts), [draft.weight for draft in takers])
@@ -383,8 +389,8 @@ def _check_weights(drafts: list[NodeDraft], primaries: int, topology: Topology, 
         hint = "increase the weight, or make this node a replica"
     for draft, share in zip(takers, shares, strict=True):
         if not share:
-            weight = f"the weight of {excerpt(draft.name)}"
-            message = f"{weight} is so small compared to the other weights that it gets no slots"
+            subject = f"the weight of {excerpt(draft.name)}"
+            message = f"{subject} is so small compared to the other weights that it gets no slots"
             problems.add("topology-slots", message, draft.span.at("weight"), node=draft.name, hint=hint)
 
 
@@ -400,10 +406,11 @@ def _warn_of_loopback(drafts: list[NodeDraft], problems: Problems) -> None:
         public_host = draft.announce.host if draft.announce else draft.host
         if is_loopback(public_host):
             local.append(draft)
-    if local and len(local) < len(drafts):
+    all_are_local = len(local) == len(drafts)
+    if local and not all_are_local:
         name = local[0].name
-        only = f"{excerpt(name)} has a loopback address, but other nodes do not"
-        message = f"{only}; nodes on other hosts cannot reach it"
+        finding = f"{excerpt(name)} has a loopback address, but other nodes do not"
+        message = f"{finding}; nodes on other hosts cannot reach it"
         hint = "use the host's network address, or announce it"
         problems.warn("topology-loopback-mixed", message, local[0].span.at("host"), node=name, hint=hint)
 
@@ -416,8 +423,8 @@ def _warn_of_zones(drafts: list[NodeDraft], problems: Problems) -> None:
         zone = draft.zone
         if not zone:
             continue
-        look = to_ascii(zone).strip("'\"")
-        first = first_spellings.setdefault(look, zone)
+        appearance = to_ascii(zone).strip("'\"")
+        first = first_spellings.setdefault(appearance, zone)
         if zone != first and zone not in reported:
             reported.add(zone)
             zones = f"the zones {excerpt(first)} and {excerpt(zone)}"

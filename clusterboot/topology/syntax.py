@@ -23,12 +23,18 @@ from clusterboot.topology.typos import (
 _Reason = tuple[str, Span | None, str | None]
 """The message, the position, and a hint if there is a likely fix."""
 
+# A line that is only an address, such as h:7001, h:7001-7006 or h:7001@17001,hostname.
 _BARE_ADDRESS = r" *([\w.-]+:\d(?:\d*@\d+,[\w.,=-]*|[\d@-]*))\s*"
 # An entry that is only an address, with its indentation.
 _ADDRESS_ENTRY = r"( *)- +\S+:\d+['\"]?(?=\s*$|\s+#)"
 
 # The end of a CLUSTER NODES address, up to the comma before its hostname, which may be empty.
-_BEFORE_HOSTNAME = re.compile(rf":[0-9]+@[0-9]+(?=,,|,{HOSTNAME}(?![^\s,\]}}]))")
+_BEFORE_HOSTNAME = re.compile(
+    r":[0-9]+@[0-9]+"  # :7001@17001
+    r"(?=,,"  # followed by an empty hostname,
+    rf"|,{HOSTNAME}"  # or by a hostname
+    r"(?![^\s,\]}]))"  # that ends at a space, a comma, a closing bracket or the end of the line
+)
 # Enough for a file with the maximum number of nodes. Scanning deeply nested brackets takes quadratic time.
 _MAX_TOKENS = 10_000
 
@@ -37,6 +43,7 @@ _KEY_AND_VALUE = rf"(?:{ANY_KEY}): {_BARE_VALUE}"
 _OPTIONAL_DASH = r"(?:- +)?"
 # As in "- host: a, port: 7001".
 _KEYS_IN_LINE = rf" *({_OPTIONAL_DASH})((?:{_KEY_AND_VALUE}, *)+{_KEY_AND_VALUE})\s*"
+# What the parser's messages quote, such as 'x' or <scalar>.
 _QUOTED = r"'[^']*'|<[^>]*>"
 _QUOTE_HINT = "put the value in quotes"
 _QUOTE_FLOW_HINT = "put the value in quotes if it contains , : { or ["
@@ -67,12 +74,14 @@ _UNCLOSED_CONSTRUCTS = (
     ("flow mapping", "a mapping in { }"),
     ("flow node", "a list in [ ] or a mapping in { }"),
     ("quoted scalar", "quoted text"),
-    ("", "a YAML construct"),
+    ("", "a YAML construct"),  # "" is a part of every context
 )
 
 _COMMENT = r"(?:^|\s)#.*"
 # A prefix that lets a pattern match anywhere in a line, unless the line has a quoted password.
 _ANYWHERE_IN_LINE = r"(?!.*\bpassword:\s*['\"]).*?"
+# The text before a key: its indentation, or anything up to a brace or a comma.
+_BEFORE_KEY = r"(?:\s*|" + _ANYWHERE_IN_LINE + r"[{,] ?)"
 # Lines from other formats: a pattern, our message, and the hint.
 _FOREIGN_FORMATS = {
     r"(?:<{7}|\|{7}|={7}|>{7})(?= |\r?$)": (
@@ -88,7 +97,7 @@ _FOREIGN_FORMATS = {
         "render it first, for example with 'helm template'",
     ),
     # Expanding this variable would write the password into the file.
-    rf"(?:\s*|{_ANYWHERE_IN_LINE}[{{,] ?)" + r"(?:auth|password|password_env): *['\"]?(\$\{(\w+)\})": (
+    _BEFORE_KEY + r"(?:auth|password|password_env): *['\"]?(\$\{(\w+)\})": (
         "this is a variable, but variables are not expanded in a topology file",
         r"set password_env: \2 under 'auth'",
     ),
@@ -123,7 +132,7 @@ def explain_error(error: yaml.YAMLError | ValueError, text: str) -> _Reason:
     if not isinstance(error, yaml.MarkedYAMLError) or error.problem_mark is None:
         return "this is not valid YAML", None, None
     mark = error.problem_mark
-    opened = error.context_mark
+    opened = error.context_mark  # where the construct that the parser was reading starts
     problem = error.problem or ""
     is_past_last_line = mark.line >= len(text.splitlines())
     mentions_end = "stream end" in problem or "end of stream" in problem
@@ -140,8 +149,9 @@ def _explain_unclosed(text: str, opened: yaml.Mark, context: str) -> _Reason:
     typo = typo_in_lines(text, opened.line + 1) or typo_in_closing_char(text, opened.index)
     if typo:
         return typo
-    what = next(words for part, words in _UNCLOSED_CONSTRUCTS if part in context)  # the last row always fits
-    return f"{what} starts here but is never closed", span_of_mark(opened), None
+    constructs = (words for part, words in _UNCLOSED_CONSTRUCTS if part in context)
+    construct = next(constructs)  # the last row always fits
+    return f"{construct} starts here but is never closed", span_of_mark(opened), None
 
 
 def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem: str) -> _Reason:
@@ -151,10 +161,11 @@ def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem:
     line = lines[mark.line] if mark.line < len(lines) else ""
     before_mark = line[: mark.column]
     from_mark = line[mark.column :]
-    if re.match(r" *\t|.*\t$", line[: mark.column + 1]):  # a tab in the indentation, or at the mark
+    through_mark = line[: mark.column + 1]
+    if re.match(r" *\t|.*\t$", through_mark):  # a tab in the indentation, or at the mark
         return "found a tab, but YAML can only be indented with spaces", place, "replace the tab with spaces"
     if "mapping values" in problem:
-        typo = _overindent_typo(text, mark.line, mark.column)
+        typo = _overindent_typo(text, line=mark.line, column=mark.column)
         if typo:
             return typo
     keys_in_line = re.fullmatch(_KEYS_IN_LINE, line)
@@ -166,8 +177,10 @@ def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem:
         node = re.fullmatch(_BARE_ADDRESS, lines[opened.line])
         if node:
             return "a '- ' is missing before this node", span_of_mark(opened), f"change it to - {node[1]}"
-    if "<document start>" in problem and text.lstrip("\r\n").startswith(" "):
-        return "this line is indented less than the first line", place, "indent both lines equally"
+    if "<document start>" in problem:
+        first_line_is_indented = text.lstrip("\r\n").startswith(" ")
+        if first_line_is_indented:
+            return "this line is indented less than the first line", place, "indent both lines equally"
     ip = re.match(r"(::[\da-f:.]{1,40})\]", from_mark)
     if ip and before_mark.endswith("host: ["):
         return "'host' takes an IPv6 address without brackets", place, f'replace [{ip[1]}] with "{ip[1]}"'
@@ -182,9 +195,9 @@ def _explain_line(text: str, mark: yaml.Mark, opened: yaml.Mark | None, problem:
 
 def _overindent_typo(text: str, line: int, column: int) -> Typo | None:
     """Return the problem if a key is indented more than the key above it, which already has a value."""
-    *rows, row = text.splitlines()[: line + 1]
+    *rows_above, row = text.splitlines()[: line + 1]
     key = re.match(rf"{LINE_START}(?:{ANY_KEY})", row)
-    rows_with_content = [earlier for earlier in rows if has_content(earlier)]
+    rows_with_content = [earlier for earlier in rows_above if has_content(earlier)]
     above = rows_with_content[-1] if rows_with_content else ""
     key_above = re.match(rf"{LINE_START}({ANY_KEY}):", above)
     if key is None or key_above is None:

@@ -29,9 +29,12 @@ for _section in SECTIONS.values():
 ANY_KEY = "|".join(dict.fromkeys(_ALL_KEYS))  # each key once, in a fixed order
 LINE_START = r"^\s*(?:-\s+)*"
 # The patterns are strings, so that they are compiled only on first use.
-_NO_SPACE = rf"{LINE_START}({ANY_KEY})\s*(?::(?=[^\s,}}])|=)"
+_COLON_WITHOUT_SPACE = r":(?=[^\s,}])"
+# As in "port:7001" and "port=7001".
+_NO_SPACE = rf"{LINE_START}({ANY_KEY})\s*(?:{_COLON_WITHOUT_SPACE}|=)"
 # Like `_NO_SPACE`, but also matches an address with no space after its dash.
 _NO_SPACE_IN_LINE = rf"{_NO_SPACE}|\s*-(?=[^\s-].*:)"
+# As in "nodes" and "port 7001".
 _NO_COLON = rf"{LINE_START}({ANY_KEY})(?=\s*$|\s+[^\s:=])"
 # The YAML structure before a value: indentation, dashes and keys. The last pattern adds the opening quote.
 _BRACE_OR_COMMA = r"[{,]\s*"
@@ -40,7 +43,7 @@ _KEY_AND_COLON = rf"{_OPTIONAL_QUOTE}(?:{ANY_KEY}){_OPTIONAL_QUOTE}\s*:\s*"
 _BEFORE_VALUE = rf"(?:{LINE_START}|{_BRACE_OR_COMMA}){_KEY_AND_COLON}"
 _STRUCTURE = rf"{_BEFORE_VALUE}|{LINE_START}"
 _STRUCTURE_AND_QUOTE = rf"{_BEFORE_VALUE}{_OPTIONAL_QUOTE}|{LINE_START}"
-_BUS_PORT = r"[^@]*:[\d-]+@[\d-]+"
+_ADDRESS_WITH_BUS_PORT = r"[^@]*:[\d-]+@[\d-]+"
 _CLOSING_CHARS = {"[": "]", "{": "}", "'": "'", '"': '"'}
 # Comparing long words is slow, so only this many characters are compared.
 _MAX_COMPARED_LENGTH = 64
@@ -63,7 +66,10 @@ def ascii_of(char: str) -> str | None:
         plain = _ASCII_BY_CATEGORY.get(unicodedata.category(char))
     if plain is None:  # full-width forms, digits of other scripts, ligatures
         digit = unicodedata.decimal(char, None)
-        plain = unicodedata.normalize("NFKC", char) if digit is None else str(digit)
+        if digit is None:
+            plain = unicodedata.normalize("NFKC", char)
+        else:
+            plain = str(digit)
     return plain if plain.isascii() else None
 
 
@@ -83,7 +89,7 @@ def _to_ascii_in_place(text: str) -> str:
         plain = ascii_of(char)
         if plain is None:
             chars.append(char)
-        elif plain == "":
+        elif plain == "":  # invisible
             chars.append(" ")
         else:
             chars.append(plain[0])
@@ -100,7 +106,7 @@ def typo_in_value(span: Span, message: str, secret: bool) -> Typo | None:
     if typo := _space_typo(key_without_space, span):
         return typo
     as_ascii = to_ascii(text)
-    has_login = "@" in as_ascii and not re.fullmatch(_BUS_PORT, as_ascii)
+    has_login = "@" in as_ascii and not re.fullmatch(_ADDRESS_WITH_BUS_PORT, as_ascii)
     if secret or has_login:
         return None
     typo = _lookalike_typo(text, range(len(text)), span)
@@ -183,26 +189,27 @@ def _colon_typo(row: str, start: Span) -> Typo | None:
 
 def _lookalike_typo(text: str, indexes: Iterable[int], start: Span | None = None) -> Typo | None:
     """Return the first lookalike at one of `indexes`."""
-    for at in indexes:
-        char = text[at]
+    for index in indexes:
+        char = text[index]
         meant = ascii_of(char)
         if meant is None:
             continue
         # A letter with no ASCII letter next to it probably belongs to a word in another script, so skip it.
-        with_neighbors = text[max(0, at - 1) : at + 2]
+        with_neighbors = text[max(0, index - 1) : index + 2]
         if meant.isalpha() and not re.search("[A-Za-z]", with_neighbors):
             continue
         name = "byte-order mark" if char == "\ufeff" else unicodedata.name(char).lower()
-        wrong = f"found U+{ord(char):04X} ({name})"
-        place = span_of_index(text, at, start)
-        if not meant:
-            return Typo(f"{wrong}, which is invisible", place, "delete it")
-        what = _describe(meant)
+        finding = f"found U+{ord(char):04X} ({name})"
+        place = span_of_index(text, index, start)
+        is_invisible = meant == ""
+        if is_invisible:
+            return Typo(f"{finding}, which is invisible", place, "delete it")
+        replacement = _describe(meant)
         lookalikes = [other for other in set(text) if ascii_of(other) == meant]
         occurrences = sum(text.count(lookalike) for lookalike in lookalikes)
         which = "each occurrence" if occurrences > 1 else "it"
-        hint = f"replace {which} with {what}"
-        return Typo(f"{wrong} instead of {what}", place, hint)
+        hint = f"replace {which} with {replacement}"
+        return Typo(f"{finding} instead of {replacement}", place, hint)
     return None
 
 
@@ -226,4 +233,5 @@ def closest_match(word: str, names: Iterable[str]) -> str | None:
 
 
 def _normalize(word: str) -> str:
-    return word.strip().lower().replace("-", "").replace("_", "").replace(" ", "")
+    lowercase = word.strip().lower()
+    return lowercase.replace("-", "").replace("_", "").replace(" ", "")

@@ -32,13 +32,14 @@ def starter_yaml(
 ) -> str:
     """Return a file with `entries` (addresses and ranges) as its nodes, and common keys commented out.
 
-    Every comment line after `version` can be uncommented. One of them adds a node at `spare`.
+    Every comment line after `version` can be uncommented. One of them adds a node at `spare`. Another
+    sets `primaries`, and is left out if that is 0.
     """
     lines = [f"# {_KEYS_TIP}", "version: 1", "nodes:"]
     lines += [f"  - {format_value(entry)}" for entry in entries]
     if spare is not None:
-        node = format_mapping({"host": spare.host, "port": spare.port, "zone": "eu-1a"})
-        lines.append(f"  # - {node}  # replicas avoid their primary's zone")
+        spare_entry = format_mapping({"host": spare.host, "port": spare.port, "zone": "eu-1a"})
+        lines.append(f"  # - {spare_entry}  # replicas avoid their primary's zone")
     lines.append(f"replicas: {replicas}  # per primary")
     if primaries:
         lines.append(_PRIMARIES_COMMENT.format(primaries))
@@ -112,7 +113,7 @@ def _auth_fields(auth: Auth) -> dict[str, object]:
 def _node_fields(node: Node) -> dict[str, object]:
     slots = None
     if node.slots is not None:
-        slots = str(node.slots) if node.slots else "none"
+        slots = str(node.slots) if node.slots else "none"  # None omits the key, and "none" means no slots
     announce = None
     if node.announce:
         announce = {
@@ -160,5 +161,6 @@ def format_value(value: object) -> str:
     return _NEEDS_ESCAPE.sub(_unicode_escape, quoted)
 
 
-def _unicode_escape(char: re.Match[str]) -> str:
-    return f"\\u{ord(char.group()):04x}"
+def _unicode_escape(match: re.Match[str]) -> str:
+    code_point = ord(match.group())
+    return f"\\u{code_point:04x}"

@@ -31,10 +31,12 @@ from clusterboot.topology.writer import format_value
 _MODERN_TERMS = {"master": "primary", "slave": "replica"}
 # How much of a wrong value is compared with the valid choices.
 _MAX_WORD_LENGTH = 40
+# The name of the file's top level in `SECTIONS`.
+_TOP_LEVEL = ""
 # Alternative names for keys: the section, a pattern for the name, and our key.
 _KEY_ALIASES = (
-    ("", "hosts|members|instances|endpoints|seeds|startup_nodes", "nodes"),
-    ("", "replicas.*", "replicas"),  # replicas_per_primary
+    (_TOP_LEVEL, "hosts|members|instances|endpoints|seeds|startup_nodes", "nodes"),
+    (_TOP_LEVEL, "replicas.*", "replicas"),  # replicas_per_primary
     ("nodes", "primary([_-]?of)?", "replica_of"),
     ("tls", "ca.*", "ca"),  # ca_cert, cafile
 )
@@ -74,10 +76,10 @@ def explain_violations(violations: Iterable[Violation], values: Any, span: Span,
     for path, group in groupby(violations, key=_node_path):
         if problems.is_full():
             return  # building the messages is slow
-        of_node = list(group)
-        first = of_node[0]
+        node_violations = list(group)
+        first = node_violations[0]
         rewritten = None
-        if any(_looks_foreign(violation) for violation in of_node):
+        if any(_looks_foreign(violation) for violation in node_violations):
             rewritten = rewrite_hint(path, values, span)
         if first.value in (MISSING, UNKNOWN) and _has_address_key(first, rewritten):
             message = "this node is a mapping without 'host' and 'port'"
@@ -86,10 +88,10 @@ def explain_violations(violations: Iterable[Violation], values: Any, span: Span,
             continue
         if rewritten:
             # Report only one violation, and prefer one that points at something in the file.
-            present = [violation for violation in of_node if violation.value is not MISSING]
+            present = [violation for violation in node_violations if violation.value is not MISSING]
             chosen = present[0] if present else first
-            of_node = [chosen]
-        for violation in of_node:
+            node_violations = [chosen]
+        for violation in node_violations:
             if problems.is_full():
                 return
             if violation.value is MISSING:
@@ -152,7 +154,8 @@ def _report_missing_key(violation: Violation, problems: Problems, rewritten: str
         if missing_key in (bare_key, intended):
             return  # the problem about the unknown key already explains this
     owner = "the file"
-    if len(path) > 1:
+    is_nested = len(path) > 1
+    if is_nested:
         parent = path[-2]  # a key, or the index of a node
         owner = "this node" if isinstance(parent, int) else f"'{parent}'"
     message = f"{owner} is missing '{missing_key}', which must be {violation.spec.expected}"
@@ -165,7 +168,7 @@ def _section_of(path: KeyPath) -> str:
     for step in reversed(path[:-1]):
         if isinstance(step, str):  # not a list index
             return step
-    return ""
+    return _TOP_LEVEL
 
 
 def _intended_key(word: str, section: str) -> str | None:
@@ -179,26 +182,26 @@ def _intended_key(word: str, section: str) -> str | None:
 
 def _report_unknown_key(violation: Violation, problems: Problems, rewritten: str | None) -> None:
     word = str(violation.path[-1])
-    section = violation.spec.section or ""
+    section = violation.spec.section or _TOP_LEVEL
     intended, hint = _guess_unknown_key(violation, word, section, rewritten)
-    in_section = f" in {section!r}" if section else ""
+    in_section = "" if section == _TOP_LEVEL else f" in {section!r}"
     valid_keys = join_words(list(SECTIONS[section].keys))
-    allowed = f"valid keys{in_section} are {valid_keys}"
+    valid_keys_clause = f"valid keys{in_section} are {valid_keys}"
     # Under auth, a key may be a password, as in {hunter2}.
     hide = may_have_password(word) or "auth" in violation.path[:-1]
     message = "unknown key" if hide else f"unknown key {excerpt(word)}"
-    inner_sections = [name for name in SECTIONS if name != ""]
+    inner_sections = [name for name in SECTIONS if name != _TOP_LEVEL]
     owners = [name for name in inner_sections if word in SECTIONS[name].keys]
     if intended:
         message += f"; did you mean '{intended}'?"
-        hint = hint or allowed
+        hint = hint or valid_keys_clause
     elif section == "retire" and word in SECTIONS["nodes"].keys:
         # To retire a node, users usually move its whole line from 'nodes' to 'retire'.
-        message = f"{excerpt(word)} does not apply to a retiring member; {allowed}"
+        message = f"{excerpt(word)} does not apply to a retiring member; {valid_keys_clause}"
     elif owners and not hide:
         message += f"; '{word}' goes under '{owners[0]}'"
     else:
-        message += f"; {allowed}"
+        message += f"; {valid_keys_clause}"
     problems.add("topology-unknown-key", message, violation.span.keys[word], hint=hint, secret=hide)
 
 
@@ -208,16 +211,16 @@ def _guess_unknown_key(
     """Return the key that was probably meant by `word`, and a hint. A later guess replaces an earlier one."""
     intended = _intended_key(word, section)
     hint = rewritten
-    value = violation.span.items[word]
-    if section == "nodes" and value.text is not None:
-        key, modern = translate_node_key(word, plain_value(value.text))
-        if key != word and is_showable(value.text):
+    value_span = violation.span.items[word]
+    if section == "nodes" and value_span.text is not None:
+        key, value = translate_node_key(word, plain_value(value_span.text))
+        if key != word and is_showable(value_span.text):
             intended = key
-            hint = rewritten or f"replace it with {key}: {format_value(modern)}"
-    if section == "":  # the top level
-        if "nodes" in value.keys:
+            hint = rewritten or f"replace it with {key}: {format_value(value)}"
+    if section == _TOP_LEVEL:
+        if "nodes" in value_span.keys:
             hint = "delete this line, and unindent the lines below it"
-        if word in ("masters", "shards") and value.text:
+        if word in ("masters", "shards") and value_span.text:
             intended = "primaries"
     # In {slots: 0-5,7}, YAML reads the 7 as another key.
     if "slots" in violation.span.items and re.fullmatch("[0-9-]+", word):
@@ -237,13 +240,13 @@ def _report_wrong_value(violation: Violation, problems: Problems, rewritten: str
         secret = False  # these only say where the password is, so their typos may be shown
     # Any printable character is valid in free text, so do not report lookalikes as typos.
     text = violation.span.text or ""
-    free_text = violation.spec in (keys.TEXT, keys.SETTING) and text.isprintable()
+    is_free_text = violation.spec in (keys.TEXT, keys.SETTING) and text.isprintable()
     problems.add(
         code,
         message,
         violation.span,
         hint=rewritten or hint,
-        secret=secret or free_text,
+        secret=secret or is_free_text,
         option_message=option_message,
     )
 
@@ -260,7 +263,11 @@ def _key_name(path: KeyPath) -> str:
 
 def _explain_value(violation: Violation, name: str = "") -> tuple[str, str, str | None]:
     """Return the code, the message and the hint for a value in the file. `name` replaces its key's name."""
-    path, span, value, spec, reason, _option_reason = violation
+    path = violation.path
+    span = violation.span
+    value = violation.value
+    spec = violation.spec
+    reason = violation.reason
     suffix = "" if _may_be_password(violation) else _found_suffix(value, span)
     if not path:
         return "topology-invalid-value", f"a topology file must be {spec.expected}{suffix}", None
@@ -333,16 +340,17 @@ def _found_suffix(value: Any, span: Span) -> str:
         note = "" if text.lower() == meaning else f" (which is how YAML 1.1 reads {excerpt(text)})"
         return f", not {meaning}{note}"
     if isinstance(value, int | float):
-        return f", not the number {truncate(text, 40)}"
+        return f", not the number {truncate(text, limit=40)}"
     return found_clause(text) if text else ", not an empty string"
 
 
 def _value_hint(violation: Violation) -> str | None:
     """Return a hint if YAML read the value differently from how it was meant."""
-    path, span, value, spec, *_ = violation
-    text = span.text
-    if text is None:
-        host_is_list = path[-1] == "host" and isinstance(value, list)
+    value = violation.value
+    spec = violation.spec
+    text = violation.span.text
+    if text is None:  # a list or a mapping
+        host_is_list = violation.path[-1] == "host" and isinstance(value, list)
         is_ipv6 = host_is_list and ":" in str(value)  # YAML reads [::1] as a list
         return 'put an IPv6 address in quotes: "::1"' if is_ipv6 else None
     for specs, pattern, hint in _HINTS:

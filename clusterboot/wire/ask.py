@@ -92,7 +92,8 @@ async def ask_atomically(fleet: Asker, name: str, *commands: Command) -> list[Re
     """
     # In a transaction, `replies` only say QUEUED, and the reply to EXEC lists the results.
     _, *replies, results = await fleet.ask(name, ("MULTI",), *commands, ("EXEC",))
-    if any(isinstance(reply, Rejected) and reply.startswith("OOM") for reply in replies):
+    is_out_of_memory = any(isinstance(reply, Rejected) and reply.startswith("OOM") for reply in replies)
+    if is_out_of_memory:
         return await fleet.ask(name, *commands)
     if not isinstance(results, list):  # no transaction has run
         return replies
@@ -140,7 +141,8 @@ async def ask_all(
             return error.problems[0]
 
     asked = tuple(names)
-    outcomes = await asyncio.gather(*map(attempt, asked))
+    attempts = [attempt(name) for name in asked]
+    outcomes = await asyncio.gather(*attempts)
     outcome_by_name = dict(zip(asked, outcomes, strict=True))
     results: dict[str, T] = {}
     problems: dict[str, Problem] = {}
@@ -155,9 +157,9 @@ async def ask_all(
 async def ask_each(fleet: Asker, names: Iterable[str], command: Command) -> dict[str, Reply]:
     """Return each node's reply to one command. Raises NodeFailed if a node does not answer."""
     unique_names = dict.fromkeys(names)  # unlike a set, this keeps the order
-    replies, away = await ask_all(unique_names, lambda name: fleet.ask(name, command))
-    if away:
-        raise NodeFailed(*away.values())
+    replies, problems = await ask_all(unique_names, lambda name: fleet.ask(name, command))
+    if problems:
+        raise NodeFailed(*problems.values())
     reply_by_name = {}
     for name, node_replies in replies.items():
         [only_reply] = node_replies
@@ -189,11 +191,11 @@ async def finish_tasks(tasks: Iterable[asyncio.Task[None]], seconds: float) -> a
     Returns the last cancellation received while waiting, which the caller must raise.
     """
     end = now() + seconds
-    cancelled = None
+    last_cancellation = None
     while True:
         running = [task for task in tasks if not task.done()]
         if not running:
-            return cancelled
+            return last_cancellation
         timeout: float | None
         seconds_left = end - now()
         if seconds_left > 0:
@@ -205,4 +207,4 @@ async def finish_tasks(tasks: Iterable[asyncio.Task[None]], seconds: float) -> a
         try:
             await asyncio.wait(running, timeout=timeout)
         except asyncio.CancelledError as cancellation:
-            cancelled = cancellation
+            last_cancellation = cancellation

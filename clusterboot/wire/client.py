@@ -52,9 +52,9 @@ class _Link:
         self.node = node
         self.lock = asyncio.Lock()
         self.connection: Connection | None = None
-        self.ip = ""
-        self.password = ""
-        self.answered = False
+        self.ip = ""  # empty until the first attempt to connect
+        self.password = ""  # empty if the node has none
+        self.answered = False  # whether the node has ever replied
         self.asked_at = 0.0  # loop time
         self.parallel_lock = asyncio.Lock()  # locked while the node's pool of sibling links is in use
 
@@ -217,18 +217,21 @@ class Fleet:
                 return await self.ask(name, *commands, timeout=timeout)
             pairs = list(zip(links, parts, strict=True))
             # Encode everything first, so that nothing delays the writes.
-            writes = [link.connection.prepare_write(part) for link, part in pairs if link.connection]
+            writes = []
+            for link, part in pairs:
+                if link.connection:
+                    writes.append(link.connection.prepare_write(part))
             for write in writes:
                 write()
             requests = [self._ask(link, part, timeout, pacing=None, sent=True) for link, part in pairs]
             results = await asyncio.gather(*requests, return_exceptions=True)
-        replies: list[list[Reply]] = []
+        replies_by_link: list[list[Reply]] = []
         for result in results:
             if isinstance(result, BaseException):
                 raise result
-            replies.append(result)
+            replies_by_link.append(result)
         # Collect the replies in the order in which the commands were dealt out.
-        return [replies[index % _POOL_SIZE][index // _POOL_SIZE] for index in range(len(commands))]
+        return [replies_by_link[index % _POOL_SIZE][index // _POOL_SIZE] for index in range(len(commands))]
 
     async def _connect_all(self, links: list[_Link], timeout: float) -> bool:
         """Send PING over each link that is not connected, and return whether all of them answer."""
@@ -266,7 +269,7 @@ class Fleet:
             if has_login:  # the passwords that are filled in are also added to `secrets`
                 commands = tuple(self._fill_in_login(command, secrets) for command in commands)
             try:
-                async with timeout_without_pauses(timeout, self._deadline_of(link)) as limit:
+                async with timeout_without_pauses(timeout, latest=self._deadline_of(link)) as limit:
 
                     def extend_timeout() -> None:
                         limit.reschedule(now() + timeout)
@@ -323,7 +326,8 @@ class Fleet:
         username, password = self._credential(node)
         link.password = password or ""
         if recorder is not None:
-            recorder.on_connect(*self._connect_log_words(node, username, password))
+            log_words = self._connect_log_words(node, username=username, password=password)
+            recorder.on_connect(*log_words)
         addresses = await self._addresses_of(link)
         total_seconds = self._cap_timeout(CONNECT_SECONDS, link)
         seconds_left = total_seconds
@@ -335,20 +339,23 @@ class Fleet:
         for index, ip in enumerate(addresses):
             link.ip = ip
             start = now()
-            untried = len(addresses) - index
-            share = self._cap_timeout(seconds_left / untried, link)
+            untried_count = len(addresses) - index
+            attempt_seconds = self._cap_timeout(seconds_left / untried_count, link)
             tls = self._tls_arguments(node)
             connection = Connection(ip=ip, port=node.port, username=username, password=password, tls=tls)
             try:
                 async with self._drop_on_failure(link):
                     link.connection = connection
-                    await self._open(connection, link, share, total_seconds)
+                    await self._open(
+                        connection, link, attempt_seconds=attempt_seconds, total_seconds=total_seconds
+                    )
                 if recorder is not None:
                     recorder.on_reply(ip)
                 return connection
             except NodeFailed as error:
                 problems[ip] = error.problems[0]
-            seconds_left -= min(now() - start, share)  # at most `share`, in case this process was suspended
+            elapsed = now() - start
+            seconds_left -= min(elapsed, attempt_seconds)  # capped, in case this process was suspended
         raise NodeFailed(failures.all_addresses_problem(node, problems))
 
     def _connect_log_words(self, node: Node, username: str | None, password: str | None) -> list[str]:
@@ -368,18 +375,20 @@ class Fleet:
         node = link.node
         try:
             seconds = self._cap_timeout(CONNECT_SECONDS, link)
-            async with timeout_without_pauses(seconds, self._deadline_of(link)):
+            async with timeout_without_pauses(seconds, latest=self._deadline_of(link)):
                 if is_ip_address(node.host) or is_unix_socket(node.host):
                     return (node.host,)
                 return await resolve(node.host, node.port)
         except TimeoutError as timed_out:
             raise NodeFailed(failures.dns_timeout_problem(node)) from timed_out
 
-    async def _open(self, connection: Connection, link: _Link, share: float, total_seconds: float) -> None:
-        """Connect within `share` seconds. A failure reports `total_seconds`, the time for all addresses."""
+    async def _open(
+        self, connection: Connection, link: _Link, attempt_seconds: float, total_seconds: float
+    ) -> None:
+        """Connect within `attempt_seconds`. A failure reports `total_seconds`, the time for all addresses."""
         node = link.node
         try:
-            async with timeout_without_pauses(share, self._deadline_of(link)):
+            async with timeout_without_pauses(attempt_seconds, latest=self._deadline_of(link)):
                 await connection.connect()  # type: ignore[no-untyped-call]  # redis-py has no type here
         except TimeoutError as timed_out:
             # Even a suspended server seems to accept connections, because the kernel accepts them.
@@ -424,7 +433,7 @@ class Fleet:
         closed_before_first_reply = was_accepted and not link.answered
         if self.tls and closed_before_first_reply:
             # A TLS 1.3 server checks the client's certificate after the client has completed the handshake.
-            return failures.client_cert_problem(link.node, self.tls.cert, "it closed the connection")
+            return failures.client_cert_problem(link.node, self.tls.cert, reason="it closed the connection")
         return failures.hung_up_problem(link.node, link.ip, answered=link.answered)
 
     def _cap_timeout(self, seconds: float, link: _Link) -> float:
