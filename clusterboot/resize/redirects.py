@@ -41,7 +41,8 @@ async def read_usage(fleet: Asker, names: Iterable[str]) -> Usage:
         fields = parse_fields(await _ask_or_none(fleet, name, COMMAND_STATS))
         return name, {field: value for field, value in fields.items() if is_application_stat(field)}
 
-    return dict(await asyncio.gather(*map(read, names)))
+    names_and_stats = await asyncio.gather(*map(read, names))
+    return dict(names_and_stats)
 
 
 async def wait_until_unused(
@@ -60,20 +61,20 @@ async def wait_until_unused(
     names = tuple(names)
     start = now()
 
-    async def redirections() -> list[str]:
+    async def read_moved_counts() -> list[str]:
         replies = await asyncio.gather(*(_ask_or_none(fleet, name, _ERRORSTATS) for name in names))
         return [parse_fields(reply).get("errorstat_MOVED", "") for reply in replies]
 
-    counts = await redirections()
+    counts = await read_moved_counts()
     connected = await asyncio.gather(*(_may_have_clients(fleet, name) for name in names))
     if not any(connected):
         await asyncio.sleep(2 * POLL_SECONDS)
-        used = False
+        was_used = False
         if earlier:
             usage = await read_usage(fleet, names)
-            used = usage != {name: earlier[name] for name in names}
-        if not used:
-            latest = await redirections()
+            was_used = usage != {name: earlier[name] for name in names}
+        if not was_used:
+            latest = await read_moved_counts()
             if latest == counts:
                 return False
     report(Note(f"waiting up to {duration(max_seconds)} for clients to leave {join_few(names)}"))
@@ -81,7 +82,7 @@ async def wait_until_unused(
     end = start + max_seconds
     while now() < min(quiet_since + quiet_seconds, end):
         await asyncio.sleep(POLL_SECONDS)
-        latest = await redirections()
+        latest = await read_moved_counts()
         if latest != counts:
             counts = latest
             quiet_since = now()
@@ -111,6 +112,7 @@ async def _may_have_clients(fleet: Asker, name: str) -> bool:
 
 async def _ask_or_none(fleet: Asker, name: str, command: Command) -> Reply:
     try:
-        return (await fleet.ask(name, command))[0]
+        replies = await fleet.ask(name, command)
+        return replies[0]
     except NodeFailed:
         return None

@@ -51,7 +51,8 @@ def check_placeholders(command: Sequence[str], fields: Sequence[str] = _PLACEHOL
         if meant:
             hint = f"did you mean {_in_braces(meant[0])}?"
         else:
-            *others, last = (_in_braces(field) for field in fields)
+            placeholders = [_in_braces(field) for field in fields]
+            *others, last = placeholders
             hint = f"use {', '.join(others)} or {last}"
         raise usage_error(f"{_in_braces(word)} in the command is not a placeholder.", hint)
 
@@ -77,8 +78,8 @@ def check_interpreter(path: str) -> None:
     first_line, _, _ = start.partition(b"\n")
     if first_line.endswith(b"\r"):
         raise usage_error(f"the script {path} has Windows line endings.", "save it with Unix line endings")
-    words = first_line.removeprefix(b"#!").split()
-    if not words or not os.access(words[0], os.X_OK):
+    interpreter_argv = first_line.removeprefix(b"#!").split()
+    if not interpreter_argv or not os.access(interpreter_argv[0], os.X_OK):
         raise usage_error(f"the interpreter of the script {path} does not exist.", "correct its first line")
 
 
@@ -91,13 +92,13 @@ async def run_command(
     """
     process = _start_command(argv, descriptors)
 
-    async def running() -> bool:
+    async def is_running() -> bool:
         return process.poll() is None
 
-    timed_out = await poll_while(running, seconds)
+    timed_out = await poll_while(is_running, seconds)
     if timed_out:
         process.terminate()
-        await poll_while(running, _TERMINATE_SECONDS)
+        await poll_while(is_running, _TERMINATE_SECONDS)
         return None
     return process.returncode
 
@@ -111,6 +112,7 @@ def _start_command(argv: Sequence[str], descriptors: Sequence[int]) -> subproces
     A wrapper process keeps `descriptors` open while the command runs. The command cannot do that itself,
     because ssh and sudo close descriptors, and a newly started server must not inherit them.
     """
+    # The new process inherits the ignored signals. This process gets its handlers back right after the start.
     signums = (signal.SIGINT, signal.SIGQUIT, signal.SIGHUP)
     old_handlers = {}
     for signum in signums:

@@ -44,8 +44,8 @@ class TimeLimits(NamedTuple):
         """Return the time limit: `timeout` if given, or one second per node (at least 60) plus `wait`."""
         if self.timeout is not None:
             return self.timeout
-        one_second_per_node = len(topology.all_nodes)
-        return max(60.0, one_second_per_node) + self.wait
+        node_count = len(topology.all_nodes)
+        return max(60.0, node_count) + self.wait
 
 
 class Access(NamedTuple):
@@ -118,12 +118,13 @@ def load_access(
     topology = topology.with_strategy(strategy)
     if check is not None:
         check(topology)
-    typed = None
+    typed_password = None
     if ask_password is not None:
-        typed = ask_password()
+        typed_password = ask_password()
         deadline.restart()
-    credentials = read_passwords(topology, typed, deadline.remaining)
-    return Access(topology, credentials, deadline, warnings=security_warnings(topology, file), file=file)
+    credentials = read_passwords(topology, typed_password, time_left=deadline.remaining)
+    warnings = security_warnings(topology, file)
+    return Access(topology=topology, credentials=credentials, deadline=deadline, warnings=warnings, file=file)
 
 
 def read_with_deadline(

@@ -24,14 +24,14 @@ class StatusReader:
         self.access = access
         self._for_clients = for_clients
         self._on_exchange = on_exchange
-        self._recorded = records.lowered_settings(access.topology)
+        self._lowered_settings = records.lowered_settings(access.topology)
 
     async def connect_and_look(
         self, seconds: float, wait: float = 0.0, report: Reporter = lambda event: None
     ) -> StatusResult:
         """Look at the nodes over new connections, within `seconds`."""
         async with open_fleet(self.access, seconds, on_exchange=self._on_exchange) as fleet:
-            return await self.look(fleet, seconds, wait, report)
+            return await self.look(fleet, seconds, wait=wait, report=report)
 
     async def look(
         self, fleet: Fleet, seconds: float, wait: float = 0.0, report: Reporter = lambda event: None
@@ -43,7 +43,7 @@ class StatusReader:
             seconds,
             wait=wait,
             report=report,
-            recorded=self._recorded,
+            recorded=self._lowered_settings,
             timed=True,
             for_clients=self._for_clients,
         )

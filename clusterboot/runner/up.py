@@ -48,7 +48,7 @@ def check_rebalance(topology: Topology) -> None:
 
 def new_job(access: Access, limits: TimeLimits, *, rebalance: bool, dry_run: bool) -> UpJob:
     """Return a job with default options. Without a timeout, a rebalance may run while it makes progress."""
-    job = UpJob(access, rebalance, dry_run, wait=limits.wait, warnings=access.warnings)
+    job = UpJob(access, rebalance=rebalance, dry_run=dry_run, wait=limits.wait, warnings=access.warnings)
     if not rebalance:
         return job
     from clusterboot.disk.added_keys import record_added_keys
@@ -96,9 +96,9 @@ async def run_up(
     if job.dry_run or result.verdict.ready:
         return result
     # This happens only if a node's memory is full.
-    not_done = error_from(result.verdict.reasons)
-    not_done.partial_result = result
-    raise not_done
+    not_ready_error = error_from(result.verdict.reasons)
+    not_ready_error.partial_result = result
+    raise not_ready_error
 
 
 async def _run_connected(
@@ -128,9 +128,9 @@ async def _run_connected(
             records.forget_lowered_settings(topology, marked)
             recorded = {}  # any node that still has no mark has rejected it
         request = UpRequest(
-            topology,
-            fleet,
-            report,
+            topology=topology,
+            fleet=fleet,
+            report=report,
             deadline=job.access.deadline,
             helper=helper,
             wait=job.wait,

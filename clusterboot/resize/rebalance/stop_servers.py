@@ -45,7 +45,7 @@ class RetiredServers:
         self._run = run
         self._command = run.request.stop
         self._nodes = {node.name: node for node in addressed_entries(run.request.topology)}
-        self._handled: dict[str, str] = {}  # how to refer to each server, by name
+        self._handled: dict[str, str] = {}  # the label of each server that this run has handled, by name
         self._stopped: set[str] = set()
         self._occupied: set[str] = set()
         self._problems: list[Problem] = []
@@ -57,9 +57,9 @@ class RetiredServers:
         running = tuple(label for name, label in labels.items() if name not in self._stopped)
         due = {}
         if self._command is not None:
-            due = {name: self._command.shown(self._nodes[name]) for name in chain(*self._groups())}
+            due = {name: self._command.shown(self._nodes[name]) for name in chain(*self._due_groups())}
         stopped = tuple(name for name in self._nodes if name in self._stopped)
-        return StopReport(stopped, running, due)
+        return StopReport(stopped=stopped, running=running, due=due)
 
     def check_command(self) -> None:
         """Refuse a command that would stop a member, and warn about the servers that it has to spare."""
@@ -71,7 +71,7 @@ class RetiredServers:
             # The topology may have two names for one machine.
             return [node._replace(host=run.fleet.ip(node.name)) for node in nodes]
 
-        retiring = resolved(self._nodes[name] for name in chain(*self._groups()))
+        retiring = resolved(self._nodes[name] for name in chain(*self._due_groups()))
         members = resolved(run.members.listed.nodes)
         raise_problems(shared_command_refusals(self._command.argv, retiring, members))
         run.warn(_occupied_warning(name) for name in run.members.leaving.occupied if name in self._nodes)
@@ -79,15 +79,15 @@ class RetiredServers:
     def next_work(self) -> Work | None:
         """Return the work that stops the servers an earlier run has left. Raises if any stop has failed."""
         raise_problems(self._problems)
-        return self._resume if self._groups() else None
+        return self._resume if self._due_groups() else None
 
     async def _resume(self, goal: Goal) -> Goal:
         await self._run.acquire_lock(goal.views)
         self._run.report(Phase("retire", "stop the retired servers"))
-        await self.empty_and_stop({})
+        await self.empty_and_stop(disks={})  # an earlier run did the resets
         return await poll_goal(self._run)
 
-    def _groups(self) -> list[list[str]]:
+    def _due_groups(self) -> list[list[str]]:
         """Return the servers that the command has yet to stop, grouped by their command line."""
         if self._command is None:
             return []
@@ -95,9 +95,10 @@ class RetiredServers:
         self._occupied.update(leaving.occupied)  # later looks skip a server that did not answer
         retired = {*leaving.empty, *self._handled}
         retired.update(leaver.name for leaver in leaving.leavers if leaver.node)
-        by_line = group_pairs((tuple(self._command.argv(node)), name) for name, node in self._nodes.items())
+        lines_and_names = ((tuple(self._command.argv(node)), name) for name, node in self._nodes.items())
+        names_by_line = group_pairs(lines_and_names)
         groups = []
-        for names in by_line.values():
+        for names in names_by_line.values():
             if self._occupied.intersection(names):
                 continue  # the command could also stop a server that is not the retired one
             due = [name for name in names if name in retired and name not in self._stopped]
@@ -111,7 +112,7 @@ class RetiredServers:
         A failed stop holds up neither the other servers nor the removal. `next_work` raises it afterward.
         """
         run = self._run
-        groups = self._groups()
+        groups = self._due_groups()
         due: list[str] = []
         for group in groups:
             due += group
@@ -141,9 +142,10 @@ class RetiredServers:
     ) -> Sequence[Problem]:
         """Empty and stop the servers that share a command line, and return what went wrong."""
         run = self._run
-        unwritten = await asyncio.gather(*(_empty_disk(run.fleet, name, disks.get(name)) for name in names))
-        if any(unwritten):
-            return [problem for problem in unwritten if problem]
+        writes = (_empty_disk(run.fleet, name, disks.get(name)) for name in names)
+        disk_problems = await asyncio.gather(*writes)
+        if any(disk_problems):
+            return [problem for problem in disk_problems if problem]
         look = await look_at(run.fleet, names)
         in_use = []
         for name in names:
@@ -159,15 +161,15 @@ class RetiredServers:
         status = await command.run(argv, seconds)
         run.deadline.note_progress()
         exit_seconds = _EXIT_SECONDS if status == 0 else 0
-        until = end_of_waiting(exit_seconds, run.deadline.end)
+        until = end_of_waiting(wait=exit_seconds, until=run.deadline.end)
         checks = [_why_not_stopped(run.fleet, look.views[name], until) for name in names]
-        states = await asyncio.gather(*checks)
+        reasons = await asyncio.gather(*checks)
         problems = []
-        for name, state in zip(names, states, strict=True):
-            if state is None:
+        for name, why_not_stopped in zip(names, reasons, strict=True):
+            if why_not_stopped is None:
                 self._stopped.add(name)
-            if state or status != 0:
-                problems.append(_stop_problem(name, state, status, seconds))
+            if why_not_stopped or status != 0:
+                problems.append(_stop_problem(name, why_not_stopped, status, seconds))
         return problems
 
 
@@ -188,9 +190,10 @@ async def _empty_disk(fleet: Asker, name: str, disk: Persistence | None) -> Prob
     if problem is None:
         return None
     problem = problem._replace(message=f"{problem.message} Its stop command was not run.", exit=Exit.NODE)
-    # A rerun could not tell that somebody else has written the files.
-    remark = "then stop it yourself" if problem.kind is Kind.KEYS_AT_RISK else ""
-    return problem.with_remarks(remark)
+    if problem.kind is Kind.KEYS_AT_RISK:
+        # A rerun could not tell that somebody else has written the files.
+        return problem.with_remarks("then stop it yourself")
+    return problem
 
 
 async def _why_not_stopped(fleet: Asker, before: View, until: float) -> str | None:
@@ -215,7 +218,7 @@ async def _why_not_stopped(fleet: Asker, before: View, until: float) -> str | No
     return None
 
 
-def _stop_problem(name: str, state: str | None, status: int | None, seconds: float) -> Problem:
+def _stop_problem(name: str, why_not_stopped: str | None, status: int | None, seconds: float) -> Problem:
     if status is None:
         outcome = f"timed out after {duration(seconds)}"
         fix = "fix the command or raise --timeout"
@@ -225,14 +228,14 @@ def _stop_problem(name: str, state: str | None, status: int | None, seconds: flo
     else:
         outcome = "succeeded"
         fix = "make the command stop its service or container"
-    have_both_failed = state is not None and status != 0
-    link = "and" if have_both_failed else "but"
-    server_state = state or "has stopped"
-    message = f"the stop command for {name} {outcome}, {link} the server {server_state}."
+    have_both_failed = why_not_stopped is not None and status != 0
+    conjunction = "and" if have_both_failed else "but"
+    server_state = why_not_stopped or "has stopped"
+    message = f"the stop command for {name} {outcome}, {conjunction} the server {server_state}."
     hint = f"stop the server now, because its clients get CLUSTERDOWN. Or {fix}, and rerun"
-    if state == _RESTARTED:  # a rerun would take it for another server
+    if why_not_stopped == _RESTARTED:  # a rerun would take it for another server
         hint = "stop its service or container now, because its clients get CLUSTERDOWN"
-    elif state is None:
+    elif why_not_stopped is None:
         hint = "see the command's output, and finish any other work of it by hand"
     return node_problem("stop-failed", message, name, hint=hint)
 

@@ -60,7 +60,7 @@ class TakeoverStage:
         self._run = run
         self._topology = run.members.listed
         self._names = [node.name for node in self._topology.all_nodes]
-        self._gone: dict[str, str] = {}  # names by ID
+        self._gone: dict[str, str] = {}  # the nodes that --take-over declares lost: names by ID
         self._last_look = Look(views=Views(), away={})
 
     async def goal(self) -> Goal | None:
@@ -74,14 +74,14 @@ class TakeoverStage:
             raise NodeFailed(*self._last_look.away.values())
         named = tuple(dict.fromkeys(run.request.take_over))  # without duplicates
         for given in named:
-            ids = self._find_node(given)
-            if not ids:
-                gone = [_address_or_id(primary) for primary in find_lost_primaries(self._last_look.views)]
-                if gone:
+            name_by_id = self._find_node(given)
+            if not name_by_id:
+                lost = [_address_or_id(primary) for primary in find_lost_primaries(self._last_look.views)]
+                if lost:
                     message = f"--take-over {mask_node(given)}: no member knows this node."
-                    hint = f"name the primaries whose slots are unserved: {join_words(gone)}"
+                    hint = f"name the primaries whose slots are unserved: {join_words(lost)}"
                     raise usage_error(message, hint)
-            self._gone |= ids
+            self._gone |= name_by_id
         steps: list[TakeOver] = []
         if self._gone:
             if not run.dry_run:
@@ -90,8 +90,8 @@ class TakeoverStage:
         run.rebalance.gone = frozenset(self._gone)
         if steps:
             if run.dry_run:
-                emptied = newer_replica_problems(self._last_look.views)
-                run.warn(problem._replace(exit=Exit.DONE) for problem in emptied)
+                problems = newer_replica_problems(self._last_look.views)
+                run.warn(problem._replace(exit=Exit.DONE) for problem in problems)
                 self._publish_forecast(steps)
             return self._publish_goal(steps)
         if not self._lost_primaries():
@@ -126,15 +126,15 @@ class TakeoverStage:
         """
         run = self._run
         away = self._last_look.away
-        first, again = await asyncio.gather(
+        usual_look, retry_look = await asyncio.gather(
             look_at(run.fleet, [name for name in self._names if name not in away]),
             look_at(run.fleet, away, until=now() + _AWAY_TIMEOUT_SECONDS),
         )
-        unlisted_names = self._add_unlisted_members(first.views)
-        more = await look_at(run.fleet, unlisted_names)
+        unlisted_names = self._add_unlisted_members(usual_look.views)
+        unlisted_look = await look_at(run.fleet, unlisted_names)
         self._names += unlisted_names
-        views = first.views.with_views(again.views).with_views(more.views)
-        self._last_look = Look(views, {**first.away, **again.away, **more.away})
+        views = usual_look.views.with_views(retry_look.views).with_views(unlisted_look.views)
+        self._last_look = Look(views=views, away={**usual_look.away, **retry_look.away, **unlisted_look.away})
         run.record_look(views, self._last_look.away)
 
     def _add_unlisted_members(self, views: Views) -> list[str]:
@@ -178,14 +178,19 @@ class TakeoverStage:
         """Return {ID: name} for the node with the `given` name, address or ID, or {} if there is none."""
         run = self._run
         views = self._last_look.views
-        member_ids = {view.id for view in views.values() if len(view.peers) > 1 or view.me.slots}
+        member_ids = set()
+        for view in views.values():
+            knows_other_nodes = len(view.peers) > 1  # `peers` includes the node itself
+            if knows_other_nodes or view.me.slots:
+                member_ids.add(view.id)
         addresses = _addresses_by_id(views, member_ids)
         nodes = [node for node in self._topology.all_nodes if given in (node.name, node.address)]
-        wanted = self._addresses_of(nodes)
+        wanted_addresses = self._addresses_of(nodes)
         matching = []
-        for node_id, known in addresses.items():
-            spellings = [str(Endpoint(host, port)) for host, port in known]
-            if known & wanted or given == node_id or given in spellings:
+        for node_id, known_addresses in addresses.items():
+            spellings = [str(Endpoint(host, port)) for host, port in known_addresses]
+            shared_addresses = known_addresses & wanted_addresses
+            if shared_addresses or given == node_id or given in spellings:
                 matching.append(node_id)
         if nodes and not matching:
             # The node's address has changed, and the members still list the old one.
@@ -203,18 +208,18 @@ class TakeoverStage:
         """Look again, and return the remaining takeovers. Raises Refused if a lost node may be running."""
         timeout = max((view.node_timeout for view in self._members().values()), default=0.0)
         # The other nodes keep seeing a dead node until the node timeout expires.
-        error = await poll_while(self._still_seen_error, 2 * timeout, _POLL_SECONDS)
+        error = await poll_while(self._still_seen_error, seconds=2 * timeout, pause=_POLL_SECONDS)
         if error:
             raise error
         steps = []
-        for primary, votes in lost_primaries.takeover_order(self._members(), self._gone):
+        for primary, can_be_elected in lost_primaries.takeover_order(self._members(), self._gone):
             successor = primary.successor
             if successor is None:
                 continue
             step = TakeOver(
                 node=successor.name,
                 peer=self._gone[primary.id],
-                votes=votes,
+                votes=can_be_elected,
                 keys=successor.shard_keys,
                 silence=link_down_seconds(successor),
             )
@@ -239,17 +244,19 @@ class TakeoverStage:
             if node_id in self._last_look.views.name_by_id:
                 raise Refused(_alive_refusal(name, "still answers"))
             lines = self._members().lines_about(node_id)
-            away = self._last_look.away.get(name)
+            away_problem = self._last_look.away.get(name)
             # If members list the node without an address, another server has taken its address.
-            moved = any("noaddr" in line.flags for line in lines.values())
-            if away is not None and not moved:
-                is_running = away.cause not in Cause.MAYBE_DEAD
+            is_address_taken = any("noaddr" in line.flags for line in lines.values())
+            if away_problem is not None and not is_address_taken:
+                is_running = away_problem.cause not in Cause.MAYBE_DEAD
                 if is_running:
-                    raise Refused(_alive_refusal(name, "is still running"), away._replace(exit=Exit.REFUSED))
+                    still_running = _alive_refusal(name, "is still running")
+                    raise Refused(still_running, away_problem._replace(exit=Exit.REFUSED))
             witnesses = [witness for witness, line in lines.items() if line.healthy]
             if witnesses:
                 self._run.report(Note(f"waiting until {name} is no longer seen by {join_few(witnesses)}"))
-                return Refused(_alive_refusal(name, f"is still seen by {join_few(witnesses)}", witnesses[0]))
+                evidence = f"is still seen by {join_few(witnesses)}"
+                return Refused(_alive_refusal(name, evidence, witness=witnesses[0]))
         return None
 
     async def promote_replicas(self, planned: Sequence[TakeOver]) -> None:
@@ -266,26 +273,28 @@ class TakeoverStage:
         await run.boost.borrow(empty_replicas, elections=True)
         while steps:
             step = steps[0]
-            what = f"{step.node} takes over from the lost primary {step.peer}"
-            run.report(Phase("move", what))
-            run.rebalance.unfinished = not_rebalanced_problem(what)
+            description = f"{step.node} takes over from the lost primary {step.peer}"
+            run.report(Phase("move", description))
+            run.rebalance.unfinished = not_rebalanced_problem(description)
             run.report(Note("waiting until all members agree"))
-            refused = None
+            failure = None
             try:
                 await self._meet_members(step.node)
                 await run.actor.send([step], members)
                 # The replica broadcasts its new role immediately. A member that did not know the replica
                 # would miss that message, which is why `_meet_members` comes first.
-                await poll_while(partial(self._disagreement, step.node), _ELECTION_SECONDS, _POLL_SECONDS)
+                why_not_agreed = partial(self._disagreement, successor=step.node)
+                await poll_while(why_not_agreed, seconds=_ELECTION_SECONDS, pause=_POLL_SECONDS)
             except NodeFailed as failed:
-                refused = failed  # ignored below if the replica has just been elected
+                failure = failed  # ignored below if the replica has just been elected
             steps = await self._remaining_steps()
             is_still_due = any(pending.node == step.node for pending in steps)
-            if refused is not None and is_still_due:
-                raise refused
+            if failure is not None and is_still_due:
+                raise failure
         timeout = max(view.node_timeout for view in members.values())
         seconds = 2 * timeout + _ELECTION_SECONDS
-        await poll_while(partial(self._disagreement, serving=True), seconds, _POLL_SECONDS)
+        why_not_serving = partial(self._disagreement, serving=True)
+        await poll_while(why_not_serving, seconds=seconds, pause=_POLL_SECONDS)
         run.rebalance.unfinished = None
         # Once there was a majority, other replicas may have been elected on their own.
         sent = {done.step.node for done in run.actor.done}
@@ -294,8 +303,8 @@ class TakeoverStage:
             is_primary = step.node in members and not members[step.node].me.is_replica
             if is_primary and step.node not in sent:
                 run.actor.done.append(StepDone(step))
-        back = self._move_back_steps(empty_replicas)
-        await move_replicas(run.fleet, run.actor, run.boost, back, members, run.deadline.note_progress)
+        moves_back = self._move_back_steps(empty_replicas)
+        await move_replicas(run.fleet, run.actor, run.boost, moves_back, members, run.deadline.note_progress)
         await run.boost.revert_borrowed({*empty_replicas, *members})
         await self._look()  # also confirms that the original settings are back
         self._publish_goal()  # `result_so_far` reads it from the run
@@ -308,7 +317,7 @@ class TakeoverStage:
         """Have a replica meet any members that have forgotten it, as happens in an interrupted `detach`."""
         members = self._members()
         for member in lost_primaries.members_unaware_of(members[successor], members):
-            await send_meet(self._run.fleet, members[successor], member)
+            await send_meet(self._run.fleet, sender=members[successor], receiver=member)
 
     def _empty_replicas(self) -> list[str]:
         """Return the replicas with no keys in their lost primary's slots.
@@ -398,9 +407,10 @@ class TakeoverStage:
         nodes = (*listed.nodes, *leaving.values())
         topology = listed._replace(nodes=nodes, leaving=frozenset(leaving), gone=frozenset(gone))
         views = self._last_look.views.only({*listed.names, *members})
-        away_ids = away_node_ids(listed, views, set(listed.names) - views.keys(), run.fleet.ip)
-        away = {node_id: name for name, node_id in away_ids.items()}
-        forecast = forecast_takeover(topology, views, away | gone, steps)
+        away_names = set(listed.names) - views.keys()
+        away_ids = away_node_ids(listed, views, away_names, run.fleet.ip)
+        away_name_by_id = {node_id: name for name, node_id in away_ids.items()}
+        forecast = forecast_takeover(topology, views, away_name_by_id | gone, steps)
         run.rebalance.takeover_forecast = forecast
         if forecast.more_steps:
             # A real run warns after its takeovers, so compare with the cluster at that point.
@@ -410,27 +420,28 @@ class TakeoverStage:
     def _places_after(self, steps: Sequence[TakeOver]) -> dict[str, Place]:
         """Return the place of each node in the topology, once `steps` have run."""
         views = self._last_look.views
-        replaced = {step.node: step.peer for step in steps}
-        successors = {peer: name for name, peer in replaced.items()}
-        names = {**views.name_by_id, **self._gone}
+        lost_by_successor = {step.node: step.peer for step in steps}
+        successor_by_lost = {lost: successor for successor, lost in lost_by_successor.items()}
+        name_by_id = {**views.name_by_id, **self._gone}
         lost_slots = {self._gone.get(primary.id): primary.slots for primary in self._lost_primaries()}
         places = {}
         for node in self._topology.nodes:
             view = views.get(node.name)
-            if node.name in replaced:
-                slots = lost_slots.get(replaced[node.name], NO_SLOTS)
+            if node.name in lost_by_successor:
+                slots = lost_slots.get(lost_by_successor[node.name], NO_SLOTS)
                 places[node.name] = Place(role="primary", primary=None, slots=slots)
             elif view is None:
                 places[node.name] = Place(role="primary", primary=None, slots=NO_SLOTS)
-            elif view.me.primary_id in names:
-                primary_name = names[view.me.primary_id]
-                places[node.name] = Place(role="replica", primary=successors.get(primary_name, primary_name))
+            elif view.me.primary_id in name_by_id:
+                primary_before = name_by_id[view.me.primary_id]
+                primary_after = successor_by_lost.get(primary_before, primary_before)
+                places[node.name] = Place(role="replica", primary=primary_after)
             else:
                 places[node.name] = Place(role="primary", primary=None, slots=view.me.slots)
         return places
 
     def _publish_goal(self, steps: Sequence[TakeOver] = ()) -> Goal:
-        """Return the goal of a run that stops here: the current members, with `steps` applied."""
+        """Set and return the goal of a run that stops here: the current members, with `steps` applied."""
         run = self._run
         views = self._last_look.views
         places = self._places_after(steps)
@@ -467,14 +478,16 @@ def _addresses_by_id(views: Views, member_ids: Container[str]) -> dict[str, set[
     return addresses
 
 
-def _address_or_id(gone: LostPrimary) -> str:
-    return gone.line.address if gone.line.ip else gone.id
+def _address_or_id(primary: LostPrimary) -> str:
+    return primary.line.address if primary.line.ip else primary.id
 
 
 def _alive_refusal(name: str, evidence: str, witness: str | None = None) -> Problem:
     message = f"{name} {evidence}, so it is not permanently lost and will not be replaced."
     step_text = "if you want to replace it, power it off, stop its service or block its ports"
-    return refusal("not-dead", message, name, witness, "rerun the same command", server_steps=step_text)
+    return refusal(
+        "not-dead", message, node=name, peer=witness, hint="rerun the same command", server_steps=step_text
+    )
 
 
 def _others_missing_error(others: Sequence[str]) -> Refused:

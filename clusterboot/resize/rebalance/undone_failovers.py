@@ -36,18 +36,22 @@ def lost_writes_problem(candidate: Candidate, views: Views) -> Problem | None:
     message += "which then came back with its older keys and took the shard again."
     hint = f"see in the log of {replica.name} when it was the primary. Repeat the writes and deletions "
     hint += "of that time, then rerun the same command"
-    return node_problem("writes-lost", message, primary.name, replica.name, hint, kind=Kind.KEYS_AT_RISK)
+    return node_problem(
+        "writes-lost", message, node=primary.name, peer=replica.name, hint=hint, kind=Kind.KEYS_AT_RISK
+    )
 
 
 def _has_won_election(before: View, after: View) -> bool:
     """Return whether most primaries have voted for a replica between two views of it."""
-    votes = to_int(after.cluster.get(VOTES, "")) - to_int(before.cluster.get(VOTES, ""))
-    voters = to_int(before.cluster.get("cluster_size", ""))
-    return votes > voters // 2
+    votes_after = to_int(after.cluster.get(VOTES, ""))
+    votes_before = to_int(before.cluster.get(VOTES, ""))
+    new_votes = votes_after - votes_before
+    voter_count = to_int(before.cluster.get("cluster_size", ""))
+    return new_votes > voter_count // 2
 
 
 def low_epoch_warning(elected: str, former: str) -> Problem:
     """Return the warning for an elected replica whose epoch could not be raised."""
     message = f"{former} could take its shard back from {elected}, whose epoch could not be raised."
     hint = f"if {former} is frozen, kill it instead of resuming it"
-    return warning("epoch-not-raised", message, former, elected, hint, kind=Kind.KEYS_AT_RISK)
+    return warning("epoch-not-raised", message, node=former, peer=elected, hint=hint, kind=Kind.KEYS_AT_RISK)

@@ -26,18 +26,22 @@ class RestartLog:
         self.changes: list[tuple[str, str]] = []
         self.warnings = Warnings(report)
         self._losses: dict[str, Problem] = {}  # only the first node's warning about each loss
-        self._own_users: set[str] = set()
-        self._unchecked: tuple[Setup, Setup] | None = None
+        self._users_before_restart: set[str] = set()  # in use on the node that restarted last
+        self._unchecked: tuple[Setup, Setup] | None = None  # before and after a restart, until `check_losses`
 
     async def before(self, view: View) -> Setup:
         """Return the setup of a node that is about to restart."""
         setup = await self._read(view)
         # Clients that only read from this replica show up nowhere else once it has restarted.
         wanted = {view.name: setup.users}
-        in_use = await users_in_use(self._fleet, wanted, warn=lambda notes: None, seconds=0.0)  # one sample
-        self._own_users = in_use[view.name]
+
+        def ignore_warnings(_problems: Iterable[Problem]) -> None:
+            pass
+
+        in_use = await users_in_use(self._fleet, wanted, warn=ignore_warnings, seconds=0.0)  # one sample
+        self._users_before_restart = in_use[view.name]
         if view.me.is_replica:  # after a failover, its primary will log in to it as this user
-            self._own_users.add(view.config.get("masteruser", ""))
+            self._users_before_restart.add(view.config.get("masteruser", ""))
         return setup
 
     async def after(self, before: Setup, view: View) -> None:
@@ -55,12 +59,12 @@ class RestartLog:
         before, after = self._unchecked
         self._unchecked = None
         lost = restarts.lost_users(before, after)
-        users_by_member = {}
+        users_by_member = {}  # stays empty if no user was lost, so that no member is asked
         if lost:
             for member in members:
                 users_by_member[member] = lost
         in_use = await users_in_use(self._fleet, users_by_member, self.warnings.add)
-        all_in_use = self._own_users.union(*in_use.values())
+        all_in_use = self._users_before_restart.union(*in_use.values())
         needed = sorted(user for user in lost if user in all_in_use)
         unused = [user for user in lost if user not in needed]
         new_losses = restarts.loss_warnings(before, after, unused)
@@ -69,7 +73,7 @@ class RestartLog:
         raise_problems(restarts.lost_user_problem(before.view.name, user, lost[user]) for user in needed)
 
     async def _read(self, view: View) -> Setup:
-        users, config = await self._fleet.ask(view.name, ACL_LIST, ("CONFIG", "GET", "*"))
-        return Setup(
-            view, settings=original_settings(parse_config(config)), users=parse_users(as_strings(users))
-        )
+        acl_reply, config_reply = await self._fleet.ask(view.name, ACL_LIST, ("CONFIG", "GET", "*"))
+        settings = original_settings(parse_config(config_reply))
+        users = parse_users(as_strings(acl_reply))
+        return Setup(view=view, settings=settings, users=users)

@@ -42,14 +42,16 @@ def restarted_nodes(
     if since is not None:
         max_uptime = now - since
         return frozenset(name for name in upgraded if 0 <= views[name].uptime <= max_uptime)
-    if named or len(upgraded) == len(versions):
+    all_run_same_version = len(upgraded) == len(versions)
+    if named or all_run_same_version:
         return frozenset()
     return upgraded
 
 
 def _version(view: View) -> tuple[bool, tuple[int, ...]]:
-    # Upgrades go from Redis to Valkey, never the other way.
-    return view.kind == "valkey", view.version
+    # Upgrades go from Redis to Valkey, never the other way. So any Valkey (True) sorts after any Redis.
+    is_valkey = view.kind == "valkey"
+    return is_valkey, view.version
 
 
 def upgrade_note(view: View) -> str:
@@ -70,24 +72,24 @@ def plan_restarts(topology: Topology, views: Views, done: Collection[str]) -> tu
     other primaries, and those must not run an older version than the node that sends the keys.
     """
     positions = {node.name: index for index, node in enumerate(topology.nodes)}
-    shards: dict[str, list[str]] = {view.name: [] for view in views.primaries}
+    replicas_by_primary: dict[str, list[str]] = {view.name: [] for view in views.primaries}
     for name, view in views.items():
         if view.me.is_replica:
             primary = views.name_by_id.get(view.me.primary_id or "")
             if primary is None:
                 primary = name  # its primary is not among the views, so it counts as a shard of its own
-            shards.setdefault(primary, []).append(name)
+            replicas_by_primary.setdefault(primary, []).append(name)
 
-    def order(primary: str) -> tuple[bool, bool, int]:
-        replicas = shards[primary]
+    def shard_rank(primary: str) -> tuple[bool, bool, int]:
+        replicas = replicas_by_primary[primary]
         position = min(positions[name] for name in (primary, *replicas))
         needs_restart = primary not in done
         has_replicas = bool(replicas)
         return needs_restart, has_replicas, position  # False sorts first
 
     steps: list[Step] = []
-    for primary in sorted(shards, key=order):
-        steps += _shard_steps(primary, shards[primary], views, done, topology.barred)
+    for primary in sorted(replicas_by_primary, key=shard_rank):
+        steps += _shard_steps(primary, replicas_by_primary[primary], views, done=done, barred=topology.barred)
     return tuple(steps)
 
 
@@ -99,7 +101,7 @@ def _shard_steps(
         return
     has_slots = bool(views[primary].me.slots)
     if has_slots and replicas:
-        successor = _successor(replicas, views, done, barred)
+        successor = _successor(replicas, views, done=done, barred=barred)
         yield Failover(node=successor, peer=primary)
     yield Restart(primary, emptied=has_slots and not replicas)
 
@@ -183,12 +185,12 @@ def restart_refusals(
     `nodes` are the topology's nodes, which say where each password comes from.
     """
     primary_ids = {name: view.me.primary_id or view.id for name, view in views.items()}
-    replicas = Counter(view.me.primary_id for view in views.values() if view.me.is_replica)
-    shards = {primary_ids[step.node] for step in steps}
-    affected = {name: least for name, least in needed.items() if primary_ids[name] in shards}
+    replica_counts = Counter(view.me.primary_id for view in views.values() if view.me.is_replica)
+    affected_primary_ids = {primary_ids[step.node] for step in steps}
+    affected = {name: least for name, least in needed.items() if primary_ids[name] in affected_primary_ids}
     blocked = []
     for name, least in affected.items():
-        replica_count = replicas[primary_ids[name]]
+        replica_count = replica_counts[primary_ids[name]]
         replicas_during_restart = replica_count - 1
         if replica_count > 0 and replicas_during_restart < least:
             blocked.append(name)
@@ -218,8 +220,9 @@ def _writes_refusal(blocked: Sequence[str], views: Views) -> Problem:
     if not all(setting in views[name].config for name in blocked):  # CONFIG is denied, so `call` would fail
         return problem.with_hint(f"{hint}. Note its value first, and restore it afterward")
     everywhere = len(blocked) == len(views)
-    lower = call_lines({name: [f"CONFIG SET {setting} 0"] for name in blocked}, all_nodes=everywhere)
+    zeros = {name: [f"CONFIG SET {setting} 0"] for name in blocked}
+    lowering_lines = call_lines(zeros, all_nodes=everywhere)
     originals = {name: [f"CONFIG SET {setting} {to_int(views[name].config[setting])}"] for name in blocked}
-    restore = call_lines(originals, all_nodes=everywhere)
-    lines = (*lower, "rerun 'roll'. Afterward, restore the config files and run:", *restore)
-    return problem.with_hint(f"{hint}:", commands=lower, extra_lines=lines)
+    restoring_lines = call_lines(originals, all_nodes=everywhere)
+    lines = (*lowering_lines, "rerun 'roll'. Afterward, restore the config files and run:", *restoring_lines)
+    return problem.with_hint(f"{hint}:", commands=lowering_lines, extra_lines=lines)

@@ -30,7 +30,7 @@ async def failed_command_problem(fleet: Asker, before: View, status: int) -> Pro
     problem, _ = await _why_not_back(fleet, before)
     if problem and problem.cause is Cause.HUNG_UP:  # that may have been the connection to the old process
         problem, _ = await _why_not_back(fleet, before)
-    step = None
+    server_step = None
     hint = "fix the command (see its output), and finish its work on this node by hand"
     if problem is None or problem.cause is Cause.LOADING:
         state = "but the node has restarted"
@@ -40,12 +40,12 @@ async def failed_command_problem(fleet: Asker, before: View, status: int) -> Pro
     elif problem.cause in Cause.MAYBE_DEAD:
         is_down = problem.cause is Cause.NOT_LISTENING
         state = "and the node is down" if is_down else "and the node does not answer"
-        step = _START_STEP
+        server_step = _START_STEP
     else:
         state = f"and {problem.message.removesuffix('.')}"
-        step = problem.advice
+        server_step = problem.advice
     message = f"the command for {before.name} failed with exit status {status}, {state}."
-    return node_problem("restart-failed", message, before.name, hint=hint, server_steps=step)
+    return node_problem("restart-failed", message, before.name, hint=hint, server_steps=server_step)
 
 
 def restart_problems(before: View, after: View, finished: Iterable[View]) -> Iterator[Problem]:
@@ -72,21 +72,21 @@ async def wait_until_back(fleet: Asker, before: View, seconds: float, report: Re
     deadline = Deadline(seconds, bounded=False)
     reported: set[str] = set()
     while True:
-        problem, loaded = await _why_not_back(fleet, before)
+        problem, loaded_bytes = await _why_not_back(fleet, before)
         if problem is None:
             return
         if problem.cause is Cause.LOADING:
-            waits_for = "has loaded its data"
+            condition = "has loaded its data"
         elif problem.kind is Kind.NOT_RESTARTED:
-            waits_for = "restarts"
+            condition = "restarts"
         else:
-            waits_for = "is back"
-        if waits_for not in reported:
-            reported.add(waits_for)
-            report(Note(f"waiting until {before.name} {waits_for}"))
+            condition = "is back"
+        if condition not in reported:
+            reported.add(condition)
+            report(Note(f"waiting until {before.name} {condition}"))
         # A problem that has not been seen yet counts as progress. A server that keeps crashing only repeats
         # its earlier problems, so the wait times out.
-        deadline.note_progress(loaded, key=problem.code)
+        deadline.note_progress(loaded_bytes, key=problem.code)
         may_clear = problem.kind is Kind.NOT_RESTARTED or problem.cause in Cause.MAY_CLEAR
         if deadline.expired or not may_clear:
             raise NodeFailed(problem)
@@ -94,7 +94,7 @@ async def wait_until_back(fleet: Asker, before: View, seconds: float, report: Re
 
 
 async def _why_not_back(fleet: Asker, before: View) -> tuple[Problem | None, int]:
-    """Return why a server is not back yet (None once it is), and its bytes so far if it is loading."""
+    """Return why a server is not back yet (None once it is), and its loaded bytes (0 unless loading)."""
     name = before.name
     try:
         replies = await fleet.ask(name, ("INFO", "server"), INFO_PERSISTENCE)
@@ -108,7 +108,8 @@ async def _why_not_back(fleet: Asker, before: View) -> tuple[Problem | None, int
     if not has_restarted:
         message = f"{name} has not restarted: it is still the same process."
         hint = "check the command's output, and make sure that it restarts this server"
-        return node_problem("not-restarted", message, name, hint=hint, kind=Kind.NOT_RESTARTED), 0
+        problem = node_problem("not-restarted", message, name, hint=hint, kind=Kind.NOT_RESTARTED)
+        return problem, 0
     if fields.get("loading") == "1":
         return loading_problem(name), to_int(fields.get("loading_loaded_bytes", ""))
     return None, 0

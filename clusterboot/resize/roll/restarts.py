@@ -72,8 +72,11 @@ def _user_changes(before: Setup, after: Setup) -> Iterator[str]:
 
 
 def _usual_name(setting: str) -> str:
+    def usual_part(alias: re.Match[str]) -> str:
+        return _ALIASES[alias.group()]
+
     any_alias = "|".join(_ALIASES)
-    return re.sub(any_alias, lambda match: _ALIASES[match.group()], setting)
+    return re.sub(any_alias, usual_part, setting)
 
 
 def _setting_changes(before: Mapping[str, str], after: Mapping[str, str]) -> Iterator[str]:
@@ -93,7 +96,9 @@ def _setting_changes(before: Mapping[str, str], after: Mapping[str, str]) -> Ite
 
 def lost_users(before: Setup, after: Setup) -> dict[str, Lockout]:
     """Return the users who can no longer log in, as `locked_out` does."""
-    return locked_out(before.users, after.users) if after.users else {}
+    if not after.users:
+        return {}  # the node does not show its users
+    return locked_out(source=before.users, target=after.users)
 
 
 def lost_user_problem(node: str, user: str, fault: Lockout) -> Problem:
@@ -106,9 +111,8 @@ def lost_user_problem(node: str, user: str, fault: Lockout) -> Problem:
 
 def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
     """Yield the passwords and rules that the remaining users have lost. Clients may or may not need them."""
-    # Each version prints the rules for commands in its own way.
     signs = _KEY_AND_CHANNEL_SIGNS
-    if _same_version(before, after):
+    if _same_version(before, after):  # each version prints the rules for commands in its own way
         signs += _COMMAND_SIGN
     remaining = before.users.keys() & after.users.keys()
     remaining -= lost_users(before, after).keys()
@@ -129,20 +133,21 @@ def _partial_losses(before: Setup, after: Setup) -> Iterator[str]:
 def loss_warnings(before: Setup, after: Setup, users: Sequence[str]) -> dict[str, Problem]:
     """Return warnings about the changes that are rarely intended, by what was lost. `users` were lost."""
     node = before.view.name
-    # The command that restores each loss.
-    losses: dict[str, str] = {}
+    restore_command_by_loss: dict[str, str] = {}
     for loss in _partial_losses(before, after):
-        losses[loss] = "ACL SETUSER"
+        restore_command_by_loss[loss] = "ACL SETUSER"
     if users:
-        losses[f"the login of {name_users(users)}"] = "ACL SETUSER"
-    old = persistence_of(before.settings)
-    new = persistence_of(after.settings)
-    is_as_durable = new in (old, "appendonly")
-    if old and after.settings and not is_as_durable:  # the settings are empty if the node does not show them
-        loss = "its AOF (appendonly)" if old == "appendonly" else "its save points (save)"
-        losses[loss] = "CONFIG SET"
+        restore_command_by_loss[f"the login of {name_users(users)}"] = "ACL SETUSER"
+    old_persistence = persistence_of(before.settings)
+    new_persistence = persistence_of(after.settings)
+    was_durable = bool(old_persistence)
+    shows_settings = bool(after.settings)
+    is_as_durable = new_persistence in (old_persistence, "appendonly")
+    if was_durable and shows_settings and not is_as_durable:
+        loss = "its AOF (appendonly)" if old_persistence == "appendonly" else "its save points (save)"
+        restore_command_by_loss[loss] = "CONFIG SET"
     warnings = {}
-    for loss, command in losses.items():
+    for loss, command in restore_command_by_loss.items():
         message = f"{node} lost {loss} when it restarted, and the next nodes probably will too."
         hint = f"if this is unintended, press Ctrl-C. Restore it with {command} on the restarted nodes, "
         hint += "and only then add it to all config files"

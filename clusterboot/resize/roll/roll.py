@@ -115,16 +115,19 @@ async def roll(request: RollRequest) -> RollResult:
         error.partial_result = finish(so_far)
 
     with on_early_exit(add_outcome):
-        first = await _first_look(request, log)
-        topology = request.topology._replace(barred=first.topology.barred)
+        up_result = await _first_look(request, log)
+        topology = request.topology._replace(barred=up_result.topology.barred)
         request = replace(request, topology=topology)
-        result = _with_up_result(result, first)
+        result = _with_up_result(result, up_result)
         views = await _current_views(request)
-        finished = restart_order.restarted_nodes(views, request.since, request.time(), request.nodes)
+        finished = restart_order.restarted_nodes(
+            views, since=request.since, now=request.time(), named=request.nodes
+        )
         names = request.topology.names
         skipped = finished
         if request.nodes:
-            skipped |= {name for name in names if name not in request.nodes}
+            not_selected = {name for name in names if name not in request.nodes}
+            skipped = finished | not_selected
         result = result._replace(left=tuple(name for name in names if name in skipped))
         steps = restart_order.plan_restarts(request.topology, views, skipped)
         owners = [view.name for view in views.primaries if view.me.slots]
@@ -134,7 +137,8 @@ async def roll(request: RollRequest) -> RollResult:
         if request.dry_run:
             _report_forecast(request, steps, views, log)
             return finish(result._replace(steps=steps))
-        async with cluster_lock(request.fleet, views, Warnings(request.report).add) as lock:
+        warn = Warnings(request.report).add
+        async with cluster_lock(request.fleet, views, warn) as lock:
             request = replace(request, lock=lock)
             # Another run may have made changes since the first look, and may have been killed.
             up_result = await _wait_until_ready(request)
@@ -166,9 +170,9 @@ async def roll(request: RollRequest) -> RollResult:
 async def _first_look(request: RollRequest, log: RestartLog) -> UpResult:
     request.report(Phase("look", count_of(len(request.topology.nodes), "node")))
     await _refuse_other_run(request)
-    first = await _wait_until_ready(request)
-    log.warnings.add(problem for problem in first.warnings if problem.kind is Kind.NOT_PERMITTED)
-    return first
+    up_result = await _wait_until_ready(request)
+    log.warnings.add(problem for problem in up_result.warnings if problem.kind is Kind.NOT_PERMITTED)
+    return up_result
 
 
 async def _move_slots_back(request: RollRequest, views: Views) -> UpResult:
@@ -255,8 +259,8 @@ async def _check_steps(
     raise_problems(problems)
     # A replica that restarts before it takes over may come back with other users.
     restarting = {step.node for step in steps if isinstance(step, Restart)}
-    certain = [step for step in steps if step.node not in restarting]
-    await check_users(request.fleet, request.topology, views, certain, log.warnings.add, acted=False)
+    checkable_steps = [step for step in steps if step.node not in restarting]
+    await check_users(request.fleet, request.topology, views, checkable_steps, log.warnings.add, acted=False)
     emptied = [step.node for step in steps if isinstance(step, Restart) and step.emptied]
     if emptied:
         topology = restart_order.with_emptied_primary(request.topology, views, emptied[0])
@@ -276,8 +280,12 @@ async def _fail_over(
         usage = {**usage, **new_usage}
     await check_users(request.fleet, request.topology, views, [step], log.warnings.add, acted=True)
     log.warnings.add(restart_order.barred_warnings([step], views))
-    actor = Actor(request.fleet, report=lambda event: None)
-    await fail_over(request.fleet, actor, step, views, report_waiting=lambda why: request.report(Note(why)))
+
+    def report_waiting(why: str) -> None:
+        request.report(Note(why))
+
+    silent_actor = Actor(request.fleet, report=lambda event: None)
+    await fail_over(request.fleet, silent_actor, step, views, report_waiting=report_waiting)
     return usage
 
 
@@ -300,7 +308,7 @@ async def _drain(
         topology = restart_order.with_emptied_primary(request.topology, views, step.node)
         request = replace(request, topology=topology)
         await _up(request, topology, rebalance=True)
-    if step.node not in usage:
+    if step.node not in usage:  # no client takes it for a primary
         return request, views
     had_clients = await wait_until_unused(
         request.fleet,
@@ -353,7 +361,8 @@ async def _run_restart(
     if started_without_aof(restarted) and not restarted.me.is_replica:
         # No full sync rewrites its new AOF. Once it owns slots, it would seem to have lost its keys.
         disk = await read_persistence(request.fleet, restarted)
-        log.warnings.add(await persist(request.fleet, disk, [REWRITE_AOF]))
+        warnings = await persist(request.fleet, disk, [REWRITE_AOF])
+        log.warnings.add(warnings)
     return up_result
 
 
@@ -377,10 +386,10 @@ async def _wait_until_ready(request: RollRequest) -> UpResult:
     Raises Refused if the cluster does not match the topology, so that `up` has to run first.
     """
     preview = await _up(request, request.topology, dry_run=True)
-    moving = any(problem.kind is Kind.NEEDS_REBALANCE for problem in preview.warnings)
-    if preview.plan.steps or moving:
+    needs_rebalance = any(problem.kind is Kind.NEEDS_REBALANCE for problem in preview.warnings)
+    if preview.plan.steps or needs_rebalance:
         message = "the cluster does not match the topology, so no node will be restarted until it does."
-        command = REBALANCE if moving else UP
+        command = REBALANCE if needs_rebalance else UP
         hint = f"run '{command}' first"
         raise Refused.of("not-as-written", message, hint=hint)
     if request.dry_run:
@@ -399,8 +408,8 @@ async def _up(
     """Run `up`, which waits for unreachable nodes until the cluster is Ready."""
 
     def report(event: Event) -> None:
-        warned = isinstance(event, Warned) and event.problem.kind is Kind.KEYS_AT_RISK
-        if warned or isinstance(event, Note | MoveProgress):
+        warns_about_keys = isinstance(event, Warned) and event.problem.kind is Kind.KEYS_AT_RISK
+        if warns_about_keys or isinstance(event, Note | MoveProgress):
             request.report(event)
 
     up_request = up.UpRequest(
@@ -423,7 +432,8 @@ async def _up(
 
 
 async def _current_views(request: RollRequest) -> Views:
-    return (await look_at(request.fleet, request.topology.names)).all_views
+    look = await look_at(request.fleet, request.topology.names)
+    return look.all_views
 
 
 async def _restart(request: RollRequest, before: View) -> None:

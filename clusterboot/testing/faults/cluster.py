@@ -28,7 +28,7 @@ from clusterboot.wire.replies import Reply, as_list, as_strings
 POLL_SECONDS = 0.01
 # Seconds between two MEETs for one pair of nodes. A node sends it on its next tick, within 0.1 s.
 _MEET_SECONDS = 0.25
-_WORKING = "it was waiting for a node's reply"
+_WAITING_FOR_REPLY = "it was waiting for a node's reply"
 
 FindReason = Callable[[Views], str | None]
 OnAway = Callable[[Problem], Awaitable[None]]
@@ -45,7 +45,7 @@ class LocalCluster:
         self.topology = topology
         self.fleet = fleet
         self.servers = servers
-        self.waiting_for = _WORKING
+        self.waiting_for = _WAITING_FOR_REPLY
         self.changed = False
         self.warnings: list[Problem] = []
         self._met_at: dict[tuple[str, str], float] = {}
@@ -70,15 +70,15 @@ class LocalCluster:
 
     def owner_name(self, views: Views, slot: int) -> str:
         """Return the name of a slot's primary, even if it is not running. Raises Refused if there is none."""
-        lines = {name: view.me for name, view in views.items()}
+        own_lines = {name: view.me for name, view in views.items()}
         for name in self.servers.keys() - views.keys():
             if saved_line := self.saved_line(name):
-                lines[name] = saved_line
-        all_lines = (*views.lines, *lines.values())
+                own_lines[name] = saved_line
+        all_lines = (*views.lines, *own_lines.values())
         claims = [line for line in all_lines if slot in line.slots]
-        owner = max(claims, key=lambda line: line.epoch, default=None)
-        for name, line in lines.items():
-            if owner and line.id == owner.id:
+        newest_claim = max(claims, key=lambda line: line.epoch, default=None)
+        for name, line in own_lines.items():
+            if newest_claim and line.id == newest_claim.id:
                 return name
         raise impossible(f"no node of this cluster owns slot {slot}.")
 
@@ -93,7 +93,7 @@ class LocalCluster:
 
         async def keep_waiting() -> bool:
             reason = await find_reason()
-            self.waiting_for = reason or _WORKING
+            self.waiting_for = reason or _WAITING_FOR_REPLY
             return reason is not None
 
         await poll_while(keep_waiting, pause=POLL_SECONDS)
@@ -151,8 +151,8 @@ class LocalCluster:
             await self._spread_news(omitted)
             if not omitted:
                 return None
-            lister, replica = omitted[0]
-            return f"{lister.name} does not list {replica.name}"
+            first_omission = omitted[0]
+            return f"{first_omission.lister.name} does not list {first_omission.subject.name}"
 
         while True:
             views = await self.settle()
@@ -168,15 +168,15 @@ class LocalCluster:
         """
         for lister, subject in stale:
             line = lister.line_for(subject.id)
-            pair = (lister.name, subject.name)
             # If their link is down, they exchange pings as soon as it is back.
             if line is None or not line.healthy:
                 continue
+            pair = (lister.name, subject.name)
             last_met = self._met_at.get(pair, -inf)
             if now() >= last_met + _MEET_SECONDS:
                 self._met_at[pair] = now()
                 with suppress(NodeFailed):  # the next look shows it
-                    await send_meet(self.fleet, subject, lister)
+                    await send_meet(self.fleet, sender=subject, receiver=lister)
 
     @asynccontextmanager
     async def quick_syncs(self) -> AsyncIterator[Callable[[], Awaitable[None]]]:

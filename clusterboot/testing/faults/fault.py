@@ -40,6 +40,8 @@ _Apply = Callable[[LocalCluster, Fault, Deadline], Awaitable[str | None]]
 
 
 def _on_server(work: Callable[[LocalCluster, OwnServer], Awaitable[None]]) -> _Apply:
+    """Return a function that applies a fault by calling `work` with the server that the fault names."""
+
     async def apply(cluster: LocalCluster, fault: Fault, _: Deadline) -> str:
         server = cluster.find_server(fault.subject)
         await work(cluster, server)
@@ -62,7 +64,8 @@ async def _heal(cluster: LocalCluster, _: Fault, deadline: Deadline) -> None:
             await fleet.ask(name, ("SCRIPT", "KILL"), ("FUNCTION", "KILL"))
     await ask_all(look.views, lambda name: fleet.ask(name, roles.UNPAUSE))
     for name in look.views:
-        servers[name].note_saved(None)  # in case the test has resumed it with a signal
+        # The test may have resumed it with a signal, so its RDB file no longer counts as having all keys.
+        servers[name].note_saved(None)
     views = look.views
     if paused or stopped or look.away:
         await outages.revive(cluster, paused=paused, stopped=stopped)
@@ -122,6 +125,7 @@ async def apply_fault(
     cluster = LocalCluster(topology, fleet, own_servers(file, topology, credentials))
 
     async def try_lock(lock: FaultLock) -> str | None:
+        """Take the lock, or return the reason to keep waiting for it."""
         acquired = lock.try_acquire()
         return None if acquired else "another fault is still being applied"
 
@@ -147,9 +151,9 @@ def _explain_errors(cluster: LocalCluster, fault: Fault, deadline: Deadline) -> 
             limit = duration(deadline.seconds)
             message = f"'{fault.verb}' did not finish within {limit}: {cluster.waiting_for}."
             hint = "allow more time with --timeout, or see what is wrong:"
-            late = not_ready("out-of-time", message, hint=hint, commands=(STATUS,))
+            timeout_problem = not_ready("out-of-time", message, hint=hint, commands=(STATUS,))
             revert_problems = error.problems if isinstance(error, Interrupted) else ()
-            raise OutOfTime(late, *revert_problems) from None
+            raise OutOfTime(timeout_problem, *revert_problems) from None
         except OSError as error:
             message = f"the servers' directory cannot be used: {os_error_text(error)}."
             raise UsageError.of("state-folder", message, hint="free up space, then retry") from None
