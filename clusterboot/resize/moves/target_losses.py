@@ -26,18 +26,18 @@ class TargetLosses:
         self._source = source
         self._target = target
         self._slots = slots
-        self._last: dict[str, int] = {}
+        self._last_counts: dict[str, int] = {}
         self._rejected = 0
         self._evicted = 0
-        self._full = False
+        self._exceeded_maxmemory = False
 
     def update(self, info: Reply) -> None:
         """Update the counts from an INFO reply."""
         fields = defaultdict(str, parse_fields(info))
         counts = {name: to_int(fields[name]) for name in (_ERRORS, _EVICTED)}
-        is_first_info = not self._last
-        previous = counts if is_first_info else self._last  # the first INFO only sets the baseline
-        self._last = counts
+        is_first_info = not self._last_counts
+        previous = counts if is_first_info else self._last_counts  # the first INFO only sets the baseline
+        self._last_counts = counts
         delta = {}
         for name, count in counts.items():
             if count >= previous[name]:
@@ -49,7 +49,7 @@ class TargetLosses:
         used = to_int(fields["used_memory"]) - to_int(fields["mem_not_counted_for_evict"])
         limit = to_int(fields["maxmemory"])  # 0 means no limit
         if limit > 0 and used > limit:
-            self._full = True
+            self._exceeded_maxmemory = True
 
     @property
     def memory_problem(self) -> Problem | None:
@@ -59,17 +59,17 @@ class TargetLosses:
         also evicted keys, the cluster is used as a cache in which eviction is normal, and this is None.
         """
         is_cache = to_int(self._source.info.get(_EVICTED, "")) > 0
-        has_filled_up = self._full or self._evicted > 0
+        has_filled_up = self._exceeded_maxmemory or self._evicted > 0
         if not has_filled_up or is_cache:
             return None
         source = self._source.name
         target = self._target.name
-        evicted = f" and evicted {self._evicted:,} of its keys" if self._evicted else ""
+        eviction_remark = f" and evicted {self._evicted:,} of its keys" if self._evicted else ""
         during = f"while receiving {self._slots.phrase} from {source}"
-        message = f"{target} reached its maxmemory{evicted} {during}. No more slots will be moved."
+        message = f"{target} reached its maxmemory{eviction_remark} {during}. No more slots will be moved."
         hint = f"raise maxmemory on {target} or give it fewer slots ('weight' in the topology)"
         hint += ", then rerun the same command"
-        return node_problem("too-little-memory", message, target, source, hint)
+        return node_problem("too-little-memory", message, node=target, peer=source, hint=hint)
 
     def rejection_problem(self, *, moved: bool) -> Problem | None:
         """Return the problem for a target that rejected some of the commands from a Redis task.
@@ -81,13 +81,14 @@ class TargetLosses:
             return None
         source = self._source.name
         target = self._target.name
-        message = f"{target} rejected {self._rejected:,} of the commands that moved {self._slots.phrase} from"
+        message = f"{target} rejected {self._rejected:,} of the commands that moved {self._slots.phrase} "
+        message += f"from {source}. "
         hint = f"search the log of {target} for CRITICAL to find the error, and fix its cause"
         if moved:
-            message += f" {source}. The keys are lost because {source} has already deleted them."
+            message += f"The keys are lost because {source} has already deleted them."
             hint += f". The last RDB file of {source} may contain the keys: copy it before {source} "
             hint += "saves again"
         else:
-            message += f" {source}. The move was canceled in time, so {source} still has all its keys."
+            message += f"The move was canceled in time, so {source} still has all its keys."
             hint += ", then rerun the same command"
-        return node_problem("keys-refused", message, target, source, hint)
+        return node_problem("keys-refused", message, node=target, peer=source, hint=hint)

@@ -17,18 +17,19 @@ _HEADROOM_FACTOR = 1.1
 
 def memory_refusals(moves: Sequence[PlannedMove], views: Views) -> list[Problem]:
     """Return a refusal for each target that would exceed its maxmemory."""
-    needed: defaultdict[str, float] = defaultdict(float)
+    incoming_bytes: defaultdict[str, float] = defaultdict(float)
     for move in moves:
-        needed[move.step.peer] += _HEADROOM_FACTOR * _moved_bytes(move, views[move.step.node])
+        target = move.step.peer
+        incoming_bytes[target] += _HEADROOM_FACTOR * _moved_bytes(move, source=views[move.step.node])
     problems = []
-    for name, extra in needed.items():
+    for name, incoming in incoming_bytes.items():
         used = to_int(views[name].info.get("used_memory", ""))
-        limit = to_int(views[name].info.get("maxmemory", ""))
-        if limit and used + extra > limit:
-            usage = f"would use about {megabytes(used + extra)} of memory after the move"
+        limit = to_int(views[name].info.get("maxmemory", ""))  # 0 means no limit
+        if limit and used + incoming > limit:
+            usage = f"would use about {megabytes(used + incoming)} of memory after the move"
             message = f"{name} {usage}, but its maxmemory is {megabytes(limit)}."
             hint = f"raise maxmemory on {name}, or give it fewer slots ('weight' in the topology)"
-            problems.append(refusal("too-little-memory", message, name, hint=hint))
+            problems.append(refusal("too-little-memory", message, node=name, hint=hint))
     return problems
 
 

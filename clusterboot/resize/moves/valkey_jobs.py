@@ -72,9 +72,10 @@ class JobWindow(Window):
         for low, high in self.slots.ranges:
             bounds += [str(low), str(high)]
         command = ("CLUSTER", "MIGRATESLOTS", "SLOTSRANGE", *bounds, "NODE", self.target.id)
-        was_running = False
+        was_running = False  # whether the previous rejection said that the slots were already migrating
 
         async def try_start() -> NodeFailed | None:
+            """Return None if the job has started, or an error that is worth a retry. Raise other errors."""
             nonlocal was_running
             answer = await self.ask_once(self.source, command)
             if isinstance(answer, NodeFailed):
@@ -84,15 +85,17 @@ class JobWindow(Window):
             if not isinstance(reply, Rejected):
                 return None
             running = "already migrating" in reply
-            done = "not served by this node" in reply
-            if running or done:
+            not_served = "not served by this node" in reply
+            if running or not_served:
+                # The rejection may be due to this very job, if an earlier attempt has started it.
                 job, _ = await self._read_jobs()
                 if job is not None:
-                    explains_reply = job.moved if done else not job.ended
+                    explains_reply = job.moved if not_served else not job.ended
                     if explains_reply:
                         return None
             other_job_runs = running and was_running
-            if "manually" in reply or other_job_runs:
+            has_open_slots = "manually" in reply
+            if has_open_slots or other_job_runs:
                 raise Refused(slots_moving_refusal(self.source.name, reply))
             was_running = running  # the job may have finished since this reply; the next reply will show
             failed = NodeFailed(explain_reply(reply, self.source.name))
@@ -101,7 +104,7 @@ class JobWindow(Window):
                 raise failed
             return failed
 
-        failed = await poll_while(try_start, MAX_SILENT_SECONDS, _RETRY_SECONDS)
+        failed = await poll_while(try_start, seconds=MAX_SILENT_SECONDS, pause=_RETRY_SECONDS)
         if failed:
             raise failed
 
@@ -115,12 +118,12 @@ class JobWindow(Window):
         longest_pause = 0.0
         was_paused = False
         start = now()
-        waiting_since = start
-        next_poll = start
+        stuck_since = start
+        next_listing_at = start
         unpaused_at = start
         while True:
-            clients = await self.ask(self.source, _INFO_CLIENTS)
-            paused = _PAUSED in as_text(clients)
+            clients_info = await self.ask(self.source, _INFO_CLIENTS)
+            paused = _PAUSED in as_text(clients_info)
             if paused:
                 was_paused = True
                 # An idle target does not claim the slots until its next tick, up to 100 ms later, and writes
@@ -131,19 +134,19 @@ class JobWindow(Window):
                 longest_pause = max(longest_pause, now() - unpaused_at)
                 unpaused_at = now()
             has_resumed = was_paused and not paused
-            if has_resumed or now() >= next_poll:
-                polled_at = now()
+            if has_resumed or now() >= next_listing_at:
+                listing_start = now()
                 job, jobs = await self._read_jobs()
                 if job is None:
                     job = await self.infer_outcome()
                 if job.ended or now() > end:
                     longest_pause = max(longest_pause, now() - unpaused_at)
                     return await self._wait_for_target(job._replace(paused=longest_pause))
-                listing_seconds = now() - polled_at
-                next_poll = now() + max(_POLL_SECONDS, 4 * listing_seconds)
+                listing_seconds = now() - listing_start
+                next_listing_at = now() + max(_POLL_SECONDS, 4 * listing_seconds)
                 if not job.stuck:
-                    waiting_since = now()
-                elif now() - waiting_since > STARVED_SECONDS and self._is_only_job(jobs):
+                    stuck_since = now()
+                elif now() - stuck_since > STARVED_SECONDS and self._is_only_job(jobs):
                     self.starved = True
                     await self.ask(self.source, CANCEL_JOBS)
             await asyncio.sleep(_poll_interval(now() - start, paused=paused))
@@ -169,12 +172,14 @@ class JobWindow(Window):
         Until then, the target is still deleting keys in these slots.
         """
         end = now() + MAX_SILENT_SECONDS
-        while job.ended and not job.moved:
+        if not job.ended or job.moved:
+            return job  # it has not failed
+        while True:
             reply = await self.ask(self.target, LIST_JOBS)
             jobs = parse_jobs(self.target.name, reply)
             at_target = next((listed for listed in jobs if listed.id == job.id), None)
             if at_target is None:
-                break
+                return job
             if at_target.moved:
                 raise NodeFailed(self.lost_writes_problem(job))
             if at_target.ended:
@@ -182,7 +187,6 @@ class JobWindow(Window):
             if now() > end:
                 raise NodeFailed(self.failure_problem(at_target))
             await asyncio.sleep(_POLL_SECONDS)
-        return job
 
     def _is_only_job(self, jobs: list[Job]) -> bool:
         """Whether this job is the only one running on the source."""
@@ -200,17 +204,17 @@ def _poll_interval(elapsed: float, *, paused: bool) -> float:
     return 4 * FAST_POLL_SECONDS
 
 
-def _join_messages(source: str, target: str) -> str:
+def _join_messages(source_message: str, target_message: str) -> str:
     """Join the source's and the target's messages, omitting any that only point to the other node."""
     messages: list[str] = []
-    for text in (source, target):
+    for text in (source_message, target_message):
         if not text or "GETSLOTMIGRATIONS on" in text:
             continue
         if text not in messages:
             messages.append(text)
     if messages:
         return "; ".join(messages)
-    return source or target
+    return source_message or target_message
 
 
 class ValkeyPace(JobPace):
@@ -252,8 +256,8 @@ class ValkeyPace(JobPace):
 
     def __init__(self, source: View) -> None:
         """Start with a job that is short even on a slow host or with large values."""
-        keys_by_bytes = max(1, self._MANY_BYTES // self.average_key_bytes(source))
-        many_keys = min(self._MANY_KEYS, keys_by_bytes)
+        keys_in_many_bytes = max(1, self._MANY_BYTES // self.average_key_bytes(source))
+        many_keys = min(self._MANY_KEYS, keys_in_many_bytes)
         slot_count = len(source.me.slots)
         if slot_count:
             keys_per_small_job = source.key_count * self._SMALL_SLOTS / slot_count
@@ -263,11 +267,11 @@ class ValkeyPace(JobPace):
         if needs_large_jobs:
             self._max_slots = SLOT_COUNT
             self._ideal_pause = self._LARGE_JOB_PAUSE
-            self.keys = min(self._LARGE_JOB_KEYS, keys_by_bytes)
+            self.keys = min(self._LARGE_JOB_KEYS, keys_in_many_bytes)
         else:
             self._max_slots = self._SMALL_SLOTS
             self._ideal_pause = self._SMALL_JOB_PAUSE
-            self.keys = min(self._SMALL_JOB_KEYS, keys_by_bytes)
+            self.keys = min(self._SMALL_JOB_KEYS, keys_in_many_bytes)
         self.slots = self._max_slots
         self._min_keys = max(1, self.keys // 16)
         self._min_pause = inf
@@ -277,9 +281,9 @@ class ValkeyPace(JobPace):
     def next_window(self, remaining: Sequence[int], keys: Mapping[int, int], served: int) -> Sequence[int]:
         """Return the slots for the next job, spreading the keys in `remaining` evenly over the jobs left."""
         allowed = super().next_window(remaining, keys, served)
-        total = sum(keys.get(slot, 0) for slot in remaining)
-        jobs_left = max(1, ceil(total / self.keys))
-        even_share = leading_slots(remaining, keys, total / jobs_left)
+        keys_left = sum(keys.get(slot, 0) for slot in remaining)
+        jobs_left = max(1, ceil(keys_left / self.keys))
+        even_share = leading_slots(remaining, keys, limit=keys_left / jobs_left)
         return allowed[: len(even_share) + 1]  # `leading_slots` rounds down, so allow one more slot
 
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
@@ -292,15 +296,16 @@ class ValkeyPace(JobPace):
         self._min_pause = min(self._min_pause, paused)
         if keys <= self._FEW_KEYS or slots == 1:
             self._had_small_job = True
-        unavoidable = self._min_pause if self._had_small_job else 0.0
-        factor = self.ideal_seconds(unavoidable) / max(seconds, 0.001)
+        unavoidable_pause = self._min_pause if self._had_small_job else 0.0
+        # The next job may have this many times the keys of this job.
+        factor = self.ideal_seconds(unavoidable_pause) / max(seconds, 0.001)
         was_near_limit = keys > self.keys // 4  # a job far below the key limit says little about that limit
         took_too_long = factor < 1
         if was_near_limit or took_too_long:
-            allowed_pause = max(self._ideal_pause, 1.5 * unavoidable)
+            allowed_pause = max(self._ideal_pause, 1.5 * unavoidable_pause)
             factor = min(factor, allowed_pause / max(paused, 0.001))
-            half_a_slot = keys / slots / 2  # `next_window` rounds down to whole slots
-            wanted = int((keys + half_a_slot) * factor)
+            keys_in_half_a_slot = keys / slots / 2  # `next_window` rounds down to whole slots
+            wanted = int((keys + keys_in_half_a_slot) * factor)
             lowest = max(self._min_keys, self.keys // 4)
             highest = 4 * self.keys
             self.keys = max(lowest, min(highest, wanted))

@@ -33,7 +33,7 @@ class DiskUpdate:
     def __init__(self, run: Run, saves: PendingSaves) -> None:
         self._run = run
         self._saves = saves
-        self._had_keys: set[str] = set()
+        self._names_that_had_keys: set[str] = set()
         self.due = True
 
     @property
@@ -42,7 +42,7 @@ class DiskUpdate:
 
     def note_keys(self, views: Views) -> None:
         """Remember the nodes that have keys, to tell later which ones this run has drained."""
-        self._had_keys |= {name for name, view in views.items() if view.key_count}
+        self._names_that_had_keys |= {name for name, view in views.items() if view.key_count}
 
     async def __call__(self, goal: Goal) -> Goal:
         """Update the files, and return the next goal. If a node is lost, wait for it and stay due."""
@@ -50,16 +50,16 @@ class DiskUpdate:
         views = goal.views
         start = now()
         try:
-            stale = await self._stale_drained_nodes(views)
-            # The targets of this run have saved. A killed run may have had others.
-            if stale:
-                others = serving_nodes(views)
+            stale_disks = await self._stale_drained_nodes(views)
+            # The targets of this run have saved. A killed run may have had other targets.
+            if stale_disks:
+                possible_targets = serving_nodes(views)
             else:
-                others = await self._earlier_targets(views)
-            if work := self._saves.work_for(others, views):
+                possible_targets = await self._earlier_targets(views)
+            if work := self._saves.work_for(possible_targets, views):
                 return await work(goal)
             await self._rewrite_wrong_aofs(views)
-            for disk in stale:
+            for disk in stale_disks:
                 run.warn(await persist(run.fleet, disk, [SAVE]))
         except NodeFailed as failed:
             if failed.problems[0].cause not in Cause.MAY_CLEAR:
@@ -70,19 +70,19 @@ class DiskUpdate:
             return await poll_goal(run)
         return goal
 
-    async def _read(self, nodes: Iterable[View]) -> Sequence[Persistence]:
+    async def _read_disks(self, nodes: Iterable[View]) -> Sequence[Persistence]:
         return await asyncio.gather(*(read_persistence(self._run.fleet, view) for view in nodes))
 
     async def _stale_drained_nodes(self, views: Views) -> list[Persistence]:
         """Return the nodes without slots whose dump.rdb still has the keys that they gave up."""
         without_slots = [view for view in views.values() if not views.primary_of(view).me.slots]
-        drained = await self._read(without_slots)
+        drained = await self._read_disks(without_slots)
         senders = {disk.view.name for disk in drained if disk.may_have_sent_keys}
 
         def is_stale(disk: Persistence) -> bool:
             if disk.view.key_count or disk.has_aof:
                 return False
-            if disk.view.name in self._had_keys:
+            if disk.view.name in self._names_that_had_keys:
                 return True
             # No field shows that a SAVE came after an atomic move, but a rerun must not save again and again.
             unsaved = disk.has_unsaved_writes or "cmdstat_save" not in disk.info
@@ -96,7 +96,7 @@ class DiskUpdate:
         if not self._has_moved:
             return set()
         sources = self._saves.sources
-        disks = await self._read(view for view in views.primaries if view.name not in sources)
+        disks = await self._read_disks(view for view in views.primaries if view.name not in sources)
         targets = (disk.view for disk in disks if disk.may_have_received_keys and disk.has_unsaved_writes)
         names: set[str] = set()
         for view in targets:
@@ -115,8 +115,8 @@ class DiskUpdate:
                 continue
             disk = await read_persistence(run.fleet, view)
             # Nodes do not report when they last rewrote their AOF, only whether they were ever told to.
-            due = self._has_moved or not disk.has_executed("bgrewriteaof")
-            if due and await _has_wrong_aof(run.fleet, disk):
+            may_need_rewrite = self._has_moved or not disk.has_executed("bgrewriteaof")
+            if may_need_rewrite and await _has_wrong_aof(run.fleet, disk):
                 run.report(Note(f"rewriting the AOF of {view.name}"))
                 run.warn(await persist(run.fleet, disk, [REWRITE_AOF], run.report))
 

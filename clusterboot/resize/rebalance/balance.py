@@ -56,18 +56,18 @@ async def _measure_load(run: Run, goal: Goal) -> dict[int, int]:
     The measurement is repeated if a node restarts or takes over during it, because that node has counted only
     part of the load.
     """
-    retry_note = ""
+    retry_note = ""  # added to the countdown messages of a repeated measurement
     while True:
-        before = _ownership(goal)
+        ownership_before = _ownership(goal)
         try:
             load = await _count_load(run, _owners(goal), retry_note)
         except (NodeFailed, Refused):
             goal = await poll_goal(run)
-            if before == _ownership(goal):
+            if _ownership(goal) == ownership_before:
                 raise
         else:
             goal = await poll_goal(run)
-            if before == _ownership(goal):
+            if _ownership(goal) == ownership_before:
                 return load
         retry_note = " again after a restart or failover"
 
@@ -88,20 +88,23 @@ def _nodes_not_counting(owners: Iterable[View]) -> list[View]:
 
 async def _count_load(run: Run, owners: Sequence[View], retry_note: str) -> dict[int, int]:
     """Return each slot's load over one minute. Where load counting is off, turn it on for that time."""
-    by_value = group_pairs((stats_on_value(view), view.name) for view in _nodes_not_counting(owners))
-    for value, names in by_value.items():
+    not_counting = _nodes_not_counting(owners)
+    names_by_value = group_pairs((stats_on_value(view), view.name) for view in not_counting)
+    for value, names in names_by_value.items():
         await run.boost.borrow(names, slot_stats=value)
 
     async def wait() -> None:
         for seconds_left in range(_LOAD_SECONDS, 0, -_COUNTDOWN_SECONDS):
             run.report(Note(f"measuring slot load{retry_note}: {seconds_left} s left"))
-            # Only the first measurement and one repeat count, or a node that keeps crashing would keep the
-            # run from ever timing out. The countdown is negated, because only rising numbers are progress.
+            # All repeats have the same `retry_note`, so only the first repeat counts as progress. Otherwise,
+            # a node that keeps crashing would keep the run from ever timing out. The countdown is negated,
+            # because only rising numbers are progress.
             note_progress(-seconds_left, key=("load", retry_note))
             await asyncio.sleep(min(seconds_left, _COUNTDOWN_SECONDS))
 
     load = await measure_load(run.fleet, owners, wait)
-    await run.boost.revert_borrowed(chain(*by_value.values()))
+    borrowed_names = chain.from_iterable(names_by_value.values())
+    await run.boost.revert_borrowed(borrowed_names)
     if not load:
         message = f"there is no load to balance: the nodes counted none for any slot in {_LOAD_SECONDS} s."
         hint = "retry while clients are active, or set 'balance: memory' in the topology file. "
@@ -121,29 +124,30 @@ def _load_unknown_warning(nodes: Sequence[View]) -> Problem:
         value = with_cpu_stats(view.config.get(SLOT_STATS, ""), stats_on_value(view))
         counting_settings[view.name] = {SLOT_STATS: value}
         current_settings[view.name] = {SLOT_STATS: view.config.get(SLOT_STATS, "no")}
-    lines = config_set_lines(counting_settings)
-    restore = config_set_lines(current_settings)
-    shown = (*lines, "afterward, restore the setting:", *restore)
+    counting_lines = config_set_lines(counting_settings)
+    restore_lines = config_set_lines(current_settings)
+    extra_lines = (*counting_lines, "afterward, restore the setting:", *restore_lines)
     problem = warning("load-unknown", message, nodes[0].name, kind=Kind.LOAD_UNKNOWN)
-    return problem.with_hint(hint, commands=lines, extra_lines=shown)
+    return problem.with_hint(hint, commands=counting_lines, extra_lines=extra_lines)
 
 
 async def _oversized_warnings(run: Run, goal: Goal, contents: SlotUsage) -> list[Problem]:
     """Warn about slots that are each larger than any primary's share, because no move can balance them."""
     nodes = run.topology.without_leaving.nodes
     weights = [node.weight for node in nodes if goal.target.places[node.name].role == "primary"]
-    share = 100 * max(weights) / sum(weights)
+    largest_share_percent = 100 * max(weights) / sum(weights)
     warnings = []
     for slot in oversized_slots(weights, contents)[:_MAX_WARNINGS]:
         owner = next((view for view in _owners(goal) if slot in view.me.slots), None)
         if owner is None:
             continue  # the owner has just failed
-        key = await describe_top_key(run.fleet, owner, slot, contents, read_only=run.dry_run)
+        key_description = await describe_top_key(run.fleet, owner, slot, contents, read_only=run.dry_run)
         slot_percent = 100 * contents.sizes[slot] / sum(contents.sizes.values())
-        key_remark = f"; {key}" if key else ""
+        key_remark = f"; {key_description}" if key_description else ""
         measure = _LABELS[contents.by]
         message = f"slot {slot} on {owner.name} alone accounts for {slot_percent:.0f}% of {measure}, "
-        message += f"but a primary's share is {share:.0f}%, so moving slots cannot help{key_remark}."
+        message += f"but a primary's share is {largest_share_percent:.0f}%, "
+        message += f"so moving slots cannot help{key_remark}."
         hint = "split this key, rename the keys in this slot, or spread them over several hash tags"
         warnings.append(warning("slot-too-big", message, owner.name, hint=hint))
     return warnings

@@ -47,15 +47,17 @@ async def detach(
         if step.changes_id:
             # Forget the old ID before the reset. In the other order, a run that is killed in between would
             # leave the members with an ID that no later run can match to this node.
-            old_id = members.pop(step.node).id
-            await actor.send([Forget(node=name, peer=step.node, id=old_id) for name in members], views)
+            replica = members.pop(step.node)  # after its reset, it is no longer a member
+            forget_steps = [Forget(node=name, peer=step.node, id=replica.id) for name in members]
+            await actor.send(forget_steps, views)
             failures = [actor.unreachable[name] for name in members if name in actor.unreachable]
             if failures:
                 raise NodeFailed(*failures)
             await _check_spare(fleet, step)
         # Zero seconds allow only one attempt, which directly follows the check.
         await send_or_fail(actor, [step], views, seconds=0.0, then=commands_after_reset(disk))
-        warn(await persist(fleet, disk, disk.commands_after_reset))
+        disk_warnings = await persist(fleet, disk, disk.commands_after_reset)
+        warn(disk_warnings)
 
 
 def was_interrupted(step: Detach, views: Views) -> bool:
@@ -79,7 +81,9 @@ async def _check_spare(fleet: Asker, step: Detach) -> None:
         primary = await read_replication(fleet, step.peer)
         if replica.get("role") != "slave" or primary.get("role") != "master":
             return f"it is no longer a replica of {step.peer}"
-        return None if is_in_sync_with(replica, primary) else f"it is not in sync with {step.peer}"
+        if not is_in_sync_with(replica, primary):
+            return f"it is not in sync with {step.peer}"
+        return None
 
     reason = await poll_while(reason_to_keep, _SYNC_SECONDS)
     if reason:

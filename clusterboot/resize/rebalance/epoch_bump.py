@@ -28,19 +28,21 @@ _RECHECK_SECONDS = 0.3
 
 async def resolve_disputes(fleet: Asker, actor: Actor, names: Collection[str]) -> None:
     """Give each disputed owner the highest epoch. Raises NodeFailed if that could cost another node keys."""
-    before = (await look_at(fleet, names)).all_views
-    if not find_disputes(before):
+    first_look = await look_at(fleet, names)
+    earlier_views = first_look.all_views
+    if not find_disputes(earlier_views):
         return
     await asyncio.sleep(_RECHECK_SECONDS)
-    views = (await look_at(fleet, names)).all_views
-    if move_state(views) != move_state(before):
-        return
-    lasting = (dispute for dispute in find_disputes(views) if dispute in find_disputes(before))
+    second_look = await look_at(fleet, names)
+    views = second_look.all_views
+    if move_state(views) != move_state(earlier_views):
+        return  # slots are moving
+    lasting = (dispute for dispute in find_disputes(views) if dispute in find_disputes(earlier_views))
     slots_by_owner = group_pairs((dispute.owner, dispute.slots) for dispute in lasting)
-    for owner, slots in slots_by_owner.items():
-        disputed = union(slots)
+    for owner, slot_sets in slots_by_owner.items():
+        disputed = union(slot_sets)
         await _check_claims(fleet, views[owner], disputed, views)
-        await send_or_fail(actor, [BumpEpoch(owner, disputed)], views)
+        await send_or_fail(actor, [BumpEpoch(node=owner, slots=disputed)], views)
 
 
 async def _check_claims(fleet: Asker, owner: View, disputed: Slots, views: Views) -> None:

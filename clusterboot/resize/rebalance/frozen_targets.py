@@ -49,7 +49,8 @@ class FrozenTargets:
         for name, replica in views.items():
             if replica.me.primary_id == target.id and name not in self._watchers:
                 self._candidates[name] = Candidate(replica, primary=target)
-                self._watchers[name] = asyncio.create_task(self._protect_if_elected(replica, target, views))
+                protection = self._protect_if_elected(replica, target, views)
+                self._watchers[name] = asyncio.create_task(protection)
 
     def check(self, views: Views) -> None:
         """Stop watching after a look at all nodes. Raises NodeFailed if a target has taken its shard back."""
@@ -67,11 +68,11 @@ class FrozenTargets:
         self._watchers.clear()
 
     async def _protect_if_elected(self, replica: View, target: View, views: Views) -> None:
-        async def is_waiting() -> bool:
+        async def is_not_elected() -> bool:
             return not await self._is_primary(replica)
 
         await asyncio.sleep(_WATCH_SECONDS)
-        await poll_while(is_waiting, pause=_WATCH_SECONDS)
+        await poll_while(is_not_elected, pause=_WATCH_SECONDS)
         self._candidates[replica.name] = Candidate(replica, primary=target, elected=True)
         with suppress(TimeoutError):
             async with asyncio.timeout(_PROTECT_SECONDS):
@@ -86,7 +87,7 @@ class FrozenTargets:
         while others:
             async with self._mover.idle_primary(target, others) as other:
                 with suppress(NodeFailed):
-                    raised = await self._raise_epoch_twice(elected, other)
+                    raised = await self._raise_both_epochs(elected, other)
                     if raised:
                         return True
             others.remove(other)
@@ -99,7 +100,7 @@ class FrozenTargets:
             return False
         return fields.get("role") == "master"
 
-    async def _raise_epoch_twice(self, elected: View, other: View) -> bool:
+    async def _raise_both_epochs(self, elected: View, other: View) -> bool:
         """Raise the epoch of `other`, and then that of `elected`. Returns whether that has worked."""
         raised = await self._raise_epoch(other, above=elected)
         if not raised:
@@ -109,16 +110,16 @@ class FrozenTargets:
     async def _raise_epoch(self, view: View, *, above: View) -> bool:
         """Give a primary a higher epoch than that of `above`. Returns whether that has worked."""
         epoch = await self._read_epoch(above, "cluster_my_epoch")
-        tell_epoch = partial(self._tell_epoch, sender=above, receiver=view, epoch=epoch)
-        unheard = await poll_while(tell_epoch, GOSSIP_SECONDS)
-        if unheard:
+        tell_if_behind = partial(self._tell_epoch_if_behind, sender=above, receiver=view, epoch=epoch)
+        is_still_behind = await poll_while(tell_if_behind, GOSSIP_SECONDS)
+        if is_still_behind:
             return False
         if not await self._is_primary(view):
             return False
         await ask_or_raise(self._run.fleet, view.name, ("CLUSTER", "BUMPEPOCH"))
         return True
 
-    async def _tell_epoch(self, sender: View, receiver: View, epoch: int) -> bool:
+    async def _tell_epoch_if_behind(self, sender: View, receiver: View, epoch: int) -> bool:
         """Return whether `receiver` has yet to hear of an epoch, and if so, have `sender` tell it."""
         known_epoch = await self._read_epoch(receiver, "cluster_current_epoch")
         if known_epoch >= epoch:
@@ -128,4 +129,5 @@ class FrozenTargets:
 
     async def _read_epoch(self, view: View, field: str) -> int:
         replies = await self._run.fleet.ask(view.name, CLUSTER_INFO)
-        return to_int(parse_fields(*replies).get(field, ""))
+        fields = parse_fields(*replies)
+        return to_int(fields.get(field, ""))

@@ -65,17 +65,17 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
     stages = goal.stages
     views = goal.views
     steps = list(chain(*stages))
-    kinds = {type(step) for step in steps}
+    step_types = {type(step) for step in steps}
     detaches = [step for step in steps if isinstance(step, Detach)]
-    measured = balances_by_contents(run.topology, views)
+    measures_slots = balances_by_contents(run.topology, views)
     # Keys in open slots and unreachable keys are always copied, even if the servers can migrate atomically.
-    copies = needs_settling(views) or unserved
+    copies_keys = needs_settling(views) or unserved
     # If replicas change primaries in the last stage, slots may have to move afterward.
     replicates_last = False
     if stages:
         last_stage = stages[-1]
         replicates_last = isinstance(last_stage[0], Replicate)
-    moves = measured or copies or replicates_last or MoveSlots in kinds
+    may_move_slots = measures_slots or copies_keys or replicates_last or MoveSlots in step_types
     # Redis needs no job permissions: if the user may not start migration tasks, slots are copied instead.
     valkeys = (view for view in views.values() if view.kind == "valkey")
     # A node supports jobs if it could use them with a node like itself.
@@ -85,26 +85,28 @@ def needed_permissions(run: Run, goal: Goal, *, unserved: bool) -> Iterator[tupl
         common.append(("INFO",))
     if any(view.key_count for view in views.values()):
         common += _COUNT_KEYS
-    if measured or kinds & {Failover, Replicate, Detach}:
+    changes_roles = not step_types.isdisjoint({Failover, Replicate, Detach})
+    if measures_slots or changes_roles:
         common += _FAILOVER
     if run.members.leaving.leavers or any(step.changes_id for step in detaches):
         common += _LEAVE
     if any(not step.stays_member for step in detaches):
         common += _JOIN
-    if moves:
+    if may_move_slots:
         common += _COPY_FUNCTIONS
-    if measured:
+    if measures_slots:
         common += _MEASURE_SLOTS
-    moves_without_jobs = moves and job_nodes != views.keys()
-    if copies or moves_without_jobs:
+    all_support_jobs = job_nodes == views.keys()
+    moves_without_jobs = may_move_slots and not all_support_jobs
+    if copies_keys or moves_without_jobs:
         common += _COPY_KEYS
     uses_other_databases = any(view.databases.keys() - {0} for view in views.values())
     if uses_other_databases:
-        common.append(("SELECT", "x"))
-    by_load = measured and run.topology.balance == "load"
+        common.append(("SELECT", "x"))  # an invalid database, so that the probe selects nothing
+    by_load = measures_slots and run.topology.balance == "load"
     for name, view in views.items():
         commands = list(common)
-        if moves and name in job_nodes:
+        if may_move_slots and name in job_nodes:
             commands += _RUN_JOBS
         if by_load and not has_cpu_stats(view.config):
             commands += _MEASURE_LOAD

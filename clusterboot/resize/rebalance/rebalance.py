@@ -181,9 +181,9 @@ class Rebalance(NoRebalance):
             if any(was_interrupted(step, goal.views) for step in detaches):
                 return self._run_stage
         if not self._begun and self.has_work(goal):
-            loaded = open_slots.lone_nodes_with_keys(goal.views)
-            self._mover.merge.nodes |= loaded
-            if not loaded and not needs_sync_first(goal):
+            joining_with_keys = open_slots.lone_nodes_with_keys(goal.views)
+            self._mover.merge.nodes |= joining_with_keys
+            if not joining_with_keys and not needs_sync_first(goal):
                 return self.begin
         # Forming turns drained primaries into replicas, and their syncs overwrite their files.
         return self._saves.work_before(goal.plan.steps, goal.views)
@@ -194,11 +194,11 @@ class Rebalance(NoRebalance):
         If new nodes are about to join and no slots have to be assigned, a real run skips this, and `begin`
         counts in the background instead.
         """
-        adding = any(isinstance(step, AddSlots) for step in goal.plan.steps)
-        can_count_later = goal.plan.meets and not adding
+        assigns_slots = any(isinstance(step, AddSlots) for step in goal.plan.steps)
+        can_count_later = goal.plan.meets and not assigns_slots
         if self._run.dry_run or not can_count_later:
-            loaded = (view for view in goal.views.primaries if not view.copy_of)
-            self._unserved = await count_unserved_keys(self._run.fleet, loaded)
+            primaries_except_copies = (view for view in goal.views.primaries if not view.copy_of)
+            self._unserved = await count_unserved_keys(self._run.fleet, primaries_except_copies)
         return self._unserved or {}
 
     async def other_run_refusals(self, goal: Goal) -> list[Problem]:
@@ -258,16 +258,18 @@ class Rebalance(NoRebalance):
         if run.dry_run:
             return
         away = set(listed.names) - views.keys()
-        reachable = listed._replace(nodes=tuple(node for node in listed.nodes if node.name in views))
-        ids = away_node_ids(listed, views, away, run.fleet.ip)
-        one_cluster = len(connected_groups(views, connected=False)) == 1 and know_only_members(views, ids)
-        is_open = any(view.me.has_open_slots for view in views.primaries)
+        reachable_nodes = tuple(node for node in listed.nodes if node.name in views)
+        reachable = listed._replace(nodes=reachable_nodes)
+        away_ids = away_node_ids(listed, views, away, ip_of=run.fleet.ip)
+        groups = connected_groups(views, connected=False)  # nodes that list each other, even without a link
+        is_one_cluster = len(groups) == 1 and know_only_members(views, away_ids)
+        has_open_slots = any(view.me.has_open_slots for view in views.primaries)
         successors = (view for view in views.primaries if view.me.importing and was_promoted(view))
         if any(claims_abandoned_imports(view) for view in successors):
             return  # the former target may be among the unreachable members
-        if not one_cluster or not is_open:
+        if not is_one_cluster or not has_open_slots:
             return
-        if preflight.node_refusals(reachable, views, ids.values()):
+        if preflight.node_refusals(reachable, views, away_ids.values()):
             return
         with suppress(ClusterbootError):  # the run should report the unreachable members instead
             await run.acquire_lock(views)
@@ -288,7 +290,7 @@ class Rebalance(NoRebalance):
             goal = await poll_goal(run)
         goal = await self.measure(goal)
         run.boost.adopt_lowered(goal.views)
-        unserved_keys = None if waited else self._unserved
+        unserved_keys = None if waited else self._unserved  # the other run may have changed the counts
         if unserved_keys is None:
             self._unserved_task = asyncio.ensure_future(self._count_unserved_later(goal.views))
             run.exit_stack.callback(self._unserved_task.cancel)
@@ -308,8 +310,8 @@ class Rebalance(NoRebalance):
         run = self._run
         self._frozen_targets.check(goal.views)
         if slots := open_slots.half_moved_slots(goal.views):
-            opened = count_of(len(slots), "open slot")
-            run.report(Note(f"found {opened}: checking whether another tool is moving slots"))
+            slots_phrase = count_of(len(slots), "open slot")
+            run.report(Note(f"found {slots_phrase}: checking whether another tool is moving slots"))
         if any(view.in_atomic_move for view in goal.views.values()):
             run.report(Note("slots are moving: waiting for the move to finish"))
         if unserved_keys:
@@ -337,9 +339,11 @@ class Rebalance(NoRebalance):
         if stuck:
             other_work = [step for step in stage if not self._moves_only_stuck_slots(step)]
             if not other_work:  # also after the last stage
-                raise error_from(dict.fromkeys(stuck.values()))  # without duplicates
+                distinct_problems = dict.fromkeys(stuck.values())
+                raise error_from(distinct_problems)
         self._saves.check_targets(goal.views)
-        if not _move_steps(chain(*goal.stages)):
+        remaining_moves = _move_steps(chain(*goal.stages))
+        if not remaining_moves:
             if work := self._saves.work_after_moves(goal.views):
                 return work
             if self._disk_update.due:
@@ -383,7 +387,7 @@ class Rebalance(NoRebalance):
             run.report(Phase("retire", describe_stage(stage)))
         else:
             run.report(Phase("move", describe_stage(stage)))
-        identities = _identities(goal.views)
+        identities_before = _identities(goal.views)
         moved_before = self._mover.moved.slots
         try:
             try:
@@ -395,7 +399,8 @@ class Rebalance(NoRebalance):
                 has_moved_its_slots = moved > 0 and moved == slot_count(stage)
                 self.all_moved = is_last_stage and has_moved_its_slots
         except Refused as refused:
-            raise error_from(await self._refusal_causes(refused, goal.views)) from refused
+            causes = await self._refusal_causes(refused, goal.views)
+            raise error_from(causes) from refused
         except NodeFailed as failed:
             views = await look_again(run)
             self._mover.count_arrived(views)
@@ -404,8 +409,8 @@ class Rebalance(NoRebalance):
             # SETSLOT is rejected if another tool is moving, or has moved, the same slots.
             setslot_rejected = any(problem.kind in _SETSLOT_KINDS for problem in failed.problems)
             jobs = await running_jobs(run.fleet, views)
-            changed = jobs or _identities(views) != identities or setslot_rejected
-            if not changed or self._failed_stages > _MAX_FAILED_STAGES:
+            is_explained = bool(jobs) or _identities(views) != identities_before or setslot_rejected
+            if not is_explained or self._failed_stages > _MAX_FAILED_STAGES:
                 raise failed from failed.__cause__  # with its original cause
             goal = accept_goal(run, goal_for(run, views))
             return await self._settle(goal)
@@ -448,7 +453,7 @@ class Rebalance(NoRebalance):
         elif isinstance(first, MoveSlots):
             await self._move(_move_steps(stage), views)
         else:
-            names = await retire(run, self._retired_servers, stage)
+            names = await retire(run, self._retired_servers, stage)  # Forget and Reset steps
             self.retired += tuple(name for name in names if name not in self.retired)
 
     def _report_waiting(self, reason: str) -> None:

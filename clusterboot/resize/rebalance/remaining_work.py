@@ -22,18 +22,18 @@ def describe_stage(stage: Sequence[Step], moved: int = 0) -> str:
     distinct_nodes = list(dict.fromkeys(nodes))
     names = join_few(distinct_nodes)
     if isinstance(first, MoveSlots):
-        slots = slot_count(stage) - moved
-        if not slots:
+        slots_left = slot_count(stage) - moved
+        if slots_left == 0:
             return f"confirm the move to {names}"
-        unit = "slots" if slots > 1 else "slot"
-        return f"{slots:,} {unit} to {names}"
+        unit = "slots" if slots_left > 1 else "slot"
+        return f"{slots_left:,} {unit} to {names}"
     if isinstance(first, Failover):
         return f"{first.node} takes over from {first.peer}"
     if isinstance(first, Replicate):
         return f"replica {first.node} to {first.primary}"
     if isinstance(first, Detach):
         return f"{names} from replica to primary"
-    return names
+    return names  # the nodes that a stage of Forget and Reset steps retires
 
 
 def unfinished_problem(stages: Sequence[Sequence[Step]], moved: int = 0) -> Problem:
@@ -41,7 +41,7 @@ def unfinished_problem(stages: Sequence[Sequence[Step]], moved: int = 0) -> Prob
     stages_left = []
     for index, stage in enumerate(stages):
         already_moved = moved if index == 0 else 0
-        description = describe_stage(stage, already_moved)
+        description = describe_stage(stage, moved=already_moved)
         if isinstance(stage[0], Forget | Reset):
             description = f"retire {description}"
         stages_left.append(description)

@@ -64,11 +64,11 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
     actor = run.actor
     leavers, staying = _split_members(run, steps)
     look = await _look_and_check(fleet, staying, leavers)
-    names = {leaver.id: leaver.name for leaver in leavers}
+    names_by_id = {leaver.id: leaver.name for leaver in leavers}  # every ID to forget
     running = _running_leavers(leavers)
-    # `names` has every ID to forget. `ids` has the current ID of each server that this run resets.
-    ids = {leaver.name: leaver.id for leaver in running if look.views[leaver.name].id == leaver.id}
-    waited = await _wait_until_idle(run, ids, look.views)
+    # The ID of each server that this run resets, by name.
+    current_ids = {leaver.name: leaver.id for leaver in running if look.views[leaver.name].id == leaver.id}
+    waited = await _wait_until_idle(run, current_ids, look.views)
     if waited:
         # A retiring replica may have been promoted during the wait, so check again.
         look = await _look_and_check(fleet, staying, leavers)
@@ -76,17 +76,18 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
     quiet_seconds = _QUIET_SECONDS if has_valkey else 0.0
     start = now()
     quiet_since = start
-    disks: dict[str, Persistence] = {}
+    disks: dict[str, Persistence] = {}  # `_reset` adds the nodes whose files have yet to be emptied
     while True:
-        reason: str | None
+        reason: str | None  # why the nodes do not count as gone, or None if they do
         if look.away:
-            reason = next(iter(look.away.values())).message
+            first_problem = next(iter(look.away.values()))
+            reason = first_problem.message
         else:
-            reason = _remaining_link(staying, ids, names, look.views)
+            reason = _remaining_link(staying, current_ids, names_by_id, look.views)
         if reason is None and disks:
             # Clients fail until these servers stop, so this does not wait for the quiet time.
             await servers.empty_and_stop(disks)
-            ids = {name: ids[name] for name in ids if name not in run.members.away}
+            current_ids = {name: current_ids[name] for name in current_ids if name not in run.members.away}
             disks = {}
             start = now()
         elif reason is None:
@@ -101,15 +102,15 @@ async def retire(run: Run, servers: RetiredServers, steps: Iterable[Step]) -> tu
                 hint = "stop the retiring node's server, then rerun the same command"
                 raise NodeFailed.of("not-gone", message, hint=hint)
             views = look.views
-            await _forget(actor, views, staying, ids, names)
-            answering = [name for name in ids if name in views]
-            to_reset = {name: ids[name] for name in answering if not _is_alone(views[name])}
+            await _forget(actor, views, staying, leaving=current_ids, names_by_id=names_by_id)
+            answering = [name for name in current_ids if name in views]
+            to_reset = {name: current_ids[name] for name in answering if not _is_alone(views[name])}
             new_ids = await _reset(fleet, actor, to_reset, views, disks)
-            ids |= new_ids
-            names |= {new_id: name for name, new_id in new_ids.items()}
+            current_ids |= new_ids
+            names_by_id |= {new_id: name for name, new_id in new_ids.items()}
             quiet_since = now()
             await asyncio.sleep(FAST_POLL_SECONDS if new_ids else POLL_SECONDS)
-        look = await look_at(fleet, (*staying, *ids))
+        look = await look_at(fleet, (*staying, *current_ids))
     return tuple(leaver.name for leaver in leavers)
 
 
@@ -117,11 +118,11 @@ async def _wait_until_idle(run: Run, names: Collection[str], views: Views) -> bo
     """Wait until these nodes have finished saving and their clients have left. Return whether any had to."""
     saving = [view for view in views.only(names).values() if is_saving(view.info)]
     await asyncio.gather(*(write_disks.wait_for_saves(run.fleet, view, run.report) for view in saving))
-    idle = _IDLE_SECONDS if run.request.stop else _IDLE_SECONDS_WITHOUT_STOP
+    idle_seconds = _IDLE_SECONDS if run.request.stop else _IDLE_SECONDS_WITHOUT_STOP
     # Waiting for clients must not use up a short --timeout.
-    limit = min(_MAX_DRAIN_SECONDS + idle, run.deadline.remaining() / 2)
+    limit = min(_MAX_DRAIN_SECONDS + idle_seconds, run.deadline.remaining() / 2)
     had_clients = await wait_until_unused(
-        run.fleet, names, quiet_seconds=idle, max_seconds=limit, report=run.report
+        run.fleet, names, quiet_seconds=idle_seconds, max_seconds=limit, report=run.report
     )
     return had_clients or bool(saving)
 
@@ -133,7 +134,8 @@ def _split_members(run: Run, steps: Iterable[Step]) -> tuple[list[Leaver], list[
     not_running = [leaver for leaver in leavers if leaver.node is None]
     names = {leaver.name for leaver in leavers}
     staying = [name for name in run.names if name not in names]
-    return _running_leavers(leavers) + not_running, staying
+    leavers_running_first = _running_leavers(leavers) + not_running
+    return leavers_running_first, staying
 
 
 async def _look_and_check(fleet: Asker, staying: Sequence[str], leavers: Sequence[Leaver]) -> Look:
@@ -143,13 +145,13 @@ async def _look_and_check(fleet: Asker, staying: Sequence[str], leavers: Sequenc
     if problems := _removal_refusals(staying, leavers, look.all_views):
         raise Refused(*problems)
     # A replica that has just come from another cluster may have the last copy of that cluster's keys.
-    own = look.views.only(staying)
-    loaded = [view for view in look.views.values() if view.me.is_replica and view.key_count]
-    unsynced_names = {view.name for view in loaded if not view.in_sync}
-    unsynced = look.views.only(unsynced_names - own.keys())
+    staying_views = look.views.only(staying)
+    replicas_with_keys = [view for view in look.views.values() if view.me.is_replica and view.key_count]
+    unsynced_names = {view.name for view in replicas_with_keys if not view.in_sync}
+    unsynced = look.views.only(unsynced_names - staying_views.keys())
     if unsynced:
-        losing = await nodes_losing_keys(fleet, own, unsynced)
-        problems = list(merged_cluster_problems(own, unsynced, losing))
+        losing = await nodes_losing_keys(fleet, staying_views, unsynced)
+        problems = list(merged_cluster_problems(staying_views, unsynced, losing))
         if problems:
             raise Refused(*problems)
     return look
@@ -172,11 +174,12 @@ def _removal_refusals(staying: Sequence[str], leavers: Sequence[Leaver], views: 
             message = f"cannot remove {name}: it is still the primary of {join_few(replicas)}."
             hint = "rerun the same command, which moves its replicas to another primary first"
             problems.append(refusal("still-followed", message, node=name, hint=hint))
-    members = {views[name].id for name in staying}
+    staying_ids = {views[name].id for name in staying}
     for leaver in _running_leavers(leavers):
         name = leaver.name
         view = views[leaver.name]
-        if view.id != leaver.id or _is_alone(view):
+        was_reset = view.id != leaver.id
+        if was_reset or _is_alone(view):
             continue
         if view.key_count and not view.me.is_replica:
             message = (
@@ -185,7 +188,7 @@ def _removal_refusals(staying: Sequence[str], leavers: Sequence[Leaver], views: 
             hint = "inspect these keys, which clients cannot reach; if you do not need them, run FLUSHALL on "
             hint += "that node"
             problems.append(refusal("has-keys", message, node=name, hint=hint))
-        if members.isdisjoint(peer.id for peer in view.peers):
+        if staying_ids.isdisjoint(peer.id for peer in view.peers):
             message = f"{name} is not a member of this cluster: it knows none of the remaining nodes."
             problems.append(refusal("not-a-member", message, node=name, hint="remove it from 'retire'"))
     return problems
@@ -196,17 +199,18 @@ def _running_leavers(leavers: Sequence[Leaver]) -> list[Leaver]:
 
 
 def _is_alone(view: View) -> bool:
-    return len(view.peers) == 1 and not view.me.slots
+    knows_only_itself = len(view.peers) == 1
+    return knows_only_itself and not view.me.slots
 
 
 def _remaining_link(
-    staying: Sequence[str], leaving: Mapping[str, str], names: Mapping[str, str], views: Views
+    staying: Sequence[str], leaving: Iterable[str], names_by_id: Mapping[str, str], views: Views
 ) -> str | None:
     """Describe how a retiring node is still connected to the cluster, or return None if none is."""
     for member in staying:
         for peer in views[member].peers:
-            if peer.id in names:
-                return f"{member} still lists {names[peer.id]}"
+            if peer.id in names_by_id:
+                return f"{member} still lists {names_by_id[peer.id]}"
             if peer.handshake:
                 return f"{member} still has a handshake in progress with {peer.address}"
     for name in leaving:
@@ -216,7 +220,7 @@ def _remaining_link(
 
 
 async def _forget(
-    actor: Actor, views: Views, staying: Sequence[str], leaving: Iterable[str], names: Mapping[str, str]
+    actor: Actor, views: Views, staying: Sequence[str], leaving: Iterable[str], names_by_id: Mapping[str, str]
 ) -> None:
     """Make every node forget the retiring IDs. Raises NodeFailed if that fails on a remaining member."""
     steps = []
@@ -224,7 +228,7 @@ async def _forget(
         if name not in views:
             continue
         view = views[name]
-        for node_id, peer in names.items():
+        for node_id, peer in names_by_id.items():
             # A node cannot forget itself or its own primary. If its primary is retiring, so is the node.
             if node_id in (view.id, view.me.primary_id):
                 continue
@@ -278,6 +282,7 @@ async def _reset(
 async def _ask_or_none(fleet: Asker, name: str, *commands: Command) -> Reply:
     """Return a node's first reply, or None if it does not answer, which the next look handles."""
     try:
-        return (await fleet.ask(name, *commands))[0]
+        replies = await fleet.ask(name, *commands)
+        return replies[0]
     except NodeFailed:
         return None

@@ -79,14 +79,14 @@ async def fail_over(
         failover_seconds = _failover_timeout(views[step.node])
         still_replica = await poll_while(lambda: _is_replica(fleet, step.node), failover_seconds)
         if not still_replica:
-            timeout = max(view.node_timeout for view in views.values())
+            node_timeout = max(view.node_timeout for view in views.values())
             # Roles spread through pings, and a node pings every other node within half the node timeout.
-            agree_seconds = 2 * timeout + _STALL_SECONDS
+            agree_seconds = 2 * node_timeout + _STALL_SECONDS
             await _wait_or_fail(lambda: _disagreement(fleet, views, step), step, agree_seconds)
             return
     tries = f"{_FAILOVER_ATTEMPTS} attempts of {duration(_failover_timeout(views[step.node]))}"
     message = f"{step.node} did not take over from {step.peer} in {tries}: the servers aborted the failover."
-    hint = f"{_retry_hint(views[step.node], 'shard')}. If it fails again, check both nodes' logs and "
+    hint = f"{_retry_hint(views[step.node], scope='shard')}. If it fails again, check both nodes' logs and "
     hint += "bus ports"
     raise NodeFailed.of("failover-dropped", message, node=step.node, hint=hint)
 
@@ -101,8 +101,9 @@ async def _wait_until_fit(
             report_waiting(event.text)
 
     await _wait_or_fail(lambda: _lag_reason(fleet, step), step, _LAG_SECONDS)
-    waited = await wait_for_aof(fleet, replica, report)
-    if waited:
+    has_aof = await wait_for_aof(fleet, replica, report)
+    if has_aof:
+        # The replica may have fallen behind during the wait for its AOF.
         await _wait_or_fail(lambda: _lag_reason(fleet, step), step, _LAG_SECONDS)
 
 
@@ -119,11 +120,12 @@ def _election_interval(view: View) -> float:
 async def _failover_delay(fleet: Asker, step: Failover, replica: View) -> tuple[float, str]:
     """Return how many seconds a failover has to wait, and what for."""
     link_age = await _link_age(fleet, step.node)
+    # `election` and `clients` are the seconds to wait for a new election and for clients to reconnect.
     election = 0.0
     if link_age is not None:
         election = await _election_delay(fleet, replica, link_age)
     # The uptime would include loading, when the server still rejects clients. The link comes up after that.
-    clients = await reconnect_delay(fleet, step.peer, link_age or 0)
+    clients = await reconnect_delay(fleet, step.peer, back_seconds=link_age or 0)
     if election >= clients:
         return election, f"until {step.node} can be elected again"
     return clients, f"for clients to connect to {step.node}"
@@ -132,11 +134,11 @@ async def _failover_delay(fleet: Asker, step: Failover, replica: View) -> tuple[
 async def _link_age(fleet: Asker, name: str) -> int | None:
     """Return a lower bound on the age of a replica's link to its primary, in seconds, or None if unknown."""
     [link] = await fleet.ask(name, ("CLIENT", "LIST", "TYPE", "master"))
-    age = re.search(r" age=(\d+) ", as_text(link))
-    if age is None:
+    age_match = re.search(r" age=(\d+) ", as_text(link))
+    if age_match is None:
         return None
     # The age is the difference of two whole seconds, so it can be up to a second too high.
-    return max(0, int(age[1]) - 1)
+    return max(0, int(age_match[1]) - 1)
 
 
 async def _election_delay(fleet: Asker, view: View, link_age: int) -> float:
@@ -154,7 +156,8 @@ async def _election_delay(fleet: Asker, view: View, link_age: int) -> float:
     if view.kind == "valkey" and view.version >= (8, 1):
         return 0.0
     [state] = await fleet.ask(view.name, ask.CLUSTER_INFO)
-    if "cluster_stats_messages_auth-req_sent" not in parse_fields(state):
+    has_asked_for_votes = "cluster_stats_messages_auth-req_sent" in parse_fields(state)
+    if not has_asked_for_votes:
         return 0.0
     return max(0.0, _election_interval(view) - link_age)
 
@@ -205,7 +208,7 @@ async def _disagreement(fleet: Asker, views: Views, step: Failover) -> str | Non
         # The replica won with the votes from an earlier election, which `_election_delay` could not detect.
         message = f"{step.node} took over from {step.peer} without a new vote, so the other nodes gave the "
         message += "slots back."
-        hint = _retry_hint(views[step.node], "replica")
+        hint = _retry_hint(views[step.node], scope="replica")
         raise NodeFailed.of("failover-undone", message, node=step.node, hint=hint)
     for name, view in look.views.items():
         new = view.line_for(new_id)
@@ -250,15 +253,17 @@ async def move_replicas(
         followers = [name for name, view in views.items() if view.me.primary_id in ids and name not in moved]
         await boost.borrow([*names, *followers], elections=True, stale_reads=True)
         # Several replicas need the delay to share one snapshot.
-        is_alone = len(names) + len(followers) == 1
+        is_only_new_replica = len(names) + len(followers) == 1
         has_default_delay = views[primary].config.get(SYNC_DELAY) == DEFAULTS[SYNC_DELAY]
-        if skip_delay and is_alone and has_default_delay:
+        if skip_delay and is_only_new_replica and has_default_delay:
             # The second setting keeps the mark valid if the user changes the delay to put syncs on hold.
             await boost.borrow([primary], sync_delay=True, migration=True)
         await send_or_fail(actor, group, views)
         await asyncio.gather(*(_wait_for_sync(fleet, step, views[primary], progress) for step in group))
         await boost.revert_borrowed([*names, primary])
-        await boost.borrow([name for name in names if name in migrants], migration=True)
+        # The revert has also unpinned the moved replicas, so pin the possible migrants again.
+        moved_migrants = [name for name in names if name in migrants]
+        await boost.borrow(moved_migrants, migration=True)
 
 
 def _possible_migrants(steps: Sequence[Replicate], views: Views) -> list[str]:
@@ -331,7 +336,8 @@ async def _wait_for_sync(fleet: Asker, step: Replicate, primary: View, progress:
             return
         if stage == "elsewhere":
             raise role_changed_error(step.node, f"a replica of {step.primary}")
-        if deadline.note_progress(*counters, key=stage):
+        has_advanced = deadline.note_progress(*counters, key=stage)
+        if has_advanced:
             progress()
         if deadline.expired:
             message = f"{step.node} cannot sync with {step.primary}: {reason}, and there has been no "
@@ -382,16 +388,21 @@ async def wait_for_resync(fleet: Asker, replica: View, views: Views, helper: Hel
 
 
 async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str | None, str, list[int]]:
-    """Return why a sync is not done (None if it is), its stage, and the counters that show its progress."""
+    """Return why a sync is not done (None if it is), its stage, and the counters that show its progress.
+
+    The stage "elsewhere" means that the replica follows another primary. A stage that cannot make progress
+    has the counters [0], because `Deadline.note_progress` treats a call without counters as progress.
+    """
     try:
         # Ask the replica first, so that an earlier save is never mistaken for the save of a started sync.
-        link, load, nodes = await fleet.ask(
+        replication, persistence, nodes = await fleet.ask(
             step.node, ask.INFO_REPLICATION, ask.INFO_PERSISTENCE, ask.CLUSTER_NODES
         )
-        [saving] = await fleet.ask(step.primary, ask.INFO_PERSISTENCE)
+        [primary_persistence] = await fleet.ask(step.primary, ask.INFO_PERSISTENCE)
     except NodeFailed as failed:
-        return failed.problems[0].message.removesuffix("."), "no answer", [0]
-    fields = parse_fields(link, load)
+        reason = failed.problems[0].message.removesuffix(".")
+        return reason, "no answer", [0]
+    fields = parse_fields(replication, persistence)
     for line in as_text(nodes).splitlines():
         if "myself" not in line:
             continue
@@ -404,6 +415,6 @@ async def _sync_state(fleet: Asker, step: Replicate, primary: View) -> tuple[str
     # A replica gets no data while its primary saves, so the save counts as progress too. Until the sync has
     # started, that is another save, which the sync has to wait for.
     stage = "started" if fields.get("master_sync_in_progress") == "1" else "waiting"
-    saved = save_progress(primary, parse_fields(saving))
+    saved = save_progress(primary, parse_fields(primary_persistence))
     received = [to_int(fields.get(key, "")) for key in _SYNC_COUNTERS]
     return "the replication link is not up", stage, [*saved, *received]

@@ -68,9 +68,9 @@ async def read_contents(fleet: Asker, owners: Sequence[View], by: Balance) -> Sl
         memory.update(node.sizes)
         for counts in node.keys.values():
             keys.update(counts)
-            if node.used:
+            if node.has_total:
                 memory.update({slot: overhead * key_count for slot, key_count in counts.items()})
-    return SlotUsage(by, keys, memory)
+    return SlotUsage(by=by, keys=keys, memory=memory)
 
 
 async def slot_stats(fleet: Asker, view: View) -> dict[int, dict[str, int]]:
@@ -108,11 +108,11 @@ async def measure_load(
     before = await read_cpu_times()
     await wait()
     after = await read_cpu_times()
-    grown = {}
+    time_spent = {}
     for old_times, new_times in zip(before, after, strict=True):
         for slot, time in new_times.items():
-            grown[slot] = time - old_times.get(slot, 0)
-    return {slot: time for slot, time in grown.items() if time > 0}
+            time_spent[slot] = time - old_times.get(slot, 0)
+    return {slot: time for slot, time in time_spent.items() if time > 0}
 
 
 async def describe_top_key(
@@ -127,11 +127,11 @@ async def describe_top_key(
         if hottest:
             return f"its hottest key is {hottest[:_MAX_KEY_CHARS]!r}"
     slots = Slots.from_numbers([slot])
-    key = ""
+    key = ""  # the biggest key so far
     size = 0
-    keys_by_database = await count_keys_by_db(fleet, view, slots)
-    for database, keys in keys_by_database.items():
-        async for batch in iter_key_sizes(fleet, view.name, database, slots, keys):
+    counts_by_database = await count_keys_by_db(fleet, view, slots)
+    for database, counts in counts_by_database.items():
+        async for batch in iter_key_sizes(fleet, view.name, database, slots, counts):
             for candidate, candidate_size in batch:
                 if candidate_size > size:
                     key = candidate
@@ -177,6 +177,11 @@ class _NodeSizes:
     used: int
 
     @property
+    def has_total(self) -> bool:
+        """Whether there is a total in `used` to compare `sizes` with."""
+        return self.used != 0
+
+    @property
     def overhead(self) -> int:
         """The bytes that each key needs on top of its reported size, capped at a plausible value."""
         unexplained_bytes = max(0, self.used - self.sizes.total())
@@ -184,8 +189,8 @@ class _NodeSizes:
 
     def is_inaccurate(self, overhead: int) -> bool:
         """Return whether the sample has missed a big key or is not representative."""
-        if not self.used:
-            return False  # there is no total to compare with
+        if not self.has_total:
+            return False
         estimate = self.sizes.total() + overhead * self._key_count
         tolerance = _TOLERATED_SHARE * self.used + _TOLERATED_KEY_BYTES * self._key_count
         return abs(self.used - estimate) > tolerance
@@ -197,7 +202,7 @@ class _NodeSizes:
 
 def _min_overhead(nodes: Sequence[_NodeSizes]) -> int:
     """Return the lowest overhead of any node. Others may still hold memory of keys that have moved away."""
-    return min((node.overhead for node in nodes if node.used), default=0)
+    return min((node.overhead for node in nodes if node.has_total), default=0)
 
 
 async def _sample_node(fleet: Asker, view: View) -> _NodeSizes:
@@ -206,7 +211,7 @@ async def _sample_node(fleet: Asker, view: View) -> _NodeSizes:
     stats = await slot_stats(fleet, view)
     exact = {slot: fields["memory-bytes"] for slot, fields in stats.items() if "memory-bytes" in fields}
     if exact:
-        return _NodeSizes(view, keys, sizes=Counter(exact), used=0)
+        return _NodeSizes(view=view, keys=keys, sizes=Counter(exact), used=0)
     sizes: Counter[int] = Counter()
     for database, counts in keys.items():
         sizes.update(await _estimate_sizes(fleet, view.name, database, counts))
@@ -215,22 +220,24 @@ async def _sample_node(fleet: Asker, view: View) -> _NodeSizes:
     if sizes:
         fields, _ = parse_info(info)
         used = data_size(fields)
-    return _NodeSizes(view, keys, sizes, used)
+    return _NodeSizes(view=view, keys=keys, sizes=sizes, used=used)
 
 
 async def _measure_all_keys(fleet: Asker, node: _NodeSizes) -> None:
     node.sizes = Counter()
-    for database, keys in node.keys.items():
-        async for batch in iter_key_sizes(fleet, node.view.name, database, node.view.me.slots, keys):
+    for database, counts in node.keys.items():
+        async for batch in iter_key_sizes(fleet, node.view.name, database, node.view.me.slots, counts):
             for key, size in batch:
                 node.sizes[slot_of(key)] += size
 
 
-async def _estimate_sizes(fleet: Asker, name: str, database: int, keys: Mapping[int, int]) -> dict[int, int]:
-    """Estimate how many bytes each slot's keys use. `keys` has the key count of each slot."""
-    samples: list[tuple[int, int]] = []
+async def _estimate_sizes(
+    fleet: Asker, name: str, database: int, counts: Mapping[int, int]
+) -> dict[int, int]:
+    """Estimate how many bytes each slot's keys use. `counts` has the key count of each slot."""
+    samples: list[tuple[int, int]] = []  # the slot and size of every sampled key
     note_progress = progress_counter("sample", name, database)
-    for slots in batches(list(keys), _MAX_SLOTS):
+    for slots in batches(list(counts), _MAX_SLOTS):
         commands = getkeys_commands(slots, _SAMPLE_KEYS)
         lists = await ask_in_db(fleet, name, database, *commands, pacing=Pacing(commands=_PIPELINE_DEPTH))
         listed: list[tuple[int, str]] = []
@@ -243,7 +250,8 @@ async def _estimate_sizes(fleet: Asker, name: str, database: int, keys: Mapping[
                 if isinstance(size, int):  # None means that the key has just been deleted
                     samples.append((slot, size))
             note_progress()
-    return {slot: _extrapolate(sizes, keys[slot]) for slot, sizes in group_pairs(samples).items()}
+    sizes_by_slot = group_pairs(samples)
+    return {slot: _extrapolate(sizes, counts[slot]) for slot, sizes in sizes_by_slot.items()}
 
 
 def _extrapolate(samples: Sequence[int], key_count: int) -> int:
@@ -252,4 +260,5 @@ def _extrapolate(samples: Sequence[int], key_count: int) -> int:
         return sum(samples)
     usual = [size for size in samples if size <= _OUTLIER_FACTOR * median(samples)]
     unsampled_keys = key_count - len(samples)
-    return sum(samples) + sum(usual) * unsampled_keys // len(usual)
+    unsampled_bytes = sum(usual) * unsampled_keys // len(usual)
+    return sum(samples) + unsampled_bytes
