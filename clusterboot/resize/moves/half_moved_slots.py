@@ -104,20 +104,20 @@ async def finish_slots(
         slots_with_keys += counts_by_slot.keys()
     served_without_keys = served - Slots.from_numbers(slots_with_keys)
     raise_problems([ownerless_slots_problem(todo.add_slots, served_without_keys)])
-    for give in todo.add_slots:
-        await _assign_slots(fleet, views, views[give.node], give.slots)
-        mover.report(StepDone(give))
+    for assignment in todo.add_slots:
+        await _assign_slots(fleet, views, views[assignment.node], assignment.slots)
+        mover.report(StepDone(assignment))
     # After its source has failed over, a target reports the cluster as down until it knows the new owner.
-    for tell in todo.set_owners:
-        await send_setslot(fleet, views[tell.node], tell.slots, "NODE", tell.owner_id)
+    for correction in todo.set_owners:
+        await send_setslot(fleet, views[correction.node], correction.slots, "NODE", correction.owner_id)
     if todo.add_slots:
         # A node may have hidden keys until it owned their slots.
         views = (await look_at(fleet, views)).all_views
     for move in todo.moves:
         await _reopen(fleet, views[move.node], views[move.peer], move.slots, mover)
     await _drop_leftovers(fleet, views, todo.leftovers, mover)
-    for clear in todo.set_stable:
-        await send_setslot(fleet, views[clear.node], clear.slots, "STABLE")
+    for step in todo.set_stable:
+        await send_setslot(fleet, views[step.node], step.slots, "STABLE")
     moves = []
     for move in todo.moves:
         keys_by_slot = await count_keys(fleet, views[move.node], move.slots)
@@ -130,14 +130,14 @@ async def _reopen(fleet: Asker, source: View, target: View, slots: Slots, mover:
     await wait_for_state_ok(fleet, target)
     # A replica that has replaced the target is not importing the slots.
     await send_setslot(fleet, target, slots, "IMPORTING", source.id)
-    stable = slots - Slots.from_numbers(slot for slot, _ in source.me.migrating)
-    await send_setslot(fleet, source, stable, "MIGRATING", target.id)
+    stable_slots = slots - Slots.from_numbers(slot for slot, _ in source.me.migrating)
+    await send_setslot(fleet, source, stable_slots, "MIGRATING", target.id)
     # Only a promoted replica has outdated values, and it has no migrating slots. A source that still has them
     # was not a replica, so it may have newer values. Valkey 8 replicates SETSLOT, so on Valkey all slots must
     # be checked. Migrating slots are not set again above, because SETSLOT would count as a write, and
     # `outdated_keys` finds nothing after a write.
     replicates_setslot = source.kind == "valkey" and source.version.major >= 8
-    suspect_slots = slots if replicates_setslot else stable
+    suspect_slots = slots if replicates_setslot else stable_slots
     with suppress(Refused):  # copying will find out again that neither value can be removed
         await mover.conflicts.prefer_target(source, target, suspect_slots)
 
@@ -145,8 +145,8 @@ async def _reopen(fleet: Asker, source: View, target: View, slots: Slots, mover:
 async def _drop_leftovers(fleet: Asker, views: Views, leftovers: Sequence[Leftover], mover: Mover) -> None:
     """Delete all leftovers, working on different nodes concurrently."""
 
-    async def drop_in_order(leftovers: Sequence[Leftover]) -> None:
-        for leftover in leftovers:
+    async def drop_in_order(node_leftovers: Sequence[Leftover]) -> None:
+        for leftover in node_leftovers:
             await wait_for_state_ok(fleet, views[leftover.node])
             mover.stuck |= await drop_leftover(fleet, views, leftover, mover)
 
@@ -176,19 +176,20 @@ async def _watch_for_moves(fleet: Asker, names: Collection[str]) -> Views:
     """Watch for three seconds and return the latest views. Raises Refused if slots are moving."""
     views = (await look_at(fleet, names)).all_views
     before = views
-    calls = await _migrate_calls(fleet, views)
+    calls_before = await _migrate_calls(fleet, views)
     end = now() + WATCH_SECONDS
     gossip_deadline = now() + _MAX_WATCH_SECONDS
-    moving = open_slots(views) | disputed_slots(views)
+    unsettled_at_start = open_slots(views) | disputed_slots(views)
     while now() < end:
         await asyncio.sleep(_LOOK_SECONDS)
         views = (await look_at(fleet, names)).all_views
         new_calls = await _migrate_calls(fleet, views)
-        sent = any(new_calls[name] != calls[name] for name in new_calls.keys() & calls.keys())
+        comparable_nodes = new_calls.keys() & calls_before.keys()
+        sent = any(new_calls[name] != calls_before[name] for name in comparable_nodes)
         changed = move_state(views) != move_state(before)
         keeps_changing = changed and now() > gossip_deadline
         if sent or was_slot_opened(before, views) or keeps_changing:
-            affected = moving | open_slots(views)
+            affected = unsettled_at_start | open_slots(views)
             change = f"{affected.phrase} changed within {duration(WATCH_SECONDS)}"
             message = f"another tool or operator is moving slots: {change}."
             hint = "wait for the other move to finish, then rerun the same command"
@@ -196,15 +197,15 @@ async def _watch_for_moves(fleet: Asker, names: Collection[str]) -> Views:
         if changed:
             # The last changes of a killed run may still be spreading by gossip.
             before = views
-            calls = new_calls
+            calls_before = new_calls
             end = now() + WATCH_SECONDS
     return views
 
 
 async def _migrate_calls(fleet: Asker, views: Views) -> dict[str, str]:
     """Return how many MIGRATEs each node with open slots has run, if it reports that."""
-    moving = [view.name for view in views.primaries if view.me.has_open_slots]
-    return {name: await command_calls(fleet, name, "migrate") for name in moving}
+    names = [view.name for view in views.primaries if view.me.has_open_slots]
+    return {name: await command_calls(fleet, name, "migrate") for name in names}
 
 
 async def _count_unsettled_keys(
@@ -222,13 +223,13 @@ async def _count_unsettled_keys(
         view = replace(view, databases=await read_keyspace(fleet, view))
         counts = await count_keys(fleet, view, slots)
         unserved_slots = slots - view.accessible_slots
-        total = sum(counts.get(slot, 0) for slot in unserved_slots)
-        if total < unserved_keys.get(view.name, 0):
+        counted_unserved_keys = sum(counts.get(slot, 0) for slot in unserved_slots)
+        if counted_unserved_keys < unserved_keys.get(view.name, 0):
             return await count_keys(fleet, view, ALL_SLOTS)
         return counts
 
-    totals = await asyncio.gather(*map(count_on, views.primaries))
-    return {view.name: counts for view, counts in zip(views.primaries, totals, strict=True)}
+    counts_per_primary = await asyncio.gather(*map(count_on, views.primaries))
+    return {view.name: counts for view, counts in zip(views.primaries, counts_per_primary, strict=True)}
 
 
 # The TYPEs of the keys that make up a RediSearch 1 index. Each node has its own, regardless of its slots.
@@ -254,7 +255,7 @@ async def drop_leftover(fleet: Asker, views: Views, leftover: Leftover, mover: M
     known_ids = (view.id for view in uninvolved if node.line_for(view.id))
     source_id = next(known_ids, valid_on[0].id)
     remaining = leftover.slots
-    note_progress = progress_counter("drop", node.name, leftover.slots)
+    note_batch_done = progress_counter("drop", node.name, leftover.slots)
     while remaining:
         batch, remaining = remaining.take(_BATCH_SLOTS)
         try:
@@ -265,16 +266,16 @@ async def drop_leftover(fleet: Asker, views: Views, leftover: Leftover, mover: M
                 stuck |= await _drop_keys(fleet, node, valid_on, database, batch, rescuer)
         finally:
             await send_setslot(fleet, node, batch, "STABLE")
-        note_progress()
+        note_batch_done()
     return stuck
 
 
 async def _drop_keys(
-    fleet: Asker, node: View, valid_on: Sequence[View], database: int, slots: Slots, mover: Mover | None
+    fleet: Asker, node: View, valid_on: Sequence[View], database: int, slots: Slots, rescuer: Mover | None
 ) -> dict[int, Problem]:
-    """Delete the keys of `slots` in one database, after `mover` has merged or saved those that differ.
+    """Delete the keys of `slots` in one database, after `rescuer` has merged or saved those that differ.
 
-    Without a `mover`, no key is compared or saved. Returns the slots in which a key has to stay, with the
+    Without a `rescuer`, no key is compared or saved. Returns the slots in which a key has to stay, with the
     reason. RediSearch indexes are kept.
     """
     stuck: dict[int, Problem] = {}
@@ -287,20 +288,20 @@ async def _drop_keys(
                 slots_by_key[key] = slot
         kinds = await ask_per_key(fleet, node.name, database, "TYPE", list(slots_by_key))
         keys = [key for key, kind in zip(slots_by_key, kinds, strict=True) if kind not in _INDEX_TYPES]
-        if mover is not None:
+        if rescuer is not None:
             owner = valid_on[0]
             differing = await _differing_keys(fleet, node, valid_on, database, keys)
-            merged = await mover.merge.add(node, owner, database, differing)
+            merged = await rescuer.merge.add(node, owner, database, differing)
             for key in differing:
                 if key in merged or slots_by_key[key] in stuck:
                     continue
                 try:
-                    await mover.conflicts.save_and_remove(node, owner, database, key)
+                    await rescuer.conflicts.save_and_remove(node, owner, database, key)
                 except Refused as refused:
                     stuck[slots_by_key[key]] = refused.problems[0]
         keys = [key for key in keys if slots_by_key[key] not in stuck]
-        deleted = await ask_per_key(fleet, node.name, database, "DEL", keys)
-        if 1 in deleted:  # DEL replies 1 for a key that existed
+        del_replies = await ask_per_key(fleet, node.name, database, "DEL", keys)
+        if 1 in del_replies:  # DEL replies 1 for a key that existed
             note_progress()
         # Only a slot that has filled its batch can have more keys.
         batch_sizes = Counter(slots_by_key[key] for key in keys)
@@ -317,11 +318,11 @@ async def _is_stale_replica(fleet: Asker, node: View, valid_on: Sequence[View]) 
     queries = [read_replication(fleet, view.name) for view in (node, *valid_on)]
     own, *others = await asyncio.gather(*queries)
     offset = to_int(own.get("master_repl_offset", ""))
-    promoted_at = to_int(own.get("second_repl_offset", ""))
+    first_offset_as_primary = to_int(own.get("second_repl_offset", ""))
     next_offset = offset + 1
-    unchanged = next_offset == promoted_at
+    is_unwritten = next_offset == first_offset_as_primary
     current_ids = [fields.get("master_replid") for fields in others]
-    return unchanged and own.get("master_replid2", "") in current_ids
+    return is_unwritten and own.get("master_replid2", "") in current_ids
 
 
 async def _differing_keys(
@@ -377,9 +378,11 @@ async def wait_for_jobs(fleet: Asker, views: Views, warn: Warn = lambda problem:
             if has_new_job or now() - start > _FOREIGN_JOB_SECONDS:
                 raise error_from(foreign_job_refusals(jobs, views))
         stuck_ids = {job.id for job in jobs if job.stuck}
-        if ids != stuck_ids:
+        has_working_job = ids != stuck_ids
+        if has_working_job:
             stuck_since = now()  # a stuck job may only be waiting for another job that is still working
         elif now() - stuck_since > _STUCK_SECONDS:
+            # Any jobs that are left are stuck. If none are left, this cancels nothing.
             await cancel_jobs(fleet, jobs, views)
             for problem in cancelled_job_warnings(jobs, views):
                 warn(problem)

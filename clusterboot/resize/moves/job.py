@@ -109,10 +109,12 @@ class Window(ABC):
             raise
         except asyncio.CancelledError:
             with suppress(NodeFailed):
-                job = await self.wait_for_end(now() + _GRACE_SECONDS)
+                grace_deadline = now() + _GRACE_SECONDS
+                job = await self.wait_for_end(grace_deadline)
                 if not job.ended:
                     await self.cancel()
-                    await self.wait_for_end(now() + _CANCEL_SECONDS)
+                    cancel_deadline = now() + _CANCEL_SECONDS
+                    await self.wait_for_end(cancel_deadline)
             raise
 
     @abstractmethod
@@ -146,7 +148,7 @@ class Window(ABC):
 
     async def ask_all(self, node: View, *commands: Command) -> list[Reply]:
         """Like `ask`, but send several commands in one request."""
-        answer: list[Reply] | NodeFailed = []
+        answer: list[Reply] | NodeFailed = []  # a placeholder until the first poll
 
         async def is_silent() -> bool:
             nonlocal answer  # `poll_while` returns only whether to keep waiting
@@ -163,6 +165,7 @@ class Window(ABC):
         """Infer the outcome of a job that is no longer listed, by checking which node owns its slots now."""
         reply = await self.ask(self.target, CLUSTER_NODES)
         moved = lists_as_owner(parse_nodes(as_text(reply)), self.target, self.slots)
+        # The fields that only a node's listing could provide stay empty.
         return Job(
             id="",
             node="",

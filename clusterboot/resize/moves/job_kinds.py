@@ -28,7 +28,8 @@ async def cancel_jobs(fleet: Asker, jobs: Iterable[Job], views: Views) -> None:
     """Cancel jobs; `jobs` contains the entries from both the source and the target."""
     entries_by_id = group_pairs((job.id, job) for job in jobs)
     for entries in entries_by_id.values():
-        if views[entries[0].node].kind == "valkey":
+        node = views[entries[0].node]  # the source or the target
+        if node.kind == "valkey":
             await valkey_jobs.cancel(fleet, entries)
         else:
             await redis_jobs.cancel(fleet, entries)

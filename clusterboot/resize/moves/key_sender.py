@@ -149,15 +149,16 @@ class KeySender:
             replies = await self._send_calls(database, calls, depth)
             answers = zip(replies, calls, strict=False)  # calls that were not sent have no reply
             failed = [(reply, keys) for reply, keys in answers if isinstance(reply, Rejected)]
-            done = todo[: len(replies)]
+            sent = todo[: len(replies)]
             todo = todo[len(replies) :]
-            done_work = sum(work for _, work in done)
-            pace.record_copy(len(done), done_work, now() - start)
+            sent_work = sum(work for _, work in sent)
+            pace.record_copy(len(sent), sent_work, now() - start)
             if "OK" in replies:
-                note_progress()  # the reported total does not show it if a failed job has come further
-            sent_keys = sum(len(keys) for keys, _ in done)
-            failed_keys = sum(len(keys) for _, keys in failed)
-            self.state.keys += sent_keys - failed_keys
+                # If a failed job had already sent more keys, the reported total does not show this progress.
+                note_progress()
+            sent_key_count = sum(len(keys) for keys, _ in sent)
+            failed_key_count = sum(len(keys) for _, keys in failed)
+            self.state.keys += sent_key_count - failed_key_count
             await self._retry_calls(database, failed)
 
     async def _measure_grown_slots(self, database: int, listed: Mapping[int, Sequence[str]]) -> None:
@@ -177,10 +178,10 @@ class KeySender:
         # Handle unanswered MIGRATEs first, so that their keys are recorded before another error raises.
         for reply, keys in failed:
             if _is_unanswered(reply):
-                self._note_error(reply, database, keys)
+                self._record_or_raise(reply, database, keys)
         for reply, keys in failed:
             if not _is_unanswered(reply):
-                self._note_error(reply, database, keys)
+                self._record_or_raise(reply, database, keys)
         for reply, keys in failed:
             # One of these keys was rejected or is large, or the target stalled.
             harmless: set[str] = set()
@@ -241,7 +242,7 @@ class KeySender:
 
     async def _migrate_key(self, database: int, key: str, *, harmless: bool) -> None:
         """Move one key. A copy on the target is replaced only if this run sent it or the value is equal."""
-        waited = 0.0
+        waited = 0.0  # seconds spent on this key's last unanswered attempt, if any
         for attempt in range(_MAX_ATTEMPTS):
             replaces = (database, key) in self.state.replaceable
             may_be_too_big = attempt > 0 or not harmless
@@ -260,7 +261,7 @@ class KeySender:
                 self.state.keys += 1
                 return
             is_last_attempt = attempt == _MAX_ATTEMPTS - 1
-            self._note_error(reply, database, [key], last=is_last_attempt)
+            self._record_or_raise(reply, database, [key], is_last_attempt=is_last_attempt)
             if _is_unanswered(reply):
                 waited = now() - start
             elif await has_same_value(self.fleet, self.source, self.target, database, key):
@@ -268,6 +269,7 @@ class KeySender:
                 self.state.replaceable.add((database, key))
             else:
                 try:
+                    # The target's value is the one that is saved and removed.
                     await self.conflicts.save_and_remove(self.target, self.source, database, key)
                 except Refused as refused:
                     self.state.stuck[slot_of(key)] = refused.problems[0]
@@ -307,18 +309,21 @@ class KeySender:
         """
         fleet = self.fleet
         target = self.target.name
-        seconds = self._reply_timeout
+        timeout = self._reply_timeout
         async with unwatch_on_exit(fleet, target):
-            await ask_in_db(fleet, target, database, ("WATCH", key), asking=True, timeout=seconds)
+            await ask_in_db(fleet, target, database, ("WATCH", key), asking=True, timeout=timeout)
             [exists] = await self._ask(database, ("EXISTS", key))
-            delete: list[Command] = [("DEL", key)] if exists == 1 else []
-            await ask_in_db(fleet, target, database, ASKING, ("MULTI",), *delete, ("EXEC",), timeout=seconds)
-        if delete:
+            deletions: list[Command] = [("DEL", key)] if exists == 1 else []
+            transaction: list[Command] = [("MULTI",), *deletions, ("EXEC",)]
+            await ask_in_db(fleet, target, database, ASKING, *transaction, timeout=timeout)
+        if deletions:
             self.state.copies.discard((database, key))
             self.state.replaceable.discard((database, key))
             self.state.unanswered.pop((database, key), None)
 
-    def _note_error(self, reply: Rejected, database: int, keys: Iterable[str], *, last: bool = False) -> None:
+    def _record_or_raise(
+        self, reply: Rejected, database: int, keys: Iterable[str], *, is_last_attempt: bool = False
+    ) -> None:
         """Record the outcome of a failed MIGRATE. Raises NodeFailed unless the keys can be retried.
 
         After IOERR, the target may have the keys, and the source still has any that were not confirmed.
@@ -330,7 +335,7 @@ class KeySender:
                     self.state.replaceable.add((database, key))
                 self.state.unanswered[database, key] = None
         can_retry = "BUSYKEY" in reply or _is_unanswered(reply)
-        if last or not can_retry:
+        if is_last_attempt or not can_retry:
             raise NodeFailed(self._migrate_problem(reply))
 
     def _migrate_command(
@@ -359,9 +364,9 @@ class KeySender:
             hint += "the same command to resume"
             return node_problem("move-failed", message, source, target, hint)
         # The text after the prefix is the target's own reply.
-        _, from_target, answer = reply.partition(_TARGET_ERROR_PREFIX)
-        if from_target:
+        _, target_prefix, answer = reply.partition(_TARGET_ERROR_PREFIX)
+        if target_prefix:
             command = "SELECT" if "'select'" in answer else "RESTORE-ASKING"
-            target_reply = Rejected(answer, reply.user, command)
+            target_reply = Rejected(answer, user=reply.user, command=command)
             return explain_reply(target_reply, self.target.name)
         return explain_reply(reply, self.source.name)

@@ -62,8 +62,10 @@ _NOT_STREAMED = frozenset({"flushall", "flushdb", "migrate", "restore-asking"})
 
 def _probes_for(source: View, target: View, method: MoveMethod) -> list[tuple[str, Command]]:
     """Return (node, command) for each command that a method sends."""
-    kind = source.kind if method == "atomic" else method
-    to_source, to_target = _PROBES[kind]
+    if method == "atomic":
+        to_source, to_target = _PROBES[source.kind]
+    else:
+        to_source, to_target = _PROBES["copy"]
     return [(source.name, probe) for probe in to_source] + [(target.name, probe) for probe in to_target]
 
 
@@ -109,9 +111,9 @@ async def measure_moves(
         owners = {name: views.primary_of(views[name]) for name in outgoing}
         counting = [count_keys(fleet, owners[name], outgoing[name]) for name in outgoing]
         counts = await asyncio.gather(*counting)
-        keys = dict(zip(outgoing, counts, strict=True))
+        keys_by_source = dict(zip(outgoing, counts, strict=True))
         measured = [
-            _planned_move(step, keys[step.node], copy_reasons[step.node, step.peer], contents)
+            _planned_move(step, keys_by_source[step.node], copy_reasons[step.node, step.peer], contents)
             for step in steps
         ]
         problems += memory_refusals(measured, views)
@@ -120,11 +122,13 @@ async def measure_moves(
         for refusals in refusals_by_step:
             problems += refusals
         problems += await function_copy_problems(fleet, pairs)
-        timeout = min(view.node_timeout for view in views.values())
+        node_timeout = min(view.node_timeout for view in views.values())
         key_bytes: dict[int, float] = {}
         copying_sources = [move.step.node for move in measured if move.method == "copy"]
         for name in dict.fromkeys(copying_sources):  # each source once, in order
-            sizes = await measure_keys(fleet, owners[name], outgoing[name], keys[name], timeout)
+            sizes = await measure_keys(
+                fleet, owners[name], outgoing[name], keys_by_source[name], node_timeout
+            )
             key_bytes |= sizes.key_bytes
             problems += sizes.refusals
     except NodeFailed as failed:
@@ -143,16 +147,19 @@ def _outgoing_slots(steps: Sequence[MoveSlots], source: str) -> Slots:
 
 
 def _planned_move(
-    step: MoveSlots, keys_by_slot: Mapping[int, int], why_copied: str, contents: SlotUsage | None
+    step: MoveSlots, keys_by_slot: Mapping[int, int], copy_reason: str, contents: SlotUsage | None
 ) -> PlannedMove:
     size = None
     if contents is not None and contents.memory:
         memory = contents.memory
         size = sum(memory.get(slot, 0) for slot in step.slots)
-    return PlannedMove(step, keys_by_slot, method=_method(why_copied), why_copied=why_copied, size=size)
+    return PlannedMove(
+        step=step, keys_by_slot=keys_by_slot, method=_method(copy_reason), why_copied=copy_reason, size=size
+    )
 
 
 def _method(copy_reason: str) -> MoveMethod:
+    """Return the method for a result of `_copy_reason`, which is empty if nothing forces a copy."""
     return "copy" if copy_reason else "atomic"
 
 
@@ -206,23 +213,23 @@ async def measure_copy(fleet: Asker, source: View, target: View, slots: Slots) -
     if denied:
         return KeySizes(refusals=denied)
     problems = await module_refusals(fleet, source, target, slots)
-    timeout = min(source.node_timeout, target.node_timeout)
+    node_timeout = min(source.node_timeout, target.node_timeout)
     keys = await count_keys(fleet, source, slots)
-    key_bytes, too_big = await measure_keys(fleet, source, slots, keys, timeout)
-    return KeySizes(key_bytes, refusals=[*problems, *too_big])
+    sizes = await measure_keys(fleet, source, slots, keys, node_timeout)
+    return KeySizes(key_bytes=sizes.key_bytes, refusals=[*problems, *sizes.refusals])
 
 
 async def job_login_problem(fleet: Asker, source: View, target: View, failure: str = "") -> Problem | None:
     """Return a problem if the user that `source`'s jobs log in as is known to lack permissions on `target`.
 
-    `failure` is the message of a failed job. Redis members use a shared secret instead of a user.
+    `failure` is the message of a failed job, if any. Redis members use a shared secret instead of a user.
     """
     if source.kind == "redis":
         return None
-    [login] = await fleet.ask(source.name, ("CONFIG", "GET", "masteruser"))
-    user = parse_config(login).get("masteruser") or "default"
-    if named := re.search(r"NOPERM User (\S+) has", failure):
-        user = named[1]
+    [config_reply] = await fleet.ask(source.name, ("CONFIG", "GET", "masteruser"))
+    user = parse_config(config_reply).get("masteruser") or "default"
+    if match := re.search(r"NOPERM User (\S+) has", failure):
+        user = match[1]
     else:
         dry_runs = [("ACL", "DRYRUN", user, *test) for test in _LOGIN_TESTS]
         replies = await fleet.ask(target.name, *dry_runs)

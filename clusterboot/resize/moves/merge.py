@@ -41,21 +41,22 @@ async def nodes_to_merge(fleet: Asker, views: Views, unserved: Container[str]) -
     async def has_keys_from_disk(view: View) -> bool:
         disk = await read_persistence(fleet, view)
         # A node that starts without nodes.conf claims the slots of its keys, and gives them up to join.
-        gave_up = disk.has_executed("cluster|delslots", "cluster|delslotsrange")
+        gave_up_slots = disk.has_executed("cluster|delslots", "cluster|delslotsrange")
         # Redis 6.2 reports neither subcommands nor this field, and a plain AOF leaves it at 0.
-        read_file = view.info.get("rdb_last_load_keys_loaded") != "0"
+        may_have_read_rdb = view.info.get("rdb_last_load_keys_loaded") != "0"
         if view.me.slots:
-            joined = gave_up and read_file and has_exchanged_meet(view)
+            joined = gave_up_slots and may_have_read_rdb and has_exchanged_meet(view)
         else:
-            joined = gave_up or read_file or len(view.peers) == 1
+            knows_only_itself = len(view.peers) == 1
+            joined = gave_up_slots or may_have_read_rdb or knows_only_itself
         if joined:
             return True
         # With nodes.conf, it loads keys that have moved since its file was written. Before Redis 8.4, it
         # keeps them, and sets their slots to importing. A move's target has received keys since it started.
-        has_loaded_keys = read_file or disk.has_aof
+        has_loaded_keys = may_have_read_rdb or disk.has_aof
         if not has_loaded_keys:
             return False
-        if disk.may_have_received_keys or gave_up:
+        if disk.may_have_received_keys or gave_up_slots:
             return False
         if view.me.importing:
             return True
@@ -105,6 +106,7 @@ class Merge:
     ) -> None:
         self._fleet = fleet
         self._before_move = before_move
+        # Without `record_added`, added keys are not listed in a file.
         self._record_added = record_added or (lambda node_id, keys: None)
         self._added: Counter[str] = Counter()
         self.nodes: frozenset[str] = frozenset()
@@ -121,10 +123,10 @@ class Merge:
         added: set[str] = set()
         note_progress = progress_counter("merge", view.name)
         for batch in batches(keys, _BATCH_KEYS):
-            exist = await ask_per_key(fleet, owner.name, database, "EXISTS", batch)
+            exists_replies = await ask_per_key(fleet, owner.name, database, "EXISTS", batch)
             sizes = await ask_per_key(fleet, view.name, database, "MEMORY USAGE", batch)
             missing: dict[str, int] = {}
-            for key, exists, size in zip(batch, exist, sizes, strict=True):
+            for key, exists, size in zip(batch, exists_replies, sizes, strict=True):
                 if exists == 1:
                     continue
                 if isinstance(size, int) and size <= max_dump_bytes(owner):
@@ -132,10 +134,10 @@ class Merge:
             self._record_keys(view, database, missing)
             self._before_move(view, owner)
             for part in _split_by_size(missing):
-                reading: list[Command] = []
+                queries: list[Command] = []
                 for key in part:
-                    reading += [("PTTL", key), ("DUMP", key)]
-                values = await ask_in_db(fleet, view.name, database, *reading, asking=True)
+                    queries += [("PTTL", key), ("DUMP", key)]
+                values = await ask_in_db(fleet, view.name, database, *queries, asking=True)
                 accepted = await add_missing_keys(fleet, owner.name, database, part, values)
                 added |= accepted
                 self._added[view.name] += len(accepted)
@@ -158,10 +160,10 @@ class Merge:
         for view in views:
             if not self.includes(view):
                 continue
-            keys = self._added.pop(view.name, 0)
+            added_count = self._added.pop(view.name, 0)
             file = self._record_added(view.id, ())  # adds nothing, and returns the file if there is one
-            if keys or file:
-                amount = count_of(keys, "key") if keys else "keys"
+            if added_count > 0 or file:
+                amount = count_of(added_count, "key") if added_count > 0 else "keys"
                 message = f"recovered {amount} that only {view.name} had. "
                 message += "This can include writes that no other node had, but also keys that clients had "
                 message += "deleted."

@@ -103,8 +103,8 @@ class Mover:
         self._unconfirmed.clear()  # the caller has looked at the nodes since
         self._members = Successors(self._fleet, views, self.report)
         self._start = now() - self.seconds  # so that the time includes earlier calls
-        self._all_slots = len(self._moved) + sum(len(move.step.slots) for move in moves)
-        self._all_keys = self.keys + sum(move.keys for move in moves)
+        self._total_slots = len(self._moved) + sum(len(move.step.slots) for move in moves)
+        self._total_keys = self.keys + sum(move.keys for move in moves)
         by_source = group_pairs((move.step.node, move) for move in moves)
         try:
             await self._run_sources(by_source.values())
@@ -116,8 +116,8 @@ class Mover:
             slots = move.step.slots - self._stuck_slots
             target = self._members.current(move.step.peer)
             # Include the replicas, because clients also ask them where a slot is.
-            agree = partial(wait_for_agreement, self._fleet, self._members.views, target, slots)
-            await self._retry_after_failovers(agree, target)
+            wait_until_agreed = partial(wait_for_agreement, self._fleet, self._members.views, target, slots)
+            await self._retry_after_failovers(wait_until_agreed, target)
 
     async def _retry_after_failovers(self, work: Callable[[], Awaitable[None]], target: View) -> None:
         """Run `work`. If a primary dies, wait until its replica has taken over, and retry.
@@ -177,7 +177,7 @@ class Mover:
             self._stopping = True
             cancelled = await finish_tasks(tasks, _GRACE_SECONDS)
             if cancelled:
-                raise cancelled
+                raise cancelled  # the CancelledError that arrived during the wait
         problems: list[Problem] = []
         errors = [task.exception() for task in tasks if not task.cancelled()]
         for error in errors:
@@ -240,9 +240,9 @@ class Mover:
             async with reserve(step.node):
                 if self._stopping:
                     return
-                served = self._slot_count(members.current(step.peer))
-                if served:
-                    window = mover.pace.next_window(remaining, keys, served)
+                served_slot_count = self._slot_count(members.current(step.peer))
+                if served_slot_count > 0:
+                    window = mover.pace.next_window(remaining, keys, served_slot_count)
                 else:
                     window = first_window(remaining, keys)
                 await self._move_window(step, Slots.from_numbers(window), mover)
@@ -271,7 +271,7 @@ class Mover:
         keys until it has a replica.
         """
         state = WindowState()
-        target_lost: NodeFailed | None = None
+        target_failure: NodeFailed | None = None
         remaining = slots
         retries = 0
         members = self._members
@@ -301,7 +301,7 @@ class Mover:
                 new_source, new_target = successors
                 self.failed_over = True
                 if new_target.name != target.name:
-                    target_lost = failed
+                    target_failure = failed
                 must_wait = await mover.must_wait(source, old_target=target, target=new_target)
                 if must_wait:
                     raise
@@ -319,8 +319,8 @@ class Mover:
         await self._retry_after_failovers(confirm, target)
         self.seconds = now() - self._start
         self._report_moved()
-        if target_lost is not None:
-            raise target_lost
+        if target_failure is not None:
+            raise target_failure
 
     def _warn_of_lost_writes(self, failed: NodeFailed) -> None:
         for problem in failed.problems:
@@ -348,16 +348,17 @@ class Mover:
             return True  # one of the two has also died, which the window's next attempt handles
 
     @asynccontextmanager
-    async def _report_progress(self, keys: Callable[[], Awaitable[int]]) -> AsyncIterator[None]:
+    async def _report_progress(self, count_arriving: Callable[[], Awaitable[int]]) -> AsyncIterator[None]:
         """Report a window's progress every second, because a single slot can take minutes."""
 
-        async def report() -> None:
+        async def report_periodically() -> None:
             while True:
                 await asyncio.sleep(_PROGRESS_SECONDS)
                 with suppress(NodeFailed):
-                    self._report_moved(arriving=await keys())
+                    arriving = await count_arriving()
+                    self._report_moved(arriving=arriving)
 
-        reporting = asyncio.ensure_future(report())
+        reporting = asyncio.ensure_future(report_periodically())
         try:
             yield
         finally:
@@ -366,9 +367,9 @@ class Mover:
     def _report_moved(self, arriving: int = 0) -> None:
         progress = MoveProgress(
             slots=len(self._moved),
-            total_slots=self._all_slots,
+            total_slots=self._total_slots,
             keys=self.keys + arriving,
-            total_keys=self._all_keys,
+            total_keys=self._total_keys,
             seconds=now() - self._start,
         )
         self.report(progress)

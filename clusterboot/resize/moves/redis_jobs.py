@@ -54,19 +54,25 @@ async def cancel(fleet: Asker, jobs: Iterable[Job]) -> None:
     the target then took over the slots. So the source is canceled only if canceling on the target succeeded,
     or if the source's task has failed, in which case it already accepts writes.
     """
-    canceled_tasks: Reply = 0
-    target_first = sorted(jobs, key=lambda job: job.exports)
-    for job in target_first:
+    on_target: list[Job] = []
+    on_source: list[Job] = []
+    for job in jobs:
+        if job.exports:
+            on_source.append(job)
+        else:
+            on_target.append(job)
+    canceled_count: Reply = 0  # the reply to the latest CANCEL
+    for job in on_target + on_source:
         is_target = not job.exports
-        was_canceled_on_target = canceled_tasks == 1
+        was_canceled_on_target = canceled_count == 1
         if is_target or was_canceled_on_target or job.state == TASK_FAILED:
-            [canceled_tasks] = await fleet.ask(job.node, (*_MIGRATION, "CANCEL", "ID", job.id))
+            [canceled_count] = await fleet.ask(job.node, (*_MIGRATION, "CANCEL", "ID", job.id))
 
 
 class TaskWindow(Window):
     """A window of slots and the task that moves it."""
 
-    _id = ""
+    _id = ""  # the task's ID, or empty while it is unknown
 
     async def start(self) -> None:
         """Start the task, unless it is already running."""
@@ -77,6 +83,7 @@ class TaskWindow(Window):
         command = (*_MIGRATION, "IMPORT", *bounds)
 
         async def try_start() -> NodeFailed | None:
+            """Return an error that is worth a retry, or None if the task has started or is not needed."""
             answer = await self.ask_once(self.target, STATS_AND_MEMORY, command)
             if isinstance(answer, NodeFailed):
                 # The task may have started anyway. If so, a second one for the same slots is rejected.
@@ -93,10 +100,11 @@ class TaskWindow(Window):
                 return None
             if any(phrase in reply for phrase in _BUSY_ERRORS):
                 raise Refused(slots_moving_refusal(self.target.name, reply))
-            failed = NodeFailed(explain_reply(reply, self.target.name))
-            if not any(phrase in reply for phrase in _UNKNOWN_OWNER_ERRORS):
-                raise failed
-            return failed
+            rejection = NodeFailed(explain_reply(reply, self.target.name))
+            can_retry = any(phrase in reply for phrase in _UNKNOWN_OWNER_ERRORS)
+            if not can_retry:
+                raise rejection
+            return rejection
 
         self._id = ""
         failed = await poll_while(try_start, MAX_SILENT_SECONDS, _RETRY_SECONDS)
@@ -122,7 +130,8 @@ class TaskWindow(Window):
             if task.state != TASK_NOT_STARTED:
                 start_deadline = inf  # it has started, so there is no limit from now on
             elif now() > start_deadline:
-                raise NodeFailed(self.failure_problem(task._replace(message=_NOT_STARTED_REASON)))
+                unstarted_task = task._replace(message=_NOT_STARTED_REASON)
+                raise NodeFailed(self.failure_problem(unstarted_task))
             # Give up only between attempts. After a failover, an attempt runs against the promoted replica.
             # `cancel` does not reach that node, whose writes could then stay paused for ten seconds.
             if task.state == TASK_FAILED and task.retries >= MAX_TASK_RETRIES:
@@ -132,7 +141,8 @@ class TaskWindow(Window):
                     raise Refused(slots_moving_refusal(self.source.name, task.message))
                 return task._replace(ended=True)
             # Poll often at first, because a short task leaves little time to cancel it.
-            await asyncio.sleep(min(FAST_POLL_SECONDS, (now() - start) / 10))
+            elapsed = now() - start
+            await asyncio.sleep(min(FAST_POLL_SECONDS, elapsed / 10))
 
     async def _abort(self, task: Job) -> None:
         """Cancel the task if it is still running, and raise NodeFailed with what the target has lost."""
@@ -223,7 +233,7 @@ class RedisPace(JobPace):
     def __init__(self, source: View) -> None:
         """Start with the number of keys that `source` should be able to move in about a second."""
         self.slots = SLOT_COUNT
-        self._targets: set[str] = set()  # the targets that have received keys
+        self._targets_with_keys: set[str] = set()
         self.keys = max(self._MIN_KEYS, self._FIRST_BYTES // self.average_key_bytes(source))
 
     def learn(self, slots: int, keys: int, paused: float, seconds: float) -> None:
@@ -237,13 +247,13 @@ class RedisPace(JobPace):
 
     def trial_slots(self, target: str, slots: Slots, keys: Mapping[int, int]) -> Slots:
         """Return slots with a few keys as a trial, if this is the target's first task and it is small."""
-        total = sum(keys.values())
-        if not total or target in self._targets:
+        total_keys = sum(keys.values())
+        if total_keys == 0 or target in self._targets_with_keys:
             return NO_SLOTS
-        self._targets.add(target)
+        self._targets_with_keys.add(target)
         if len(keys) == 1:
             return NO_SLOTS  # a slot cannot be split
-        if total <= self._TRIAL_KEYS or total >= self._CANCELABLE_KEYS:
+        if total_keys <= self._TRIAL_KEYS or total_keys >= self._CANCELABLE_KEYS:
             return NO_SLOTS
         trial = leading_slots(sorted(keys), keys, limit=self._TRIAL_KEYS)
         return Slots.from_numbers(trial)

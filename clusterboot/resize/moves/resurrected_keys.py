@@ -41,14 +41,14 @@ async def warn_of_resurrected(
     keys = tuple(state.unanswered)
     if not keys:
         return
-    calls: list[str] = []
+    restore_counts: list[str] = []  # the result of each poll
 
     async def is_receiving() -> bool:
         """Return whether the target is still storing keys. It does a few per event loop iteration."""
-        calls.append(await command_calls(fleet, target.name, "restore-asking"))
-        if len(calls) < _STABLE_POLLS:
+        restore_counts.append(await command_calls(fleet, target.name, "restore-asking"))
+        if len(restore_counts) < _STABLE_POLLS:
             return True
-        latest_counts = set(calls[-_STABLE_POLLS:])
+        latest_counts = set(restore_counts[-_STABLE_POLLS:])
         return len(latest_counts) > 1
 
     with suppress(NodeFailed):
@@ -59,7 +59,7 @@ async def warn_of_resurrected(
     names = []
     for database, key in keys:
         name = f'"{key[:_MAX_KEY_CHARS]}"'
-        if database:
+        if database != 0:
             name += f" in database {database}"
         names.append(name)
     message = f"{target.name} answered too late while receiving {count_of(len(keys), 'key')} from "
@@ -73,13 +73,13 @@ async def _keys_only_on_target(
     fleet: Asker, source: View, target: View, keys: Sequence[tuple[int, str]]
 ) -> tuple[tuple[int, str], ...]:
     """Return the `keys` that are on the target but not on the source."""
-    moved: list[tuple[int, str]] = []
-    for database, in_database in group_pairs(keys).items():
-        for batch in batches(in_database, _BATCH_KEYS):
-            at_source = await ask_per_key(fleet, source.name, database, "EXISTS", batch, asking=False)
-            at_target = await ask_per_key(fleet, target.name, database, "EXISTS", batch)
-            for key, on_source, on_target in zip(batch, at_source, at_target, strict=True):
+    only_on_target: list[tuple[int, str]] = []
+    for database, database_keys in group_pairs(keys).items():
+        for batch in batches(database_keys, _BATCH_KEYS):
+            source_replies = await ask_per_key(fleet, source.name, database, "EXISTS", batch, asking=False)
+            target_replies = await ask_per_key(fleet, target.name, database, "EXISTS", batch)
+            for key, on_source, on_target in zip(batch, source_replies, target_replies, strict=True):
                 # Only a reply of 0 proves that the target lacks a key, so any other reply counts as present.
                 if on_source != 1 and on_target != 0:
-                    moved.append((database, key))
-    return tuple(moved)
+                    only_on_target.append((database, key))
+    return tuple(only_on_target)

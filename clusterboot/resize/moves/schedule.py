@@ -78,7 +78,7 @@ class Schedule:
             try:
                 async with self._changed:
                     self._changed.notify_all()
-                    await self._changed.wait_for(lambda: not self._imports[target])
+                    await self._changed.wait_for(lambda: self._imports[target] == 0)
             finally:
                 self._imports[target] += 1
             yield

@@ -84,7 +84,8 @@ async def wait_for_agreement(
         return lists_as_owner(peers, target, slots)
 
     async def ask_again() -> list[str]:
-        nonlocal disagreeing, last_told
+        """Return the members that still disagree. Any that are told now are asked again without a pause."""
+        nonlocal disagreeing, last_told  # both carry over from one poll to the next
         answers = await asyncio.gather(*map(agrees, disagreeing))
         disagreeing = [name for name, agreed in zip(disagreeing, answers, strict=True) if not agreed]
         is_resend_due = now() - last_told > _RESEND_SECONDS
@@ -97,12 +98,12 @@ async def wait_for_agreement(
             last_told = now()
             # Gossip would tell them anyway, since the target has a new epoch, but that takes longer.
             await asyncio.gather(*map(tell, disagreeing))
-            return await ask_again()
+            return await ask_again()  # tells no one again until the next resend is due
         return disagreeing
 
-    timed_out = await poll_while(ask_again, _AGREE_SECONDS, FAST_POLL_SECONDS)
-    if timed_out:
-        raise NodeFailed(_disagreement_problem(disagreeing[0], target, slots))
+    still_disagreeing = await poll_while(ask_again, _AGREE_SECONDS, FAST_POLL_SECONDS)
+    if still_disagreeing:
+        raise NodeFailed(_disagreement_problem(still_disagreeing[0], target, slots))
 
 
 def lists_as_owner(peers: Iterable[Peer], owner: View, slots: Slots) -> bool:
@@ -163,10 +164,11 @@ async def send_setslot(
     commands = setslot_commands(slots, *args)
     waits_for_replicas = replicates_setslot(node) and node.info.get("connected_slaves") != "0"
     parallel = waits_for_replicas and len(commands) >= _MIN_PARALLEL_SETSLOTS
-    answers: list[Reply] = []
+    query_replies: list[Reply] = []
     note_progress = progress_counter("setslot", node.name, *args)
 
     async def try_send() -> NodeFailed | None:
+        """Send and remove the remaining `commands`. Return an error that is worth a retry, if any."""
         try:
             while commands:
                 batch = commands[:_MAX_SETSLOTS]
@@ -175,7 +177,7 @@ async def send_setslot(
                 send = fleet.ask_parallel if parallel else fleet.ask
                 replies = await send(node.name, *batch, *queries, timeout=_SETSLOT_SECONDS)
                 raise_errors(node.name, *replies[: len(batch)])
-                answers.extend(replies[len(batch) :])
+                query_replies.extend(replies[len(batch) :])
                 del commands[:_MAX_SETSLOTS]
                 note_progress()
         except NodeFailed as failed:
@@ -189,8 +191,9 @@ async def send_setslot(
     failed = await poll_while(try_send, _TRIM_SECONDS, FAST_POLL_SECONDS)
     if failed:
         raise failed
-    if len(answers) == len(then):
-        return answers
+    are_queries_answered = len(query_replies) == len(then)
+    if are_queries_answered:
+        return query_replies
     return await fleet.ask(node.name, *then)  # the queries could not share a round trip
 
 
@@ -222,8 +225,11 @@ class Handover:
             self._fleet.ask(self._source.name, *on_source, ask.CLUSTER_NODES),
             self._fleet.ask(self._target.name, *on_target, ask.CLUSTER_NODES, ask.CLUSTER_INFO),
         )
-        *source_replies, self._source_nodes = from_source
-        *target_replies, self._target_nodes, self._target_info = from_target
+        *source_replies, source_nodes = from_source
+        *target_replies, target_nodes, target_info = from_target
+        self._source_nodes = source_nodes
+        self._target_nodes = target_nodes
+        self._target_info = target_info
         return source_replies, target_replies
 
     async def finish(self, slots: Slots) -> None:
@@ -245,7 +251,7 @@ class Handover:
                 raise node_changed_error(source, f"{target.name} disagrees about its role, state or epoch")
         # If the user may not run BUMPEPOCH, the epoch still rises with each importing slot that the target
         # claims.
-        has_highest_epoch = await self._get_highest_epoch()
+        has_highest_epoch = await self._try_to_gain_highest_epoch()
         if has_highest_epoch and target.kind == "redis":
             await ask_or_raise(fleet, target.name, *_claim_commands(target, slots), timeout=_SETSLOT_SECONDS)
         else:
@@ -256,8 +262,8 @@ class Handover:
             # A source with no slots left may already have become the target's replica, which is fine. It then
             # rejects SETSLOT, or in the case of Valkey 8, disconnects.
             if failed.problems[0].kind is not Kind.SETSLOT_AT_REPLICA:
-                [sender] = await read_peers(fleet, source)
-                if sender.primary_id != target.id:
+                [source_line] = await read_peers(fleet, source)
+                if source_line.primary_id != target.id:
                     raise
 
     def _is_epoch_unknown(self, slots: Slots) -> bool:
@@ -265,11 +271,11 @@ class Handover:
         source = self._source
         target = self._target
         migrating = {(slot, target.id) for slot in slots}
-        [sender] = _parse_lines(self._source_nodes, source)
+        [sender] = _parse_lines(self._source_nodes, source)  # the source as it sees itself
         if sender.is_replica or not migrating.issubset(sender.migrating):
             raise node_changed_error(source, "it is no longer migrating these slots")
-        seen = {peer.id: peer for peer in _parse_lines(self._target_nodes, target, source)}
-        source_line = seen.get(source.id)
+        seen_by_target = {peer.id: peer for peer in _parse_lines(self._target_nodes, target, source)}
+        source_line = seen_by_target.get(source.id)
         if source_line is None:
             return True
         if source_line.is_replica or source_line.flags & UNHEALTHY_FLAGS:
@@ -277,9 +283,9 @@ class Handover:
         # If two nodes claim a slot, the higher epoch wins. The target's new epoch is based on the highest one
         # that it knows of, so it must know the source's. If the two have the same epoch, wait as well,
         # because one of them gets a new epoch within moments.
-        return source_line.epoch < sender.epoch or sender.epoch == seen[target.id].epoch
+        return source_line.epoch < sender.epoch or sender.epoch == seen_by_target[target.id].epoch
 
-    async def _get_highest_epoch(self) -> bool:
+    async def _try_to_gain_highest_epoch(self) -> bool:
         """Return whether the target gets the highest epoch, or still has it from its last window."""
         fields = parse_fields(self._target_info)
         own = to_int(fields.get("cluster_my_epoch", ""))

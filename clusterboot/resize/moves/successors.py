@@ -52,7 +52,7 @@ class Successors:
         self._fleet = fleet
         self._report = report
         self.views = dict(views)
-        self._primaries = [view.name for view in views.values() if not view.me.is_replica]
+        self._original_primaries = [view.name for view in views.values() if not view.me.is_replica]
         self._member_ids = {view.id for view in views.values()}
         self._successors: dict[str, str] = {}
         # Each shard's nodes at the start, under the ID of every primary that the shard has had since.
@@ -66,7 +66,7 @@ class Successors:
 
     def original(self, name: str) -> str:
         """Return the original primary that `name` has replaced, or `name` if it has replaced none."""
-        return next(primary for primary in self._primaries if self.current(primary).name == name)
+        return next(primary for primary in self._original_primaries if self.current(primary).name == name)
 
     async def read_own_slots(self) -> Views:
         """Return fresh views of the members that answer quickly, with only their own CLUSTER NODES lines."""
@@ -148,10 +148,11 @@ class Successors:
     async def awaits_former_primary(self, primary: View) -> bool:
         """Return whether a node may have replaced a primary that has not come back as a replica yet."""
         other_primaries = (peer for peer in primary.peers if not peer.myself and not peer.is_replica)
-        listed = {peer.id for peer in other_primaries if not peer.handshake}
-        if listed - self._member_ids:  # a dead primary under `retire` that could not be forgotten first
+        listed_ids = {peer.id for peer in other_primaries if not peer.handshake}
+        non_member_ids = listed_ids - self._member_ids
+        if non_member_ids:  # a dead primary under `retire` that could not be forgotten first
             return True
-        former = [view for view in self._shards[primary.id] if view.id in listed]
+        former = [view for view in self._shards[primary.id] if view.id in listed_ids]
         if not former:
             return False
         latest = await slot_owners.read_peers(self._fleet, primary, *former)
@@ -179,7 +180,8 @@ class Successors:
         dead = [view for view, has_died in zip(primaries, answers, strict=True) if has_died]
         for view in dead:
             shard = self._shards.get(view.id, ())
-            if len(shard) <= 1:
+            has_replica = len(shard) > 1
+            if not has_replica:
                 return []
         if dead:
             names = " and ".join(view.name for view in dead)
@@ -212,8 +214,9 @@ class Successors:
             for task in waiting:
                 task.cancel()
             await asyncio.gather(*waiting, return_exceptions=True)
-        promoted = done.pop().result()
-        return await self._wait_until_loaded(promoted)
+        finished_task = done.pop()
+        promoted_name = finished_task.result()
+        return await self._wait_until_loaded(promoted_name)
 
     async def _wait_until_loaded(self, name: str) -> View:
         """Return a node's view once it has loaded its data."""
@@ -233,10 +236,10 @@ class Successors:
         Raises NodeFailed if another node answers at its address.
         """
         name = view.name
-        pause = [_CLIENT_PAUSE] if setslots else []
+        pause_commands = [_CLIENT_PAUSE] if setslots else []
         while True:
             try:
-                replies = await self._fleet.ask(name, *pause, _MYID, INFO_REPLICATION)
+                replies = await self._fleet.ask(name, *pause_commands, _MYID, INFO_REPLICATION)
             except NodeFailed:  # it may come back
                 await asyncio.sleep(FAST_POLL_SECONDS)
                 continue
