@@ -93,24 +93,27 @@ def script(topology: Topology, plan: Plan, file: str | None = None) -> str:
 def _blocks(topology: Topology, plan: Plan, file: str | None) -> Iterator[str]:
     functions = {node.name: f"node_{number}" for number, node in enumerate(topology.nodes, 1)}
     all_nodes = list(functions.values())
-    nodes = count_of(len(all_nodes), "node")
+    cluster_size = count_of(len(all_nodes), "node")
     has_slots = any(isinstance(step, AddSlots) for step in plan.steps)
     replicas = [functions[step.node] for step in plan.steps if isinstance(step, Replicate)]
     passwords = _password_variables(topology)
-    source = f" in {_comment_text(file)}" if file else ""
+    in_file = f" in {_comment_text(file)}" if file else ""
     work = words.count_steps(plan.steps) or "nothing to do"
     yield f"""#!/bin/sh
-# Forms the cluster{source} on fresh nodes, which know no other nodes and hold no data:
-# {nodes}; {work}.
+# Forms the cluster{in_file} on fresh nodes, which know no other nodes and hold no data:
+# {cluster_size}; {work}.
 # Unlike 'clusterboot up', it repairs nothing and cannot resume after an interruption.
 set -eu"""
     if passwords:
-        yield "\n".join(lines for _, lines in passwords.values())
-    calls = [_node_function(node, functions[node.name], topology.tls, passwords) for node in topology.nodes]
-    yield "\n".join((_NODES_COMMENT, *calls))
+        yield "\n".join(assignment for _, assignment in passwords.values())
+    definitions = [
+        _node_function(node, functions[node.name], topology.tls, passwords) for node in topology.nodes
+    ]
+    yield "\n".join((_NODES_COMMENT, *definitions))
     yield _name_function(functions)
-    timeout = max(60, len(all_nodes))
-    yield _COMMON_FUNCTIONS.replace("TIMEOUT:-TIMEOUT", f"TIMEOUT:-{timeout}")  # the default in `deadline`
+    default_timeout = max(60, len(all_nodes))
+    # In the shell function `deadline`, the second TIMEOUT is a placeholder for the default.
+    yield _COMMON_FUNCTIONS.replace("TIMEOUT:-TIMEOUT", f"TIMEOUT:-{default_timeout}")
     if not all(is_ip_address(step.host) for step in plan.meets):
         yield _RESOLVE_FUNCTION
     if replicas:
@@ -118,15 +121,15 @@ set -eu"""
     comment = "# Change nothing until every node has answered and is fresh."
     yield "\n".join((comment, _for_each_node(all_nodes, '    fresh "$node"')))
     for kind, heading in _HEADINGS.items():
-        steps = [_step_command(step, functions) for step in plan.steps if step.kind == kind]
-        if not steps:
+        commands = [_step_command(step, functions) for step in plan.steps if step.kind == kind]
+        if not commands:
             continue
-        yield "\n".join((f"# {heading}", *steps))
+        yield "\n".join((f"# {heading}", *commands))
         if kind == "meet":
             yield _wait_for_mesh(all_nodes)
     if has_slots:
         yield _wait_until_ready(all_nodes, replicas)
-    outcome = f"{nodes}: Ready" if has_slots else f"{nodes}: a full mesh"
+    outcome = f"{cluster_size}: Ready" if has_slots else f"{cluster_size}: a full mesh"
     yield f"echo {quote(outcome)}"
 
 
@@ -141,22 +144,23 @@ def _name_function(functions: dict[str, str]) -> str:
 
 def _wait_for_mesh(all_nodes: Sequence[str]) -> str:
     total = len(all_nodes)
-    sees = f'seen=$(sees "$node"); [ "$seen" -eq {total} ]'
+    sees_all = f'seen=$(sees "$node"); [ "$seen" -eq {total} ]'
     reason = f'$(name "$node") sees $seen of {total} nodes; '
     reason += "can the nodes reach each other's bus ports?"
-    gossip = "# Gossip does the rest. Wait until every node sees every other node."
-    return f"{gossip}\ndeadline\n{_wait_loop(all_nodes, sees, reason)}"
+    comment = "# Gossip does the rest. Wait until every node sees every other node."
+    loop = _wait_loop(all_nodes, condition=sees_all, reason=reason)
+    return f"{comment}\ndeadline\n{loop}"
 
 
 def _wait_until_ready(all_nodes: Sequence[str], replicas: Sequence[str]) -> str:
     serves = '"$node" CLUSTER INFO 2>/dev/null | grep -q "^cluster_state:ok"'
-    waits = [_wait_loop(all_nodes, serves, '$(name "$node") still reports cluster_state:fail')]
+    waits = [_wait_loop(all_nodes, serves, reason='$(name "$node") still reports cluster_state:fail')]
     if replicas:
         knows = f'known=$(replicas "$node"); [ "$known" -eq {len(replicas)} ]'
         reason = f'$(name "$node") knows $known of {len(replicas)} replicas'
         waits.append(_wait_loop(all_nodes, knows, reason))
         in_sync = '"$node" INFO replication 2>/dev/null | grep -q "^master_link_status:up"'
-        waits.append(_wait_loop(replicas, in_sync, '$(name "$node") is not in sync with its primary'))
+        waits.append(_wait_loop(replicas, in_sync, reason='$(name "$node") is not in sync with its primary'))
     also = " and knows every replica" if replicas else ""
     return "\n".join((f"# Wait until every node serves clients{also}.", "deadline", *waits))
 
@@ -188,14 +192,14 @@ def _node_function(node: Node, function: str, tls: Tls | None, passwords: Passwo
     password_source = auth._replace(username=None)
     environment = ""
     if password_source in passwords:
-        variable, _ = passwords[password_source]
-        environment = f'REDISCLI_AUTH="{variable}" '
+        reference, _ = passwords[password_source]
+        environment = f'REDISCLI_AUTH="{reference}" '
     options = cli_options({"-h": node.host, "-p": node.port, "--user": auth.username}, tls)
     client = '"${REDIS_CLI:-redis-cli}"'
     body = f'{environment}{client} {options} "$@" </dev/null;'
     line = f"{function}() {{ {body} }}"
-    named = _comment_text(node.name)
-    return line if named == node.address else f"{line} # {named}"
+    name = _comment_text(node.name)
+    return line if name == node.address else f"{line} # {name}"
 
 
 def connect_command(program: str, node: Node, tls: Tls | None, *, password: bool) -> str:
@@ -210,32 +214,34 @@ def connect_command(program: str, node: Node, tls: Tls | None, *, password: bool
 
 def _password_variables(topology: Topology) -> Passwords:
     passwords: Passwords = {}
-    substitutes = 0  # passwords that the script cannot read, so that the user must set a variable for them
+    unreadable_count = 0  # passwords that the script cannot read, so the user must set a variable for them
     for node in topology.nodes:
         if node.auth is None:
             continue
-        auth = node.auth._replace(username=None)
-        has_password = auth != Auth()
-        if not has_password or auth in passwords:
+        source = node.auth._replace(username=None)
+        has_password = source != Auth()
+        if not has_password or source in passwords:
             continue
         # This goes inside "${NAME:?…}", so it must not contain quotes, braces or expansions.
         name = re.sub(r"[^A-Za-z0-9_.:,\[\] -]", "?", _comment_text(node.name))
         description = f"the password of {name}"
         comment = ""
-        if auth.password_file is not None:
-            source = f"$(cat <{quote(str(auth.password_file))})"
-        elif auth.password_env is not None and _VARIABLE_NAME.fullmatch(auth.password_env):
-            source = _required_variable(auth.password_env, f"must hold {description}")
+        if source.password_file is not None:
+            expression = f"$(cat <{quote(str(source.password_file))})"
+        elif source.password_env is not None and _VARIABLE_NAME.fullmatch(source.password_env):
+            expression = _required_variable(source.password_env, error=f"must hold {description}")
         else:
-            substitutes += 1
-            variable = "REDISCLI_AUTH" if substitutes == 1 else f"REDISCLI_AUTH_{substitutes}"
+            unreadable_count += 1
+            variable = "REDISCLI_AUTH" if unreadable_count == 1 else f"REDISCLI_AUTH_{unreadable_count}"
             comment = "# This password is in plain text in the topology, so it is omitted here.\n"
-            if auth.password_env is not None:
-                unreadable = _comment_text(auth.password_env)
-                comment = f"# A shell cannot read the variable {unreadable} that the topology names.\n"
-            source = _required_variable(variable, f"set it to {description}")
+            if source.password_env is not None:
+                invalid_name = _comment_text(source.password_env)
+                comment = f"# A shell cannot read the variable {invalid_name} that the topology names.\n"
+            expression = _required_variable(variable, error=f"set it to {description}")
         shell_name = f"password_{len(passwords) + 1}"
-        passwords[auth] = (f"${shell_name}", f"{comment}{shell_name}={source}")
+        reference = f"${shell_name}"
+        assignment = f"{comment}{shell_name}={expression}"
+        passwords[source] = (reference, assignment)
     return passwords
 
 

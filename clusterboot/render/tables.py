@@ -37,7 +37,8 @@ def _tree_order(primary_of: Mapping[str, str | None]) -> Iterator[tuple[str, str
     A replica whose primary is not one of the listed primaries gets no branch.
     """
     replicas_of = group_pairs((primary, name) for name, primary in primary_of.items())
-    primaries = set(replicas_of.pop(None, ()))  # the nodes that have no primary
+    # Primaries have no primary themselves, so they were grouped under None.
+    primaries = set(replicas_of.pop(None, ()))
     for name, primary in primary_of.items():
         if primary in primaries:
             continue  # it appears below its primary
@@ -86,7 +87,7 @@ def add_node_table(
     operations = []
     responses = []
     role_rank = 1
-    slots_rank = 0
+    slots_rank = 0  # never dropped
     if slow is not None:
         operations = [_ops_cell(row) for row in shown]
         responses = [_response_cell(row, slow) for row in shown]
@@ -95,7 +96,7 @@ def add_node_table(
         role_rank = OPTIONAL + 2
         slots_rank = OPTIONAL + 1
     addresses = [_address_cell(row) for row in shown]
-    sees = [_sees_cell(row, others=len(rows) - 1, isolated=isolated) for row in shown]
+    sees = [_sees_cell(row, other_count=len(rows) - 1, isolated=isolated) for row in shown]
     page.table(
         Column("node", [f"{branch}{sanitize(name)}" for name, branch in order], min_width=_NAME_WIDTH),
         Column("address", addresses, drop_rank=OPTIONAL + 3, min_width=_NAME_WIDTH),
@@ -160,18 +161,18 @@ def _memory_cell(row: NodeRow) -> Part:
         return ""
     if row.maxmemory is None:
         return format_size(row.memory)
-    used = percent_full(row.memory, row.maxmemory)
-    style = WARN if used >= NEARLY_FULL_PERCENT else ""
-    return (f"{format_size(row.memory)} ({used}%)", style)
+    percent = percent_full(row.memory, row.maxmemory)
+    style = WARN if percent >= NEARLY_FULL_PERCENT else ""
+    return (f"{format_size(row.memory)} ({percent}%)", style)
 
 
-def _sees_cell(row: NodeRow, others: int, isolated: Set[str]) -> Part:
-    if row.id is None:
+def _sees_cell(row: NodeRow, other_count: int, isolated: Set[str]) -> Part:
+    if row.id is None:  # the node does not answer
         return ""
     missed = set(row.unseen) - {row.name}
     # If no node sees a certain node, only that node is at fault, so do not highlight the others' counts.
     style = "" if missed.issubset(isolated) else BAD
-    return (f"{others - len(missed)}/{others}", style)
+    return (f"{other_count - len(missed)}/{other_count}", style)
 
 
 def _state_cell(row: NodeRow, mesh_only: bool, isolated: Set[str]) -> Part:
@@ -201,7 +202,7 @@ def add_placement(
     A share is a primary's part of all slots or, with `balanced`, of the keys, memory or load.
     """
     by_name = {node.name: node for node in topology.nodes}
-    order = list(_tree_order({name: spot.primary for name, spot in target.places.items()}))
+    order = list(_tree_order({name: place.primary for name, place in target.places.items()}))
     nodes = [by_name[name] for name, _ in order]
     places = [target.places[name] for name, _ in order]
     addresses = [sanitize(node.address) if node.address != node.name else "" for node in nodes]
@@ -232,7 +233,8 @@ def add_forecast(
     """
     after = forecast.after
     members = list(_tree_order({name: place.primary for name, place in after.items()}))
-    removed = [(name, "") for name in forecast.before if name not in after]
+    no_branch = ""
+    removed = [(name, no_branch) for name in forecast.before if name not in after]
     total = len(members) + len(removed)
     if total <= MAX_NODES:
         order = members + removed
@@ -246,9 +248,10 @@ def add_forecast(
     now_cells = []
     after_cells = []
     for name in names:
-        now, then = now_and_after(forecast, name, balanced)
-        now_cells.append(now)
-        after_cells.append((then, DIM if now == then else HEADING))
+        now_text, after_text = now_and_after(forecast, name, balanced)
+        now_cells.append(now_text)
+        after_style = DIM if now_text == after_text else HEADING
+        after_cells.append((after_text, after_style))
     addresses = {node.name: sanitize(node.address) for node in topology.nodes if node.address != node.name}
     zones = {node.name: sanitize(node.zone or "") for node in topology.nodes}
     ranges = [_slots_cell(page, after[name].slots) if name in after else "" for name in names]
@@ -282,22 +285,23 @@ def add_distribution(page: Page, topology: Topology, target: Placement) -> None:
     """Add the planned number of primaries and replicas per zone, or per host if there are no zones."""
     if any(node.zone is not None for node in topology.nodes):
         kind = "zone"
-        places = {node.name: node.zone or "no zone" for node in topology.nodes}
+        locations = {node.name: node.zone or "no zone" for node in topology.nodes}
     else:
         kind = "host"
-        places = {node.name: node.host for node in topology.nodes}
-    roles_at = group_pairs((place, target.places[name].role) for name, place in places.items())
+        locations = {node.name: node.host for node in topology.nodes}
+    roles_at = group_pairs((location, target.places[name].role) for name, location in locations.items())
     shown = list(roles_at.items())
-    omitted = len(shown) - MAX_NODES
-    if omitted > 1:  # a note about one row would take as much room as the row
+    excess_rows = len(shown) - MAX_NODES
+    is_shortened = excess_rows > 1  # a note about one row would take as much room as the row
+    if is_shortened:
         shown = shown[:MAX_NODES]
     page.table(
-        Column(kind, [sanitize(place) for place, _ in shown], min_width=_NAME_WIDTH),
+        Column(kind, [sanitize(location) for location, _ in shown], min_width=_NAME_WIDTH),
         Column("primaries", [str(roles.count("primary")) for _, roles in shown], right=True),
         Column("replicas", [str(roles.count("replica")) for _, roles in shown], right=True),
     )
-    if omitted > 1:
-        more = count_of(omitted, f"more {kind}")
+    if is_shortened:
+        more = count_of(excess_rows, f"more {kind}")
         page.line((f"  and {more}", DIM))
 
 
@@ -376,7 +380,7 @@ def _link_cells(row: NodeRow, rows: Sequence[NodeRow], gap: str) -> Iterator[Par
             yield gap
         if other.name == row.name:
             yield ("–", DIM)
-        elif row.id is None:
+        elif row.id is None:  # the node does not answer
             yield ("?", WARN)
         else:
             yield ("✗", BAD) if other.name in unseen else ("·", DIM)
@@ -389,8 +393,11 @@ def _add_unseen_nodes(page: Page, rows: Sequence[NodeRow], answering: Set[str]) 
     missed.sort(key=lambda row: len(row.unseen_by), reverse=True)
     other_count = len(answering) - 1
     for row in missed[:_MAX_UNSEEN_NODES]:
-        by_all = other_count > 1 and len(row.unseen_by) >= other_count
-        others = f"all {len(row.unseen_by)} others" if by_all else join_names(row.unseen_by, limit=4)
+        is_missed_by_all = other_count > 1 and len(row.unseen_by) >= other_count
+        if is_missed_by_all:
+            others = f"all {len(row.unseen_by)} others"
+        else:
+            others = join_names(row.unseen_by, limit=4)
         page.line(f"  {sanitize(row.name)} is not seen by {others}", hang=4)
     if omitted := missed[_MAX_UNSEEN_NODES:]:
         page.line((f"  and {count_of(len(omitted), 'more node')}; -o json lists them all", DIM))

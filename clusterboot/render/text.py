@@ -51,9 +51,9 @@ def up(page: Page, result: results.UpResult, *, verbose: bool = False, connect: 
     page.has_headline = True
     if result.dry_run:
         _add_dry_run(page, result)
-        for name, line in result.stops.due.items():
+        for name, stop_command in result.stops.due.items():
             page.line(f"  stop {sanitize(name, MAX_MESSAGE)} with:")
-            page.line((f"    {sanitize(line, MAX_MESSAGE)}", DIM), hang=6)
+            page.line((f"    {sanitize(stop_command, MAX_MESSAGE)}", DIM), hang=6)
     else:
         _add_outcome(page, result, verbose=verbose)
     if advice := words.stop_advice(result):
@@ -95,31 +95,32 @@ def _add_boost(page: Page, boost: results.BoostReport, *, verbose: bool, slow: b
         if reason and (verbose or slow):
             page.line((f"  timers not lowered (no boost): {reason}", DIM), hang=4)
         return
-    lowered = count_of(len(boost.settings), "setting")
-    text = f"  boost: {lowered} lowered on {count_of(boost.nodes, 'node')}, restored on "
+    settings = count_of(len(boost.settings), "setting")
+    summary = f"  boost: {settings} lowered on {count_of(boost.nodes, 'node')}"
     if boost.restored < boost.nodes:
         why = f": {reason}" if reason else ""
-        page.line((f"{text}only {boost.restored}{why}", WARN), hang=4)
+        page.line((f"{summary}, restored on only {boost.restored}{why}", WARN), hang=4)
     elif verbose:
-        nodes = "all of them" if boost.nodes > 1 else "it"
-        page.line((f"{text}{nodes}", DIM), hang=4)
+        all_nodes = "all of them" if boost.nodes > 1 else "it"
+        page.line((f"{summary}, restored on {all_nodes}", DIM), hang=4)
 
 
 def _add_dry_run(page: Page, result: results.UpResult) -> None:
     shape = words.cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
-    finished = f"{large_count(result.open_slots, 'open slot')} would be finished"
+    open_slots_note = f"{large_count(result.open_slots, 'open slot')} would be finished"
     # If the load is unknown, the plan ends before the first move, although nodes may leave after it.
     changes_later = (
         result.forecast is not None and result.forecast.more_steps and result.forecast.changes_roles
     )
     if result.plan.steps or changes_later:
-        _add_changes(page, result, finished)
+        _add_changes(page, result, open_slots_note)
     elif result.verdict.ready:
         # If the verdict is ready but the result is not, the goal was only a mesh.
-        head = _headline(ready=True, mesh_only=not result.ready, already=True)
+        mesh_only = not result.ready
+        head = _headline(ready=True, mesh_only=mesh_only, already=True)
         shape += tables.version_suffix(result.nodes)
         if result.open_slots:
-            outcome = finished
+            outcome = open_slots_note
         elif result.stops.due:
             outcome = f"{count_of(len(result.stops.due), 'retired server')} would be stopped"
         elif any(warning.kind is Kind.LOAD_UNKNOWN for warning in result.warnings):
@@ -134,32 +135,32 @@ def _add_dry_run(page: Page, result: results.UpResult) -> None:
         clients = "" if result.mesh_only else served_suffix(result.verdict.served)
         page.line(("No steps missing", HEADING), f": {shape}, but not Ready yet{clients}")
         if result.open_slots:
-            page.line(f"  {finished}")
+            page.line(f"  {open_slots_note}")
         problems.add(page, result.verdict.reasons, problems.REASON)
 
 
-def _add_changes(page: Page, result: results.UpResult, finished: str) -> None:
+def _add_changes(page: Page, result: results.UpResult, open_slots_note: str) -> None:
     """Add what a dry run would change: the outcome, what it gives up, each node, and then the steps."""
     topology = result.topology
     plan = result.plan
     page.line(("Dry run", HEADING), f": {forecast.headline(result)}")
     problems.add(page, result.given_up, problems.WARNING)
-    fresh = 0
+    fresh_count = 0
     if result.forecast:
-        fresh = len(result.forecast.after.keys() - result.forecast.before.keys())
-    expected_groups = 1 + fresh  # the cluster is one group, and each fresh node another
+        fresh_count = len(result.forecast.after.keys() - result.forecast.before.keys())
+    expected_groups = 1 + fresh_count  # the cluster is one group, and each fresh node another
     all_groups_are_single_nodes = plan.groups >= len(topology.nodes)
     if plan.groups > expected_groups and not all_groups_are_single_nodes:
         page.line(f"  the nodes currently form {plan.groups} groups that do not know each other", hang=4)
     # A reused server may have loaded an old dump.rdb.
-    holders = {row.name: row.keys for row in result.nodes if row.keys}
+    keys_by_node = {row.name: row.keys for row in result.nodes if row.keys}
     every_node_is_alone = plan.groups == len(topology.nodes)
-    if holders and every_node_is_alone:
-        keys = large_count(sum(holders.values()), "key")
-        names = join_names(list(holders), limit=5)
+    if keys_by_node and every_node_is_alone:
+        keys = large_count(sum(keys_by_node.values()), "key")
+        names = join_names(list(keys_by_node), limit=5)
         page.line(f"  the cluster does not start empty: {keys} on {names}", hang=4)
     if result.open_slots:
-        page.line(f"  {finished} first")
+        page.line(f"  {open_slots_note} first")
     if result.forecast:
         tables.add_forecast(page, topology, result.forecast, result.balanced)
     page.start_details()
@@ -208,33 +209,34 @@ def status(page: Page, result: results.StatusResult, *, watched: bool = False) -
 def _add_activity(page: Page, result: results.StatusResult) -> None:
     """Add the warnings about slow nodes, and the node table with each node's activity."""
     warnings = words.slow_node_warnings(result.warnings)
-    slow = [warning.node for warning in warnings if warning.node]
+    slow_nodes = [warning.node for warning in warnings if warning.node]
     # The screen does not scroll, so more warnings would push the table off it.
     problems.add(page, warnings[:1], problems.WARNING)
-    if len(slow) > 1:
-        page.line(f"  also slow: {join_names(slow[1:], limit=3)}", hang=4)
+    if len(slow_nodes) > 1:
+        page.line(f"  also slow: {join_names(slow_nodes[1:], limit=3)}", hang=4)
     page.line()  # `page.start_details()` would move the verdict below the table on a short terminal
     visible_rows = max(page.console.height - _LINES_ABOVE_TABLE, _FEW_NODES)
     cropped = page.console.is_terminal and len(result.nodes) > visible_rows
     if cropped or len(result.nodes) > tables.MAX_NODES:
-        tables.add_busiest_and_slowest(page, result.nodes, set(slow))
+        tables.add_busiest_and_slowest(page, result.nodes, slow=set(slow_nodes))
         page.line()
-    tables.add_node_table(page, result.topology, result.nodes, set(slow))
+    tables.add_node_table(page, result.topology, result.nodes, slow=set(slow_nodes))
 
 
 def standalone(page: Page, result: results.StandaloneResult) -> None:
     """Add what will stop working in cluster mode, then the steps to convert the standalone server."""
-    head, *obstacles = result.reasons
+    main_reason, *obstacles = result.reasons
     [row] = result.nodes
     server = f"{row.version}, {large_count(row.keys or 0, 'key')}"
-    page.line(("✗ ", BAD), (head.message.removesuffix("."), BAD), f" ({server})")
+    page.line(("✗ ", BAD), (main_reason.message.removesuffix("."), BAD), f" ({server})")
     problems.add(page, obstacles, problems.REASON)
-    steps = [sanitize(step, MAX_MESSAGE) for step in head.advice.split("\n")]
-    is_conversion = len(steps) > 1 and head.kind is not Kind.FENCED
+    steps = [sanitize(step, MAX_MESSAGE) for step in main_reason.advice.split("\n")]
+    has_several_steps = len(steps) > 1
+    is_conversion = has_several_steps and main_reason.kind is not Kind.FENCED
     if not is_conversion:
-        first, *others = steps
-        page.line(("  → ", DIM), first, hang=4)
-        for line in others:
+        first_line, *other_lines = steps
+        page.line(("  → ", DIM), first_line, hang=4)
+        for line in other_lines:
             page.line(f"    {line}", hang=None)
         return
     page.start_details()
@@ -252,7 +254,7 @@ def roll(page: Page, result: results.RollResult, commands: Mapping[str, str]) ->
     from clusterboot.core.goal.forecast import forecast_roll
 
     version = tables.version_suffix(result.nodes)
-    restart_count = sum(isinstance(step, Restart) for step in result.steps)
+    restart_count = len([step for step in result.steps if isinstance(step, Restart)])
     if not result.steps:
         page.line(("● Nothing to restart", _SUCCESS), f": all nodes are done{version}")
     elif result.dry_run:
@@ -291,8 +293,8 @@ def call(page: Page, result: results.CallResult, *, closed: bool = False, slow_l
             names = "" if unanimous else f": {join_names(nodes, _MAX_NAMES)}"
             page.line((f"{count_of(len(nodes), 'node')}{names}", HEADING))
         if slow_log:
-            is_added = tables.add_slow_log(page, reply)
-            if is_added:
+            was_shown_as_table = tables.add_slow_log(page, reply)
+            if was_shown_as_table:
                 continue
         shown = "(closed the connection)" if closed and not reply else reply
         for line in _reply_lines(shown):
@@ -315,28 +317,29 @@ def _reply_lines(reply: object, margin: str = "") -> Iterator[str]:
 def down(page: Page, result: results.DownResult) -> None:
     """Add what was stopped or reset, and what became of the keys."""
     fate = "kept" if result.kept else "deleted"
-    stopped = f", {inflect('its', result.stopped)} keys {fate}"
-    gone = "" if result.kept else f", {inflect('its', result.gone)} keys deleted"
+    stopped_suffix = f", {inflect('its', result.stopped)} keys {fate}"
+    gone_suffix = "" if result.kept else f", {inflect('its', result.gone)} keys deleted"
     outcomes = (
-        (result.stopped, "spawned server", f"stopped{stopped}"),
-        (result.gone, "spawned server", f"had already exited{gone}"),
+        (result.stopped, "spawned server", f"stopped{stopped_suffix}"),
+        (result.gone, "spawned server", f"had already exited{gone_suffix}"),
         (result.reset, "node", "reset, now empty and in no cluster"),
     )
-    for names, noun, what in outcomes:
+    for names, noun, outcome in outcomes:
         if names:
-            page.line(f"{count_of(len(names), noun)} {what}: ", (join_names(names, _MAX_NAMES), DIM))
-    if not page.parts:
+            page.line(f"{count_of(len(names), noun)} {outcome}: ", (join_names(names, _MAX_NAMES), DIM))
+    is_page_empty = not page.parts
+    if is_page_empty:
         page.line("Nothing to stop: 'up --spawn' has no servers running for this file")
     if result.kept:
         # Servers that were killed may not have saved any keys.
         keys = "these keys" if result.stopped else "any saved keys"
-        later = f"'{UP} --spawn' restarts the servers with {keys}; '{DOWN}' deletes the keys"
-        page.line(("  → ", DIM), words.with_file(later), hang=4)
+        next_steps = f"'{UP} --spawn' restarts the servers with {keys}; '{DOWN}' deletes the keys"
+        page.line(("  → ", DIM), words.with_file(next_steps), hang=4)
     did_nothing = not (result.stopped or result.gone or result.reset)
     if result.left and did_nothing:
-        started = "'clusterboot ls' lists the spawned clusters"
-        reset = "'down --reset' takes a live cluster apart"
-        page.line(("  → ", DIM), f"{started}; {reset}", hang=4)
+        ls_tip = "'clusterboot ls' lists the spawned clusters"
+        reset_tip = "'down --reset' takes a live cluster apart"
+        page.line(("  → ", DIM), f"{ls_tip}; {reset_tip}", hang=4)
 
 
 def ls(page: Page, result: results.LsResult) -> None:
@@ -358,10 +361,11 @@ def ls(page: Page, result: results.LsResult) -> None:
         else:
             page.line(("● ", GOOD), name, f": {count_of(len(running), 'server')} running")
         exited_style = DIM if cluster.kept and not running else BAD
+        no_style = ""
         details = (
-            ("file", sanitize(cluster.file or "", MAX_MESSAGE), ""),
-            ("server", sanitize(words.server_label(cluster.version) or ""), ""),
-            ("running", join_names(running, tables.MAX_NODES), ""),
+            ("file", sanitize(cluster.file or "", MAX_MESSAGE), no_style),
+            ("server", sanitize(words.server_label(cluster.version) or ""), no_style),
+            ("running", join_names(running, tables.MAX_NODES), no_style),
             ("exited", join_names(exited, tables.MAX_NODES), exited_style),
         )
         for label, value, style in details:

@@ -26,8 +26,8 @@ def backup(page: Page, result: BackupResult) -> None:
     """Add what a backup contains, where it is, and how to restore it."""
     keys = sum(shard.keys for shard in result.shards)
     size = sum(shard.bytes for shard in result.shards)
-    what = f"{large_count(keys, 'key')} from {count_of(len(result.shards), 'shard')}, {format_size(size)}"
-    page.line(("● Backed up", _SUCCESS), f" in {format_seconds(result.seconds)}: {what}")
+    summary = f"{large_count(keys, 'key')} from {count_of(len(result.shards), 'shard')}, {format_size(size)}"
+    page.line(("● Backed up", _SUCCESS), f" in {format_seconds(result.seconds)}: {summary}")
     directory = sanitize(shlex.quote(result.directory), MAX_MESSAGE)
     command = f"clusterboot restore {directory} TOPOLOGY"
     page.line(("  → ", DIM), f"to restore it into a cluster: {command}", hang=4)
@@ -39,11 +39,11 @@ def restore(page: Page, result: RestoreResult, direction: str) -> None:
     `direction` names the source and the target.
     """
     direction = sanitize(direction, MAX_MESSAGE)
-    what = _copied(result)
+    summary = _copy_summary(result)
     if result.dry_run:
-        page.line(("Would restore", HEADING), f" {direction}: {what}; nothing was changed")
+        page.line(("Would restore", HEADING), f" {direction}: {summary}; nothing was changed")
     else:
-        page.line(("● Restored", _SUCCESS), f" {direction} in {format_seconds(result.seconds)}: {what}")
+        page.line(("● Restored", _SUCCESS), f" {direction} in {format_seconds(result.seconds)}: {summary}")
 
     def verb_for(number: int) -> str:
         if result.dry_run:
@@ -51,14 +51,14 @@ def restore(page: Page, result: RestoreResult, direction: str) -> None:
         return "was" if number == 1 else "were"
 
     wrong_shard = "in a shard that did not own the slot"
-    expired = "had expired or been deleted" if result.live else "had expired since the backup"
-    others = (
-        (result.expired, expired),
+    expired_outcome = "had expired or been deleted" if result.live else "had expired since the backup"
+    counted_outcomes = (
+        (result.expired, expired_outcome),
         (result.outdated, f"{verb_for(result.outdated)} skipped as outdated ({wrong_shard})"),
         (result.kept, f"already existed and {verb_for(result.kept)} kept"),
         (result.replaced, f"already existed and {verb_for(result.replaced)} replaced"),
     )
-    outcomes = [f"{number:,} {outcome}" for number, outcome in others if number]
+    outcomes = [f"{number:,} {outcome}" for number, outcome in counted_outcomes if number]
     if outcomes:
         page.line(f"  {', '.join(outcomes)}", hang=4)
     if result.dry_run:
@@ -67,22 +67,22 @@ def restore(page: Page, result: RestoreResult, direction: str) -> None:
         page.line("  writes made to the source after the copy began may be missing", hang=4)
 
 
-def _copied(result: RestoreResult) -> str:
-    what = (
-        f"{large_count(result.keys, 'key')} from {count_of(result.shards, 'shard')} into {result.primaries}"
-    )
+def _copy_summary(result: RestoreResult) -> str:
+    keys = large_count(result.keys, "key")
+    shards = count_of(result.shards, "shard")
+    summary = f"{keys} from {shards} into {result.primaries}"
     if result.libraries:
-        what += f", and {count_of(result.libraries, 'function library', 'function libraries')}"
-    return what
+        summary += f", and {count_of(result.libraries, 'function library', 'function libraries')}"
+    return summary
 
 
 def _add_memory(page: Page, result: RestoreResult) -> None:
     if result.fullest_percent is None:
-        fits = "no primary has maxmemory set"
+        verdict = "no primary has maxmemory set"
     else:
-        fits = f"they fit: the fullest primary would use {result.fullest_percent}% of its maxmemory"
-    memory = "more memory" if result.replaced else "of memory"
-    page.line(f"  the keys need about {format_size(result.memory)} {memory}; {fits}", hang=4)
+        verdict = f"they fit: the fullest primary would use {result.fullest_percent}% of its maxmemory"
+    size_suffix = "more memory" if result.replaced else "of memory"
+    page.line(f"  the keys need about {format_size(result.memory)} {size_suffix}; {verdict}", hang=4)
 
 
 def compare(page: Page, result: CompareResult, source: str, target: str) -> None:
@@ -90,7 +90,8 @@ def compare(page: Page, result: CompareResult, source: str, target: str) -> None
     source = sanitize(source, MAX_MESSAGE)
     target = sanitize(target, MAX_MESSAGE)
     compared = f"{large_count(result.keys, 'key')} compared in {format_seconds(result.seconds)}"
-    if not result.counts:
+    are_equal = not result.counts
+    if are_equal:
         page.line(("● Equal", _SUCCESS), f": {source} and {target}; {compared}")
         return
 
@@ -104,7 +105,8 @@ def compare(page: Page, result: CompareResult, source: str, target: str) -> None
         place = f" in database {database}" if database else ""
         shown_key = sanitize(quoted_key(key), MAX_MESSAGE)
         page.line(("  · ", DIM), shown_key, f"{place}: {with_names(kind)}", hang=4)
-    if sum(result.counts.values()) > len(result.differences):
+    has_unlisted_differences = sum(result.counts.values()) > len(result.differences)
+    if has_unlisted_differences:
         totals = "; ".join(f"{with_names(kind)}: {count:,}" for kind, count in result.counts.items())
         page.line(f"  in total, {totals}", hang=4)
 
@@ -114,16 +116,16 @@ def migrate(page: Page, result: MigrateResult, source: str, target: str, *, swit
     copy = result.copy
     if not copy.dry_run:
         copy = copy._replace(keys=result.keys)
-    what = _copied(copy)
+    summary = _copy_summary(copy)
     direction = sanitize(f"{source} into {target}", MAX_MESSAGE)
     if result.pause_seconds is None:  # a dry run has no cutover
-        page.line(("Would migrate", HEADING), f" {direction}: {what}; nothing was changed")
+        page.line(("Would migrate", HEADING), f" {direction}: {summary}; nothing was changed")
         _add_memory(page, copy)
         page.line(
             "  the source can be followed and fenced; only a real run shows whether it keeps up", hang=4
         )
         return
-    page.line(("● Migrated", _SUCCESS), f" {direction} in {format_seconds(copy.seconds)}: {what}")
+    page.line(("● Migrated", _SUCCESS), f" {direction} in {format_seconds(copy.seconds)}: {summary}")
     done = f"{large_count(result.followed, 'write')} followed, {large_count(result.compared, 'key')} compared"
     page.line(f"  {done}; the cutover took {milliseconds(result.pause_seconds)}", hang=4)
     if result.clients:
@@ -134,8 +136,8 @@ def migrate(page: Page, result: MigrateResult, source: str, target: str, *, swit
         page.line(
             ("  → ", DIM), "switch the clients to the target now; their writes fail until you do", hang=4
         )
-    stop = "stop the source once no client uses it: it refuses writes, but a restart can lift the fence"
-    page.line(("  → ", DIM), stop, hang=4)
+    advice = "stop the source once no client uses it: it refuses writes, but a restart can lift the fence"
+    page.line(("  → ", DIM), advice, hang=4)
 
 
 def _distinct_hosts(addresses: Iterable[str]) -> list[str]:

@@ -37,9 +37,11 @@ MAX_HINT = 2000 * MAX_NAME  # long enough for a hint that names every node of th
 _MAX_COMBINING = 2
 _MAX_RETIRED = 10
 _NODE_ID = re.compile("[0-9a-f]{40}")
-_FIRST_OF_TWO_LEADING_COLONS = r"^([ \t]*):(?=:)"  # ::error::text
-_HASHES_BEFORE_BRACKET = r"##(?=\w*\[)"  # ##[error] or ##vso[task.complete]
-_RUNNER_COMMAND = re.compile(f"{_FIRST_OF_TWO_LEADING_COLONS}|{_HASHES_BEFORE_BRACKET}", re.MULTILINE)
+_RUNNER_COMMAND = re.compile(
+    r"^([ \t]*):(?=:)"  # the first of two leading colons: ::error::text
+    r"|##(?=\w*\[)",  # or two hashes before a bracket: ##[error], ##vso[task.complete]
+    re.MULTILINE,
+)
 # Matches a command that has TOPOLOGY, the placeholder that `command_lines` uses for the topology file.
 _PLACEHOLDER_COMMAND = re.compile(r"clusterboot (\w+|(?:restore|fault) \S+) TOPOLOGY\b")
 # The topology file that this process was given, and the one that the current call of the API was given.
@@ -80,7 +82,8 @@ def sanitize(text: str, limit: int = MAX_NAME) -> str:
         return text
     head_length = (limit - 1) // 2
     tail_length = limit - 1 - head_length
-    return text[:head_length] + "…" + text[len(text) - tail_length :]
+    tail_start = len(text) - tail_length
+    return text[:head_length] + "…" + text[tail_start:]
 
 
 def escape(text: str) -> str:
@@ -88,13 +91,13 @@ def escape(text: str) -> str:
     if text.isascii() and text.isprintable():
         return text
     shown: list[str] = []
-    combining = 0
+    marks_in_a_row = 0
     for char in text:
         if unicodedata.category(char) in ("Mn", "Me"):  # marks that combine with the character before them
-            combining += 1
+            marks_in_a_row += 1
         else:
-            combining = 0
-        if char.isprintable() and combining <= _MAX_COMBINING:
+            marks_in_a_row = 0
+        if char.isprintable() and marks_in_a_row <= _MAX_COMBINING:
             shown.append(char)
         else:
             shown.append(char.encode("unicode_escape", "surrogatepass").decode("ascii"))
@@ -119,7 +122,8 @@ class CiSafeStream:
 
     def write(self, text: str) -> int:
         """Write text, inserting a space into anything that would be a command."""
-        return self.raw.write(_RUNNER_COMMAND.sub(lambda start: f"{start[0]} ", text))
+        safe_text = _RUNNER_COMMAND.sub(lambda match: f"{match.group()} ", text)
+        return self.raw.write(safe_text)
 
     def __getattr__(self, name: str) -> object:
         return getattr(self.raw, name)
@@ -199,15 +203,15 @@ def count_steps(steps: Iterable[Step]) -> str:
 def count_done(steps: Sequence[StepDone]) -> list[str]:
     """Return the steps that were done: the planned ones, repeated MEETs, MEETs beyond the plan."""
     planned = count_steps(done.step for done in steps if not (done.resent or done.extra))
-    resent = sum(done.resent for done in steps)
-    extra = sum(done.extra for done in steps)
+    resent = [done for done in steps if done.resent]
+    extra = [done for done in steps if done.extra]
     parts = []
     if planned:
         parts.append(planned)
     if resent:
-        parts.append(f"{count_of(resent, 'MEET')} sent again")
+        parts.append(f"{count_of(len(resent), 'MEET')} sent again")
     if extra:
-        parts.append(count_of(extra, "extra MEET"))
+        parts.append(count_of(len(extra), "extra MEET"))
     return parts
 
 
@@ -218,11 +222,12 @@ def cluster_shape(topology: Topology, target: Placement, *, meet_only: bool = Fa
         return f"{total}, a mesh without slots"
     if meet_only:
         return total
-    replicas = sum(spot.role == "replica" for spot in target.places.values())
-    primaries = count_of(len(target.places) - replicas, "primary", "primaries")
-    parts = [total, primaries]
-    if replicas:
-        parts.append(count_of(replicas, "replica"))
+    roles = [place.role for place in target.places.values()]
+    replica_count = roles.count("replica")
+    primary_count = len(roles) - replica_count
+    parts = [total, count_of(primary_count, "primary", "primaries")]
+    if replica_count:
+        parts.append(count_of(replica_count, "replica"))
     if topology.leaving:
         parts.append(f"{len(topology.leaving)} of them retiring")
     return ", ".join(parts)
@@ -237,8 +242,9 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
     stops = result.stops
     all_stopped = set(stops.stopped) == set(result.retired)
     takeovers = [done.step for done in result.steps if isinstance(done.step, TakeOver)]
-    if pairs := [f"{step.node} took over from {step.peer}" for step in takeovers]:
-        yield f"{join_names(pairs, _MAX_RETIRED)}{served_suffix(result.verdict.served)}"
+    if takeovers:
+        phrases = [f"{step.node} took over from {step.peer}" for step in takeovers]
+        yield f"{join_names(phrases, _MAX_RETIRED)}{served_suffix(result.verdict.served)}"
     if moved.slots:
         keys = f" with {large_count(moved.keys, 'key')}" if moved.keys else ""
         yield f"{large_count(moved.slots, 'slot')}{keys} moved in {format_seconds(moved.seconds)}"
@@ -247,9 +253,9 @@ def rebalance_lines(result: UpResult) -> Iterator[str]:
         # --take-over removes nodes that have no entry under 'retire', and so no line in the file.
         listed = [entry for entry in result.topology.retire if entry.line and entry.name in result.retired]
         entries = "its entry" if len(listed) == 1 else "their entries"
-        more = f"; you can now delete {entries} under 'retire'" if listed and not stops.due else ""
+        advice = f"; you can now delete {entries} under 'retire'" if listed and not stops.due else ""
         outcome = "retired and stopped" if all_stopped else "retired"
-        yield f"{retired} {outcome}{more}"
+        yield f"{retired} {outcome}{advice}"
     if stops.stopped and not all_stopped:
         yield f"{join_names(stops.stopped, _MAX_RETIRED)} stopped"
 
@@ -282,8 +288,9 @@ def slow_node_warnings(warnings: Iterable[Problem]) -> list[Problem]:
 def routine_summary(warnings: Iterable[Problem]) -> str:
     """Return "3 failovers, no action needed […]", or nothing if all `warnings` need action."""
     codes = Counter(warning.code for warning in warnings if is_routine(warning))
-    numbers = join_words([count_of(number, _ROUTINE_WARNINGS[code]) for code, number in codes.items()])
-    return f"{numbers}, no action needed [{', '.join(codes)}]" if codes else ""
+    phrases = [count_of(number, _ROUTINE_WARNINGS[code]) for code, number in codes.items()]
+    summary = join_words(phrases)
+    return f"{summary}, no action needed [{', '.join(codes)}]" if codes else ""
 
 
 def node_states(healths: Mapping[str, NodeHealth | None]) -> dict[str, str]:
@@ -296,7 +303,9 @@ def node_states(healths: Mapping[str, NodeHealth | None]) -> dict[str, str]:
     isolated = isolated_nodes({name: health.unseen for name, health in answering.items()})
     without_own_role = {name for name, health in answering.items() if name in health.stale}
     behind = isolated | without_own_role
-    return {name: _node_state(name, health, isolated, behind) for name, health in healths.items()}
+    return {
+        name: _node_state(name, health, isolated=isolated, behind=behind) for name, health in healths.items()
+    }
 
 
 def isolated_nodes(unseen: Mapping[str, Sequence[str]]) -> set[str]:
@@ -313,11 +322,11 @@ def isolated_nodes(unseen: Mapping[str, Sequence[str]]) -> set[str]:
         missed_count = len(isolated) - 1  # without the node itself
         if not isolated or missed_count > len(unseen) / 2:
             return set()
-    connected = 0
+    connected_count = 0
     for name, missed in unseen.items():
         if name not in isolated and isolated.issuperset(missed):
-            connected += 1
-    most_are_connected = 2 * connected > len(unseen)
+            connected_count += 1
+    most_are_connected = 2 * connected_count > len(unseen)
     return isolated if most_are_connected else set()
 
 
@@ -345,11 +354,12 @@ def set_hint_file(file: str | os.PathLike[str]) -> None:
 @contextmanager
 def hint_file(file: os.PathLike[str] | None) -> Iterator[None]:
     """Show this file in the hints of the block. Other threads may be showing other files."""
-    outer = _call_file.set("-" if file is None else os.fspath(file))
+    name = "-" if file is None else os.fspath(file)  # a topology without a file is treated like stdin
+    token = _call_file.set(name)
     try:
         yield
     finally:
-        _call_file.reset(outer)
+        _call_file.reset(token)
 
 
 def _quoted_file(file: str) -> str:
@@ -362,8 +372,9 @@ def with_file(hint: str, source: str | None = None) -> str:
     file = _quoted_file(source) if source else _hint_file["file"]
 
     def fill_in(match: re.Match[str]) -> str:
-        _files_shown.add(file)
-        return f"clusterboot {match[1]} {file}"
+        _files_shown.add(file)  # for `placeholder_was_shown`
+        subcommand = match[1]
+        return f"clusterboot {subcommand} {file}"
 
     return _PLACEHOLDER_COMMAND.sub(fill_in, hint)
 

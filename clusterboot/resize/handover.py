@@ -34,7 +34,8 @@ async def check_users(
     If the run has `acted`, this raises NodeFailed instead, because a refusal promises that nothing changed.
     """
     pairs = _handovers(steps, views)
-    acl_lists = await ask_each(fleet, chain(*pairs), ACL_LIST)
+    sources_and_targets = chain.from_iterable(pairs)
+    acl_lists = await ask_each(fleet, sources_and_targets, ACL_LIST)
     users = users_by_node(acl_lists)
     nodes = {node.name: node for node in topology.nodes}
     faults = []
@@ -50,10 +51,11 @@ async def check_users(
     refusals: dict[tuple[str, str], Problem] = {}
     for source, target, user, fault in faults:
         # After a failover, the source itself is a client of the target.
-        follows = views[target].me.primary_id == views[source].id
-        is_used_by_source = follows and user == views[source].config.get("masteruser")
+        is_target_replica_of_source = views[target].me.primary_id == views[source].id
+        is_used_by_source = is_target_replica_of_source and user == views[source].config.get("masteruser")
         if user in in_use[source] or is_used_by_source:
-            refusals.setdefault((target, user), missing_user_refusal(target, source, user, fault))
+            refusal = missing_user_refusal(target=target, source=source, user=user, fault=fault)
+            refusals.setdefault((target, user), refusal)
     problems = list(refusals.values())
     if acted:
         problems = [problem._replace(exit=Exit.NODE) for problem in problems]
@@ -66,26 +68,30 @@ async def users_in_use(
     """Return which of the `wanted` users are running data commands, by node. Raises NodeFailed."""
     in_use: dict[str, set[str]] = {name: set() for name in wanted}
 
-    async def none_seen() -> bool:
+    async def take_sample() -> bool:
+        """Update `in_use`, and return whether another sample is needed."""
         replies = await ask_each(fleet, wanted, ("CLIENT", "LIST"))
         warn(rejection_notes({name: [reply] for name, reply in replies.items()}))
-        lists = {name: as_text(reply) for name, reply in replies.items() if not isinstance(reply, Rejected)}
-        for name, clients in lists.items():
-            in_use[name] = active_users(clients).intersection(wanted[name])
-        if not lists:
+        client_lists = {
+            name: as_text(reply) for name, reply in replies.items() if not isinstance(reply, Rejected)
+        }
+        for name, client_list in client_lists.items():
+            in_use[name] = active_users(client_list).intersection(wanted[name])
+        if not client_lists:
             return False  # no node shows its clients, so more samples would not help
         return not any(in_use.values())
 
-    await poll_while(none_seen, seconds)
+    await poll_while(take_sample, seconds)
     return in_use
 
 
 async def index_warnings(fleet: Asker, views: Views, steps: Iterable[object]) -> list[Problem]:
     """Return warnings about search indexes that the targets of moves lack. Raises NodeFailed."""
     moves = _handovers((step for step in steps if isinstance(step, MoveSlots)), views)
-    searching = {name for name, view in views.items() if view.modules.keys() & {_SEARCH, _OLD_SEARCH}}
-    pairs = [(source, target) for source, target in moves if source in searching]
-    names = sorted(searching.intersection(chain(*pairs)))
+    search_nodes = {name for name, view in views.items() if view.modules.keys() & {_SEARCH, _OLD_SEARCH}}
+    pairs = [(source, target) for source, target in moves if source in search_nodes]
+    sources_and_targets = chain.from_iterable(pairs)
+    names = sorted(search_nodes.intersection(sources_and_targets))
     replies = {name: await _list_indexes(fleet, views[name]) for name in names}
     warnings = list(rejection_notes({name: [reply] for name, reply in replies.items()}))
     sources_by_target = group_pairs((target, source) for source, target in pairs)
@@ -103,7 +109,8 @@ async def index_warnings(fleet: Asker, views: Views, steps: Iterable[object]) ->
             if _OLD_SEARCH in views[sources[0]].modules:
                 hint = "with RediSearch 1, build a new index whose name and documents share a {hash tag}. "
                 hint += "Do not run FT.DROP on the old one, because that deletes its documents"
-            warnings.append(warning("search-index-left-behind", message, target, sources[0], hint))
+            problem = warning("search-index-left-behind", message, node=target, peer=sources[0], hint=hint)
+            warnings.append(problem)
     return warnings
 
 
@@ -135,8 +142,10 @@ def _handovers(steps: Iterable[object], views: Views) -> list[tuple[str, str]]:
     pairs = []
     for step in steps:
         if isinstance(step, Failover):
-            pairs.append((step.peer, step.node))
+            old_primary = step.peer
+            pairs.append((old_primary, step.node))
         elif isinstance(step, MoveSlots):
             # The source may still be a replica, which takes over before the slots move.
-            pairs.append((primary_of.get(step.node, step.node), step.peer))
+            serving_node = primary_of.get(step.node, step.node)
+            pairs.append((serving_node, step.peer))
     return list(dict.fromkeys(pairs))  # without duplicates

@@ -53,12 +53,13 @@ def sources_slowed_by_job_log(moves: Sequence[PlannedMove], views: Views) -> lis
     Targets keep their whole log. If a source reports a job as failed, the target's log shows whether the
     slots arrived anyway.
     """
-    keys: Counter[str] = Counter()
+    keys_by_source: Counter[str] = Counter()
     for move in moves:
         if move.method == "atomic":
-            keys[move.step.node] += move.keys
+            keys_by_source[move.step.node] += move.keys
     targets = {move.step.peer for move in moves}
-    big_sources = [name for name in keys.keys() - targets if keys[name] > _MANY_KEYS]
+    pure_sources = keys_by_source.keys() - targets
+    big_sources = [name for name in pure_sources if keys_by_source[name] > _MANY_KEYS]
     return sorted(name for name in big_sources if JOB_LOG in views[name].config)
 
 
@@ -94,23 +95,24 @@ class JobMover:
         if source.kind == "valkey" and await self.awaits_former_primary(source):
             await self._copy_after_failover(source, target, slots, state)
             return
-        before = await read_keyspace(self.fleet, target)
+        keyspace_before = await read_keyspace(self.fleet, target)
 
         async def count_arrived() -> int:
             if target.kind == "valkey":
                 # INFO does not count a job's keys until the job has finished.
-                arriving = replace(target, databases=source.databases)
-                keys_by_slot = await count_keys(self.fleet, arriving, slots)
+                target_with_source_databases = replace(target, databases=source.databases)
+                keys_by_slot = await count_keys(self.fleet, target_with_source_databases, slots)
                 return sum(keys_by_slot.values())
             keyspace = await read_keyspace(self.fleet, target)
-            return max(0, sum(keyspace.values()) - sum(before.values()))
+            return max(0, sum(keyspace.values()) - sum(keyspace_before.values()))
 
         async def poll_progress() -> int:
             # A job cannot start until its source has finished a save, which may take minutes.
-            [saving] = await self.fleet.ask(source.name, INFO_PERSISTENCE)
-            saved = to_int(parse_fields(saving).get("current_save_keys_processed", ""))
-            if saved:
-                note_progress(saved, key=("save", source.name, slots))
+            [persistence] = await self.fleet.ask(source.name, INFO_PERSISTENCE)
+            fields = parse_fields(persistence)
+            saved_keys = to_int(fields.get("current_save_keys_processed", ""))
+            if saved_keys:
+                note_progress(saved_keys, key=("save", source.name, slots))
             # Keys that clients add on the target must not make a stuck job look alive forever.
             return min(state.expected_keys, await count_arrived())
 
@@ -118,16 +120,12 @@ class JobMover:
             await self._migrate(source, target, slots, state)
 
     async def _migrate(self, source: View, target: View, slots: Slots, state: WindowState) -> None:
-        """Move slots with jobs, falling back to copying."""
-
-        async def migrate_parts(*parts: Slots) -> None:
-            for part in parts:
-                await self._migrate(source, target, part, state)
-
+        """Move slots with jobs, falling back to copying. Calls itself for each part if it splits them."""
         range_limit = max_ranges(source, target)
         if len(slots.ranges) > range_limit:
             parts = [Slots(tuple(ranges)) for ranges in batches(slots.ranges, range_limit)]
-            await migrate_parts(*parts)
+            for part in parts:
+                await self._migrate(source, target, part, state)
             return
         if source.kind == "redis":
             # A Redis job replaces the target's functions with the source's. The two were compared earlier,
@@ -139,9 +137,11 @@ class JobMover:
         key_counts = await count_keys(self.fleet, source, slots)
         keys = sum(key_counts.values())
         state.expected_keys = max(state.expected_keys, keys)
-        trial = self.pace.trial_slots(target.id, slots, key_counts)
-        if trial:
-            await migrate_parts(trial, slots - trial)
+        trial_slots = self.pace.trial_slots(target.id, slots, key_counts)
+        if trial_slots:
+            other_slots = slots - trial_slots
+            await self._migrate(source, target, trial_slots, state)
+            await self._migrate(source, target, other_slots, state)
             return
         window = job_window(self.fleet, source, target, slots)
         job = await self._run_job(window, keys)
@@ -149,20 +149,21 @@ class JobMover:
             state.keys += keys
             return
         is_target_full = "OOM" in job.message
-        divisible = window.starved and len(slots) > 1
-        should_split = divisible and keys > _MAX_COPIED_KEYS
+        could_split_help = window.starved and len(slots) > 1
+        should_split = could_split_help and keys > _MAX_COPIED_KEYS
         should_copy = not is_target_full and not should_split
-        sizes = KeySizes()
+        sizes = KeySizes()  # no refusals, unless the keys are measured below
         if should_copy:
             sizes = await measure_copy(self.fleet, source, target, slots)
         if should_copy and not sizes.refusals:
             pace = CopyPace(sizes.key_bytes, key_counts)
             await self._copy(source, target, slots, state, pace)
-        elif divisible:
+        elif could_split_help:
             # Fewer slots get fewer writes, so a smaller job is more likely to find a break in the writes.
             self.pace.record_starvation(len(slots))
             first_half, second_half = slots.take(len(slots) // 2)
-            await migrate_parts(first_half, second_half)
+            await self._migrate(source, target, first_half, state)
+            await self._migrate(source, target, second_half, state)
         else:
             raise NodeFailed(window.failure_problem(job), *sizes.refusals)
 
@@ -206,13 +207,13 @@ class JobMover:
         while remaining:
             batch, remaining = remaining.take(_MAX_COPIED_SLOTS)
             async with self.reserve_target():  # a job cannot start on a node with open slots
-                copying = CopyMover(
+                mover = CopyMover(
                     fleet=self.fleet,
                     conflicts=self.conflicts,
                     report_progress=self.report_progress,
                     pace=pace,
                 )
-                await copying.move(source, target, batch, state)
+                await mover.move(source, target, batch, state)
 
     async def must_wait(self, source: View, old_target: View, target: View) -> bool:
         """Wait for a Valkey target to end its job with a dead source. Returns True if the job still runs.

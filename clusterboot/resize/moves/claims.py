@@ -24,6 +24,7 @@ from clusterboot.errors import NodeFailed
 from clusterboot.resize.moves.slot_owners import GOSSIP_SECONDS, read_peers, send_setslot
 from clusterboot.wire.ask import Asker, now, poll_while
 
+# The first and last version of each affected range.
 _BUGGY_VERSIONS = ((Version(7, 0, 13), Version(7, 0, 15)), (Version(7, 2, 0), Version(7, 2, 3)))
 # Seconds between requests to send claims.
 _RESEND_SECONDS = 0.2
@@ -67,11 +68,11 @@ async def _reclaim_one_slot(fleet: Asker, source: View, target: View, third: Vie
     # First make sure that the source knows the third primary's current epoch. If the target knew a newer one,
     # it would tell the source that the third primary owns the slot. The source would then give up the slot
     # and delete its keys (CLUSTERMSG_TYPE_UPDATE in clusterProcessPacket).
-    [third_line] = await read_peers(fleet, third)
+    [third_own_line] = await read_peers(fleet, third)
 
     async def epoch_known() -> bool:
         seen = await read_peers(fleet, source, third)
-        return any(peer.id == third.id and peer.epoch >= third_line.epoch for peer in seen)
+        return any(peer.id == third.id and peer.epoch >= third_own_line.epoch for peer in seen)
 
     async def slot_returned() -> bool:
         return slot in await _common_slots(fleet, source, target)
@@ -90,9 +91,10 @@ async def _send_claims(
     fleet: Asker, senders: Sequence[View], receiver: View, heard: Callable[[], Awaitable[bool]]
 ) -> None:
     """Have `senders` send their slot claims to `receiver` until `heard()` is true, or raise NodeFailed."""
-    sent_at = -inf
+    sent_at = -inf  # never, so the first poll may send at once
 
     async def resend_if_unheard() -> bool:
+        """Return whether the claims are still unheard. If so, send them at most every `_RESEND_SECONDS`."""
         nonlocal sent_at
         if await heard():
             return False
@@ -102,9 +104,10 @@ async def _send_claims(
                 await send_meet(fleet, sender, receiver)
         return True
 
-    unheard = await poll_while(resend_if_unheard, GOSSIP_SECONDS, _POLL_SECONDS)
+    unheard = await poll_while(resend_if_unheard, seconds=GOSSIP_SECONDS, pause=_POLL_SECONDS)
     if unheard:
-        raise node_changed_error(senders[-1], f"{receiver.name} does not hear from it")
+        last_sender = senders[-1]
+        raise node_changed_error(last_sender, f"{receiver.name} does not hear from it")
 
 
 async def send_meet(fleet: Asker, sender: View, receiver: View) -> None:
@@ -123,10 +126,10 @@ async def send_meet(fleet: Asker, sender: View, receiver: View) -> None:
 async def _common_slots(fleet: Asker, source: View, target: View) -> Slots:
     """Return the slots of `source` that `target` also lists under `source` and is not importing."""
     peers = await read_peers(fleet, target, source)
-    lines = {peer.id: peer for peer in peers}
-    if source.id not in lines:
+    seen_by_target = {peer.id: peer for peer in peers}
+    if source.id not in seen_by_target:
         return Slots()
-    importing = Slots.from_numbers(slot for slot, _ in lines[target.id].importing)
+    importing = Slots.from_numbers(slot for slot, _ in seen_by_target[target.id].importing)
     # The workaround may also be running for another source, with this source as its third primary. In that
     # case the target lists one of the other source's slots here, so keep only the slots that `source` owns.
-    return (lines[source.id].slots & source.me.slots) - importing
+    return (seen_by_target[source.id].slots & source.me.slots) - importing

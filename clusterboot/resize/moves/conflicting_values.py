@@ -49,8 +49,10 @@ async def outdated_keys(
     outdated: defaultdict[int, list[str]] = defaultdict(list)
     if await _is_unwritten_since_promotion(fleet, source):
         counts = await node_keys.ask_in_db(fleet, source, database, *node_keys.count_commands(slots))
-        sizes = {slot: keys for slot, keys in zip(slots, counts, strict=True) if isinstance(keys, int)}
-        async for keys in node_keys.iter_keys(fleet, source, database, slots, sizes):
+        key_counts = {
+            slot: count for slot, count in zip(slots, counts, strict=True) if isinstance(count, int)
+        }
+        async for keys in node_keys.iter_keys(fleet, source, database, slots, key_counts):
             at_target = await node_keys.ask_per_key(fleet, target, database, "EXISTS", keys)
             for key, moved in zip(keys, at_target, strict=True):
                 if moved == 1 and (database, key) not in copies:
@@ -63,6 +65,7 @@ async def _is_unwritten_since_promotion(fleet: Asker, name: str) -> bool:
     promoted_at = to_int(fields.get("second_repl_offset", ""))
     next_offset = to_int(fields.get("master_repl_offset", "")) + 1
     written = next_offset - promoted_at
+    # A node that was never promoted has no positive second offset.
     return promoted_at > 0 and written in _PING_BYTES
 
 
@@ -92,7 +95,7 @@ class ConflictingValues:
         """
         [size] = await node_keys.ask_per_key(self._fleet, view.name, database, "MEMORY USAGE", [key])
         if isinstance(size, int) and size > max_dump_bytes(owner):
-            raise Refused(_save_refusal(view, owner, database, key, "it is too large"))
+            raise Refused(_save_refusal(view, owner, database, key, reason="it is too large"))
         async with node_keys.unwatch_on_exit(self._fleet, view.name):
             await self._remove_watched(view, owner, database, key)
 
@@ -116,18 +119,18 @@ class ConflictingValues:
                 if self._save_value is None:
                     raise Refused  # there is no file, which is handled like one that cannot be written
                 file = self._save_value(value)
-            except ClusterbootError as failed:
-                reason = str(failed)
+            except ClusterbootError as error:
+                reason = str(error)
                 problem = _save_refusal(view, owner, database, key, reason, hint_prefix=_STATE_DIRECTORY_HINT)
-                raise Refused(problem) from failed
+                raise Refused(problem) from error
             if not self._warned:
                 self._warned = True
                 self._warn(_values_saved_warning(view, file))
             try:
                 replies = await ask(node_keys.ASKING, ("MULTI",), ("DEL", key), ("EXEC",))
-                delete_reply = replies[-1]
-            except NodeFailed as failed:
-                if failed.problems[0].cause is not Cause.OUT_OF_MEMORY:
+                delete_reply = replies[-1]  # the reply to EXEC
+            except NodeFailed as error:
+                if error.problems[0].cause is not Cause.OUT_OF_MEMORY:
                     raise
                 # A node that is out of memory rejects commands after MULTI. But it also rejects clients'
                 # writes, so a plain DEL cannot lose one.
@@ -138,10 +141,10 @@ class ConflictingValues:
 def _values_saved_warning(view: View, file: str) -> Problem:
     message = "some keys had two values, or were on a node that does not own their slot. The values that "
     message += f"clients could not see were saved to {file}, one per line."
-    restore = f"{view.kind}-cli -c -h {view.ip} -p {peer_port(view, tls=False)} -x RESTORE NEW-KEY 0"
+    restore_command = f"{view.kind}-cli -c -h {view.ip} -p {peer_port(view, tls=False)} -x RESTORE NEW-KEY 0"
     # The dump is the first field of a line, so it is the fourth piece between double quotes.
-    line = f"sed -n 1p {quote(file)} | cut -d'\"' -f4 | base64 -d | {restore}"
-    hint = f"to restore the value on line 1 as NEW-KEY, run: {line}"
+    pipeline = f"sed -n 1p {quote(file)} | cut -d'\"' -f4 | base64 -d | {restore_command}"
+    hint = f"to restore the value on line 1 as NEW-KEY, run: {pipeline}"
     return warning("values-kept", message, hint=hint, kind=Kind.KEYS_AT_RISK)
 
 
@@ -149,15 +152,15 @@ def _save_refusal(
     view: View, owner: View, database: int, key: str, reason: str, hint_prefix: str = ""
 ) -> Problem:
     slot = slot_of(key)
-    shown = key if len(key) <= _MAX_KEY_CHARS else key[:_MAX_KEY_CHARS] + "…"
+    shown_key = key if len(key) <= _MAX_KEY_CHARS else key[:_MAX_KEY_CHARS] + "…"
     location = f" in database {database}" if database else ""
     select = f"'SELECT {database}', " if database else ""
-    message = f'{view.name} has a value for the key "{shown}"{location} that clients cannot see and that '
+    message = f'{view.name} has a value for the key "{shown_key}"{location} that clients cannot see and that '
     message += f"cannot be saved to a file: {reason.removesuffix('.')}. Slot {slot} was left as it is."
     hint = f"{hint_prefix}if you do not need this value, open one {view.kind}-cli session to {view.name} "
     hint += f"and run {select}'CLUSTER SETSLOT {slot} IMPORTING {owner.id}', 'ASKING' and "
     hint += f"'DEL {_quote_key(key)}'; then rerun the same command"
-    return refusal("key-differs", message, view.name, owner.name, hint)
+    return refusal("key-differs", message, node=view.name, peer=owner.name, hint=hint)
 
 
 def _quote_key(key: str) -> str:

@@ -69,7 +69,7 @@ class CopyPace:
         self.key_bytes = dict(key_bytes)
         self.round_trip = 0.0
         self._slowness = 1.0  # seconds that a second of work really takes
-        self._share = 1.0
+        self._window_share = 1.0  # of a window's usual work; less while the target's replicas lag
 
     def work(self, slot: int, keys: int = 1) -> float:
         """Return the work for so many keys of a slot."""
@@ -83,17 +83,21 @@ class CopyPace:
         max_slots = min(self._MAX_SLOTS, served // self._SERVED_PER_SLOT)
         slots = remaining[: max(1, max_slots)]
         seconds = self._WINDOW_SECONDS + self._WINDOW_ROUND_TRIPS * self.round_trip
-        max_work = self._share * max(self._MIN_WINDOW_WORK, seconds / self._slowness)
+        usual_work = max(self._MIN_WINDOW_WORK, seconds / self._slowness)
+        max_work = self._window_share * usual_work
         work_by_slot = {slot: self.work(slot, keys.get(slot, 0)) for slot in slots}
         return leading_slots(slots, work_by_slot, max_work)
 
     def may_have_grown(self, slot: int, keys: int) -> bool:
         """Return whether a slot that now has so many `keys` may be much larger than when it was measured."""
-        return self._were_calls_slow or keys > self._key_counts.get(slot, 0) + self._MAX_NEW_KEYS
+        if self._were_calls_slow:
+            return True
+        measured_keys = self._key_counts.get(slot, 0)
+        return keys > measured_keys + self._MAX_NEW_KEYS
 
     def keys_per_listing(self, slot: int) -> int:
         """Return how many keys of a slot to list and move before looking again."""
-        return ceil(self._LISTING_WORK / self.work(slot))
+        return ceil(self._LISTING_WORK / self.work(slot, keys=1))
 
     def keys_per_call(self, slot: int, keys: int) -> int:
         """Return how many of a slot's `keys` go into each MIGRATE.
@@ -111,25 +115,28 @@ class CopyPace:
         """
         allowed_by_work = self._FLIGHT_WORK / call_work
         allowed_by_timeout = timeout // self._MIN_TIMEOUT_SECONDS
-        allowed = max(2, min(allowed_by_work, allowed_by_timeout))
+        allowed_by_both = min(allowed_by_work, allowed_by_timeout)
+        max_depth = max(2, allowed_by_both)  # two calls are always allowed
         are_calls_small = 2 * call_work <= self._CALL_WORK
         nearby_depth = 2 if are_calls_small else 1
         calls_per_round_trip = self.round_trip / self._CALL_WORK
-        return round(min(nearby_depth + calls_per_round_trip, allowed))
+        wanted_depth = nearby_depth + calls_per_round_trip
+        return round(min(wanted_depth, max_depth))
 
     def record_copy(self, calls: int, work: float, seconds: float) -> None:
         """Adjust the window size after one pipeline of MIGRATEs has taken `seconds`."""
         excess_per_call = (seconds - work) / calls
         self._were_calls_slow = excess_per_call > self.round_trip + self._MAX_EXCESS_SECONDS
-        slowness = max(1.0, (seconds - self.round_trip) / work)
-        self._slowness += (slowness - self._slowness) / 4  # a moving average
+        latest_slowness = max(1.0, (seconds - self.round_trip) / work)
+        self._slowness += (latest_slowness - self._slowness) / 4  # a moving average
 
     def record_lag(self, seconds: float) -> None:
         """Adjust the window size after the target's replicas took `seconds` to catch up with a window."""
         # Asking the target and then its replicas takes two round trips, even if nothing lags.
         is_lagging = seconds > self._MAX_LAG_SECONDS + 2 * self.round_trip
         factor = 0.5 if is_lagging else 1.25
-        self._share = min(1.0, max(self._MIN_SHARE, self._share * factor))
+        share = max(self._MIN_SHARE, self._window_share * factor)
+        self._window_share = min(1.0, share)
 
 
 def first_window(slots: Sequence[int], keys: Mapping[int, int]) -> Sequence[int]:

@@ -85,10 +85,11 @@ class WindowCopy:
         target = self._target
         opened = self._slots & (source.me.open_slots | target.me.open_slots)
         if opened:
-            keys = await count_keys(self._fleet, source, opened)
+            key_counts = await count_keys(self._fleet, source, opened)
             timeout = min(source.node_timeout, target.node_timeout)
-            for slot in keys:
-                sizes = await measure_keys(self._fleet, source, Slots.from_numbers([slot]), keys, timeout)
+            for slot in key_counts:
+                single_slot = Slots.from_numbers([slot])
+                sizes = await measure_keys(self._fleet, source, single_slot, key_counts, timeout)
                 self._pace.key_bytes |= sizes.key_bytes
                 for problem in sizes.refusals:
                     self._state.stuck[slot] = problem
@@ -98,8 +99,8 @@ class WindowCopy:
         fleet = self._fleet
         target = self._target
         slots = self._slots
-        counting = count_commands(slots)
-        queries = [STATS, KEYSPACE, *counting]
+        count_queries = count_commands(slots)
+        queries = [STATS, KEYSPACE, *count_queries]
         replies = await send_setslot(fleet, target, slots, "IMPORTING", self._source.id, then=queries)
         stats, keyspace, *counts = replies
         raise_errors(target.name, *counts)
@@ -107,7 +108,7 @@ class WindowCopy:
         self._note_prefilled(counts)
         other_databases = parse_keyspace(keyspace, target).keys() - {0}
         for database in other_databases:
-            counts = await ask_in_db(fleet, target.name, database, *counting)
+            counts = await ask_in_db(fleet, target.name, database, *count_queries)
             self._note_prefilled(counts)
 
     def _note_prefilled(self, counts: Sequence[Reply]) -> None:
@@ -120,18 +121,18 @@ class WindowCopy:
         """Open the slots on the source, and move keys until it has none left in any database."""
         source = self._source
         slots = self._slots
-        rounds = 0
+        complete_rounds = 0
         # From here on, the source redirects clients to the target for keys that it does not have.
         queries = self._listings(databases=[0])
         replies = await send_setslot(self._fleet, source, slots, "MIGRATING", self._target.id, then=queries)
         listed = self._parse_listings(queries, replies)
         databases = {0, *source.databases}
         while True:
-            for database, keys in listed.items():
-                await self._sender.send(database, keys)
-            was_listing_complete = not any(self._is_truncated(keys) for keys in listed.values())
-            if was_listing_complete:
-                rounds += 1
+            for database, keys_by_slot in listed.items():
+                await self._sender.send(database, keys_by_slot)
+            was_truncated = any(self._is_truncated(keys_by_slot) for keys_by_slot in listed.values())
+            if not was_truncated:
+                complete_rounds += 1
             queries = self._listings(databases)
             from_source, from_target = await self._handover.look(
                 on_source=[KEYSPACE, *queries], on_target=[STATS]
@@ -140,11 +141,11 @@ class WindowCopy:
             [stats] = from_target
             self._losses.update(stats)
             listed = self._parse_listings(queries, replies)
-            # On Valkey, clients can start using another database at any time.
+            # On Valkey, clients can start using a database that was not listed, at any time.
             unlisted = parse_keyspace(keyspace, source).keys() - databases
             if not listed and not unlisted:
                 return
-            if listed and rounds >= _MAX_ROUNDS:
+            if listed and complete_rounds >= _MAX_ROUNDS:
                 slots_with_keys: set[int] = set()
                 for keys_by_slot in listed.values():
                     slots_with_keys.update(keys_by_slot.keys())
@@ -177,8 +178,9 @@ class WindowCopy:
                 listed.setdefault(database, {})[slot] = keys
         return listed
 
-    def _is_truncated(self, listed: Mapping[int, Sequence[str]]) -> bool:
-        return any(len(keys) >= self._pace.keys_per_listing(slot) for slot, keys in listed.items())
+    def _is_truncated(self, keys_by_slot: Mapping[int, Sequence[str]]) -> bool:
+        """Return whether the listing of any slot reached its limit, so that the slot may have more keys."""
+        return any(len(keys) >= self._pace.keys_per_listing(slot) for slot, keys in keys_by_slot.items())
 
     def _never_empty_problem(self, slot: int) -> Problem:
         source = self._source.name
@@ -187,7 +189,7 @@ class WindowCopy:
         message += f"{target}, because clients keep creating new ones."
         hint = "look for clients that write to this slot in scripts or transactions, then rerun the same "
         hint += "command"
-        return node_problem("move-failed", message, source, target, hint)
+        return node_problem("move-failed", message, node=source, peer=target, hint=hint)
 
 
 @dataclass(frozen=True, slots=True)
@@ -230,12 +232,12 @@ class CopyMover:
     async def confirm_move(self, members: Successors, source: View, target: View, slots: Slots) -> None:
         """Wait until all primaries know the new owner and its replicas have the keys, and update the pace."""
 
-        async def tell_owner(name: str) -> None:
+        async def announce_owner_to(name: str) -> None:
             # Skip the source, which already knows. It may also have taken some of these slots back since,
             # and have keys in them.
             if name != source.name:
                 with suppress(NodeFailed):  # the next look shows whether it worked
                     await send_setslot(self.fleet, members.current(name), slots, "NODE", target.id)
 
-        lag_seconds = await members.confirm_move(target, slots, tell_owner)
+        lag_seconds = await members.confirm_move(target, slots, announce_owner_to)
         self.pace.record_lag(lag_seconds)
