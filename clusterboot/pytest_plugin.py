@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from clusterboot.api.cluster import RedisCluster as RedisCluster
     from clusterboot.api.fixture import FixtureLock, FixtureOptions
 
+# Each option's metavar and help text, by name.
 _OPTIONS = {
     "primaries": ("N", "number of primaries in the throwaway cluster (default: 3)"),
     "replicas": ("N", "replicas per primary (default: 1)"),
@@ -57,7 +58,10 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 
 class _Session(NamedTuple):
-    """The session's cluster, or the `reason` why there is none. `lock` is the lock on a shared cluster."""
+    """The session's cluster, or the `reason` why there is none.
+
+    `lock` is the lock on a shared cluster. Closing `stack` lets go of the cluster.
+    """
 
     cluster: RedisCluster | None
     reason: str
@@ -71,21 +75,22 @@ _SESSION = pytest.StashKey[_Session]()
 @pytest.hookimpl(hookwrapper=True, tryfirst=True)
 def pytest_runtest_protocol(item: pytest.Item) -> Iterator[None]:
     """Lock a shared cluster before the test starts, so that waiting does not use up the test's timeout."""
-    names = getattr(item, "fixturenames", ())
+    fixture_names = getattr(item, "fixturenames", ())
     # A skipped test needs no cluster, and a missing cluster may be why it is skipped.
-    skips = any(mark.name in ("skip", "skipif") for mark in item.iter_markers())
-    needs_cluster = "redis_cluster" in names and not skips
+    has_skip_mark = any(mark.name in ("skip", "skipif") for mark in item.iter_markers())
+    needs_cluster = "redis_cluster" in fixture_names and not has_skip_mark
     if needs_cluster and _option(item.config, "topology"):
         _open_session(item.config)
     if lock := _session_lock(item.config):
-        exclusive = "clean_redis_cluster" in names
-        may_use_cluster = "redis_cluster" in names or "request" in names  # `request` can fetch any fixture
-        if exclusive or may_use_cluster:
+        empties_cluster = "clean_redis_cluster" in fixture_names
+        # `request` can fetch any fixture.
+        may_use_cluster = "redis_cluster" in fixture_names or "request" in fixture_names
+        if empties_cluster or may_use_cluster:
             # pytest-xdist workers have no terminal.
-            screen = item.config.pluginmanager.get_plugin("terminalreporter")
-            notify = screen.write_line if screen else None
-            lock.acquire(exclusive=exclusive, notify=notify)
-    yield
+            terminal = item.config.pluginmanager.get_plugin("terminalreporter")
+            notify = terminal.write_line if terminal else None
+            lock.acquire(exclusive=empties_cluster, notify=notify)
+    yield  # the test runs here, and may open the session itself
     if lock := _session_lock(item.config):
         lock.release()
 
@@ -129,8 +134,10 @@ def _open_session(config: pytest.Config) -> _Session:
 
     with ExitStack() as stack:
         try:
-            cluster, lock = stack.enter_context(ready_cluster(_read_options(config)))
-            config.stash[_SESSION] = _Session(cluster=cluster, reason="", lock=lock, stack=stack.pop_all())
+            options = _read_options(config)
+            cluster, lock = stack.enter_context(ready_cluster(options))
+            session_stack = stack.pop_all()  # so that the cluster outlives this block
+            config.stash[_SESSION] = _Session(cluster=cluster, reason="", lock=lock, stack=session_stack)
         except ClusterbootError as error:
             config.stash[_SESSION] = _Session(cluster=None, reason=str(error), lock=None, stack=stack)
     return config.stash[_SESSION]
@@ -168,6 +175,7 @@ def _session_lock(config: pytest.Config) -> FixtureLock | None:
 
 
 def _option(config: pytest.Config, name: str) -> str | None:
+    """Return an option from the command line or else the ini file, or None if it is unset or empty."""
     value = config.getoption(f"redis_cluster_{name}")
     if value is None:
         value = config.getini(f"redis_cluster_{name}")
@@ -189,10 +197,10 @@ def _path_option(config: pytest.Config, name: str) -> str | None:
     current_dir = config.invocation_params.dir
     root = config.rootpath
     ini_dir = _ini_directory(config)
-    given = config.getoption(f"redis_cluster_{name}")
+    argument = config.getoption(f"redis_cluster_{name}")
     # An option in the ini file's `addopts` looks like one on the command line.
-    in_ini = given is None or any(given in word for word in config.getini("addopts"))
-    directories = (ini_dir, root, current_dir) if in_ini else (current_dir, root, ini_dir)
+    is_from_ini = argument is None or any(argument in word for word in config.getini("addopts"))
+    directories = (ini_dir, root, current_dir) if is_from_ini else (current_dir, root, ini_dir)
     # Avoid Path.expanduser, which may raise.
     paths = [directory / os.path.expanduser(text) for directory in directories]  # noqa: PTH111
     existing = [path for path in paths if os.access(path, os.F_OK)]

@@ -93,24 +93,27 @@ class SpawnedCluster(NamedTuple):
         """A shell pattern that matches its servers' logs, whose full paths are too long for one line."""
         if not self.nodes:
             return ""
-        directory = self.nodes[0].directory.parent
+        cluster_directory = self.nodes[0].directory.parent
         home = Path(os.path.expanduser("~"))  # noqa: PTH111 - never raises
-        if directory.parent.is_relative_to(home):
-            below_home = directory.parent.relative_to(home)
+        if cluster_directory.parent.is_relative_to(home):
+            below_home = cluster_directory.parent.relative_to(home)
             root = "~/" + shlex.quote(str(below_home))
         else:
-            root = shlex.quote(str(directory.parent))
+            root = shlex.quote(str(cluster_directory.parent))
         # The digest at the end of the name is unique, so * can replace the rest, except for a leading dot.
-        dot = "." if directory.name.startswith(".") else ""
-        _, _, digest = directory.name.rpartition("-")
+        dot = "." if cluster_directory.name.startswith(".") else ""
+        _, _, digest = cluster_directory.name.rpartition("-")
         return f"{root}/{dot}*-{digest}/*/{LOG}"
 
 
 def spawned_clusters() -> tuple[tuple[SpawnedCluster, ...], tuple[Problem, ...]]:
     """Return all spawned clusters sorted by name, and a problem for each unreadable record."""
     clusters, problems = _read_clusters()
-    by_name = sorted(clusters.values(), key=lambda cluster: (cluster.name, cluster.file))
-    return tuple(by_name), problems
+
+    def name_then_file(cluster: SpawnedCluster) -> tuple[str, Path]:
+        return cluster.name, cluster.file
+
+    return tuple(sorted(clusters.values(), key=name_then_file)), problems
 
 
 def _read_clusters() -> tuple[dict[str, SpawnedCluster], tuple[Problem, ...]]:
@@ -147,20 +150,21 @@ def cluster_key(file: Path, nodes: Iterable[Node]) -> str:
     nodes = tuple(nodes)
     path = STDIN if str(file) == STDIN else str(file.resolve())
     addresses = sorted(node.address for node in nodes)
-    with_addresses = " ".join([path, *addresses])
-    usual_key = with_addresses if path == STDIN else path
+    key_with_addresses = " ".join([path, *addresses])
+    usual_key = key_with_addresses if path == STDIN else path
     usual_cluster = read_cluster(usual_key)
     if usual_cluster is not None and _listed_servers(nodes, usual_cluster):
         return usual_key
     clusters, _ = _read_clusters()
     for key, cluster in clusters.items():
-        if str(cluster.file) == usual_key:
+        has_same_path = str(cluster.file) == usual_key
+        if has_same_path:
             if _listed_servers(nodes, cluster):
                 return key
         elif _has_moved(cluster, nodes):
             return key
     if usual_cluster is not None and usual_cluster.in_use:
-        return with_addresses
+        return key_with_addresses
     return usual_key
 
 
@@ -178,9 +182,9 @@ def _has_moved(cluster: SpawnedCluster, nodes: Iterable[Node]) -> bool:
             return False
         if not cluster.file.exists():
             return True
-        in_file = read(cluster.file, _READ_SECONDS).all_nodes
-        return not _listed_servers(in_file, cluster)
-    return False
+        nodes_in_recorded_file = read(cluster.file, _READ_SECONDS).all_nodes
+        return not _listed_servers(nodes_in_recorded_file, cluster)
+    return False  # the recorded file is unreadable or invalid
 
 
 def record_key_by_name(name: str) -> str | None:
@@ -269,7 +273,8 @@ def decode(key: str, data: dict[str, Any]) -> SpawnedCluster:
         entries = _typed_field(data, "nodes", list)
         nodes = tuple(_decode_node(entry, root, boot) for entry in entries)
     except (KeyError, TypeError) as error:
-        reason = f"{error.args[0]!r} is missing or has an invalid value"
+        field_name = error.args[0]
+        reason = f"{field_name!r} is missing or has an invalid value"
         raise records.corrupt_error(records.record_path(key), reason) from None
     # Records from earlier versions have no "kept" field.
     data_kept = data.get("kept") is True
@@ -278,28 +283,28 @@ def decode(key: str, data: dict[str, Any]) -> SpawnedCluster:
     )
 
 
-def _decode_node(node: Any, root: Path, boot: str) -> SpawnedNode:
+def _decode_node(entry: Any, root: Path, boot: str) -> SpawnedNode:
     """Return the server that a record's entry describes. Raises KeyError or TypeError if it is corrupt."""
-    fields = {field: _typed_field(node, field, kind) for field, kind in _NODE_FIELDS.items()}
+    fields = {field: _typed_field(entry, field, kind) for field, kind in _NODE_FIELDS.items()}
     directory = root / directory_name(fields["host"], fields["port"])
-    recorded = None
-    if node["pid"] is not None:
-        recorded = process.Process(
-            pid=_typed_field(node, "pid", int),
-            start_time=_typed_field(node, "started", str),
+    recorded_process = None
+    if entry["pid"] is not None:
+        recorded_process = process.Process(
+            pid=_typed_field(entry, "pid", int),
+            start_time=_typed_field(entry, "started", str),
             boot_id=boot,
             directory=directory,
         )
-    server = SpawnedNode(**fields, directory=directory, process=recorded)
+    server = SpawnedNode(**fields, directory=directory, process=recorded_process)
     if server.running:
         return server
-    restarted = _from_pidfile(directory, node["pid"])
-    if restarted is None:
+    unrecorded_process = _from_pidfile(directory, exited_pid=entry["pid"])
+    if unrecorded_process is None:
         return server
-    if recorded is None:
-        return server._replace(process=restarted)
-    # It may have been restarted with a different version.
-    return server._replace(process=restarted, binary="", version="")
+    if recorded_process is None:
+        return server._replace(process=unrecorded_process)
+    # It may have been restarted with a different version, so its binary and version are now unknown.
+    return server._replace(process=unrecorded_process, binary="", version="")
 
 
 def _typed_field(data: Any, name: str, kind: type) -> Any:

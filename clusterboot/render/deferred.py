@@ -26,45 +26,46 @@ _AFTER_LOOK_SECONDS = 0.01
 @contextmanager
 def deferred_reporter(open_screen: Callable[[Clock], RunReporter]) -> Iterator[Reporter]:
     """Yield a reporter that buffers events with their times, until it calls `open_screen`."""
-    events: deque[tuple[float, Event]] = deque()
-    screen: RunReporter | None = None
+    # The functions below share these variables and `timer`.
+    unshown: deque[tuple[float, Event]] = deque()  # each event with the time when it happened
+    screen: RunReporter | None = None  # until it is opened
     stack = ExitStack()  # closes the screen
     loop = asyncio.get_running_loop()
 
     def event_time() -> float:
         """Return when the event that is being shown happened, or the current time if there is none."""
-        if not events:
+        if not unshown:
             return time.monotonic()
-        happened_at, _ = events[0]
+        happened_at, _ = unshown[0]
         return happened_at
 
-    def show() -> None:
+    def open_and_flush() -> None:
         nonlocal screen
         if screen is None:
             screen = stack.enter_context(open_screen(event_time))  # the event times are the screen's clock
-        while events:
-            _, event = events[0]
+        while unshown:
+            _, event = unshown[0]
             screen(event)
-            events.popleft()  # only now, because `event_time` reads it
+            unshown.popleft()  # only now, because `event_time` reads it
 
-    def show_early() -> None:
-        with suppress(ImportError):  # a broken installation; the final `show` raises it
-            show()
+    def on_timer() -> None:
+        with suppress(ImportError):  # a broken installation; the final `open_and_flush` raises it
+            open_and_flush()
 
-    timer = loop.call_later(_MAX_DELAY_SECONDS, show_early)
+    timer = loop.call_later(_MAX_DELAY_SECONDS, on_timer)
 
     def report(event: Event) -> None:
         nonlocal timer
-        events.append((time.monotonic(), event))
+        unshown.append((time.monotonic(), event))
         if screen is not None:
-            show()
+            open_and_flush()
         elif isinstance(event, Looked):
             timer.cancel()
-            timer = loop.call_later(_AFTER_LOOK_SECONDS, show_early)
+            timer = loop.call_later(_AFTER_LOOK_SECONDS, on_timer)
 
     with stack:
         try:
             yield report
         finally:
             timer.cancel()
-            show()
+            open_and_flush()

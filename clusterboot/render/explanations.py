@@ -10,33 +10,39 @@ _PAGE = Path(__file__).parents[1] / "explain.md"
 _PARAGRAPH_END = r"\n|\Z"
 _LIST_ITEM = r"- |\d+\. "
 _TABLE_QUOTE_OR_HEADING = r"[|>#]"
+# A single line break and the indent after it, unless the paragraph ends there or another block begins.
 _BREAK_WITHIN_PARAGRAPH = rf"(?<!\n)\n(?!{_PARAGRAPH_END}|{_LIST_ITEM}|{_TABLE_QUOTE_OR_HEADING}) *"
 _LINK_TO_ENTRY = r"\[`(.*?)`\]\(#.*?\)"  # [`code`](#anchor)
 _LINK_TO_PAGE = r"\[\S+\.md\]\(\.\./(.*?)\)"  # [json.md](../docs/json.md)
 _LINK_TO_SECTION = r"\[([^]]*)\]\(\.\./(.*?)\)"  # [title](../docs/json.md#anchor)
+_DO_LABEL = r"\n+\*\*Do:\*\*"  # **Do:** at the start of a line
+_BOLD = r"\*\*(.*?)\*\*"  # **text**
+_INLINE_CODE = r"`(.*?)`"
+_ESCAPED_PIPE = r"\\\|"  # \| in a table cell
+# Patterns and their replacements, which are applied in this order.
 _MARKDOWN_TO_TEXT = (
-    (r"\n+\*\*Do:\*\*", "\n\nDo:"),
+    (_DO_LABEL, "\n\nDo:"),
     (_BREAK_WITHIN_PARAGRAPH, " "),
     (_LINK_TO_ENTRY, r"\1 ('clusterboot explain \1')"),
     (_LINK_TO_PAGE, r"\1"),
     (_LINK_TO_SECTION, r"\1 (\2)"),
-    (r"\*\*(.*?)\*\*", r"\1"),
-    (r"`(.*?)`", r"'\1'"),
-    (r"\\\|", "|"),
+    (_BOLD, r"\1"),
+    (_INLINE_CODE, r"'\1'"),
+    (_ESCAPED_PIPE, "|"),
 )
 # Entries are matched against the plain text. A short one is a table row:
 #   | 'code' | message<br>message | text |
-_ROW_CODE = r"'(?P<row_code>[a-z-]+…?)'"
-_ROW_ENTRY = rf"^\| {_ROW_CODE} \| (?P<row_messages>.+?) \| (?P<row_text>.+) \|$"
+_ROW_ENTRY = r"^\| '(?P<row_code>[a-z-]+…?)' \| (?P<row_messages>.+?) \| (?P<row_text>.+) \|$"
 # Any other has a heading:
 #   ### 'code'
 #   > message
 #   text
-_HEADING = r"^### '(?P<code>[a-z-]+)'\n"
-_QUOTED_LINES = r"(?:>.*\n)*"
-_LINES_UNTIL_HEADING_OR_TABLE = r"(?:(?![#|]).*\n)*"
-_HEADING_ENTRY = f"{_HEADING}(?P<quote>{_QUOTED_LINES})(?P<text>{_LINES_UNTIL_HEADING_OR_TABLE})"
-_ENTRY = f"(?m){_ROW_ENTRY}|{_HEADING_ENTRY}"
+_HEADING_ENTRY = (
+    r"^### '(?P<code>[a-z-]+)'\n"
+    r"(?P<quote>(?:>.*\n)*)"  # the lines that start with >
+    r"(?P<text>(?:(?![#|]).*\n)*)"  # the lines up to the next heading or table
+)
+_ENTRY = f"(?m){_ROW_ENTRY}|{_HEADING_ENTRY}"  # either form; with (?m), ^ and $ match on every line
 
 
 class Entry(NamedTuple):
@@ -56,14 +62,14 @@ class Entry(NamedTuple):
 def read_entries() -> list[Entry]:
     """Return all entries in page order."""
     page = _PAGE.read_text(encoding="utf-8")
-    for markdown, plain in _MARKDOWN_TO_TEXT:
-        page = re.sub(markdown, plain, page)
+    for pattern, replacement in _MARKDOWN_TO_TEXT:
+        page = re.sub(pattern, replacement, page)
     # After the introduction, each chapter's title is followed by its content.
-    _, *parts = re.split(r"(?m)^## (.*)$", page)
-    titles = parts[::2]
+    _introduction, *parts = re.split(r"(?m)^## (.*)$", page)
+    chapters = parts[::2]
     contents = parts[1::2]
     entries = []
-    for chapter, content in zip(titles, contents, strict=True):
+    for chapter, content in zip(chapters, contents, strict=True):
         entries += [_entry(match, chapter, page) for match in re.finditer(_ENTRY, content)]
     return entries
 
@@ -87,6 +93,7 @@ def _entry(match: re.Match[str], chapter: str, page: str) -> Entry:
 def _section(page: str, anchor: str) -> str:
     """Return the text of the section that a link's anchor points to."""
     heading = anchor.replace("-", " ")
-    _, after_heading, *_ = re.split(rf"(?i)\n### {heading}\n", page)
+    heading_line = rf"(?i)\n### {heading}\n"  # ignores case, because an anchor is lowercase
+    _, after_heading, *_ = re.split(heading_line, page)
     section, _, _ = after_heading.partition("\n#")
     return section.strip()

@@ -12,6 +12,7 @@ from clusterboot.core.results import Forecast, UpResult
 from clusterboot.render.words import cluster_shape, format_size, large_count, node_label, sanitize
 from clusterboot.topology.model import Balance
 
+# The singular and plural for each of the numbers that `_counts` returns.
 _NOUNS = (("node", "nodes"), ("primary", "primaries"), ("replica", "replicas"))
 
 
@@ -20,7 +21,8 @@ def headline(result: UpResult) -> str:
     if result.forecast is not None:
         return summary(result.forecast)
     shape = cluster_shape(result.topology, result.target, meet_only=result.mesh_only)
-    if result.joined is None or result.joined == len(result.topology.nodes):
+    has_same_node_count = result.joined is None or result.joined == len(result.topology.nodes)
+    if has_same_node_count:
         return shape
     return f"{result.joined} → {shape}"
 
@@ -33,7 +35,7 @@ def summary(forecast: Forecast) -> str:
     for old, new, (singular, plural) in zip(before, after, _NOUNS, strict=True):
         if old != new:
             counts.append(f"{old} → {count_of(new, singular, plural)}")
-        elif new:
+        elif new > 0:
             counts.append(count_of(new, singular, plural))
     clauses = [", ".join(counts), ", ".join(_other_changes(forecast))]
     return "; ".join(clause for clause in clauses if clause)
@@ -51,30 +53,32 @@ def _other_changes(forecast: Forecast) -> Iterator[str]:
     after = forecast.after
     removed = before.keys() - after.keys()
     added = after.keys() - before.keys()
-    if replaced := min(len(removed), len(added)):
-        yield f"{count_of(replaced, 'node is', 'nodes are')} replaced"
+    replaced_count = min(len(removed), len(added))
+    if replaced_count:
+        yield f"{count_of(replaced_count, 'node is', 'nodes are')} replaced"
+    # The replica that takes over, by the name of the primary that it replaces.
     successors = {step.peer: step.node for step in forecast.steps if isinstance(step, Failover | TakeOver)}
     if successors:
         yield f"{count_of(len(successors), 'replica takes', 'replicas take')} over"
-    moved = 0
+    moved_replicas = 0
     for name in before.keys() & after.keys():
-        old = before[name].primary
-        new = after[name].primary
-        if not old or not new:
+        old_primary = before[name].primary
+        new_primary = after[name].primary
+        if not old_primary or not new_primary:
             continue  # it is a primary before or after the run
         # A replica that follows its primary's successor stays in its shard.
-        shard_primary = successors.get(old, old)
-        if new != shard_primary:
-            moved += 1
-    if moved:
-        yield count_of(moved, "replica moves", "replicas move")
+        shard_primary = successors.get(old_primary, old_primary)
+        if new_primary != shard_primary:
+            moved_replicas += 1
+    if moved_replicas:
+        yield count_of(moved_replicas, "replica moves", "replicas move")
     if not forecast.slots_known:
         yield "slots may move"
         return
-    slots = sum(len(step.slots) for step in forecast.steps if isinstance(step, MoveSlots))
-    if slots:
-        verb = "moves" if slots == 1 else "move"
-        yield f"{large_count(slots, 'slot')} {verb}"
+    moved_slots = sum(len(step.slots) for step in forecast.steps if isinstance(step, MoveSlots))
+    if moved_slots:
+        verb = "moves" if moved_slots == 1 else "move"
+        yield f"{large_count(moved_slots, 'slot')} {verb}"
 
 
 def now_and_after(forecast: Forecast, name: str, balanced: BalanceTotals | None = None) -> tuple[str, str]:
@@ -91,8 +95,8 @@ def _describe_now(forecast: Forecast, name: str, balanced: BalanceTotals | None)
     if old.primary:
         new = forecast.after.get(name)
         new_primary = new.primary if new else None
-        moves = new_primary is not None and new_primary != old.primary
-        return f"replica of {sanitize(node_label(old.primary))}" if moves else "replica"
+        changes_primary = new_primary is not None and new_primary != old.primary
+        return f"replica of {sanitize(node_label(old.primary))}" if changes_primary else "replica"
     if balanced and name in balanced.before:
         return f"primary, {share_of(balanced.by, balanced.before, name)}"
     return f"primary, {large_count(len(old.slots), 'slot')}"
@@ -116,7 +120,7 @@ def share_of(by: Balance, amounts: Mapping[str, int], name: str) -> str:
     if name not in amounts:
         return ""
     amount = amounts[name]
-    total = max(1, sum(amounts.values()))
+    total = max(1, sum(amounts.values()))  # never divide by zero
     share = f"{100 * amount / total:.0f}%"
     if by == "load":
         return share

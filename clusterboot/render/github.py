@@ -33,8 +33,15 @@ def error_lines(problems: Iterable[Problem]) -> Iterator[str]:
     """Yield a workflow command for each problem in a file, so that GitHub annotates that location."""
     for problem in problems:
         if location := problem.location:
-            place = {"file": _workspace_path(location.file), "line": location.line, "col": location.column}
-            yield workflow_command("error", problem.message, **place, title=problem.code)
+            file = _workspace_path(location.file)
+            yield workflow_command(
+                "error",
+                problem.message,
+                file=file,
+                line=location.line,
+                col=location.column,
+                title=problem.code,
+            )
 
 
 def workflow_command(name: str, message: str = "", **properties: object) -> str:
@@ -65,41 +72,44 @@ def _workspace_path(file: str) -> str:
 
 def required_limits(diagram: str) -> str | None:
     """Return the Mermaid limits that a diagram needs, as JSON, or None if the defaults are enough."""
-    arrows = diagram.count("->")  # labels cannot match, because > is escaped in them
-    if arrows <= _MAX_ARROWS and len(diagram) <= _MAX_TEXT:
+    arrow_count = diagram.count("->")  # labels cannot match, because > is escaped in them
+    if arrow_count <= _MAX_ARROWS and len(diagram) <= _MAX_TEXT:
         return None
-    max_edges = max(arrows, _MAX_ARROWS)
+    max_edges = max(arrow_count, _MAX_ARROWS)
     max_text = max(len(diagram), _MAX_TEXT)
     return f'{{"maxEdges": {max_edges}, "maxTextSize": {max_text}}}'
 
 
 def plan_diagram(result: ValidateResult) -> str:
     """Return the diagram of a plan for fresh nodes: a box for each zone, solid arrows for the MEETs."""
-    spots = result.placement.places
+    places = result.placement.places
     zones = group_pairs((node.zone, node.name) for node in result.topology.nodes)
     arrows = [(meet.node, "-->|MEET|", meet.peer) for meet in result.plan.meets]
-    arrows += [(name, "-.->|replica of|", spot.primary) for name, spot in spots.items() if spot.primary]
-    slots = {node.name: spots[node.name].slots.summary for node in result.topology.nodes}
-    return _flowchart(slots, arrows, zones)
+    arrows += [(name, "-.->|replica of|", place.primary) for name, place in places.items() if place.primary]
+    slots_by_node = {node.name: places[node.name].slots.summary for node in result.topology.nodes}
+    return _flowchart(slots_by_node, arrows, zones)
 
 
 def _flowchart(
-    slots: Mapping[str, str],
+    slots_by_node: Mapping[str, str],
     arrows: Iterable[tuple[str, str, str]],
     zones: Mapping[str | None, Sequence[str]] | None = None,
 ) -> str:
-    """Return a diagram of nodes and their slots, with one box per zone."""
-    ids = {name: f"n{number}" for number, name in enumerate(slots)}
+    """Return a diagram of nodes and their slots, with one box per zone.
+
+    A node whose slots are empty shows only its name. An arrow is its start, its Mermaid syntax and its end.
+    """
+    ids = {name: f"n{number}" for number, name in enumerate(slots_by_node)}
     labels = {}
-    for name, ranges in slots.items():
+    for name, ranges in slots_by_node.items():
         labels[name] = _escape_label(name)
         if ranges:
             labels[name] += f"<br/>{ranges}"
     if not zones:
-        zones = {None: list(slots)}  # None holds the nodes that are in no zone
+        zones = {None: list(slots_by_node)}  # None holds the nodes that are in no zone
     lines = ["flowchart LR"]
-    for index, (zone, inside) in enumerate(zones.items()):
-        boxes = [f'  {ids[name]}["{labels[name]}"]' for name in inside]
+    for index, (zone, names) in enumerate(zones.items()):
+        boxes = [f'  {ids[name]}["{labels[name]}"]' for name in names]
         if zone is None:
             lines += boxes
         else:
@@ -112,8 +122,12 @@ def _flowchart(
 
 def _escape_label(text: str) -> str:
     """Escape text for a label, so that none of it is read as Mermaid, Markdown or HTML."""
-    # Mermaid's numeric entities have the form #NN;.
-    return re.sub(r"[^A-Za-z0-9 .:\[\]/_-]", lambda match: f"#{ord(match[0])};", sanitize(text))
+    unsafe_character = r"[^A-Za-z0-9 .:\[\]/_-]"
+    return re.sub(unsafe_character, _as_mermaid_entity, sanitize(text))
+
+
+def _as_mermaid_entity(character: re.Match[str]) -> str:
+    return f"#{ord(character[0])};"
 
 
 def job_summary(result: UpResult, errors: Sequence[Problem] = (), max_bytes: int = MAX_SUMMARY_BYTES) -> str:
@@ -128,13 +142,13 @@ def job_summary(result: UpResult, errors: Sequence[Problem] = (), max_bytes: int
         markdown = _markdown(result, errors, max_rows, diagrams)
         if len(markdown.encode()) <= max_bytes:
             return markdown
-    return ""
+    return ""  # not even the shortest form fits
 
 
 def _markdown(result: UpResult, errors: Sequence[Problem], max_rows: int, diagrams: Sequence[str]) -> str:
     name = f" {_escape_cell(result.topology.name)}" if result.topology.name else ""
-    shape = forecast.headline(result)
-    how = "nothing was changed" if result.dry_run else f"after {format_seconds(result.seconds)}"
+    headline = forecast.headline(result)
+    outcome = "nothing was changed" if result.dry_run else f"after {format_seconds(result.seconds)}"
     state = _cluster_state(result)
     has_missing_steps = result.dry_run and bool(result.plan.steps)
     if has_missing_steps:
@@ -142,7 +156,7 @@ def _markdown(result: UpResult, errors: Sequence[Problem], max_rows: int, diagra
     else:
         icon = "✅" if result.verdict.ready else "❌"
         heading = f"### {icon} Cluster{name}: {state}"
-    lines = [heading, "", f"{shape}; {how}.", ""]
+    lines = [heading, "", f"{headline}; {outcome}.", ""]
     lines += [
         f"- ⚠️ {_escape_cell(loss.message)} → {_escape_cell(words.format_advice(loss))}"
         for loss in result.given_up
@@ -167,6 +181,7 @@ def _markdown(result: UpResult, errors: Sequence[Problem], max_rows: int, diagra
 def _cluster_state(result: UpResult) -> str:
     if result.ready:
         return "Ready"
+    # The verdict of a run that only forms a mesh can be ready although the cluster is not.
     return "a full mesh" if result.verdict.ready else "not Ready"
 
 
@@ -189,14 +204,14 @@ def _forecast_table(planned: Forecast, max_rows: int) -> list[str]:
 
 
 def _node_table(result: UpResult, max_rows: int) -> list[str]:
-    named = any(row.name != row.address for row in result.nodes)
-    header = ["node", "address"] if named else ["node"]
+    has_names = any(row.name != row.address for row in result.nodes)
+    header = ["node", "address"] if has_names else ["node"]
     header += ["role", "slots", "state", "version"]
     separator = "|---" * len(header) + "|"
     lines = ["", _table_row(header), separator]
     for row in result.nodes[:max_rows]:
         cells = [_escape_cell(row.name)]
-        if named:
+        if has_names:
             cells.append(_escape_cell(row.address) if row.address != row.name else "")
         if row.primary:
             cells.append(f"replica of {_escape_cell(words.node_label(row.primary))}")
@@ -212,36 +227,38 @@ def _diagrams(result: UpResult) -> Sequence[str]:
     planned = result.forecast
     places = planned.after if planned else {row.name: row for row in result.nodes}
     slots_known = planned is None or planned.slots_known
-    slots = {name: place.slots.summary if slots_known else "" for name, place in places.items()}
+    slots_by_node = {name: place.slots.summary if slots_known else "" for name, place in places.items()}
     # Primaries get no arrow, and neither does a replica whose primary is not in the diagram.
-    arrows = [(place.primary, "-->", name) for name, place in places.items() if place.primary in slots]
-    shards = _flowchart(slots, arrows)
+    arrows = [
+        (place.primary, "-->", name) for name, place in places.items() if place.primary in slots_by_node
+    ]
+    shard_diagram = _flowchart(slots_by_node, arrows)
     if result.dry_run:
-        steps = result.plan.meets
+        meets = result.plan.meets
     else:
         sent = [done.step for done in result.steps if isinstance(done.step, Meet)]
-        steps = tuple(dict.fromkeys(sent))  # one arrow for a MEET that was sent again
-    met = {}
-    for step in steps:
-        # This diagram shows no slots.
-        met[step.node] = ""
-        met[step.peer] = ""
-    meets = _flowchart(met, [(step.node, "-->|MEET|", step.peer) for step in steps])
-    exceeds_limits = any(required_limits(diagram) for diagram in (shards, meets))
+        meets = tuple(dict.fromkeys(sent))  # one arrow for a MEET that was sent again
+    meeting_nodes = []
+    for meet in meets:
+        meeting_nodes += [meet.node, meet.peer]
+    nodes_without_slots = dict.fromkeys(meeting_nodes, "")
+    meet_arrows = [(meet.node, "-->|MEET|", meet.peer) for meet in meets]
+    meet_diagram = _flowchart(nodes_without_slots, meet_arrows)
+    exceeds_limits = any(required_limits(diagram) for diagram in (shard_diagram, meet_diagram))
     if len(result.nodes) > _MAX_DIAGRAM_NODES or exceeds_limits:
         return _NO_DIAGRAMS
-    lines = ["", f"```mermaid\n{shards}```"]
-    if steps:
+    lines = ["", f"```mermaid\n{shard_diagram}```"]
+    if meets:
         verb = "would meet" if result.dry_run else "met"
         lines += ["", f"How the nodes {verb}:", ""]
-        lines += [f"```mermaid\n{meets}```"]
+        lines += [f"```mermaid\n{meet_diagram}```"]
     return lines
 
 
-def _omitted_note(rows: Sequence[object], shown: int, noun: str) -> list[str]:
-    if len(rows) <= shown:
+def _omitted_note(rows: Sequence[object], max_rows: int, noun: str) -> list[str]:
+    if len(rows) <= max_rows:
         return []
-    omitted = count_of(len(rows) - shown, f"more {noun}")
+    omitted = count_of(len(rows) - max_rows, f"more {noun}")
     return [f"\n… and {omitted}."]
 
 
@@ -251,12 +268,14 @@ def _moves_table(moves: Sequence[PlannedMove], max_rows: int) -> list[str]:
         return []
     lines = ["", "| from | to | slots | keys | by |", "|---|---|--:|--:|---|"]
     for move in moves[:max_rows]:
-        ends = f"{_escape_cell(move.step.node)} | {_escape_cell(move.step.peer)}"
-        lines.append(f"| {ends} | {len(move.step.slots):,} | {move.keys:,} | {move.method} |")
+        from_and_to = f"{_escape_cell(move.step.node)} | {_escape_cell(move.step.peer)}"
+        lines.append(f"| {from_and_to} | {len(move.step.slots):,} | {move.keys:,} | {move.method} |")
     return lines + _omitted_note(moves, max_rows, "move")
 
 
 def _escape_cell(text: str, limit: int = MAX_NAME) -> str:
     """Escape text for a table cell, so that none of it is read as Markdown or HTML."""
-    shown = re.sub(r"([\\`*_{}\[\]()#+!|~$@])", r"\\\1", sanitize(text, limit))
-    return shown.replace("&", "&amp;").replace("<", "&lt;")
+    markdown_character = r"([\\`*_{}\[\]()#+!|~$@])"
+    with_backslash = r"\\\1"
+    escaped = re.sub(markdown_character, with_backslash, sanitize(text, limit))
+    return escaped.replace("&", "&amp;").replace("<", "&lt;")

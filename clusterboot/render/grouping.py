@@ -36,8 +36,8 @@ class Group(NamedTuple):
         count = len(self.other_nodes)
         if not count:
             return ""
-        rest = "; -o json lists them all" if count > limit else ""
-        return f"Same on {count_of(count, 'more node')}: {join_names(self.other_nodes, limit)}{rest}"
+        json_note = "; -o json lists them all" if count > limit else ""
+        return f"Same on {count_of(count, 'more node')}: {join_names(self.other_nodes, limit)}{json_note}"
 
     @property
     def text(self) -> str:
@@ -52,11 +52,12 @@ def group_problems(problems: Iterable[Problem]) -> list[Group]:
     """
     problems_by_key: dict[object, dict[str, Problem]] = {}
     for problem in problems:
-        before, node, after = _split_at_node(problem)
-        has_node = node != ""
-        key = (problem.code, problem.location, before, has_node, after, format_advice(problem))
+        before, mention, after = _split_at_node(problem)
+        # Keep a problem without a node apart from the same sentence about a node.
+        scope = "no node" if mention == "" else "node"
+        key = (problem.code, problem.location, before, scope, after, format_advice(problem))
         by_node = problems_by_key.setdefault(key, {})
-        by_node.setdefault(node, problem)
+        by_node.setdefault(mention, problem)  # of a node's repeats, the first is kept
     groups = []
     for by_node in problems_by_key.values():
         first_node, *other_nodes = by_node
@@ -65,12 +66,16 @@ def group_problems(problems: Iterable[Problem]) -> list[Group]:
 
 
 def _split_at_node(problem: Problem) -> tuple[str, str, str]:
-    """Return the text before the node's first mention, that mention, and the text after it."""
+    """Return the text before the node's first mention, that mention, and the text after it.
+
+    If the message has no mention to split at, all of it comes first, followed by the node's name, if any.
+    """
     message = problem.message
     node = problem.node
     if not node:
         return message, "", ""
-    mention = re.search(f"{_WORD_START}{re.escape(node)}{_ADDRESS}{_WORD_END}", message)
+    name_and_address = re.escape(node) + _ADDRESS
+    mention = re.search(_WORD_START + name_and_address + _WORD_END, message)
     if mention is None:
         return message, node, ""
     # In a sentence about two nodes, readers take the other nodes as replacements for its subject.

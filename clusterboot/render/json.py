@@ -86,7 +86,8 @@ _EMPTY_RESULT: Mapping[str, Document] = {
 def dumps(doc: Document, *, one_line: bool = False) -> str:
     """Return a document as UTF-8 text with nothing that terminals or CI runners act on."""
     text = json.dumps(doc, ensure_ascii=False, indent=None if one_line else 2, allow_nan=False)
-    return escape_ci_commands(_UNSAFE_CHARACTERS.sub(_as_json_escape, text))
+    text = _UNSAFE_CHARACTERS.sub(_as_json_escape, text)
+    return escape_ci_commands(text)
 
 
 def _as_json_escape(character: re.Match[str]) -> str:
@@ -95,7 +96,8 @@ def _as_json_escape(character: re.Match[str]) -> str:
 
 def failure(command: str, errors: Sequence[Problem], warnings: Sequence[Problem] = ()) -> Document:
     """Return the document of a command that failed before it had a result. The result fields are empty."""
-    return _document(command, errors, warnings, **_EMPTY_RESULT.get(command, {}))
+    fields = _EMPTY_RESULT.get(command, {})
+    return _document(command, errors=errors, warnings=warnings, **fields)
 
 
 def init(result: results.InitResult) -> Document:
@@ -111,12 +113,11 @@ def validate(result: results.ValidateResult, command: str = "validate") -> Docum
     rows = []
     for node in topology.nodes:
         role, primary, slots = places[node.name]
-        rows.append(
-            results.NodeRow(
-                name=node.name, address=node.address, id=None, role=role, primary=primary, slots=slots
-            )
+        row = results.NodeRow(
+            name=node.name, address=node.address, id=None, role=role, primary=primary, slots=slots
         )
-    placement = {name: _fields(spot, "role", "primary", "slots") for name, spot in places.items()}
+        rows.append(row)
+    placement = {name: _fields(place, "role", "primary", "slots") for name, place in places.items()}
     fields: Document = {"nodes": nodes(rows, topology), "placement": placement, "plan": _plan(result)}
     return _document(command, warnings=result.warnings, **fields)
 
@@ -145,8 +146,8 @@ def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | 
         "mesh": result.verdict.mesh,
         "nodes": nodes(result.nodes, result.topology),
         "steps": [{**step(done.step), "again": done.resent, "extra": done.extra} for done in result.steps],
-        "repaired": sum(done.resent for done in result.steps),
-        "extra_meets": sum(done.extra for done in result.steps),
+        "repaired": len([done for done in result.steps if done.resent]),
+        "extra_meets": len([done for done in result.steps if done.extra]),
         "boost": _fields(boost, "used", "settings", "nodes", "restored", "reason") if boost else None,
         "moved": {**_fields(moved, "slots", "keys"), "seconds": round(moved.seconds, 3)},
         "retired": list(result.retired),
@@ -161,7 +162,7 @@ def up(result: results.UpResult, errors: Sequence[Problem] = (), status: Exit | 
         fields["balanced"] = result.balanced._asdict() if result.balanced else None
         fields["stops"] = [{"node": name, "command": line} for name, line in result.stops.due.items()]
         fields["after"] = _after(result.forecast) if result.forecast else None
-    return _document("up", errors, result.warnings, status, **fields)
+    return _document("up", errors=errors, warnings=result.warnings, status=status, **fields)
 
 
 def _transfer(move: results.PlannedMove) -> Document:
@@ -215,13 +216,13 @@ def roll(result: results.RollResult, errors: Sequence[Problem] = ()) -> Document
     }
     if result.dry_run:
         fields["plan"] = {"steps": fields["steps"]}  # the same place as in a dry run of `up`
-    return _document("roll", errors, result.warnings, changed=bool(result.steps), **fields)
+    return _document("roll", errors=errors, warnings=result.warnings, changed=bool(result.steps), **fields)
 
 
 def call(result: results.CallResult) -> Document:
     """Return the document of `call`."""
     answers = [answer._asdict() for answer in result.answers]
-    return _document("call", result.errors, changed=result.changed, answers=answers)
+    return _document("call", errors=result.errors, changed=result.changed, answers=answers)
 
 
 def backup(result: BackupResult) -> Document:
@@ -254,7 +255,7 @@ def restore(
         "dry_run": result.dry_run,
         "changed": bool(result.keys or result.libraries),
     }
-    return _document("restore", errors, result.warnings, **fields)
+    return _document("restore", errors=errors, warnings=result.warnings, **fields)
 
 
 def compare(result: CompareResult, source: str, target: str) -> Document:
@@ -278,14 +279,16 @@ def migrate(
     result: MigrateResult, source: str, target: str | None, errors: Sequence[Problem] = ()
 ) -> Document:
     """Return the document of `migrate`, with the `errors` that stopped it."""
-    document = restore(result.copy, [source], target, errors)
+    # It has all the keys of a restore.
+    document = restore(result.copy, source=[source], target=target, errors=errors)
     document["command"] = "migrate"
-    pause = result.pause_seconds
-    if result.unfenced or pause is not None:
+    pause_seconds = result.pause_seconds
+    has_paused = pause_seconds is not None
+    if result.unfenced or has_paused:
         document["changed"] = True
     document["followed"] = result.followed
     document["compared"] = result.compared
-    document["pause_seconds"] = None if pause is None else round(pause, 3)
+    document["pause_seconds"] = None if pause_seconds is None else round(pause_seconds, 3)
     document["fenced"] = result.fenced
     return document
 
@@ -301,7 +304,9 @@ def down(result: results.DownResult) -> Document:
 def fault(result: results.FaultResult, errors: Sequence[Problem] = ()) -> Document:
     """Return the document of `fault`, with the `errors` that stopped it."""
     fields = _fields(result, "changed", "verb", "node", "address")
-    return _document("fault", errors, result.warnings, **fields, seconds=round(result.seconds, 3))
+    return _document(
+        "fault", errors=errors, warnings=result.warnings, **fields, seconds=round(result.seconds, 3)
+    )
 
 
 def ls(result: results.LsResult) -> Document:
@@ -310,7 +315,7 @@ def ls(result: results.LsResult) -> Document:
         {
             **_fields(cluster, "name", "file"),
             "version": words.server_label(cluster.version),
-            "running": sum(server.running for server in cluster.servers),
+            "running": len([server for server in cluster.servers if server.running]),
             "kept": cluster.kept,
             "nodes": [_fields(server, "address", "pid", "running", "log") for server in cluster.servers],
         }
@@ -342,7 +347,8 @@ def problem(reported: Problem) -> Document:
 
 def step(planned: Step | Restart) -> Document:
     """Return a step: its kind, and its fields under their own names."""
-    return _fields(planned, "kind", *planned._fields)
+    field_names = planned._fields  # the NamedTuple attribute, not the function below
+    return _fields(planned, "kind", *field_names)
 
 
 def nodes(rows: Sequence[results.NodeRow], topology: Topology) -> list[Document]:

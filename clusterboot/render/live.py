@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 
     from clusterboot.core.diagnosis.verdict import NodeHealth
 
-FRAMES_PER_SECOND = 10  # per second
+FRAMES_PER_SECOND = 10
 MAX_ROWS = 16  # up to this many nodes get a line each; beyond that, only nodes that are not ready are named
 _MAX_NAMES = 5
 _LINES_BESIDE_TABLE = 8  # the lines of the terminal that the rest of the screen needs
@@ -41,10 +41,10 @@ def reporter(
     """Return the right reporter for the stderr `console`. `groups` folds each phase in GitHub Actions."""
     if quiet:
         return RunReporter(clock)
-    on_github = groups and words.on_github()
-    if can_redraw(console) and not on_github:
+    folds_phases = groups and words.on_github()
+    if can_redraw(console) and not folds_phases:
         return LiveReporter(console, clock)
-    return LogReporter(console, clock, groups=on_github)
+    return LogReporter(console, clock, groups=folds_phases)
 
 
 def can_redraw(console: Console) -> bool:
@@ -67,24 +67,24 @@ class LiveReporter(RunReporter):
         return self
 
     def __exit__(self, *exc: object) -> None:
-        super().__exit__(*exc)
+        super().__exit__(*exc)  # shows the pending warnings
         self._finished = True
         with suppress(*CLOSED_STREAM_ERRORS):
             if self.live is not None:
                 self.live.stop()
             page = Page(self._console)
             # A failed run reports how much it moved in its result, but an interrupted run has no result.
-            moved = self.speed.last
+            progress = self.speed.last
             _, error, _ = exc
             interrupted = error is not None and not isinstance(error, ClusterbootError)
-            if interrupted and isinstance(moved, MoveProgress):
-                page.line(f"{moved.slots:,} of {moved.total_slots:,} slots moved")
+            if interrupted and isinstance(progress, MoveProgress):
+                page.line(f"{progress.slots:,} of {progress.total_slots:,} slots moved")
             page.print()
 
     @contextmanager
     def paused(self) -> Iterator[None]:
         """Erase the screen during the block."""
-        self.__exit__(None, None, None)
+        self.__exit__(None, None, None)  # as if the run had ended without an error
         yield
         self._finished = False
         self.__enter__()
@@ -98,47 +98,55 @@ class LiveReporter(RunReporter):
         from rich.table import Column as RichColumn
 
         console = self._console
+
+        # The first line: a spinner, the phase and the elapsed time.
         spinner = SpinnerColumn("line" if console.options.ascii_only else "dots")
-        name = TextColumn("{task.description}", style=HEADING, markup=False, table_column=RichColumn())
+        phase_name = TextColumn("{task.description}", style=HEADING, markup=False, table_column=RichColumn())
         elapsed = TextColumn(" {task.elapsed:.1f} s", style=DIM)
-        title = Progress(spinner, name, elapsed, console=console, get_time=self.clock)
-        phase = title.add_task("", total=None)
+        title = Progress(spinner, phase_name, elapsed, console=console, get_time=self.clock)
+        title_task = title.add_task("", total=None)
+
+        # Two bars for a cluster that is forming: its links and its ready nodes.
         label = TextColumn("  {task.description}")
-        share = MofNCompleteColumn(" of ")
+        counts = MofNCompleteColumn(" of ")
         # rich's default pink looks like an error, and on a light terminal its dark track looks full.
-        filled = BarColumn(style="grey50", complete_style="cyan", finished_style=GOOD, pulse_style="cyan")
-        bars = Progress(label, filled, share, console=console, get_time=self.clock)
-        links = bars.add_task("links")
-        nodes = bars.add_task("nodes")
-        moved = TextColumn("{task.completed:,} of {task.total:,}")
-        moves = Progress(label, filled, moved, console=console, get_time=self.clock)
-        bar = moves.add_task("")
+        bar = BarColumn(style="grey50", complete_style="cyan", finished_style=GOOD, pulse_style="cyan")
+        cluster_bars = Progress(label, bar, counts, console=console, get_time=self.clock)
+        links_task = cluster_bars.add_task("links")
+        nodes_task = cluster_bars.add_task("nodes")
+
+        # One bar that replaces them while slots or keys move.
+        move_counts = TextColumn("{task.completed:,} of {task.total:,}")
+        move_bar = Progress(label, bar, move_counts, console=console, get_time=self.clock)
+        move_task = move_bar.add_task("")
 
         def draw() -> Page:
             page = Page(console)
             if self._finished:
                 page.line()  # end on one empty line, because rich cannot erase lines that have scrolled away
                 return page
-            title.update(phase, description=page.text(self.title()).plain)
+            safe_title = page.text(self.title()).plain
+            title.update(title_task, description=safe_title)
             page.parts.append(title)
             verdict = self.verdict
             speed = self.speed  # read once, because a new phase may replace it while this thread draws
             is_moving = speed.last is not None
             if is_moving:
                 completed, total, noun = speed.completion
-                moves.update(bar, completed=completed, total=total, description=noun)
-                page.parts.append(moves)
+                move_bar.update(move_task, completed=completed, total=total, description=noun)
+                page.parts.append(move_bar)
                 _, *details = speed.progress_parts()  # the bar already shows the first part
                 page.line(f"  {', '.join(details)}", hang=2)
             elif verdict is not None:
-                bars.update(links, completed=verdict.links, total=verdict.total_links)
-                bars.update(nodes, completed=self.peak_ready_count, total=self.node_count)
-                page.parts.append(bars)
+                cluster_bars.update(links_task, completed=verdict.links, total=verdict.total_links)
+                cluster_bars.update(nodes_task, completed=self.peak_ready_count, total=self.node_count)
+                page.parts.append(cluster_bars)
             _add_nodes(page, self, is_moving=is_moving)
             is_retiring = self.phase is not None and self.phase.name == "retire"
-            done = self.progress() if is_retiring else ""
-            if done:
-                page.line((f"  {done}", DIM), hang=4)
+            if is_retiring:
+                progress = self.progress()
+                if progress:
+                    page.line((f"  {progress}", DIM), hang=4)
             if self.following:
                 page.line(f"  {self.following}", hang=4)
             if self.note:
@@ -161,14 +169,15 @@ def _add_nodes(page: Page, run: RunReporter, *, is_moving: bool) -> None:
     max_rows = min(MAX_ROWS, page.console.height - _LINES_BESIDE_TABLE)
     # While slots move, only nodes that are not ready are of interest.
     if not is_moving and len(states) <= max_rows:
-        sees = [_sees_cell(name, health, others=len(states) - 1) for name, health in healths.items()]
-        shown: list[Part] = [(state, _STATE_STYLES.get(state, WARN)) for state in states.values()]
+        peer_count = len(states) - 1
+        sees_cells = [_sees_cell(name, health, peer_count) for name, health in healths.items()]
+        state_cells: list[Part] = [(state, _STATE_STYLES.get(state, WARN)) for state in states.values()]
         page.line()
         page.table(
             Column("", [sanitize(name) for name in states], min_width=16),
-            Column("", [spot.role for spot in target.places.values()], drop_rank=OPTIONAL),
-            Column("", sees, drop_rank=1),
-            Column("", shown),
+            Column("", [place.role for place in target.places.values()], drop_rank=OPTIONAL),
+            Column("", sees_cells, drop_rank=1),
+            Column("", state_cells),
         )
         return
     names_by_state: dict[str, list[str]] = {}
@@ -180,11 +189,11 @@ def _add_nodes(page: Page, run: RunReporter, *, is_moving: bool) -> None:
         page.line((f"  {state}: ", style), join_names(names, _MAX_NAMES), hang=4)
 
 
-def _sees_cell(name: str, health: NodeHealth | None, others: int) -> str:
+def _sees_cell(name: str, health: NodeHealth | None, peer_count: int) -> str:
     if health is None:
         return ""
-    missed = set(health.unseen) - {name}
-    return f"sees {others - len(missed)}/{others}"
+    unseen_peers = set(health.unseen) - {name}
+    return f"sees {peer_count - len(unseen_peers)}/{peer_count}"
 
 
 @contextmanager
@@ -199,44 +208,46 @@ def watch(
     Both forms start with the time of the last poll. A terminal also shows `interval`, the seconds between
     polls, and the age of the last poll if the next one is late.
     """
-    shown = Page(console)
-    printed = ""
+    # `show` updates these after each poll, and `draw` reads them for each frame.
+    status_page = Page(console)
     look_time = clock()
-    look_label = ""  # until the first poll has finished
+    look_time_of_day = ""  # until the first poll has finished
+    printed_state = ""  # until a status has been printed; used only without a live screen
 
     def draw() -> Page:
         page = Page(console)
-        seconds = int(clock() - look_time)
-        since = duration(seconds)
-        is_late = seconds > interval + 1
-        if not look_label:
-            look = f"first check running for {since}"
+        age_seconds = int(clock() - look_time)
+        age = duration(age_seconds)
+        is_late = age_seconds > interval + 1
+        is_first_poll = not look_time_of_day
+        if is_first_poll:
+            check_note = f"first check running for {age}"
         elif is_late:
-            look = f"last check {look_label}, {since} ago"
+            check_note = f"last check {look_time_of_day}, {age} ago"
         else:
-            look = f"last check {look_label}"
-        page.line((f"every {duration(interval)}, {look}", DIM))
-        page.parts += shown.parts
+            check_note = f"last check {look_time_of_day}"
+        page.line((f"every {duration(interval)}, {check_note}", DIM))
+        page.parts += status_page.parts
         return page
 
     def show(result: StatusResult) -> None:
-        nonlocal shown, printed, look_time, look_label
+        nonlocal status_page, look_time, look_time_of_day, printed_state
         page = Page(console)
         text.status(page, result, watched=True)
         now = clock()
-        now_label = time_of_day()
+        now_time_of_day = time_of_day()
         # Replace the page and its time as a whole, because rich's thread may draw a frame at any time.
-        shown = page
+        status_page = page
         look_time = now
-        look_label = now_label
+        look_time_of_day = now_time_of_day
         if live is None:
             state = _text_without_activity(console, result)
-            if state != printed:
-                if printed:
-                    console.print()
-                console.print(look_label)
-                shown.print()
-            printed = state
+            if state != printed_state:
+                if printed_state:
+                    console.print()  # an empty line after the previous status
+                console.print(look_time_of_day)
+                status_page.print()
+            printed_state = state
 
     live = _start_live(console, draw, transient=False) if can_redraw(console) else None
     try:

@@ -37,7 +37,8 @@ _QUOTED_TEXT = re.compile(r"(?<!\w)'[^']+'(?!\w)")
 _NO_BREAK_SPACE = "\ue000"
 _COMMAND_NAME = r"(?:clusterboot|\w+-cli|chmod|[A-Z]{3,})"
 _QUOTED_ARGUMENT = r" '[^']*'"
-_COMMAND_IN_QUOTES = rf"(?<!\w)'{_COMMAND_NAME}(?= )(?:{_QUOTED_ARGUMENT}|[^'])*+'"  # 'chmod +x 'my file''
+# A command and its arguments in quotes. An argument may have quotes of its own: 'chmod +x 'my file''.
+_COMMAND_IN_QUOTES = rf"(?<!\w)'{_COMMAND_NAME}(?= )(?:{_QUOTED_ARGUMENT}|[^'])*+'"
 _AFTER_COLON_OR_RUN = r"(?:(?<=: )|(?<=, run ))"
 _OWN_COMMAND_AT_END = (
     _AFTER_COLON_OR_RUN + r"clusterboot (?:up|down|status|call|run|roll|init|backup|restore) .*"
@@ -45,7 +46,24 @@ _OWN_COMMAND_AT_END = (
 _ANY_COMMAND_AT_END = r"(?<=, run: ).*"
 # A command stays on one line even if the terminal is narrower.
 _COMMAND = re.compile(f"{_COMMAND_IN_QUOTES}|{_OWN_COMMAND_AT_END}|{_ANY_COMMAND_AT_END}")
-_TO_ASCII = str.maketrans("→▶─├└●○✗✓·–×’…", ">>-+`*oxv.-x'~")
+_TO_ASCII = str.maketrans(
+    {
+        "→": ">",
+        "▶": ">",
+        "─": "-",
+        "├": "+",
+        "└": "`",
+        "●": "*",
+        "○": "o",
+        "✗": "x",
+        "✓": "v",
+        "·": ".",
+        "–": "-",
+        "×": "x",
+        "’": "'",
+        "…": "~",
+    }
+)
 
 
 def console(*, stderr: bool = False, no_color: bool = False, append_only: bool = False) -> Console:
@@ -110,7 +128,7 @@ class Page:
         self.parts: list[RenderableType] = []
         self.drawn_lines: list[list[Segment]] = []  # the lines, as they were last rendered
         self.has_headline = False  # whether the first line is a summary
-        self._details_start = 0  # the index in `parts` where the details begin, if there are any
+        self._details_start = 0  # the index in `parts` where the details begin, or 0 if there are none
         self._last_line: list[RenderableType] = []
         self._ascii = console.options.ascii_only
 
@@ -126,20 +144,21 @@ class Page:
 
     def set_last_line(self, *parts: Part, hang: int | None = None) -> None:
         """Set a line that is always printed last. It wraps only if `hang` is given."""
-        self._last_line = ["", _Paragraph(self.text(*parts), hang)]
+        empty_line = ""
+        self._last_line = [empty_line, _Paragraph(self.text(*parts), hang)]
 
     def table(self, *columns: Column, indent: int = 2) -> None:
         """Add a table, omitting columns whose cells are all empty."""
-        titled = any(column.title for column in columns)
+        has_titles = any(column.title for column in columns)
         shown = []
         for column in columns:
             cells = [self.text(cell) if isinstance(cell, str | tuple) else cell for cell in column.cells]
             if not any(cells):
                 continue
-            if titled:
+            if has_titles:
                 cells.insert(0, self.text((column.title, DIM)))
             width = max(cell.cell_len for cell in cells)
-            shown.append(_FilledColumn(column, cells, width))
+            shown.append(_FilledColumn(column=column, cells=cells, width=width))
         if shown:
             self.parts.append(_Table(shown, indent))
 
@@ -167,9 +186,10 @@ class Page:
         If a page with a headline is taller than the terminal, the summary moves below the details so that it
         stays visible. If the summary alone is too tall, its first line is repeated at the end.
         """
-        end = self._details_start or len(self.parts)  # without details, the whole page is the summary
-        summary = self.parts[:end]
-        details = self.parts[end:]
+        has_details = self._details_start > 0
+        summary_end = self._details_start if has_details else len(self.parts)
+        summary = self.parts[:summary_end]
+        details = self.parts[summary_end:]
         parts = [*summary, *details, *self._last_line]
         may_reorder = self.has_headline and self.console.is_terminal
         if may_reorder and self._would_scroll(parts):
@@ -232,21 +252,25 @@ class _Paragraph(NamedTuple):
             return
         width = max(8, options.max_width - self.hang)
 
-        def protect_spaces(typed: re.Match[str]) -> str:
-            quoted = typed.group()
+        def protect_command(match: re.Match[str]) -> str:
+            return match[0].replace(" ", _NO_BREAK_SPACE)
+
+        def protect_quoted_text(match: re.Match[str]) -> str:
+            quoted = match[0]
             if len(quoted) >= width:
                 return quoted  # it does not fit on one line anyway
             return quoted.replace(" ", _NO_BREAK_SPACE)
 
         # Never break a command. If it were pasted from two lines, the shell would run the first half.
         text = self.text.copy()
-        text.plain = _COMMAND.sub(lambda command: command[0].replace(" ", _NO_BREAK_SPACE), text.plain)
-        text.plain = _QUOTED_TEXT.sub(protect_spaces, text.plain)
+        text.plain = _COMMAND.sub(protect_command, text.plain)
+        text.plain = _QUOTED_TEXT.sub(protect_quoted_text, text.plain)
         # Wrap twice, because only the first line has the full width.
         first = text.wrap(console, options.max_width)[0]
         remainder = text.plain[len(first) :].lstrip(" ")
         remainder_start = len(text) - len(remainder)
-        lines = [first, *text[remainder_start:].wrap(console, width)]
+        continuation_lines = text[remainder_start:].wrap(console, width)
+        lines = [first, *continuation_lines]
         for line in lines:
             line.plain = line.plain.replace(_NO_BREAK_SPACE, " ")
         line_break = Text("\n" + " " * self.hang, overflow="ignore", no_wrap=True)
@@ -267,6 +291,10 @@ class _FilledColumn(NamedTuple):
         return min(self.width, self.column.min_width)
 
 
+def _drop_rank(filled: _FilledColumn) -> int:
+    return filled.column.drop_rank
+
+
 class _Table(NamedTuple):
     """A table with one multi-line text per column, which renders much faster than one text per cell."""
 
@@ -279,7 +307,8 @@ class _Table(NamedTuple):
 
         shown = self._columns_that_fit(options.max_width)
         widths = self._narrowed_widths(shown, options.max_width)
-        table = Table(box=None, show_header=False, padding=(0, 0, 0, _COLUMN_GAP))  # only on the left
+        left_padding = (0, 0, 0, _COLUMN_GAP)  # top, right, bottom, left
+        table = Table(box=None, show_header=False, padding=left_padding)
         line_end = Text("\n", no_wrap=True, overflow="ellipsis")
         texts = []
         for filled, width in zip(shown, widths, strict=True):
@@ -287,14 +316,20 @@ class _Table(NamedTuple):
             texts.append(line_end.join(_shorten_middle(cell, width) for cell in filled.cells))
         table.add_row(*texts)
         # The gap before the first column is part of the indent.
-        yield Padding.indent(table, self.indent - _COLUMN_GAP) if self.indent > _COLUMN_GAP else table
+        extra_indent = self.indent - _COLUMN_GAP
+        if extra_indent > 0:
+            yield Padding.indent(table, extra_indent)
+        else:
+            yield table
 
     def _columns_that_fit(self, max_width: int) -> list[_FilledColumn]:
         """Return the columns that remain after dropping some, by `drop_rank`, to fit into `max_width`."""
         shown = list(self.columns)
-        for candidate in sorted(self.columns, key=lambda filled: filled.column.drop_rank, reverse=True):
+        for candidate in sorted(self.columns, key=_drop_rank, reverse=True):
             rank = candidate.column.drop_rank
-            if rank == 0 or len(shown) == 1:
+            is_required = rank == 0
+            is_only_column = len(shown) == 1
+            if is_required or is_only_column:
                 continue
             if rank >= OPTIONAL:
                 widths = [filled.width for filled in shown]

@@ -35,8 +35,8 @@ def plan(page: Page, result: ValidateResult) -> None:
     if big:
         tables.add_distribution(page, topology, target)
         if topology.slots != "none":
-            sizes = [len(spot.slots) for spot in target.places.values()]
-            page.line((f"  {_format_shares(sizes)}", DIM))
+            slot_counts = [len(place.slots) for place in target.places.values()]
+            page.line((f"  {_format_shares(slot_counts)}", DIM))
     else:
         tables.add_placement(page, topology, target)
     if topology.retire:
@@ -51,9 +51,9 @@ def plan(page: Page, result: ValidateResult) -> None:
     page.line(("  → ", DIM), words.with_file(f"for the live nodes: '{UP} --dry-run'"), hang=4)
 
 
-def _format_shares(sizes: Sequence[int]) -> str:
+def _format_shares(slot_counts: Sequence[int]) -> str:
     """Return the slot count of the primaries that get slots: "546 to 547 slots (3.3%) per primary"."""
-    owned = [size for size in sizes if size]
+    owned = [count for count in slot_counts if count > 0]
     fewest = min(owned, default=0)
     most = max(owned, default=0)
     slots = _format_range(f"{fewest:,}", f"{most:,}")
@@ -73,15 +73,17 @@ def validated(page: Page, result: ValidateResult, file: str) -> None:
 
 def plan_summary(result: ValidateResult) -> str:
     """Return a summary of a cluster and how it forms: "6 nodes, 3 primaries, 3 replicas, star of 5 MEETs"."""
-    meets = len(result.plan.meets)
-    how = f"{result.topology.strategy} of {count_of(meets, 'MEET')}" if meets else "no MEET"
+    meet_count = len(result.plan.meets)
+    how = f"{result.topology.strategy} of {count_of(meet_count, 'MEET')}" if meet_count else "no MEET"
     return f"{words.cluster_shape(result.topology, result.placement)}, {how}"
 
 
 def add_steps(page: Page, planned: Plan, moves: Sequence[PlannedMove] = (), *, big: bool) -> None:
     """Add the steps by kind, in the order they are sent. A `big` plan shows only a few of each kind."""
-    enough_for_all = len(planned.steps) + len(moves)
-    limit = MAX_STEPS if big else enough_for_all
+    if big:
+        limit = MAX_STEPS
+    else:
+        limit = len(planned.steps) + len(moves)  # high enough that nothing is omitted
     page.line(("Steps, in order", HEADING))
     for kind, group in groupby(planned.steps, key=lambda step: step.kind):
         steps: list[Any] = list(group)
@@ -104,10 +106,11 @@ def _add_rows(page: Page, steps: Sequence[Step], limit: int) -> None:
     """Add a line for each step: its node, and what the step does to that node."""
     nodes = [sanitize(step.node) for step in steps[:limit]]
     details = [_step_detail(step) for step in steps[:limit]]
-    names_two_nodes = isinstance(steps[0], kinds.Replicate | kinds.Failover | kinds.Detach | kinds.TakeOver)
-    if names_two_nodes and not _fits(page, [nodes, details]):
+    has_two_names = isinstance(steps[0], kinds.Replicate | kinds.Failover | kinds.Detach | kinds.TakeOver)
+    if has_two_names and not _fits(page, [nodes, details]):
         # Put the second name below the first, so that neither is truncated.
-        hang = 8 if isinstance(steps[0], kinds.TakeOver) else None
+        is_sentence = isinstance(steps[0], kinds.TakeOver)
+        hang = 8 if is_sentence else None  # None never wraps
         for node, detail in zip(nodes, details, strict=True):
             page.line(f"    {node}", hang=None)
             page.line(f"      {detail}", hang=hang)
@@ -161,7 +164,8 @@ def _add_meets(page: Page, meets: Sequence[Meet], limit: int) -> None:
     start = 0
     while start < len(meets):
         chain_end = _end_of_chain(meets, start)
-        chained = chain_end - start > 1
+        chain_length = chain_end - start
+        chained = chain_length > 1
         end = chain_end if chained else _end_of_star(meets, start)
         _add_chain_or_star(page, meets[start:end], limit, chained=chained)
         start = end
@@ -187,14 +191,14 @@ def _add_chain_or_star(page: Page, meets: Sequence[Meet], limit: int, *, chained
     peers = [_format_peer(meet) for meet in meets[:limit]]
     if len(meets) > limit:
         peers.append(f"{len(meets) - limit} more")
-    hub = sanitize(meets[0].node)
+    first_sender = sanitize(meets[0].node)
     if chained or len(peers) == 1:
         arrows: list[Part] = []
         for peer in peers:
             arrows += [(" ─▶ ", DIM), peer]
-        page.line(f"    {hub}", *arrows, hang=4)
+        page.line(f"    {first_sender}", *arrows, hang=4)
     else:
-        page.line(f"    {hub}", hang=None)
+        page.line(f"    {first_sender}", hang=None)
         for index, peer in enumerate(peers):
             branch = "└▶" if index == len(peers) - 1 else "├▶"
             page.line((f"     {branch} ", DIM), peer, hang=None)
@@ -212,7 +216,8 @@ def _format_peer(meet: Meet) -> str:
 def _add_moves(page: Page, planned: Sequence[MoveSlots], moves: Sequence[PlannedMove], limit: int) -> None:
     """Add the first `limit` moves. They come from `moves` if given; `planned` has no key counts."""
     steps = [move.step for move in moves] if moves else planned
-    contents = large_count(sum(len(step.slots) for step in steps), "slot")
+    slots = sum(len(step.slots) for step in steps)
+    contents = large_count(slots, "slot")
     if moves:
         keys = sum(move.keys for move in moves)
         contents += f" with {large_count(keys, 'key')}"
@@ -238,9 +243,10 @@ def _add_move_rows(page: Page, steps: Sequence[MoveSlots], moves: Sequence[Plann
         cells_by_title["by"] = [move.method for move in moves]
     titled_columns = [[title, *cells] for title, cells in cells_by_title.items()]
     if _fits(page, titled_columns):
-        columns = [
-            Column(title, cells, right=title in ("slots", "keys")) for title, cells in cells_by_title.items()
-        ]
+        columns = []
+        for title, cells in cells_by_title.items():
+            is_numeric = title in ("slots", "keys")
+            columns.append(Column(title, cells, right=is_numeric))
         ranges = Column("ranges", [(step.slots.summary, DIM) for step in steps], drop_rank=OPTIONAL)
         page.table(*columns, ranges, indent=4)
         return
@@ -256,6 +262,9 @@ def _add_forgets(page: Page, steps: Sequence[Forget], limit: int) -> None:
     """Add a line for each forgotten node, with the names or the number of the nodes that forget it."""
     forgotten_by = group_pairs((step.peer, step.node) for step in steps)
     for peer, nodes in list(forgotten_by.items())[:limit]:
-        on_nodes = join_names(nodes, _MAX_NAMED) if len(nodes) <= _MAX_NAMED else count_of(len(nodes), "node")
-        page.line(f"    {sanitize(words.node_label(peer))} on {on_nodes}", hang=6)
+        if len(nodes) <= _MAX_NAMED:
+            names_or_count = join_names(nodes, _MAX_NAMED)
+        else:
+            names_or_count = count_of(len(nodes), "node")
+        page.line(f"    {sanitize(words.node_label(peer))} on {names_or_count}", hang=6)
     _add_omitted_count(page, len(forgotten_by), limit)

@@ -84,27 +84,30 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
     else:
         max_names = len(problems)  # a log gets all, so that a search finds any node's problem
     shown = list(_first_of_each_code(group_problems(problems)))
-    for index, (group, omitted) in enumerate(shown):
+    for index, (group, omitted_count) in enumerate(shown):
         problem = group.problem
-        first, *other_lines = _safe_lines(problem.message)
+        first_line, *other_lines = _safe_lines(problem.message)
+        # These stay empty unless another group comes right after this one.
         next_code = ""
         next_hint = ""
+        is_last = index == len(shown) - 1
         # If groups were omitted, their count comes next.
-        is_followed_by_group = index + 1 < len(shown) and not omitted
+        is_followed_by_group = not is_last and omitted_count == 0
         if is_followed_by_group:
             next_group, _ = shown[index + 1]
             next_code = next_group.problem.code
             next_hint = format_advice(next_group.problem)
         hint = format_advice(problem)
-        like_next = problem.code == next_code and hint == next_hint
-        code = "" if like_next else f" [{sanitize(problem.code)}]"
-        page.line(*_message_prefix(problem, label), first, (code, DIM), hang=len(margin))
+        is_like_next = problem.code == next_code and hint == next_hint
+        code_suffix = "" if is_like_next else f" [{sanitize(problem.code)}]"
+        prefix = _message_prefix(problem, label)
+        page.line(*prefix, first_line, (code_suffix, DIM), hang=len(margin))
         for line in other_lines:
             page.line((f"    {line}", DIM), hang=4)
-        if other_nodes := group.other_nodes_line(max_names):
-            page.line(margin, other_nodes, hang=len(margin))
-        if omitted:
-            more = f" and {omitted} more like these; -o json lists them all"
+        if other_nodes_line := group.other_nodes_line(max_names):
+            page.line(margin, other_nodes_line, hang=len(margin))
+        if omitted_count:
+            more = f" and {omitted_count} more like these; -o json lists them all"
             page.line(label, (more, DIM), hang=len(margin))
         if hint and hint != next_hint:
             _add_hint(page, hint, margin)
@@ -114,12 +117,14 @@ def add(page: Page, problems: Sequence[Problem], label: Part) -> None:
 
 def _add_hint(page: Page, hint: str, margin: str) -> None:
     # Hints are never truncated, because a command with a node missing is useless.
-    text, *commands = hint.split("\n")
-    indent = len("→ 1. ") if _NUMBERED_STEP.match(text) else len("→ ")
-    page.line((f"{margin}→ ", DIM), sanitize(text, MAX_HINT), hang=len(margin) + indent)
-    for line in commands:
-        # Users paste commands, so these must never wrap.
-        hang = len(margin) + len("  1. ") if _NUMBERED_STEP.match(line) else None
+    first_line, *other_lines = hint.split("\n")
+    indent = len("→ 1. ") if _NUMBERED_STEP.match(first_line) else len("→ ")
+    page.line((f"{margin}→ ", DIM), sanitize(first_line, MAX_HINT), hang=len(margin) + indent)
+    for line in other_lines:
+        if _NUMBERED_STEP.match(line):
+            hang = len(margin) + len("  1. ")
+        else:
+            hang = None  # users paste commands, so these must never wrap
         page.line(f"{margin}  ", sanitize(line, MAX_HINT), hang=hang)
 
 
@@ -136,7 +141,7 @@ def add_explanation(page: Page, entry: Entry) -> None:
     page.line((entry.code, HEADING), (f"  {entry.chapter}", DIM))
     page.line()
     for message in entry.messages:
-        _add_wrapped(page, message, DIM, margin="  ", hang="  ")
+        _add_wrapped(page, message, DIM, margin="  ", hanging_indent="  ")
     page.line()
     for line in entry.text.split("\n"):
         _add_wrapped(page, line)
@@ -151,19 +156,20 @@ def add_codes(page: Page, entries: Sequence[Entry]) -> None:
     page.line("The code appears in brackets after the message.")
     page.start_details()
     for chapter, chapter_entries in groupby(entries, lambda entry: entry.chapter):
-        if chapter != entries[0].chapter:
+        is_first_chapter = chapter == entries[0].chapter
+        if not is_first_chapter:
             page.line()
         page.line((chapter, HEADING))
         _add_wrapped(page, ", ".join(entry.code for entry in chapter_entries), margin="  ")
 
 
-def _add_wrapped(page: Page, text: str, style: str = "", margin: str = "", hang: str = "") -> None:
+def _add_wrapped(page: Page, text: str, style: str = "", margin: str = "", hanging_indent: str = "") -> None:
     """Add a wrapped paragraph. A `Page` on its own wraps only on a terminal."""
-    if item := re.match(r"- |\d+\. ", text):
-        hang = " " * item.end()
+    if list_marker := re.match(r"- |\d+\. ", text):
+        hanging_indent = " " * list_marker.end()
     width = min(page.console.width, _EXPLAIN_WIDTH)
     wrapper = textwrap.TextWrapper(
-        width, initial_indent=margin, subsequent_indent=margin + hang, break_on_hyphens=False
+        width, initial_indent=margin, subsequent_indent=margin + hanging_indent, break_on_hyphens=False
     )
     converted = page.text(text).plain  # the ASCII form is longer, so convert first
     lines = wrapper.wrap(converted) or [""]  # an empty paragraph is an empty line
@@ -198,11 +204,11 @@ def _first_of_each_code(groups: Sequence[Group]) -> Iterator[tuple[Group, int]]:
     seen: Counter[str] = Counter()
     for group in groups:
         code = group.problem.code
-        omitted = totals[code] - MAX_PER_CODE
+        excess = totals[code] - MAX_PER_CODE
         is_in_file = group.problem.location is not None
-        if is_in_file or omitted <= 1:  # a note about one group would take as much room as the group
+        if is_in_file or excess <= 1:  # a note about one group would take as much room as the group
             yield group, 0
         elif seen[code] < MAX_PER_CODE:
             seen[code] += 1
             is_last_shown = seen[code] == MAX_PER_CODE
-            yield group, (omitted if is_last_shown else 0)
+            yield group, (excess if is_last_shown else 0)

@@ -48,12 +48,12 @@ class Speed(NamedTuple):
         """Return the speed with `event` added. If its time is before the last event's, a new move begins."""
         if self.events and event.seconds < self.events[-1].seconds:
             return Speed((event,))
-        since = event.seconds - _RATE_WINDOW_SECONDS
-        start = 0  # becomes the index of the last event before the window
+        window_start = event.seconds - _RATE_WINDOW_SECONDS
+        first_kept = 0  # becomes the index of the last event before the window
         for index, old in enumerate(self.events):
-            if old.seconds <= since:
-                start = index
-        return Speed((*self.events[start:], event))
+            if old.seconds <= window_start:
+                first_kept = index
+        return Speed((*self.events[first_kept:], event))
 
     @property
     def last(self) -> MoveProgress | CopyProgress | None:
@@ -106,23 +106,26 @@ class Speed(NamedTuple):
             return
         completed, total, noun = self.completion
         yield f"{completed:,} of {total:,} {noun}"
-        done = completed >= total
+        is_done = completed >= total
         if isinstance(last, CopyProgress):
             size = format_size(last.size)
             if byte_rate := self.rate("size"):
                 size += f" ({format_size(int(byte_rate))}/s)"
             yield size
         elif last.keys or last.total_keys:
-            about = "" if done else f" of about {max(last.keys, last.total_keys):,}"
-            yield f"{last.keys:,}{about} keys"
+            if is_done:
+                yield f"{last.keys:,} keys"
+            else:
+                estimated_total = max(last.keys, last.total_keys)
+                yield f"{last.keys:,} of about {estimated_total:,} keys"
         key_rate = self.rate("keys")
         if last.total_keys and key_rate:
             yield f"{key_rate:,.0f} keys/s"
-        elif rate := self.rate(noun):
+        elif rate := self.rate(field=noun):
             yield f"{rate:,.0f} {noun}/s"
-        seconds = self.seconds_left()
-        if seconds is not None and not done:
-            yield f"about {_format_estimate(seconds)} left"
+        seconds_left = self.seconds_left()
+        if seconds_left is not None and not is_done:
+            yield f"about {_format_estimate(seconds_left)} left"
 
 
 def _format_estimate(seconds: float) -> str:
@@ -144,6 +147,7 @@ _PHASE_LABELS: dict[PhaseName, str] = {
     "restore": "restore timers",
     "move": "rebalance",
 }
+# In these phases, each change of the detail begins a new stage.
 _STAGED_PHASES = frozenset({"move", "retire", "roll", "check", "follow"})
 
 # The exceptions that a closed pipe or stream raises. rich turns a broken pipe into SystemExit, which must not
@@ -170,12 +174,12 @@ class RunReporter:
         self.note = ""
         self.clock = clock
         self.started = clock()
-        self._unshown: list[Problem] = []
-        self._looked = False
+        self._unshown_warnings: list[Problem] = []
+        self._has_looked_in_phase = False
         self.speed = Speed()
-        self.following = ""
+        self.following = ""  # the progress line of a migration that follows its source's writes, if any
         self._is_paused = False
-        self._done: list[events.StepDone] = []
+        self._steps_done: list[events.StepDone] = []
 
     def __enter__(self) -> Self:
         return self
@@ -188,19 +192,19 @@ class RunReporter:
         match event:
             case Phase():
                 if self.is_new_phase(event):
-                    self._done = []
-                    self._looked = False
+                    self._steps_done = []
+                    self._has_looked_in_phase = False
                     self.note = ""
                     self.speed = Speed()
                 self.phase = event
             case events.Planned():
                 self.target = event.target
             case events.StepDone():
-                self._done.append(event)
+                self._steps_done.append(event)
             case events.Looked():
                 self.verdict = event.verdict
                 self.away = event.away
-                self._looked = True
+                self._has_looked_in_phase = True
                 states = words.node_states(event.verdict.nodes)
                 self.ready_count = list(states.values()).count("ready")
                 self.peak_ready_count = max(self.peak_ready_count, self.ready_count)
@@ -234,15 +238,15 @@ class RunReporter:
         self.warnings.append(problem)
         if words.is_routine(problem):
             return
-        self._unshown.append(problem)
+        self._unshown_warnings.append(problem)
         try:
             asyncio.get_running_loop().call_soon(self._flush_warnings)
         except RuntimeError:  # no event loop is running
             self._flush_warnings()
 
     def _flush_warnings(self) -> None:
-        warnings = self._unshown
-        self._unshown = []
+        warnings = self._unshown_warnings
+        self._unshown_warnings = []
         if warnings:
             with suppress(*CLOSED_STREAM_ERRORS):
                 self._show_warnings(warnings)
@@ -261,10 +265,10 @@ class RunReporter:
     def progress(self) -> str:
         """Return what was done and seen in this phase, which may be empty."""
         parts = list(self.speed.progress_parts())
-        parts += words.count_done(self._done)
+        parts += words.count_done(self._steps_done)
         if self.following:
             parts.append(self.following)
-        if self._looked and self.verdict is not None:
+        if self._has_looked_in_phase and self.verdict is not None:
             parts.append(f"{self.verdict.links} of {self.verdict.total_links} links")
             parts.append(f"{self.ready_count} of {count_of(self.node_count, 'node')} ready")
         if self.away:
@@ -293,24 +297,24 @@ class LogReporter(RunReporter):
         self._groups = groups
         self._last_progress = ""
         self._written_at = clock()
-        self._notes: set[str] = set()
+        self._written_notes: set[str] = set()
 
     def __exit__(self, *exc: object) -> None:
-        super().__exit__(*exc)
+        super().__exit__(*exc)  # shows the pending warnings
         self._write_phase_end()
 
     def __call__(self, event: Event, /) -> None:
         """Handle one event."""
         if isinstance(event, events.Warned):
-            super().__call__(event)
+            super().__call__(event)  # queues the warning
             return
         self._flush_warnings()  # keep the log in order
-        new_phase = self.is_new_phase(event)
-        if new_phase:
+        starts_phase = self.is_new_phase(event)
+        if starts_phase:
             self._write_phase_end()
-        super().__call__(event)
-        if new_phase:
-            self._write_command("group", self.title())
+        super().__call__(event)  # updates the state, so the old phase must be written before this
+        if starts_phase:
+            self._write_command_if_grouping("group", self.title())
             self._write_line(self.title())
         elif isinstance(event, events.Planned):
             # An empty plan says nothing yet, because measuring the slots may still lead to moves.
@@ -318,19 +322,19 @@ class LogReporter(RunReporter):
                 self._write_line(f"plan: {words.count_steps(event.plan.steps)}")
         elif isinstance(event, events.Note):
             # A run repeats its notes in every round, but a log needs each one only once.
-            if self.note and self.note not in self._notes:
-                self._notes.add(self.note)
+            if self.note and self.note not in self._written_notes:
+                self._written_notes.add(self.note)
                 self._write_line(f"  {self.note}")
         elif not isinstance(event, Phase):
             silent_seconds = self.clock() - self._written_at
             if silent_seconds >= PROGRESS_SECONDS:
-                self._write_progress()
+                self._write_progress_if_new()
 
     def _show_warnings(self, warnings: Sequence[Problem]) -> None:
         if self._groups:
             annotated = [problem for problem in warnings if not words.is_note(problem)]
             for group in group_problems(annotated):
-                self._write_command("warning", group.text, title=group.problem.code)
+                self._write_command_if_grouping("warning", group.text, title=group.problem.code)
             printed: Sequence[Problem] = [problem for problem in warnings if words.is_note(problem)]
         else:
             printed = warnings
@@ -338,12 +342,12 @@ class LogReporter(RunReporter):
             problems.print_warnings(self._console, printed)
 
     def _write_phase_end(self) -> None:
-        self._write_progress()
+        self._write_progress_if_new()
         self._last_progress = ""
         if self.phase is not None:
-            self._write_command("endgroup")
+            self._write_command_if_grouping("endgroup")
 
-    def _write_command(self, name: str, message: str = "", **properties: object) -> None:
+    def _write_command_if_grouping(self, name: str, message: str = "", **properties: object) -> None:
         """Write a GitHub workflow command directly, because `words.CiSafeStream` would disable it."""
         if self._groups:
             from clusterboot.render import github
@@ -353,7 +357,7 @@ class LogReporter(RunReporter):
                 stream.write(f"{github.workflow_command(name, message, **properties)}\n")
                 stream.flush()
 
-    def _write_progress(self) -> None:
+    def _write_progress_if_new(self) -> None:
         progress = self.progress()
         is_news = progress != "" and progress != self._last_progress
         if is_news and not self._is_paused:
@@ -393,8 +397,8 @@ def exchange_printer(console: Console) -> Callable[[Exchange], None]:
     def show(exchange: Exchange) -> None:
         node = escape(f"{exchange.node} ")
         sent = escape(exchange.command)
-        reply_lines = truncate_with_note(exchange.reply.strip(), MAX_REPLY_LENGTH)
-        reply = escape(_LINE_ENDS.sub(" | ", reply_lines))
+        multiline_reply = truncate_with_note(exchange.reply.strip(), MAX_REPLY_LENGTH)
+        reply = escape(_LINE_ENDS.sub(" | ", multiline_reply))
         if console.is_terminal:
             available = max(12, console.width - cell_len(node + arrow))
             # A short reply always stays visible.
