@@ -128,6 +128,9 @@ def parse(text: str) -> AddressPattern:
 def _split_bus_port(text: str) -> tuple[str, str]:
     """Split host:port@bus into the address and the bus port, which is empty if there is none."""
     if "@" not in text:
+        # A login may also end in a character that only looks like an @.
+        if re.search(":.*[＠﹫]", text):
+            raise LoginInAddressError("a host cannot contain '@'")
         return text, ""
     address, _, bus = text.rpartition("@")
     looks_like_address = ":" in address and not may_have_password(address)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from clusterboot.topology.address import client_address, parse, split_list
+from clusterboot.topology.address import AddressError, client_address, parse, split_list
 
 
 @pytest.mark.parametrize(
@@ -24,3 +24,10 @@ def test_what_follows_the_bus_port_is_ignored(host: str, written: str, rest: str
 @pytest.mark.parametrize("text", ["redis-1", "a:1", "[::1]:1", "f" * 40, "a:1@2,b:3@4"])
 def test_names_ids_and_plain_addresses_stay_as_they_are(text: str) -> None:
     assert client_address(text) == text
+
+
+@pytest.mark.parametrize("text", ["user:hunter2＠h:7001", "user:hunter2＠h", "user:hunter2﹫h"])
+def test_a_password_before_a_lookalike_of_the_at_sign_is_not_repeated(text: str) -> None:
+    with pytest.raises(AddressError) as error:
+        parse(text)
+    assert "hunter2" not in str(error.value)
