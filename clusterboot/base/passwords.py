@@ -27,10 +27,12 @@ _PASSWORD_OPTION = re.compile(
     r"|\S{0,99}sshpass -p"  # /usr/bin/sshpass -p
     r")$"
 )
-# Whichever group matches is the text before the secret.
 _PASSWORD_IN_WORD = re.compile(
-    r"((?:auth|token|secret)=|bearer ).+"  # token=SECRET
-    r"|(:)(?!//)\S{1,999}(?=@)",  # user:SECRET@host
+    r"(?P<keyword>(?:auth|token|secret)=|bearer ).+"  # token=SECRET
+    r"|:"  # user:SECRET@host
+    r"(?!//)"  # but not the colon of redis://
+    r"\S{1,999}"  # the secret
+    r"(?=@)",  # an @ must follow, and is not masked
     re.IGNORECASE,
 )
 _PLAIN_ADDRESS = re.compile(r"[\w.:\[\]-]+:[0-9]+(@[0-9]+)?")
@@ -50,11 +52,23 @@ def mask_password(argument: str) -> str:
     """Return an argument with asterisks for any password, as in user:password@host or 'host -a password'."""
     if _PLAIN_ADDRESS.fullmatch(argument):
         return argument
-    login, at_sign, rest = argument.rpartition("@")
+    if "@" not in argument:
+        return _mask_after_keyword(argument)
+    login, address = argument.rsplit("@", maxsplit=1)
     if PASSWORD_AFTER_KEYWORD.search(login):  # the @ may be part of the password
         return "*****"
-    masked_rest = PASSWORD_AFTER_KEYWORD.sub(r"\1*****", rest)
-    return f"*****@{masked_rest}" if at_sign else masked_rest
+    return f"*****@{_mask_after_keyword(address)}"
+
+
+def _mask_after_keyword(text: str) -> str:
+    return PASSWORD_AFTER_KEYWORD.sub(r"\1*****", text)
+
+
+def _mask_match(match: re.Match[str]) -> str:
+    """Return the replacement for a match of `_PASSWORD_IN_WORD`."""
+    if keyword := match["keyword"]:
+        return f"{keyword}*****"
+    return ":*****"
 
 
 def mask_command(argv: Sequence[str], passwords: Iterable[str]) -> str:
@@ -63,16 +77,16 @@ def mask_command(argv: Sequence[str], passwords: Iterable[str]) -> str:
     for password in passwords:
         as_whole_word = rf"(?<![\w-]){re.escape(password)}(?![\w-])"
         words = [re.sub(as_whole_word, "*****", word) for word in words]
+    shown_words = []
     for index, word in enumerate(words):
-        earlier_words = argv[:index]
+        earlier_words = argv[:index]  # unmasked, because a password may look like part of an option
         two_words_before = " ".join(earlier_words[-2:])  # two, for 'sshpass -p'
         if _PASSWORD_OPTION.search(two_words_before):
-            words[index] = "*****"
+            shown_words.append("*****")
         else:
-            # Keep the text before the secret. Only one of the two groups matches, and the other is empty.
-            masked = _PASSWORD_IN_WORD.sub(r"\1\2*****", word)
-            words[index] = PASSWORD_AFTER_KEYWORD.sub(r"\1*****", masked)
-    return shlex.join(words)
+            masked = _PASSWORD_IN_WORD.sub(_mask_match, word)
+            shown_words.append(_mask_after_keyword(masked))
+    return shlex.join(shown_words)
 
 
 def mask_node(argument: str) -> str:

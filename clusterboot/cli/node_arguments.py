@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import NamedTuple
 
 from clusterboot.base.addresses import BUS_OFFSET, Endpoint
@@ -60,19 +60,30 @@ def _is_variable_name(text: str) -> bool:
 
 def parse_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:
     """Expand addresses and ranges into nodes. Raises UsageError as `load_generated` does."""
-    with suppress(AddressError):
-        patterns = [parse(text) for text in addresses]
-        count = sum(pattern.count for pattern in patterns)
-        if 0 < count <= MAX_NODES:
-            nodes = []
-            for pattern in patterns:
-                for host, port, bus_port in pattern.addresses():
-                    name = str(Endpoint(host, port))
-                    nodes.append(Node(name=name, host=host, port=port, bus_port=bus_port))
-            if all(_has_valid_bus_port(node) for node in nodes):
-                return tuple(nodes)
+    try:
+        nodes = _expand_addresses(addresses)
+    except AddressError:
+        nodes = None
+    if nodes is not None:
+        return nodes
     # The topology loader can say what is wrong with an address, and what to write instead.
     return load_generated(starter_yaml(addresses), file="", option=option).nodes
+
+
+def _expand_addresses(addresses: Sequence[str]) -> tuple[Node, ...] | None:
+    """Return the nodes, or None if their number or a bus port is out of range. Raises AddressError."""
+    patterns = [parse(text) for text in addresses]
+    count = sum(pattern.count for pattern in patterns)
+    if not 0 < count <= MAX_NODES:
+        return None
+    nodes = []
+    for pattern in patterns:
+        for host, port, bus_port in pattern.addresses():
+            name = str(Endpoint(host, port))
+            nodes.append(Node(name=name, host=host, port=port, bus_port=bus_port))
+    if not all(_has_valid_bus_port(node) for node in nodes):
+        return None
+    return tuple(nodes)
 
 
 def _has_valid_bus_port(node: Node) -> bool:

@@ -25,7 +25,7 @@ import re
 import stat
 import time
 from collections.abc import Iterable, Iterator, Mapping
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -274,19 +274,23 @@ def _read_file(file: Path) -> tuple[str, RecordData]:
 def _try_lock(file: Path) -> int | None:
     """Try to take the lock. Return the open lock file, or None if another process holds it."""
     lock = os.open(file, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW, 0o600)
-    # BlockingIOError means that the lock is taken, and FileNotFoundError that its file was just removed.
-    with ExitStack() as cleanup, suppress(BlockingIOError, FileNotFoundError):
-        cleanup.callback(os.close, lock)
+    keep_open = False
+    try:
         fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         # If the previous holder removed the file after we opened it, it is no longer the lock file.
-        if os.path.samestat(file.lstat(), os.fstat(lock)):
-            # Replace the content with this process's ID, for `_lock_owner`.
-            os.ftruncate(lock, 0)
-            process_id = str(os.getpid()).encode()
-            os.pwrite(lock, process_id, 0)
-            cleanup.pop_all()  # keep the file open
-            return lock
-    return None
+        if not os.path.samestat(file.lstat(), os.fstat(lock)):
+            return None
+        # Replace the content with this process's ID, for `_lock_owner`.
+        os.ftruncate(lock, 0)
+        process_id = str(os.getpid()).encode()
+        os.pwrite(lock, process_id, 0)
+        keep_open = True
+    except (BlockingIOError, FileNotFoundError):  # the lock is taken, or its file was just removed
+        return None
+    finally:
+        if not keep_open:
+            os.close(lock)
+    return lock
 
 
 def _lock_owner(file: Path) -> str:
@@ -298,14 +302,18 @@ def _lock_owner(file: Path) -> str:
 
 def lowered_settings(topology: Topology) -> dict[str, Mapping[str, str]]:
     """Return the settings in borrowed/ by node name. Empty if the state directory is unusable."""
-    lowered: dict[str, Mapping[str, str]] = {}
+    by_address: dict[str, Mapping[str, str]] = {}
     with suppress(ClusterbootError):
         records, _invalid = read_all(_BORROWED)
         for record in records.values():
             for address, settings in record.items():
                 if isinstance(settings, dict):
-                    lowered[address] = {name: str(value) for name, value in settings.items()}
-    return {node.name: lowered[node.address] for node in topology.all_nodes if node.address in lowered}
+                    by_address[address] = {name: str(value) for name, value in settings.items()}
+    by_name = {}
+    for node in topology.all_nodes:
+        if node.address in by_address:
+            by_name[node.name] = by_address[node.address]
+    return by_name
 
 
 def forget_lowered_settings(topology: Topology, names: Iterable[str]) -> None:

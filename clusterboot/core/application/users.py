@@ -66,10 +66,8 @@ class User(NamedTuple):
 
 
 Users = Mapping[str, User]
-# The nodes on which a user differs, a verb for how, and the other nodes.
-_Difference = tuple[tuple[str, ...], str, tuple[str, ...]]
-# Takes the place of the verb if the rules differ, which has a message of its own.
-_RULES_DIFFER = ""
+# The nodes on which a user differs, a verb for how (None if its ACL rules differ), and the other nodes.
+_Difference = tuple[tuple[str, ...], str | None, tuple[str, ...]]
 
 
 def parse_users(lines: Sequence[str]) -> dict[str, User]:
@@ -194,7 +192,7 @@ def user_warnings(topology: Topology, views: Views, users: Mapping[str, Users]) 
     """Yield the warnings about users that differ. `users` has the nodes that could be asked."""
     for difference, names in _users_by_difference(topology, views, users).items():
         odd, verb, others = difference
-        if verb != _RULES_DIFFER:
+        if verb is not None:
             message = f"{with_verb(odd, verb)} {name_users(names)}, unlike {name_group(others)}, so "
             message += "logins may work on only some nodes."
         else:
@@ -236,12 +234,13 @@ def _users_by_difference(
 
 def _differences(
     user_by_node: Mapping[str, User | None], views: Views
-) -> Iterator[tuple[list[str], str, list[str]]]:
-    """Yield the nodes on which a user differs, a verb for how (or _RULES_DIFFER), and the other nodes."""
+) -> Iterator[tuple[list[str], str | None, list[str]]]:
+    """Yield the nodes on which a user differs, a verb for how (None for ACL rules), and the other nodes."""
     present = {name: user for name, user in user_by_node.items() if user}
-    if present:
-        lacking = [name for name in user_by_node if name not in present]
-        yield lacking, "lacks", list(present)
+    nodes_with_user = list(present)
+    nodes_without_user = [name for name in user_by_node if name not in present]
+    if nodes_with_user and nodes_without_user:
+        yield nodes_without_user, "lacks", nodes_with_user
     is_enabled = {name: user.enabled for name, user in present.items()}
     for odd, others in odd_groups(is_enabled, views):
         verb = "has enabled" if is_enabled[odd[0]] else "has disabled"
@@ -261,7 +260,7 @@ def _differences(
     for names in by_version.values():
         rules = {name: enabled[name].rules for name in names}
         for odd, others in odd_groups(rules, views):
-            yield odd, _RULES_DIFFER, others
+            yield odd, None, others
 
 
 def missing_user_refusal(target: str, source: str, user: str, fault: Lockout) -> Problem:

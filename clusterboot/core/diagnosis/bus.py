@@ -42,7 +42,7 @@ bus_problem = partial(
 _MAX_GAPS = 50
 # The search for one-sided pairs stops once it has more than this many.
 _MAX_ONE_SIDED_PAIRS = _MAX_GAPS * _MAX_GAPS
-_ASCII_ONE = ord("1")
+_SEEN_DIGIT = ord("1")  # marks a peer in the row of a node that sees it
 
 
 class Gap(NamedTuple):
@@ -143,9 +143,9 @@ class BusView:
         pairs: list[tuple[str, str]] = []
         all_nodes = (1 << len(self.names)) - 1
         for name in self.names:
-            own_bit = self._bit[name]
-            if not self._seen_by_any & own_bit:
+            if not self.is_seen(name):
                 continue
+            own_bit = self._bit[name]
             unlisted = all_nodes & ~self._lists[name] & ~own_bit
             others = names_in(unlisted, self.names)
             pairs += [(name, other) for other in others if self._sees[other] & own_bit]
@@ -182,29 +182,29 @@ class BusView:
         for name in self.names:
             for address in listed_addresses(self.nodes[name], self.views[name]):
                 name_by_address.setdefault(address, name)
-        # Equal lines share one `Peer` object, so most of the N² lines need only a `column_by_line` lookup.
+        # Equal lines share one `Peer` object, so most of the N² lines need only a lookup by identity.
         # Each node gets a row with one binary digit per peer, which is then converted to a bit mask.
         # The first node has the lowest bit, which is the last digit.
         last_column = len(self.names) - 1
         columns = {name: last_column - index for index, name in enumerate(self.names)}
-        column_by_line: dict[int, int] = {}  # the column of each healthy line, by its id()
+        column_by_identity: dict[int, int] = {}  # the column of each healthy line, by its id()
         for name in self.names:
             row = bytearray(b"0" * len(self.names))
             uncached_lines: list[Peer] = []
             for line in self.views[name].peers:
-                column = column_by_line.get(id(line))
-                if column is None:
+                cached_column = column_by_identity.get(id(line))
+                if cached_column is None:
                     uncached_lines.append(line)
                 else:
-                    row[column] = _ASCII_ONE
+                    row[cached_column] = _SEEN_DIGIT
             unhealthy: list[tuple[str, Peer]] = []
             for line in uncached_lines:
                 peer = self.views.name_by_id.get(line.id)
                 if peer not in columns or peer == name:
                     continue
                 if line.healthy:
-                    row[columns[peer]] = _ASCII_ONE
-                    column_by_line[id(line)] = columns[peer]
+                    row[columns[peer]] = _SEEN_DIGIT
+                    column_by_identity[id(line)] = columns[peer]
                 else:
                     unhealthy.append((peer, line))
             self._sees[name] = int(row, base=2)

@@ -91,7 +91,7 @@ class _Replica:
         self.name = view.name
         self.known_primary = primary  # its primary's name, or None if unknown
         self.primary = primary or "its primary"  # the same, for messages
-        self.primary_view = views.get(self.primary)
+        self.primary_view = views.get(primary) if primary else None
         self.info = {**view.info, **evidence.replication.get(view.name, {})}
         self.link = self.info.get("master_link_status", "unknown")  # to its primary: up, down, …
         address = Endpoint(self.info.get("master_host", ""), to_int(self.info.get("master_port", "")))
@@ -130,7 +130,7 @@ class _Replica:
         return later
 
     def problem(self, code: str, message: str, hint: str | None, **fields: Any) -> Problem:
-        return not_ready(code, message, self.name, self.known_primary, hint, **fields)
+        return not_ready(code, message, node=self.name, peer=self.known_primary, hint=hint, **fields)
 
     def sync_problem(self, code: str, detail: str, hint: str | None, **fields: Any) -> Problem:
         message = f"{self.name} is not in sync with {self.primary}{detail}."
@@ -145,8 +145,13 @@ class _Replica:
 
 def _first_problem(replica: _Replica) -> Problem:
     """Return the problem from the first rule that applies. The last rule always does."""
-    problems = (problem for rule in _RULES for problem in rule(replica))
-    return next(problems)
+    problem = None
+    for rule in _RULES:
+        problem = next(rule(replica), None)
+        if problem is not None:
+            break
+    assert problem is not None, "the last rule always applies"
+    return problem
 
 
 def _versions_differ(replica: _Replica) -> Iterator[Problem]:
@@ -208,8 +213,8 @@ def _lacks_module(replica: _Replica) -> Iterator[Problem]:
     modules = missing_modules(replica.view, [replica.primary_view])
     uptime = to_int(replica.info.get("uptime_in_seconds", ""))
     restarted = uptime < _CRASH_LOOP_SECONDS + evidence.sync_delay.get(primary, 0)
-    can_sync = replica.link == "down" and not replica.auth_error and primary not in evidence.failed_saves
-    if modules and restarted and can_sync:
+    has_other_cause = bool(replica.auth_error) or primary in evidence.failed_saves
+    if modules and restarted and replica.link == "down" and not has_other_cause:
         detail = f". It lacks the {modules}, and it exits whenever a sync includes data from such a module"
         yield replica.lag_problem(detail, hint=None, server_steps=_LOAD_STEP.format(name=replica.name))
 
@@ -222,7 +227,8 @@ def _primary_cannot_save(replica: _Replica) -> Iterator[Problem]:
         detail = f". Syncs fail because {primary} cannot save its data ({symptom})"
         hint = f"{failed_syncs.disk_advice(primary)}; {replica.evidence.rerun}"
         is_retrying = failed_saves[primary]
-        yield replica.lag_problem(detail, hint, transient=is_retrying and not replica.syncs_keep_restarting)
+        may_recover = is_retrying and not replica.syncs_keep_restarting
+        yield replica.lag_problem(detail, hint, transient=may_recover)
 
 
 def _buffer_overflows(replica: _Replica) -> Iterator[Problem]:
@@ -270,11 +276,14 @@ def _syncs_have_failed(replica: _Replica) -> Iterator[Problem]:
     # One extra sync is not unusual, so it counts only if the replica shows a trace of the failure.
     repeated_in_run = extra_in_run > 1
     is_retrying = is_waiting and extra_in_total > 0
-    frozen = is_retrying and (replica.name in evidence.frozen or failed_syncs.has_frozen(info, delay))
+    retries_after_freeze = False
+    if is_retrying:
+        was_seen_frozen = replica.name in evidence.frozen
+        retries_after_freeze = was_seen_frozen or failed_syncs.has_frozen(info, delay)
     # A connection that breaks once or twice leaves the same trace as a full disk.
     dropped_data = is_waiting and extra_in_total > 2 and failed_syncs.has_dropped_data(info)
     keeps_failing = (repeated_in_run or dropped_data) and not stats.may_overflow
-    if frozen or keeps_failing:
+    if retries_after_freeze or keeps_failing:
         lasts = repeated_in_run and is_waiting
         yield failed_syncs.failed_syncs_problem(replica.name, primary, evidence.rerun, lasts=lasts)
 
@@ -282,14 +291,15 @@ def _syncs_have_failed(replica: _Replica) -> Iterator[Problem]:
 def _lacks_permission(replica: _Replica) -> Iterator[Problem]:
     if replica.auth_error == "NOPERM":
         user = replica.evidence.masteruser.get(replica.name) or "default"
-        yield replica.sync_problem(
-            "replica-turned-away",
+        detail = (
             f"{replica.rejected_prefix} replication commands with NOPERM (INFO errorstats). Most likely "
-            f"{replica.name} logs in as the user {user}, which is not allowed to replicate",
-            f"run 'ACL SETUSER {user} +psync +replconf +ping' on {replica.primary} and on every node that "
-            f"could become a primary; {replica.evidence.rerun}",
-            lasting=Lasting.UNTIL_FIXED,
+            f"{replica.name} logs in as the user {user}, which is not allowed to replicate"
         )
+        hint = (
+            f"run 'ACL SETUSER {user} +psync +replconf +ping' on {replica.primary} and on every node that "
+            f"could become a primary; {replica.evidence.rerun}"
+        )
+        yield replica.sync_problem("replica-turned-away", detail, hint, lasting=Lasting.UNTIL_FIXED)
 
 
 def _cannot_log_in(replica: _Replica) -> Iterator[Problem]:

@@ -77,7 +77,9 @@ def _too_few_replicas(topology: Topology, before: Places, after: Places) -> Prob
     highest_old_count = max(old_replicas.values())
     lacking = []
     for name, count in new_replicas.items():
-        former_primary = before.get(name, FRESH).primary or name
+        old_place = before.get(name, FRESH)
+        # A promoted replica is compared with its former primary, and any other node with itself.
+        former_primary = old_place.primary or name
         former_count = old_replicas.get(former_primary, highest_old_count)
         if count < min(wanted, former_count):
             lacking.append(name)

@@ -166,14 +166,7 @@ async def _key_overlap(fleet: Asker, view: View, other: View, slots: list[int]) 
 
     Raises NodeFailed if either node does not answer or rejects a command.
     """
-    stride = max(1, len(slots) // _MAX_SLOTS)
-    for start in range(stride):  # with few keys or with hash tags, most slots are empty
-        counted = slots[start::stride]
-        replies = await ask_or_raise(fleet, view.name, *count_commands(counted))
-        counts = zip(counted, replies, strict=True)
-        occupied = {slot: keys for slot, keys in counts if isinstance(keys, int) and keys}
-        if occupied:
-            break
+    occupied = await _some_occupied_slots(fleet, view, slots)
     emptiest_first = sorted(occupied, key=lambda slot: (occupied[slot], slot))
     sample = emptiest_first[:_SAMPLE_SLOTS]
     on_view = await _sample_keys(fleet, view, sample)
@@ -188,6 +181,19 @@ async def _key_overlap(fleet: Asker, view: View, other: View, slots: list[int]) 
         estimated_overlap = len(keys & other_keys) * scale
         shared_count += min(len(keys), estimated_overlap)
     return shared_count / sampled_count if sampled_count else None
+
+
+async def _some_occupied_slots(fleet: Asker, view: View, slots: list[int]) -> dict[int, int]:
+    """Return the key counts of some of the `slots` in which a node has keys. Empty if there are none."""
+    stride = max(1, len(slots) // _MAX_SLOTS)
+    for start in range(stride):  # with few keys or with hash tags, most slots are empty
+        counted = slots[start::stride]
+        replies = await ask_or_raise(fleet, view.name, *count_commands(counted))
+        counts = zip(counted, replies, strict=True)
+        occupied = {slot: keys for slot, keys in counts if isinstance(keys, int) and keys}
+        if occupied:
+            return occupied
+    return {}
 
 
 async def _sample_keys(fleet: Asker, view: View, slots: Iterable[int]) -> list[tuple[int, set[str]]]:

@@ -76,8 +76,9 @@ def redis_cli_line(host: str, port: int, auth: Auth | None, tls: Tls | None = No
 def cli_options(options: dict[str, object], tls: Tls | None) -> str:
     """Return shell-quoted redis-cli options, including TLS. None omits an option; "" gives a bare flag."""
     bare_flag = ""
+    tls_options: dict[str, object] = {}
     if tls is not None:
-        options |= {
+        tls_options = {
             "--tls": bare_flag,
             "--cacert": tls.ca,
             "--cert": tls.cert,
@@ -85,8 +86,9 @@ def cli_options(options: dict[str, object], tls: Tls | None) -> str:
             "--insecure": None if tls.verify else bare_flag,
             "--sni": tls.server_name,
         }
+    all_options = options | tls_options
     words = []
-    for flag, value in options.items():
+    for flag, value in all_options.items():
         if value == bare_flag:
             words.append(flag)
         elif value is not None:

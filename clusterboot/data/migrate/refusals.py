@@ -103,8 +103,8 @@ def _other_databases(node: SourceNode) -> Problem | None:
         database = to_int(client.get("db", ""))
         is_subscriber = "P" in client.get("flags", "")
         if database != 0 and not is_subscriber:
-            # Database 0 counts as used, so that the hint suggests copying that one.
-            return database_refusal(view.name, used=[0, database], user=f"the client {client.get('addr')}")
+            user = f"the client {client.get('addr')}"
+            return _other_databases_problem(view.name, others=[database], user=user, database_to_copy=0)
     return None
 
 
@@ -113,9 +113,13 @@ def database_refusal(name: str, used: Collection[int], user: str = "keys") -> Pr
     others = sorted(set(used) - {0})
     if not others:
         return None
+    return _other_databases_problem(name, others=others, user=user, database_to_copy=min(used))
+
+
+def _other_databases_problem(name: str, *, others: list[int], user: str, database_to_copy: int) -> Problem:
     message = f"{name} has {user} in {describe_databases(others)}, whose writes the cutover would stop too."
     hint = "keep only database 0 on this server. Or stop the writers, and copy only one database:"
-    options = ("--database", str(min(used)))
+    options = ("--database", str(database_to_copy))
     return needs_restore("other-databases", message, name, hint=hint, restore_options=options)
 
 
@@ -136,8 +140,8 @@ def obstacle_problem(name: str, command: bytes, database: int) -> Problem:
     if command in SWEEPING:
         message = f"{name} ran {shown} during the migration."
         return node_problem("source-changed", message, name, hint=CHECK_SOURCE)
-    if in_other_database := database_refusal(name, used=[0, database]):
-        return in_other_database
+    if database != 0:
+        return _other_databases_problem(name, others=[database], user="keys", database_to_copy=0)
     return _unfollowable(name, [shown])
 
 

@@ -167,8 +167,9 @@ def _parse_values(origin: Origin, keys: list[bytes], slots: list[int], replies: 
     expiry = cast("list[int]", replies[1::2])
     values = Values(keys=keys, slots=slots, dumps=dumps, expiry=expiry)
     # A missing key has no dump, or an expiry of -2. This test is much faster than a loop over the keys.
-    has_other_replies = set(map(type, dumps)) != {bytes} or set(map(type, expiry)) != {int}
-    if has_other_replies or -2 in expiry:
+    dump_types = set(map(type, dumps))
+    has_expected_types = dump_types == {bytes} and set(map(type, expiry)) == {int}
+    if not has_expected_types or -2 in expiry:
         pairs = zip(dumps, expiry, strict=True)
         exists = [type(dump) is bytes and type(at) is int and at != -2 for dump, at in pairs]
         values = values.only(exists)
@@ -301,11 +302,13 @@ class Scan:
                         cursor = cursors.get(database) or b"0"
                         command = encode_command(b"SCAN", cursor, b"COUNT", b"%d" % batch_size.keys, *match)
                         with self.origin.rewording_errors():
-                            next_cursor, *keys = await self._list_keys(source, command)
+                            cursor_and_keys = await self._list_keys(source, command)
+                            next_cursor, *keys = cursor_and_keys
                         cursors[database] = next_cursor
                     batch = Batch(scan=self, reader=reader, keys=keys, slots=slots_of(keys))
                     await self._handle_batch(batch, handle)
-                    if self._big_reader is reader:  # `_wait_for_turn` has taken the lock
+                    took_turn_for_big_value = self._big_reader is reader  # in `_wait_for_turn`
+                    if took_turn_for_big_value:
                         self._big_reader = None
                         self._turn.release()
                     self._note_progress(session)
@@ -375,6 +378,8 @@ def restart_problem(name: str) -> Problem:
 def expect_strings(source: RawConnection, replies: list[RawReply]) -> list[bytes]:
     """Return the replies as strings. Raises NodeFailed if any has another type."""
     if set(map(type, replies)) != {bytes}:
+        node = source.node
+        raise_errors(node, *replies)  # the server's own error, if there is one
         wrong_type = Rejected("its reply has the wrong type", command="SCAN")
-        raise_errors(source.node, *replies, wrong_type)  # the server's own error comes first
+        raise_errors(node, wrong_type)
     return cast("list[bytes]", replies)
