@@ -13,6 +13,7 @@ from clusterboot.core.plan.steps import AddSlots, Meet, Replicate, SetEpoch, Ste
 from clusterboot.errors import Exit, Kind, NodeFailed, Problem
 from clusterboot.wire.node_commands import acl_probe, command_name
 from clusterboot.wire.replies import (
+    MAX_SHOWN_LENGTH,
     Command,
     Rejected,
     acl_remedy,
@@ -174,6 +175,30 @@ def test_the_masterauth_line_is_shown_but_not_offered_to_scripts() -> None:
     assert not problem.commands
 
 
+@pytest.mark.parametrize(
+    ("text", "needs_login", "wrong_login"),
+    [
+        ("NOAUTH Authentication required.", True, False),
+        ("WRONGPASS invalid username-password pair or user is disabled.", False, True),
+        ("ERR unknown command 'NOAUTH'", False, False),
+    ],
+)
+def test_a_missing_login_is_told_from_a_wrong_login(text: str, needs_login: bool, wrong_login: bool) -> None:
+    assert (Rejected(text).needs_login, Rejected(text).wrong_login) == (needs_login, wrong_login)
+
+
+def test_a_missing_password_has_a_message_for_users_without_a_topology() -> None:
+    problem = explain_reply(Rejected("NOAUTH Authentication required."), "a")
+    assert problem.option_message == "a requires a password, but none was given."
+
+
+@pytest.mark.parametrize(("excess", "ending"), [("", ""), ("y", "…")])
+def test_an_error_reply_is_cut_only_if_it_exceeds_the_limit(excess: str, ending: str) -> None:
+    longest = "x" * MAX_SHOWN_LENGTH
+    problem = explain_reply(Rejected(longest + excess, command="PING"), "a")
+    assert problem.message == f"a refused PING: {longest}{ending}"
+
+
 def test_a_missing_permission_names_the_user() -> None:
     problem = explain_reply(Rejected("NOPERM no permissions to run this command", "ann", "CLUSTER MEET"), "a")
     assert problem.message == "a does not allow the user ann to run CLUSTER MEET."
@@ -333,6 +358,12 @@ def test_the_first_error_reply_is_raised() -> None:
     with pytest.raises(NodeFailed) as raised:
         raise_errors("a", "OK", Rejected("LOADING"), Rejected("NOAUTH"))
     assert raised.value.problems == (explain_reply(Rejected("LOADING"), "a"),)
+
+
+def test_an_ignored_error_does_not_hide_a_later_error() -> None:
+    with pytest.raises(NodeFailed) as raised:
+        raise_errors("a", Rejected("ERR Unknown node"), Rejected("LOADING"), ignore="Unknown node")
+    assert [problem.code for problem in raised.value.problems] == ["loading"]
 
 
 def test_replies_of_the_wrong_type_have_no_items_and_no_words() -> None:

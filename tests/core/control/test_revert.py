@@ -177,11 +177,13 @@ def test_only_replicas_of_a_failing_primary_wait_until_no_node_finds_it_failing(
 
 
 @pytest.mark.slow
-def test_a_node_whose_primary_is_unknown_waits_as_long_as_any_node_fails() -> None:
-    fleet = Cluster(failing={"a": (0.0, 6.0)}, odd={"e": (0.0, 5.0)})
+@pytest.mark.parametrize(("odd", "other"), [("e", "f"), ("f", "e")])
+def test_a_node_whose_primary_is_unknown_waits_as_long_as_any_node_fails(odd: str, other: str) -> None:
+    """The other replica does not wait, whichever of the two answers first."""
+    fleet = Cluster(failing={"a": (0.0, 6.0)}, odd={odd: (0.0, 5.0)})
     restore(fleet)
-    assert 5.0 <= fleet.when("e", NO_FAILOVER) < 5.3
-    assert fleet.when("f", NO_FAILOVER) < STABLE_WAIT_SECONDS + 0.3, "the others do not wait for it"
+    assert 5.0 <= fleet.when(odd, NO_FAILOVER) < 5.3
+    assert fleet.when(other, NO_FAILOVER) < STABLE_WAIT_SECONDS + 0.3
 
 
 def test_a_node_that_fell_silent_is_read_again_before_it_is_restored() -> None:

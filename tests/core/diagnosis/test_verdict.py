@@ -248,6 +248,22 @@ def test_a_mesh_is_ready_without_roles_slots_and_sync() -> None:
     assert (full.ready, full.mesh) == (False, True)
 
 
+def test_a_node_with_a_new_id_is_missed_by_the_others_but_lacks_no_link_to_itself() -> None:
+    world = ready()
+    earlier_judge = judge(world.views())
+    world["f"].id = "f" * 40
+    verdict = earlier_judge.verdict(world.views())
+    assert {health.unseen for health in verdict.nodes.values()} == {("f",)}
+    assert (verdict.links, verdict.total_links) == (25, 30)
+
+
+def test_handshakes_are_counted_apart_from_unlisted_nodes() -> None:
+    world = ready()
+    world["a"].lines = (stranger(1, flags=["handshake"]), stranger(2, flags=["handshake"]), stranger(3))
+    views = world.views()
+    assert judge(views).health(views["a"]) == NodeHealth(unlisted=(stranger(3).id,), handshakes=2)
+
+
 def test_with_a_node_away_there_is_neither_a_mesh_nor_a_ready_cluster() -> None:
     views = ready().views()
     cluster_judge = judge(views)

@@ -14,6 +14,7 @@ from clusterboot.base.slots import ALL_SLOTS, NO_SLOTS, split_by_weight
 from clusterboot.core.diagnosis.verdict import failed_slots
 from clusterboot.core.goal.adopt import adopt_cluster
 from clusterboot.core.goal.differences import replica_count_warnings, role_warnings
+from clusterboot.core.goal.situation import current_places
 from clusterboot.core.nodes.views import Views
 from clusterboot.core.plan.placement import Place, Placement, place_nodes
 from clusterboot.core.plan.steps import AddSlots, Meet, MoveSlots, Replicate, SetEpoch, Step, plan_steps
@@ -196,6 +197,14 @@ def test_slots_that_their_owner_has_lost_are_refused_unless_another_node_imports
         assert ["should own slot 5460," in refusal.message for refusal in refusals] == [True] * count
 
 
+def test_busy_slots_are_refused_on_a_node_that_is_listed_after_complete_primaries() -> None:
+    world = build(THREE, "a:0-5460 b:5461-10922", "abc")
+    views = world.views()
+    outdated = world.peer("b", "c")._replace(slots=slots("5461-16383"))
+    views["c"] = replace(views["c"], peers=(views["c"].me, world.peer("a", "c"), outdated))
+    assert brief(adopt_cluster(THREE, views).refusals) == ["slots-held c b"]
+
+
 def test_nodes_that_all_own_the_same_slots_are_only_compared_with_the_first() -> None:
     top = file("a b c d e f g h i j k l")
     world = build(top, " ".join(f"{node.name}:0-16383" for node in top.nodes))
@@ -287,6 +296,17 @@ def test_a_failing_member_forbids_only_a_rebalance_that_would_change_something()
             assert shown(adopt_cluster(SPELLED, world.views(), rebalance=True).refusals) == refusals
 
 
+def test_members_that_flag_each_other_because_they_have_no_links_do_not_forbid_a_rebalance() -> None:
+    """The run's MEETs come first, and restore the links."""
+    world = build(SPELLED, SWAPPED, "abcdef")
+    world["f"].flags, world["f"].cut = frozenset({"fail?"}), set("abcde")
+    for name in "abcde":
+        world[name].cut = {"f"}
+    adopted = adopt_cluster(SPELLED, world.views(), rebalance=True)
+    assert adopted.stages
+    assert adopted.refusals == ()
+
+
 def test_without_a_rebalance_a_leaving_primary_still_counts_as_a_primary() -> None:
     top = file("a b c d e f g", replicas=1)._replace(leaving=frozenset("a"))
     [warning] = adopt_cluster(top, build(top, f"{FORMED} g>b", "abcdefg").views()).target.warnings
@@ -307,6 +327,23 @@ def test_a_leaving_replica_of_a_primary_without_slots_does_not_affect_the_other_
     top = SIX._replace(leaving=frozenset("d"))
     adopted = adopt_cluster(top, build(SIX, "b:0-8191 c:8192-16383 d>a e>c f>b", "abcdef").views())
     assert {name: adopted.target.places[name].primary for name in "ef"} == {"e": "c", "f": "b"}
+
+
+@pytest.mark.parametrize(
+    ("owners", "leaving", "place"),
+    [
+        ("a:0-99 b:100-16383", "d", Place("replica", "a")),
+        ("b:0-16383", "ad", Place("replica", "a")),
+        ("b:0-16383", "d", None),
+    ],
+    ids=["its primary has slots", "its primary leaves too", "its primary is empty and stays"],
+)
+def test_a_leaving_replica_keeps_its_place_unless_its_primary_stays_empty(
+    owners: str, leaving: str, place: Place | None
+) -> None:
+    views = build(SIX, f"{owners} d>a", "abcdef").views()
+    places, _orphans = current_places(SIX._replace(leaving=frozenset(leaving)), views)
+    assert places.get("d") == place
 
 
 def test_a_replica_of_a_member_that_leaves_can_be_spared_for_another_primary() -> None:

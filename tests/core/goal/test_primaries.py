@@ -227,7 +227,11 @@ def test_replicas_stay_if_their_primaries_would_refuse_writes_without_them():
     config = {"min-replicas-to-write": "1"}
     views = Views({name: replace(view, config=config) for name, view in world.views().items()})
     assert adopt_cluster(resized(world, 4), views, rebalance=True).refusals == ()
-    assert codes_of(adopt_cluster(resized(world, 5), views, rebalance=True).refusals) == ["writes-would-stop"]
+    [refusal] = adopt_cluster(resized(world, 5), views, rebalance=True).refusals
+    assert refusal.code == "writes-would-stop"
+    # The replicas are missing for good, not only during the run.
+    assert refusal.hint == "lower min-replicas-to-write to 0, and make the same change in the config files"
+    assert "only after you have added enough replicas, restore the setting:" in refusal.extra_lines
 
 
 @pytest.mark.parametrize(

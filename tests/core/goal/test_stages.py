@@ -14,6 +14,7 @@ from clusterboot.core.plan.placement import declared_role
 from clusterboot.core.plan.shares import slot_shares, slots_or_weights
 from clusterboot.core.plan.steps import Failover, Forget, MoveSlots, Replicate, Reset, Step
 from clusterboot.topology import RetireEntry, Topology
+from clusterboot.topology.model import Balance
 from tests.core.goal.live_clusters import (
     REFUSALS,
     P,
@@ -58,6 +59,16 @@ def test_a_cluster_without_keys_is_balanced_by_load_before_its_load_is_counted()
     # Now the load decides what moves, and Redis 7.0 cannot count it.
     assert codes_and_kinds(None) == (["load-not-counted"] * 4, [])
     assert codes_and_kinds(SlotUsage("load", {})) == ([], all_kinds)
+
+
+@pytest.mark.parametrize(("balance", "rebalance"), [("load", False), ("keys", True)])
+def test_only_a_rebalance_by_load_needs_primaries_that_count_their_load(
+    balance: Balance, rebalance: bool
+) -> None:
+    world = running(3, 1)
+    world["p1"].keys = 5
+    top = file(world, world.servers)._replace(balance=balance)
+    assert assess(world, top, rebalance=rebalance)[0].refusals == ()
 
 
 def test_a_load_that_a_primary_cannot_count_is_refused_along_with_other_problems() -> None:

@@ -32,6 +32,13 @@ def test_a_node_announces_its_own_bus_port_where_announce_has_none() -> None:
     assert list(address_contradictions(top, {})) == []
 
 
+@pytest.mark.parametrize("announce", [None, Announce("10.0.0.1")])
+def test_a_contradiction_is_refused_after_a_node_that_has_none(announce: Announce | None) -> None:
+    top = topology(node("a", announce=announce), node("b", bus_port=9000))
+    (problem,) = address_contradictions(top, fresh(top).views())
+    assert (problem.code, problem.node) == ("bus-port-contradiction", "b")
+
+
 def test_a_node_at_loopback_is_not_met_there_by_other_hosts() -> None:
     top = topology(node("a", host="127.0.0.1"), node("b", host="::1"), node("c"))
     views = fresh(top).views()

@@ -107,13 +107,22 @@ def test_versions_that_misread_each_other_cannot_meet(sender: str, reader: str, 
     met = replace(b, peers=(*b.peers, a.me._replace(flags=frozenset({"master"}))))
     assert not list(versions.bus_version_problems(Views({"a": a, "b": met})))
     met_already = list(versions.bus_version_problems(Views({"a": a, "b": met}), members=True))
-    assert [problem.exit for problem in met_already] == [Exit.DONE] * len(refusals)
+    assert [(problem.message, problem.node, problem.peer, problem.exit) for problem in met_already] == [
+        (problem.message, "b", "a", Exit.DONE) for problem in refusals
+    ]
     assert all(str(problem.hint).startswith("remove the nodes of one version") for problem in met_already)
     assert [
         problem
         for problem in node_warnings(Views({"a": a, "b": met}), {})
         if problem.code == "versions-cannot-meet"
     ] == met_already
+
+
+def test_a_node_that_would_misread_a_member_is_refused_though_another_of_its_version_has_joined() -> None:
+    sender, member = running("redis 7.4.1"), running("redis 6.2.14", "b")
+    member = replace(member, peers=(member.me, sender.me._replace(flags=frozenset({"master"}))))
+    views = Views({"a": sender, "b": member, "c": running("redis 6.2.14", "c")})
+    assert [(problem.node, problem.peer) for problem in versions.bus_version_problems(views)] == [("c", "a")]
 
 
 _JOBS, _NONE = "options=[handle-atomic-slot-migration]", "options=[handle-io-errors]"

@@ -39,6 +39,15 @@ def test_the_only_id_that_is_left_belongs_to_the_only_node_that_is_away() -> Non
     assert by_name == {"c": "?c", "d": "?d"}, "either could be the other"
 
 
+@pytest.mark.parametrize(("members", "away"), [("abcd", "d"), ("abd", "cd")], ids=["two IDs", "two nodes"])
+def test_a_disconnected_id_is_not_assigned_if_there_is_a_choice(members: str, away: str) -> None:
+    world = _world()
+    for name in "ab":
+        world[name].knows, world[name].cut = set(members) - {name}, {"c", "d"}
+    by_name = away_node_ids(FOUR, world.views("ab"), away, lambda name: "")
+    assert by_name == {name: f"?{name}" for name in away}
+
+
 def test_the_others_list_a_node_at_the_address_that_it_announces() -> None:
     views, nodes = _world().views("ab"), FOUR.nodes
     announced = [node._replace(announce=Announce("10.8.8.8")) for node in nodes]

@@ -393,7 +393,7 @@ def test_of_two_nodes_with_one_id_the_newly_started_node_is_the_copy() -> None:
 
 @pytest.mark.parametrize(("version", "refused"), [("3.2.13", "a"), ("4.0.0", ""), ("", "")])
 def test_since_redis_4_any_bus_port_is_allowed(version: str, refused: str) -> None:
-    top = topology(node("a", bus_port=9001), node("b", bus_port=17002), "c")
+    top = topology("c", node("a", bus_port=9001), node("b", bus_port=17002))
     world = fresh(top)
     for name in "abc":
         world[name].info["redis_version"] = version
@@ -503,3 +503,7 @@ def test_a_replica_is_emptied_only_if_its_primary_has_the_keys(
 def test_only_databases_that_are_certainly_missing_are_named(config: dict[str, str], missing: str) -> None:
     source = View("a", "", (), databases={0: 1, 1: 1, 2: 1, 5: 1})
     assert describe_databases(missing_databases([source], View("b", "", (), config=config))) == missing
+
+
+def test_no_database_is_missing_if_the_sources_have_no_keys() -> None:
+    assert missing_databases([View("a", "", (), databases={5: 0})], View("b", "", ())) == []

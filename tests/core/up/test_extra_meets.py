@@ -55,6 +55,26 @@ def test_nodes_that_know_no_other_or_fewer_than_the_serving_ones_are_newcomers()
     )
 
 
+def test_a_fresh_node_is_a_newcomer_to_a_cluster_of_one() -> None:
+    assert extra_meets.joining_nodes(build(topology(*"ab"), "a:0-16383").views()) == {"b"}
+
+
+def test_a_newcomer_meets_the_nodes_that_are_listed_after_it() -> None:
+    world = build(topology(*"abc"), "b:0-8191 c:8192-16383", "bc")
+    assert extra(world, ["a"]) == [("a", "b"), ("a", "c")]
+
+
+def test_a_newcomer_meets_a_node_that_still_lists_its_former_role() -> None:
+    top = topology(*"ab", replicas=1)
+    world = build(top, "a:0-16383 b>a", "ab")
+    views = world.views()
+    outdated = world.peer("b", "a")._replace(flags=frozenset({"master"}), primary_id=None)
+    views["a"] = replace(views["a"], peers=(views["a"].me, outdated))
+    verdict = Judge(place_nodes(top), views.id_by_name).verdict(views)
+    meets = extra_meets.newcomer_meets({name: node(name) for name in "ab"}, ["b"], verdict, views)
+    assert meets == (Meet("b", "a", "10.0.0.1", 7001),)
+
+
 def test_a_node_that_does_not_list_the_other_receives_the_meet() -> None:
     """Only the receiver learns from a MEET."""
     world, names = grown(4)
@@ -163,6 +183,17 @@ def test_a_pair_with_an_old_address_gets_one_meet_at_the_new_one() -> None:
     expected = [("a", "b", 8001), ("a", "c", 8002), ("b", "c", 8002)]
     assert pairs(top, world, at) == expected
     assert pairs(topology(*"abc"), world, at) == expected, "what a node says wins over where it is dialled"
+
+
+def test_extra_meets_name_a_bus_port_that_is_not_the_default() -> None:
+    top = topology("a", node("b", bus_port=9000))
+    world = build(top, "", "ab")
+    world["a"].cut, world["b"].cut = {"b"}, {"a"}
+    views = world.views()
+    views["b"] = replace(views["b"], config={"cluster-announce-ip": "192.0.2.1"})
+    expected = (Meet("a", "b", "192.0.2.1", 7002, 9000),)
+    assert extra_meets.new_address_meets({node.name: node for node in top.nodes}, views) == expected
+    assert extra_meets.one_sided_meets(top, views, [("b", "a")]) == expected
 
 
 def test_a_pair_of_which_one_node_reaches_the_other_gets_no_meet() -> None:
