@@ -78,7 +78,7 @@ def main(directory: str, server: str, control: int, inherited: Sequence[int]) ->
             guardian = Guardian(directory, server, control, command_fds=(*streams, *inherited))
             guardian.guard()
         finally:
-            os._exit(1)  # reached only after an error, because `Guardian.guard` exits by itself
+            os._exit(1)  # reached only after an error, because `Guardian.guard` exits on its own
     for fd in (control, *streams, *inherited):
         os.close(fd)
     os.chdir("/")
