@@ -5,6 +5,8 @@
 
 from __future__ import annotations
 
+import atexit
+import functools
 import os
 import re
 import shutil
@@ -61,9 +63,22 @@ def repository(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@functools.cache
+def _new_environment() -> tempfile.TemporaryDirectory[str]:
+    """Return a directory with `env`, a new environment. Installing pip in it takes several seconds."""
+    directory = tempfile.TemporaryDirectory()
+    atexit.register(directory.cleanup)
+    run("python3 -m venv env", Path(directory.name))
+    return directory
+
+
 def environment(folder: Path) -> dict[str, str]:
     """Create an environment, and return the variables that activate it."""
-    run("python3 -m venv env", folder)
+    original = _new_environment().name
+    shutil.copytree(Path(original, "env"), folder / "env", symlinks=True)
+    for script in (folder / "env/bin").iterdir():
+        if not script.is_symlink():  # scripts name the path of their environment
+            script.write_text(script.read_text().replace(original, str(folder)))
     return {"PATH": f"{folder}/env/bin:{PYTHON}:/usr/bin:/bin"}
 
 
