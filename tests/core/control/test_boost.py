@@ -587,6 +587,16 @@ async def test_a_held_node_that_has_lost_its_mark_is_released_all_the_same() -> 
     assert fleet.nodes["a"].config == {**OWN, BARRIER: "1"}
 
 
+async def test_a_node_that_was_held_twice_and_has_lost_its_mark_gets_both_settings_back() -> None:
+    fleet = serving("a")
+    boost = Boost(fleet, fleet.nodes)
+    await boost.borrow("a", migration=True)
+    await boost.borrow("a", elections=True)
+    fleet.nodes["a"].config[BARRIER] = "1"
+    await boost.revert_borrowed("a")
+    assert fleet.nodes["a"].config == {**OWN, BARRIER: "1"}
+
+
 async def test_new_primaries_join_with_low_timers_but_their_own_timeout() -> None:
     """With two low timeouts, a slow primary could be failed over."""
     fleet = Fleet("abc")
