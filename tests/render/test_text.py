@@ -311,6 +311,7 @@ def no_file(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("name", SCREENS)
+@pytest.mark.slow
 def test_each_screen_is_the_golden_one(name: str) -> None:
     """Color adds only escapes, ASCII uses the same lines, and a pipe gets whole lines."""
     screen = shown(name, console(80))

@@ -64,7 +64,6 @@ def test_up_says_how_to_connect_with_certificates(mutual: Secured) -> None:
     assert connect(mutual.topology(), "", "SET", "foo", "1").split() == ["OK"]
 
 
-@pytest.mark.smoke
 def test_nodes_with_mtls_and_tls_cluster_are_ready(mutual: Secured) -> None:
     freshen(mutual.addresses)
     assert "certificates" not in mutual.ready_up(mutual.topology()).err

@@ -170,7 +170,6 @@ def test_members_are_reached_at_their_announced_addresses(start, cluster, tmp_pa
     assert problem["unless"].startswith(f"add the other members to 'nodes' in {given}")
 
 
-@pytest.mark.smoke
 def test_several_sources_are_merged_unless_they_have_the_same_key(cluster):
     sources, target = cluster(3, *STANDALONE), cluster(2).form()
     for index in range(3):
