@@ -63,7 +63,7 @@ def test_without_a_repository_the_source_chooses_the_turn(tmp_path: Path) -> Non
     assert turns == set(range(TURNS))
 
 
-@pytest.mark.skipif(shutil.which("git") is None, reason="there is no git")
+@pytest.mark.skipif(shutil.which("git") is None, reason="git is not installed")
 def test_the_commit_chooses_the_turn(tmp_path: Path) -> None:
     subprocess.run(["git", "init", "--quiet", tmp_path], check=True)
     turns = set()

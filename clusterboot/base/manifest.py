@@ -76,7 +76,7 @@ def _parse_shard(entry: Any) -> Shard:
     keys = entry.get("keys")
     is_plausible = type(keys) is int and 0 <= keys < 2**63
     if not is_plausible:
-        keys = 0  # the count is only an estimate, so a bad one is no reason to reject a backup
+        keys = 0  # the count is only an estimate, so ignore a bad one
     return Shard(
         file=file,
         slots=Slots.parse(slots),

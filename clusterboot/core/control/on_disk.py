@@ -117,7 +117,7 @@ class Saver:
     async def _catch_up(self, view: View, views: Views) -> None:
         primary = views.primary_of(view)
         if primary.name == view.name:
-            return  # it has no primary to catch up with
+            return  # only replicas have to catch up
         try:
             await wait_for_replicas(self._fleet, primary, Views({view.name: view}))
         except NodeFailed as failed:

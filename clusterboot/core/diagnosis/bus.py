@@ -250,7 +250,7 @@ class BusView:
                     self._add_if_new(Gap(node=name, peer=other, kind="one-sided", address=address))
 
     def _gap_address(self, name: str, other: str, line: Peer) -> Endpoint:
-        if not line.ip:  # the node has no address for its peer
+        if not line.ip:  # the node does not know its peer's address
             return self.bus_endpoint(other)
         return self.dialed_address(name, line)
 

@@ -234,7 +234,7 @@ class Judge:
         links = 0
         for name, health in nodes.items():
             links += links_per_node - len(health.unseen)
-            if name in health.unseen:  # a node has no link to itself that could be missing
+            if name in health.unseen:  # a node does not need a link to itself
                 links += 1
         mesh = not away and len(nodes) == len(self.ids) and all(node.meshed for node in nodes.values())
         ready = mesh and all(health.ready for health in nodes.values())
