@@ -25,6 +25,7 @@ from hypothesis import HealthCheck, Phase, settings
 
 from tests.harness import servers as harness
 from tests.harness import turns
+from tests.harness.cli import signal_if_running
 from tests.harness.servers import DIFFER, KINDS, Missing, Servers
 from tests.models import virtual_clock
 
@@ -255,4 +256,4 @@ def state_folder(monkeypatch: pytest.MonkeyPatch, tmp_path_factory: pytest.TempP
             except OSError:
                 continue
             if inside and process.name != str(os.getpid()):
-                os.kill(int(process.name), signal.SIGKILL)
+                signal_if_running(int(process.name), signal.SIGKILL)

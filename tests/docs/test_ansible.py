@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import shutil
@@ -16,7 +15,7 @@ import pytest
 from redis.cluster import ClusterNode, RedisCluster
 
 from tests.docs.pages import APPLICATION_CODES, PAGES, blocks
-from tests.harness.cli import ROOT, environment, program, run, runs
+from tests.harness.cli import ROOT, environment, program, run, runs, signal_if_running
 from tests.harness.resp import Connection
 from tests.harness.servers import binary, free_ports
 
@@ -107,8 +106,7 @@ def example(tmp_path: Path) -> Iterator[Example]:
     copy = Example(tmp_path)
     yield copy
     for pid in copy.processes().values():
-        with contextlib.suppress(ProcessLookupError):
-            os.kill(pid, signal.SIGKILL)
+        signal_if_running(pid, signal.SIGKILL)
 
 
 def changes(output: str) -> list[int]:

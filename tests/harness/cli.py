@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -45,6 +46,12 @@ class Outcome:
     def codes(self, kind: str = "errors") -> list[str]:
         """Return the code of each error of the JSON document."""
         return [code for code, _, _ in self.named(kind)]
+
+
+def signal_if_running(pid: int, number: int) -> None:
+    """Send a signal to a process that may have exited since it was listed."""
+    with suppress(ProcessLookupError):
+        os.kill(pid, number)
 
 
 def runs(pid: int) -> bool:

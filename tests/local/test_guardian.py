@@ -17,7 +17,7 @@ import pytest
 from clusterboot.errors import ClusterbootError
 from clusterboot.local import cleanup, guardian
 from clusterboot.local.guardian_client import GuardianClient
-from tests.harness.cli import runs
+from tests.harness.cli import runs, signal_if_running
 from tests.harness.marked import wait_until
 from tests.testing.throwaway.traced_run import parent_of
 
@@ -100,7 +100,7 @@ def test_the_keeper_notices_that_both_guardians_were_killed(begin: Start, tmp_pa
             os.kill(pid, number)
     with pytest.raises(ClusterbootError, match="was killed"):
         wait_until(keeper.poll, "the keeper has noticed")
-    os.kill(child, signal.SIGKILL)
+    signal_if_running(child, signal.SIGKILL)
 
 
 def test_only_unlocked_folders_of_the_user_are_swept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

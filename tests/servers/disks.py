@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import signal
 from collections.abc import Iterable
 from pathlib import Path
 
 import pytest
 
+from tests.harness.cli import signal_if_running
 from tests.servers.pool import Nodes
 
 QUICK = ("--repl-diskless-sync-delay", "0")
@@ -50,7 +50,7 @@ def repair_disk(nodes: Nodes, index: int) -> None:
 def kill_child(nodes: Nodes, index: int) -> None:
     """Kill a node's save or rewrite, as the kernel does when memory runs out."""
     for pid in nodes.servers.children(index):
-        os.kill(pid, signal.SIGKILL)
+        signal_if_running(pid, signal.SIGKILL)
 
 
 def keys_after_crash(nodes: Nodes, indexes: Iterable[int] | None = None) -> list[int]:

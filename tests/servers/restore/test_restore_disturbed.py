@@ -6,6 +6,7 @@ import os
 import random
 import signal
 import time
+from contextlib import suppress
 
 import pytest
 
@@ -28,7 +29,8 @@ def test_a_run_that_is_killed_ten_times_loses_nothing_and_leaves_nothing(cluster
         with launch(*arguments, env=env) as process:
             output = read_until(process, process.stderr, "check: " if attempt % 3 == 1 else "copy: ")
             time.sleep(chance.uniform(0, 0.15))  # a random moment, not a wait
-            os.killpg(process.pid, signal.SIGKILL)
+            with suppress(ProcessLookupError):  # a late attempt has little left to copy, and may be done
+                os.killpg(process.pid, signal.SIGKILL)
             finish(process)
         arguments = resuming(output) if attempt == 0 else arguments
         target.until(lambda: not (names_in(temporary) or processes_in(temporary)), "nothing is left")

@@ -14,7 +14,7 @@ from operator import itemgetter
 
 import pytest
 
-from tests.harness.cli import ROOT, runs
+from tests.harness.cli import ROOT, runs, signal_if_running
 from tests.harness.marked import marked_processes, new_mark, wait_gone, wait_until
 from tests.testing.throwaway.traced_run import Running
 
@@ -203,6 +203,6 @@ def test_paused_and_restarted_servers_do_not_outlive_a_kill(
     guardian, parent = run.guardians()
     targets = {"clusterboot": [run.process.pid], "guardian": [guardian], "all": [parent, guardian]}
     for pid in targets[victims]:
-        os.kill(pid, signal.SIGKILL)
+        signal_if_running(pid, signal.SIGKILL)
     run.process.wait(20)
     run.check_nothing_left(deadline=GONE)
