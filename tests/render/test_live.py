@@ -17,7 +17,7 @@ from clusterboot.core.diagnosis.verdict import NodeHealth, Verdict
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.events import Event, Looked, MoveProgress, Note, Phase, Planned, StepDone, Warned
 from clusterboot.render import live
-from clusterboot.render.reporter import RunReporter
+from clusterboot.render.reporter import RunReporter, Speed
 from clusterboot.topology import Topology
 from tests.render.moving import moving
 from tests.render.paper import (
@@ -163,6 +163,23 @@ def test_the_screen_in_the_middle_of_a_run_is_the_golden_one(name: str) -> None:
     width, events, options = FRAMES[name]
     shown = "\n".join(frame(width, events, **options))
     golden(f"screen-{name}", re.sub(r"^\S( wait| rebalance)", r"*\1", shown, flags=re.MULTILINE) + "\n")
+
+
+def test_a_frame_survives_a_phase_that_begins_while_it_is_drawn(monkeypatch: pytest.MonkeyPatch) -> None:
+    """rich draws in its own thread, which an exception would end."""
+    to = console(80)
+    reporter = live.LiveReporter(to, Clock())
+    for _, event in moving()[:12]:
+        reporter(event)
+    completion = Speed.completion.fget
+
+    def reset_speed_first(speed: Speed) -> tuple[int, int, str]:
+        reporter.speed = Speed()
+        return completion(speed)
+
+    monkeypatch.setattr(Speed, "completion", property(reset_speed_first))
+    reporter._frame_renderer()().print()
+    assert "keys/s" in written(to)
 
 
 @pytest.mark.parametrize(

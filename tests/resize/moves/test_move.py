@@ -96,6 +96,21 @@ def test_several_sources_can_move_slots_to_an_empty_target(forbids_bumps: bool) 
     assert [event.slots for event in events if isinstance(event, MoveProgress)][:3] == [1, 2, 3]
 
 
+async def test_a_failover_that_another_move_notices_is_not_forgotten() -> None:
+    model, _ = filled(range(10), ())
+    source, target, *_ = model.views()
+    mover = Mover(model, lambda event: None)
+
+    async def let_another_move_notice(primaries: Iterable[View]) -> bool:
+        mover.failed_over = True
+        return False
+
+    mover._members = Successors(model, model.views(), mover.report)
+    mover._members.wait_if_dead = let_another_move_notice
+    await mover._has_recovered(source, target, NodeFailed(Problem("cluster-down", "the cluster is down.")))
+    assert mover.failed_over
+
+
 def test_all_keys_move_with_their_slots() -> None:
     """This covers keys created in an open slot, more keys than fit one listing, and the target's copies."""
     model, keys = filled(range(10), ())
