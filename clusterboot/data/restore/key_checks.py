@@ -67,7 +67,7 @@ class KeyChecks:
 
     def _max_copied_bytes(self) -> float:
         spare = spare_memory()
-        if not spare:  # it is unknown
+        if spare is None:
             return self._max_value_bytes
         return min(self._max_value_bytes, spare / MEMORY_PER_DUMP_BYTE)
 

@@ -39,24 +39,28 @@ def big_key_refusal(key: bytes, dump_size: int) -> Problem | None:
     return _refusal(subject, needed=MEMORY_PER_DUMP_BYTE * dump_size, available=spare_memory())
 
 
-def _refusal(subject: str, needed: float, available: int) -> Problem | None:
-    is_known = available > 0
-    if is_known and available < needed:
+def _refusal(subject: str, needed: float, available: int | None) -> Problem | None:
+    if available is not None and available < needed:
         message = f"reading {subject} needs at least {megabytes(needed)} of memory on this machine, "
         message += f"but only {megabytes(available)} is free."
         return refusal("too-little-memory", message, hint="run the command on a machine with more memory")
     return None
 
 
-def spare_memory() -> int:
-    """Return the bytes that are free, both on this machine and in our container or service; 0 if unknown."""
-    return min([_available(), *_free_in_cgroups()])
+def spare_memory() -> int | None:
+    """Return the bytes that are free, both on this machine and in our container or service, if known."""
+    available = _available()
+    if available is None:
+        return None
+    return min([available, *_free_in_cgroups()])
 
 
-def _available() -> int:
-    """Return the bytes that are free on this machine; 0 if unknown."""
+def _available() -> int | None:
+    """Return the bytes that are free on this machine, if known."""
     fields = parse_fields(_read(_ROOT / "proc/meminfo"))
-    kilobytes = to_int(fields.get("MemAvailable", "").strip(" kB"))
+    if "MemAvailable" not in fields:
+        return None
+    kilobytes = to_int(fields["MemAvailable"].strip(" kB"))
     return 1024 * kilobytes
 
 

@@ -276,7 +276,10 @@ class RdbServers:
 
     async def preload(self, files: Sequence[RdbFile]) -> None:
         """Load all files in parallel if they easily fit in memory, so that none has to be loaded twice."""
-        budget = _MEMORY_SHARE * spare_memory() - len(files) * _PROCESS_BYTES
+        spare = spare_memory()
+        if spare is None:
+            return
+        budget = _MEMORY_SHARE * spare - len(files) * _PROCESS_BYTES
         # A file that does not say how much memory it needs may need any amount.
         expected_bytes = sum(memory_when_saved(file) or inf for file in files)
         file_count_fits = 2 <= len(files) <= _MAX_SERVERS

@@ -53,7 +53,7 @@ class FakeGuardian(GuardianClient):
         self.verbs: list[str] = []
         self.errors: dict[str, str] = {}
         self.saved_memory: int | None = None
-        self.spare_memory = 0
+        self.spare_memory: int | None = None
 
     def send(self, verb: str, number: int) -> None:
         self.verbs.append(verb)
@@ -238,12 +238,13 @@ async def test_a_value_that_is_too_big_is_refused_before_any_file_is_restored(wo
         pytest.param(10**6, 10**9, "start start stop stop", id="ample memory"),
         pytest.param(10**8, 10**9, "start stop " * 3, id="large files"),
         pytest.param(None, 10**9, "start stop " * 3, id="unknown size"),
-        pytest.param(10**6, 0, "start stop " * 3, id="unknown memory"),
+        pytest.param(10**6, None, "start stop " * 3, id="unknown memory"),
+        pytest.param(10**6, 0, "start stop " * 3, id="no free memory"),
         pytest.param(1, 9 * 10**7, "start start stop stop " + "start stop " * 3, id="larger than expected"),
     ],
 )
 async def test_files_stay_loaded_only_if_this_machine_has_ample_memory(
-    world: KeyWorld, guardian: FakeGuardian, saved: int | None, spare: int, verbs: str
+    world: KeyWorld, guardian: FakeGuardian, saved: int | None, spare: int | None, verbs: str
 ) -> None:
     guardian.saved_memory, guardian.spare_memory = saved, spare
     await world.back_up(BACKUP, "x y")

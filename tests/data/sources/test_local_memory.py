@@ -28,12 +28,14 @@ def test_spare_memory_is_limited_by_the_container(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, groups: str, files: dict[str, str], spare: int
 ) -> None:
     monkeypatch.setattr(local_memory, "_ROOT", tmp_path)
-    assert local_memory.spare_memory() == 0
+    assert local_memory.spare_memory() is None
+    assert local_memory.big_key_refusal(b"big", 10**9) is None
     texts = {"proc/meminfo": "MemAvailable:   1 kB", "proc/self/cgroup": groups}
     for name, text in (texts | {f"sys/fs/cgroup/{name}": text for name, text in files.items()}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text + "\n")
     assert local_memory.spare_memory() == spare
+    assert local_memory.big_key_refusal(b"big", 10**9).code == "too-little-memory"
 
 
 @pytest.mark.parametrize(
