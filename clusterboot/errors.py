@@ -33,9 +33,10 @@ class Exit(IntEnum):
     SIGQUIT = 131
     SIGUSR1 = 138
     SIGTERM = 143
+    SIGUSR1_BSD = 158  # on macOS and the BSDs, SIGUSR1 is signal 30 instead of 10
 
 
-SIGNAL_EXITS = (Exit.SIGINT, Exit.SIGTERM, Exit.SIGHUP, Exit.SIGQUIT, Exit.SIGUSR1)
+SIGNAL_EXITS = (Exit.SIGINT, Exit.SIGTERM, Exit.SIGHUP, Exit.SIGQUIT, Exit.SIGUSR1, Exit.SIGUSR1_BSD)
 RESUME_HINT = "continue with:"
 
 

@@ -69,8 +69,8 @@ PURE = {
     *("core/nodes", "core/application", "core/plan", "core/safety", "core/diagnosis", "core/goal"),
     *("wire/node_commands", "wire/replies", "wire/traffic", "wire/nested"),
 }
-# These use the clock or start processes, so pure modules must not import them either.
-IMPURE = {"base/background", "base/deadline"}
+# These use the clock, processes or signals, so pure modules must not import them either.
+IMPURE = {"base/background", "base/deadline", "base/signals"}
 WORLD = {
     *("os", "io", "sys", "socket", "ssl", "select", "signal", "subprocess", "shutil", "tempfile", "glob"),
     *("time", "datetime", "random", "secrets", "uuid", "asyncio", "threading", "multiprocessing", "logging"),

@@ -16,7 +16,8 @@ from contextlib import contextmanager, suppress
 from typing import Any, NoReturn, TextIO, TypeVar
 
 from clusterboot.base.background import call_with_timeout
-from clusterboot.errors import SIGNAL_EXITS, Exit, Interrupted, Kind, OutOfTime, Problem, UsageError
+from clusterboot.base.signals import STOP_SIGNALS
+from clusterboot.errors import Exit, Interrupted, Kind, OutOfTime, Problem, UsageError
 
 T = TypeVar("T")
 
@@ -172,8 +173,7 @@ def is_reader_gone() -> bool:
 
 def stop_signals() -> tuple[signal.Signals, ...]:
     """Return the signals that stop a command after cleanup. SIGHUP is excluded if it is ignored (nohup)."""
-    # A signal's exit status is 128 plus its number.
-    numbers = [signal.Signals(status - 128) for status in SIGNAL_EXITS]
+    numbers = list(STOP_SIGNALS)
     if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
         numbers.remove(signal.SIGHUP)
     return tuple(numbers)

@@ -17,7 +17,7 @@ from collections.abc import Collection, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
-from clusterboot.errors import SIGNAL_EXITS
+from clusterboot.base.signals import STOP_SIGNALS
 
 _POLL_SECONDS = 0.01
 # Seconds between SIGTERM and SIGKILL.
@@ -53,8 +53,7 @@ def defer_signals() -> Iterator[None]:
         caught.append(received)
 
     previous_handlers = {}
-    for status in SIGNAL_EXITS:
-        signum = status - 128  # signal n gives the exit status 128 + n
+    for signum in STOP_SIGNALS:
         previous_handlers[signum] = signal.signal(signum, remember)
     try:
         yield
@@ -62,8 +61,8 @@ def defer_signals() -> Iterator[None]:
         for signum, handler in previous_handlers.items():
             # None stands for a handler set by C code, which Python cannot restore.
             signal.signal(signum, signal.SIG_DFL if handler is None else handler)
-        for signum in caught:
-            signal.raise_signal(signum)
+        for received in caught:
+            signal.raise_signal(received)
 
 
 def identify(pid: int, directory: Path) -> Process | None:

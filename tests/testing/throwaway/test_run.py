@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from clusterboot.cli import process
-from clusterboot.errors import Interrupted
+from clusterboot.errors import Interrupted, error_from
 from clusterboot.local.guardian_client import CommandNotStarted, find_command
 from tests.conftest import need
 from tests.harness.cli import clusterboot
@@ -267,6 +267,13 @@ def test_a_signal_whose_exception_is_swallowed_ends_the_run(monkeypatch: pytest.
         process.check_interrupted()
     with pytest.raises(Interrupted, match="SIGTERM"):
         process.run_async(asyncio.sleep(0))
+
+
+@pytest.mark.parametrize(("number", "status"), [(10, 138), (30, 158)], ids=["Linux", "macOS"])
+def test_sigusr1_has_an_exit_status_whatever_its_number(number: int, status: int) -> None:
+    error = error_from(process.interrupted_error(number).problems)
+    assert isinstance(error, Interrupted)
+    assert error.exit == status
 
 
 def test_work_after_an_event_loop_is_interrupted_as_before(monkeypatch: pytest.MonkeyPatch) -> None:
