@@ -12,8 +12,8 @@ from clusterboot.errors import ClusterbootError
 _MAX_FILES = 200  # how many files completion inspects
 _HEAD_BYTES = 64 * 1024
 _NODES_KEY = re.compile(rb"^nodes:", re.MULTILINE)
-# Shells may execute code that is embedded in a completion, both when they read it from typer and when they
-# insert it. So only names that match this pattern are offered.
+# Only names that match this pattern are offered, because a shell may execute code that is embedded in a
+# completion. That can happen when the shell reads the completion from typer, and again when it inserts it.
 _SAFE_NAME = re.compile(r"[\w./+=:@%-]+", re.ASCII)
 
 

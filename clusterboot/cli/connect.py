@@ -1,4 +1,4 @@
-"""What the command line adds to `runner/access`: the default file, the password prompt, and timed output."""
+"""Adds to `runner/access` what a command line needs: a default file, a password prompt, output timeouts."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from clusterboot.runner.file_or_address import refuse_address
 if TYPE_CHECKING:
     from clusterboot.topology import Strategy, Topology
 
-# The file that `init` writes and other commands read when no file is given.
+# When no file is given, `init` writes this file, and the other commands read it.
 DEFAULT_FILE = Path("topology.yaml")
 
 
@@ -40,8 +40,11 @@ def default_file(hint: str = "name a topology file; 'clusterboot init' writes on
 
 
 def note_default_file(note: Callable[[str], None], file: Path, topology: Topology) -> None:
-    """Name the cluster if `file` came from `default_file`, because the working directory chose it."""
-    if file is not DEFAULT_FILE:  # a path that the user typed may be equal, but is another object
+    """If the user named no file, say which cluster the default file describes.
+
+    In that case, only the working directory has decided which cluster the command acts on.
+    """
+    if file is not DEFAULT_FILE:  # compare by identity, because the user may have typed an equal path
         return
     first, *others = topology.nodes
     nodes = f"{first.address} and {len(others)} more" if others else first.address
@@ -62,7 +65,10 @@ class ConnectOptions(NamedTuple):
         return TimeLimits(timeout=self.timeout, wait=self.wait)
 
     def limit_output(self, deadline: Deadline) -> None:
-        """Make the command's deadline limit its output too. Only --timeout limits printing the result."""
+        """Apply the command's deadline to writing its output too.
+
+        The deadline applies to the final result only if --timeout was given.
+        """
         has_timeout = self.timeout is not None
         set_output_timeout(deadline.remaining, results=has_timeout)
 
@@ -121,12 +127,12 @@ def limit_only_stalls(deadline: Deadline) -> None:
 
 
 def limit_each_write(deadline: Deadline) -> None:
-    """Give every write of progress the full time limit, for a run that has no limit on its total time."""
+    """Give each write of progress output the deadline's full duration. This is for an unbounded deadline."""
     set_output_timeout(lambda: deadline.seconds, results=False)
 
 
 def _prompt_password(alternative: str) -> str:
-    """Prompt for the password of --ask-pass. Without a terminal, the error advises the `alternative`."""
+    """Prompt for the password (--ask-pass). If there is no terminal, the error suggests `alternative`."""
     try:
         # Check /dev/tty rather than stdin, because the topology may be piped to stdin.
         terminal = os.open("/dev/tty", os.O_RDWR | os.O_NOCTTY)

@@ -29,9 +29,10 @@ _HINTS = {Cause.OUT_OF_MEMORY: "raise the node's maxmemory", Cause.REFUSED: "cor
 
 
 class OpenSides(NamedTuple):
-    """The screen, the run's session, and the sessions of the source and, if there is one, the target.
+    """What `open_sides` has opened. A side is the source or the target.
 
-    The run's session has the last side's nodes and deadline.
+    `report` is the screen. `sessions` has the source's session, and then the target's if there is a target.
+    `run` is the session of the whole run, which uses the nodes and the deadline of the last side.
     """
 
     report: RunReporter
@@ -40,8 +41,11 @@ class OpenSides(NamedTuple):
 
 
 def load_sides(paths: Sequence[Path], options: ConnectOptions, login: Login) -> list[SourceAccess]:
-    """Read a live source, and the target if there is one. The last one has the run's deadline."""
-    # A password entered at the prompt is for the last one, and must not be sent anywhere else.
+    """Load the access to a live source, and to the target if there is one.
+
+    The last side's deadline is the deadline of the whole run.
+    """
+    # Prompt only for the last side's password. That password must not be sent anywhere else.
     without_prompt = options._replace(ask_pass=False)
     sides = [live_access(path, without_prompt, login) for path in paths[:-1]]
     sides.append(live_access(paths[-1], options, login))
@@ -81,7 +85,7 @@ async def open_sides(shell: Shell, sides: Sequence[SourceAccess]) -> AsyncIterat
 
 
 def raise_file_limit() -> None:
-    """Allow as many open files as possible. Each `Fleet` asks only for enough for its own connections."""
+    """Allow as many open files as possible, because a `Fleet` raises the limit only enough for itself."""
     with suppress(OSError, ValueError):
         _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
         new_soft_limit = hard_limit
@@ -89,12 +93,12 @@ def raise_file_limit() -> None:
 
 
 def problem_after_writes(problem: Problem) -> Problem:
-    """Return a problem as it is reported once the target has been written to."""
-    # The usual hints end with "rerun the same command", but the rerun would be refused because the cluster
-    # has keys by then.
+    """Adjust a problem's hint and exit status for a run that has already written to the target."""
+    # Replace the usual hints, which end with "rerun the same command". A rerun would be refused, because the
+    # target now has keys.
     if problem.cause in _HINTS:
         problem = problem.with_hint(_HINTS[problem.cause])
-    # Exit status 3 would promise that nothing was changed.
+    # Do not exit with status 3 (refused), because that status promises that nothing was changed.
     if problem.exit is Exit.REFUSED:
         problem = problem._replace(exit=Exit.NODE)
     return problem

@@ -1,4 +1,7 @@
-"""Hints for the commands and options of redis-cli, docker compose, kubectl, terraform and systemctl."""
+"""Hints for users who type a command or an option of another tool.
+
+The tools are redis-cli, docker compose, kubectl, terraform and systemctl.
+"""
 
 from __future__ import annotations
 
@@ -23,8 +26,8 @@ _SET_AUTH = (
     "put the password in an environment variable, and name it in 'password_env' under 'auth' in the topology"
 )
 _SET_USER = "set 'username' under 'auth' in the topology"
-# For each group of options, the hints by command. A command that is not listed has no equivalent.
-# In a hint, {} stands for the command.
+# Maps each group of options to its hints, by clusterboot command. If a command is not listed, it has no
+# equivalent for those options. In a hint, {} stands for the command.
 OPTION_HINTS = {
     "-p --host --port": {
         "status": "give the node as HOST:PORT, as in 'clusterboot status 127.0.0.1:7001'",
@@ -92,7 +95,7 @@ def equivalent(word: str, command: str | None) -> str | None:
 
 
 def _option_hint(hints: dict[str, str], command: str | None) -> str | None:
-    """Return the hint for `command`. Without a command, return the one for the first that is listed."""
+    """Return the hint for `command`. If `command` is None, return the hint for the first listed command."""
     for commands, hint in hints.items():
         names = commands.split()
         if not command:

@@ -26,7 +26,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
     """Run the command line, and exit with the documented exit status."""
     open_streams()
     if os.environ.get(COMPLETE_VARIABLE):
-        # This registers the shells that typer supports. typer makes the same call if `add_completion` is set.
+        # Register the shells that typer supports. typer itself makes this call if `add_completion` is set.
         get_completion_inspect_parameters()
     given = list(sys.argv[1:] if arguments is None else arguments)
     try:
@@ -37,7 +37,7 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
             shell.json = False  # 'run' has no JSON output
         our_error = error if isinstance(error, UsageError) else _with_hint(error, command, given)
         shell.fail(command or "clusterboot", our_error.problems)
-        # `run` exits with 125, as env(1) and timeout(1) do, because 2 could come from the user's command.
+        # `run` exits with 125, as env(1) and timeout(1) do, because the user's command could exit with 2 too.
         status = 125 if command == "run" else Exit.USAGE
     except (typer.Abort, KeyboardInterrupt):
         flush_and_exit(Exit.SIGINT)
@@ -46,7 +46,8 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
         if not is_from_closed_pipe:
             raise  # shell completion exits this way
         status = Exit.DONE  # the reader closed the pipe, which is not an error
-    except OSError as error:  # from --help and --version; `Shell.run_command` handles it for commands
+    except OSError as error:
+        # --help or --version could not write its output. For commands, `Shell.run_command` handles errors.
         status = shell.fail("clusterboot", output_error(error).problems)
         flush_and_exit(status)
     if not given:  # the help was shown in place of a command
@@ -57,13 +58,14 @@ def main(arguments: Sequence[str] | None = None) -> NoReturn:
 def _recover_command_and_options(given: list[str]) -> str | None:
     """Apply the global options of an invalid command line, and return its command if it has one.
 
-    typer stops at the first error, but `-o json` may come later. In resilient mode, its parser removes the
-    words up to and including an invalid one from the list, so that the next call continues after it.
+    typer stops at the first error, but `-o json` may come later. So this function calls typer's parser
+    repeatedly, in resilient mode. At an invalid word, the parser has removed that word and all earlier words
+    from the list, so the next call continues after the invalid word.
     """
     words = list(takewhile(lambda word: word != "--", given))
     context: Any = get_command(app).make_context(info_name=None, args=[], resilient_parsing=True)
     while words:
-        # Call the base class, because the subclasses store the words that are left instead of returning them.
+        # Call the base class's method, which returns the leftover words. The subclasses store them instead.
         left_over = ConvertingCommand.parse_args(context.command, context, words)
         command_is_known = context.parent is not None
         if command_is_known or not left_over:
@@ -71,7 +73,8 @@ def _recover_command_and_options(given: list[str]) -> str | None:
         name = words.pop(0)
         if name in COMMANDS:
             context = COMMANDS[name].make_context(name, args=[], parent=context, resilient_parsing=True)
-            # Keep only its flags, so that `--timeout $UNSET -o json` does not take -o for a value again.
+            # Keep only the command's flags, and drop its options that take a value. Otherwise, in
+            # `--timeout $UNSET -o json`, the parser would again take -o as the value of --timeout.
             flags = [param for param in context.command.params if param.default is False]
             context.command.params = flags
     cli.apply_global_options(context)
@@ -79,12 +82,12 @@ def _recover_command_and_options(given: list[str]) -> str | None:
 
 
 def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
-    """Return typer's error as one of ours, with the hint that fits best."""
+    """Convert typer's error to a UsageError, with the hint that fits best."""
     message = error.format_message()
     if not message.endswith((".", "?")):
         message += "."
     word_after = dict(pairwise(given))
-    # typer does not export NoSuchOption, which is the only error with `possibilities`.
+    # Recognize NoSuchOption by `possibilities`, which no other error has. typer does not export the class.
     unknown_option = error.option_name if hasattr(error, "possibilities") else None
     if command:
         misplaced = _misplaced_word_error(error, unknown_option, command)
@@ -102,8 +105,8 @@ def _with_hint(error: Any, command: str | None, given: list[str]) -> UsageError:
         files = "SOURCE TARGET.yaml" if command == "migrate" else "topology.yaml"
         hint = f"put the command after '--': clusterboot {command} {files} -- COMMAND"
         if not unknown_option:
-            # Do not quote the extra word: in "AUTH x", the first word is taken for the file, and x is a
-            # password.
+            # Replace typer's message, which quotes the extra word. That word may be a password: in "AUTH x",
+            # AUTH is taken as the file, and x is the extra word.
             message = "'--' is missing before the command."
     elif ask_pass_has_value:
         message = "--ask-pass takes no value."
@@ -131,7 +134,7 @@ def _word_in_place_of_command(error: Any) -> str | None:
 
 
 def _misplaced_word_error(error: Any, option: str | None, command: str) -> UsageError | None:
-    """Return the error for one of the command's own options or arguments that comes before its name."""
+    """Return an error if an option or an argument of `command` was typed before the command's name."""
     from clusterboot.cli.argument_order import is_topology
 
     is_own_option = any(option in param.opts for param in COMMANDS[command].params)
@@ -139,7 +142,7 @@ def _misplaced_word_error(error: Any, option: str | None, command: str) -> Usage
         return usage_error(f"{option} comes before the command.", f"put it after '{command}'")
     word = _word_in_place_of_command(error)
     if word and (is_topology(Path(word)) or is_address(word)):
-        # This shows no full line: for `restore`, the word could be the source or the target.
+        # Do not put the word into the hint: for `restore`, it could be either the source or the target.
         usage = "SOURCE TARGET.yaml" if command in ("restore", "migrate") else "…"
         return usage_error("the command must come first.", f"start with 'clusterboot {command} {usage}'")
     return None

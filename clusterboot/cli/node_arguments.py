@@ -16,7 +16,7 @@ from clusterboot.topology import MAX_NODES, Node, Topology, load
 from clusterboot.topology.address import MAX_PORT, AddressError, client_address, parse
 from clusterboot.topology.writer import starter_yaml
 
-# Hints for when the connection settings come from options.
+# Hints by problem code, for connection settings that come from options instead of a topology file.
 _HINTS = {
     "wrong-password": "check the password and --username",
     "password-not-set": "omit the password",
@@ -40,7 +40,7 @@ class Login(NamedTuple):
         return "".join(f" {name} {shlex.quote(value)}" for name, value in self._given().items())
 
     def check(self, *, by_address: bool) -> None:
-        """Raise UsageError if there is no address to log in to, or if the variable's name is invalid."""
+        """Raise UsageError if these options are given without an address, or if --password-env is invalid."""
         given = list(self._given())
         if given and not by_address:
             flags = f"{join_words(given)} {inflect('is', given)}"
@@ -66,12 +66,12 @@ def parse_nodes(addresses: Sequence[str], option: str = "") -> tuple[Node, ...]:
         nodes = None
     if nodes is not None:
         return nodes
-    # The topology loader can say what is wrong with an address, and what to write instead.
+    # The addresses are invalid. Pass them to the topology loader, whose error says what to write instead.
     return load_generated(starter_yaml(addresses), file="", option=option).nodes
 
 
 def _expand_addresses(addresses: Sequence[str]) -> tuple[Node, ...] | None:
-    """Return the nodes, or None if their number or a bus port is out of range. Raises AddressError."""
+    """Return the nodes, or None if the node count or a bus port is out of range. Raises AddressError."""
     patterns = [parse(text) for text in addresses]
     count = sum(pattern.count for pattern in patterns)
     if not 0 < count <= MAX_NODES:
@@ -96,8 +96,8 @@ def _has_valid_bus_port(node: Node) -> bool:
 def load_generated(text: str, file: str, option: str = "") -> Topology:
     """Load a topology built from arguments. Raises UsageError with messages reworded for the command line.
 
-    `option` names the option that supplied the addresses, and is put in front of messages about them. An
-    empty `file` means that the text contains only addresses.
+    `option` names the option that supplied the addresses. It becomes the prefix of each message about an
+    address. An empty `file` means that `text` contains only addresses.
     """
     try:
         return load(text, file)
@@ -126,7 +126,7 @@ def reword_for_options(hints: Mapping[str, str]) -> Iterator[None]:
 
 
 def _reword_problem(problem: Problem, hints: Mapping[str, str]) -> Problem:
-    """Return a problem reworded to refer to options, with the command's hint for its code."""
+    """Reword a problem to refer to options. If there is a hint for the problem's code, use that hint."""
     reworded = problem._replace(message=problem.option_message or problem.message, option_message=None)
     hint = hints.get(problem.code) or _HINTS.get(problem.code)
     return reworded.with_hint(hint) if hint else reworded
@@ -134,23 +134,23 @@ def _reword_problem(problem: Problem, hints: Mapping[str, str]) -> Problem:
 
 def chosen_nodes(arguments: Sequence[str], topology: Topology) -> list[str]:
     """Return the names of the nodes given with --node, or of all nodes. Unknown nodes raise UsageError."""
-    names: dict[str, str] = {}  # maps both a node's name and its address to its name
+    name_by_argument: dict[str, str] = {}  # --node accepts a node's name or its address
     for node in topology.nodes:
-        names[node.name] = node.name
-        names[node.address] = node.name
+        name_by_argument[node.name] = node.name
+        name_by_argument[node.address] = node.name
     if not arguments:
-        return _without_repeats(names.values())
+        return _without_repeats(name_by_argument.values())
     for entry in topology.retire:
-        names[entry.name] = entry.name
+        name_by_argument[entry.name] = entry.name
         if entry.node:
-            names[entry.node.address] = entry.name
+            name_by_argument[entry.node.address] = entry.name
     wanted = [client_address(argument) for argument in arguments]
-    unknown = [mask_node(argument) for argument in wanted if argument not in names]
+    unknown = [mask_node(argument) for argument in wanted if argument not in name_by_argument]
     if unknown:
         message = f"the topology has no node {join_words(unknown)}."
         hint = f"give --node one name or address from the topology, such as {topology.nodes[0].name}"
         raise usage_error(message, hint)
-    return _without_repeats(names[argument] for argument in wanted)
+    return _without_repeats(name_by_argument[argument] for argument in wanted)
 
 
 def _without_repeats(names: Iterable[str]) -> list[str]:

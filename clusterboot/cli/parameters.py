@@ -20,12 +20,15 @@ def argument(
 
 
 def timeout_option(limit: str, *, more: str = "") -> Any:
-    """Return the --timeout option. Its help starts with `limit`, and `more` extends the default's text."""
+    """Return the --timeout option.
+
+    Its help has two sentences: `limit`, and a sentence about the default. `more` is appended to the second.
+    """
     text = f"{limit} Default: one second per node, but at least 60 seconds{more}."
     return env_option("timeout", text, metavar="SECONDS", minimum=0.1)
 
 
-# The file defaults to topology.yaml, except for `backup` and `restore`, which have two paths and need both.
+# The file defaults to topology.yaml. `backup` and `restore` have no default, because they take two paths.
 File = Annotated[Path | None, argument("The topology file, or '-' for stdin. Default: topology.yaml.")]
 LiveSource = Annotated[
     Path, argument("A running server or cluster: HOST:PORT, or its topology file.", metavar="SOURCE")

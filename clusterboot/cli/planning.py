@@ -1,4 +1,4 @@
-"""Plans a topology file for fresh nodes, without connecting, for `plan` and `validate`."""
+"""Plans how fresh nodes would form a topology's cluster, without connecting. For `plan` and `validate`."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Handles the process's signals and standard streams, including closed streams, full disks and broken pipes.
 
-A terminating signal cancels work that runs in an event loop, and raises an exception in any other work.
+A terminating signal cancels work that runs in an event loop. Outside an event loop, it raises an exception.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ _CHUNK_BYTES = 64 * 1024
 # The program that reads the output gets at least this long per chunk, even after the deadline.
 _MIN_CHUNK_SECONDS = 1.0
 
-# `set_output_timeout` sets these two. While `_seconds_left` is None, writes have no time limit.
+# `set_output_timeout` sets the next two variables. While `_seconds_left` is None, writes have no time limit.
 _seconds_left: Callable[[], float] | None = None
 _lift_timeout_for_result = False
 # The signals that `_interrupt` handled.
@@ -34,7 +34,7 @@ _caught_signals: list[int] = []
 
 
 def without_option(arguments: Sequence[str], name: str) -> list[str]:
-    """Return the arguments of a command line without an option and its value."""
+    """Return the command-line arguments without the option `name` and its value."""
     for index, word in enumerate(arguments):
         option, _, _value = word.partition("=")
         if option == name:
@@ -74,7 +74,7 @@ class _TimedOutput(io.FileIO):
 
 
 def open_streams() -> None:
-    """Replace any closed standard streams, so that a file opened later does not get their descriptor.
+    """Replace any closed standard stream, so that a file opened later does not get the stream's descriptor.
 
     A stream is closed after `>&-`, for example, and Python then sets it to None. Writing to a closed stdout
     still fails, as it does in other programs.
@@ -131,7 +131,10 @@ def guard_stdout() -> Iterator[None]:
 
 @contextmanager
 def ignoring_closed_pipe() -> Iterator[None]:
-    """Ignore a closed pipe (`| head`), so that the command keeps its exit status. rich would exit with 1."""
+    """Ignore a closed pipe (`| head`), so that the command keeps its exit status.
+
+    This also catches SystemExit, because rich reacts to a closed pipe by exiting with status 1.
+    """
     try:
         yield
     except (BrokenPipeError, SystemExit):
@@ -164,8 +167,9 @@ def output_error(error: OSError) -> OutOfTime | UsageError:
 def is_reader_gone() -> bool:
     """Return whether stdout's reader has closed the pipe, without writing to it."""
     poller = select.poll()
-    # macOS reports a closed pipe only if POLLOUT is requested. It returns POLLNVAL for files that it cannot
-    # poll, which in older versions includes /dev/null (poll_nocancel in sys_generic.c).
+    # Request POLLOUT, because macOS reports a closed pipe only then. POLLNVAL does not count as closed: macOS
+    # returns it for any file that it cannot poll. In older versions, /dev/null is such a file (poll_nocancel
+    # in sys_generic.c).
     poller.register(sys.stdout, select.POLLOUT)
     pipe_closed = select.POLLERR | select.POLLHUP
     return any(event & pipe_closed for _, event in poller.poll(0))
@@ -187,7 +191,7 @@ def catch_signals() -> None:
 
 def _interrupt(signum: int, _: object) -> NoReturn:
     _caught_signals.append(signum)
-    # Raise only once, so that holding down Ctrl-C does not cut the cleanup short.
+    # Ignore all further signals, so that holding down Ctrl-C does not cut the cleanup short.
     for other in stop_signals():
         signal.signal(other, signal.SIG_IGN)
     raise interrupted_error(signum)
@@ -196,7 +200,8 @@ def _interrupt(signum: int, _: object) -> NoReturn:
 def check_interrupted() -> None:
     """Raise Interrupted again if a signal was caught earlier.
 
-    Python swallows the first exception if the signal arrives while a finalizer runs (sys.unraisablehook).
+    The first Interrupted is lost if the signal arrives while a finalizer runs, because Python swallows
+    exceptions in finalizers (sys.unraisablehook).
     """
     if _caught_signals:
         raise interrupted_error(_caught_signals[0])
@@ -207,7 +212,7 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
 
     Raises Interrupted after a signal, once the cleanup is done. A second signal has no effect.
     """
-    # Imported late, because --version does not need it and `run` starts its servers first.
+    # Import asyncio late: --version does not need it, and `run` starts its servers before it needs asyncio.
     import asyncio
 
     if _caught_signals:
@@ -243,8 +248,8 @@ def run_async(main: Coroutine[Any, Any, T]) -> T:
         stopped.partial_result = error.partial_result
         raise stopped from None
     finally:
-        # The event loop resets the handlers to their defaults, so the next signal would kill the process
-        # without any cleanup.
+        # Restore the handlers, or ignore further signals if one was caught. The event loop has reset the
+        # handlers to their defaults, so the next signal would kill the process without any cleanup.
         for signum, handler in previous_handlers.items():
             signal.signal(signum, signal.SIG_IGN if caught else handler)
 

@@ -54,12 +54,12 @@ class Shell:
     log: Path | None = None
     debug: bool = False
     color: bool = True
-    json_line: bool = False
+    json_line: bool = False  # print each JSON document on a single line
     defaults: frozenset[str] = frozenset()
     # Called for every command sent to a node. It prints --verbose output and calls `log_file`.
     on_exchange: OnExchange | None = None
     log_file: LogFile | None = None
-    # A command sets this when it makes its first change, so that its JSON reports the change even on failure.
+    # A command sets this at its first change, so that the JSON reports the change even if the command fails.
     changed: bool = False
 
     def ignore_env_default(self, option: Literal["output", "quiet"]) -> None:
@@ -73,7 +73,7 @@ class Shell:
 
     def console(self, *, stderr: bool = False) -> Console:
         """Return a console for stdout, or for stderr."""
-        # --verbose lines and a live screen would overwrite each other.
+        # With --verbose, use no live screen: the screen and the verbose lines would overwrite each other.
         return render.page.console(stderr=stderr, no_color=not self.color, append_only=self.verbose)
 
     def show(self, document: Callable[[], Document], text: Callable[[Page], None]) -> None:
@@ -89,13 +89,14 @@ class Shell:
     def print_document(self, document: Document) -> None:
         """Print the single JSON document. On failure, also print one line to stderr, even if quiet."""
         process.write_stdout(render.json.dumps(document, one_line=self.json_line) + "\n")
-        # Ansible, systemd and CI jobs show a failed command's stderr, and few people read the JSON on stdout.
         if document["ok"]:
             return
+        # Repeat the failure on stderr. Ansible, systemd and CI jobs show a failed command's stderr, and few
+        # people read the JSON on stdout.
         problems = document["errors"] or document.get("reasons")
         if problems:
             with process.guard_stderr():
-                # Avoid a console, which would wrap the line. JSON output also does not need rich.
+                # Use `print`, because a console would wrap the line. It also avoids importing rich.
                 print(_error_line(problems), file=_safe_stderr())
 
     def note(self, text: str) -> None:
@@ -134,7 +135,10 @@ class Shell:
                 stream.write(text(bytes_left))
 
     def print_reasons(self, problems: Sequence[Problem], warnings: Sequence[Problem] = ()) -> None:
-        """Print the causes of an exit status if no other output would show them (--quiet without JSON)."""
+        """Print the reasons for the exit status, but only with --quiet and without JSON.
+
+        In every other mode, the output has already shown the reasons.
+        """
         already_shown = self.json or not self.quiet
         if already_shown:
             return
@@ -155,10 +159,11 @@ class Shell:
         if self.json:
             try:
                 failure = document or render.json.failure(command, problems)
-                failure["changed"] |= self.changed  # either one may know of a change
+                failure["changed"] |= self.changed  # the document or the shell may know of a change
                 self.print_document(failure)
             except ClusterbootError as error:
-                # The command may have failed with this same error.
+                # The document cannot be written. The command may have failed with the same write error, so
+                # print that error only once.
                 without_duplicates = list(dict.fromkeys([*problems, *error.problems]))
                 self._print_errors(without_duplicates)
         else:
@@ -186,7 +191,7 @@ class Shell:
             if self.debug:
                 import traceback
 
-                # Avoid a console, which is not available if rich is missing from the installation.
+                # Do not use a console, because the error may be that rich is missing from the installation.
                 traceback.print_exc(file=_safe_stderr())
             if isinstance(error, Interrupted):
                 # After an interrupt, do not wait for a slow reader of the output.
@@ -265,15 +270,18 @@ def _problems_of(error: Exception) -> Sequence[Problem]:
 
 
 def flush_and_exit(status: int) -> NoReturn:
-    """Exit with `status`. If a successful command's output is lost, exit with 2 and say why on stderr."""
+    """Flush the output, and exit with `status`.
+
+    If a successful command's output is lost, print that error to stderr, and exit with the error's status.
+    """
     try:
         with suppress(BrokenPipeError):  # the reader closed the pipe, which is not an error
             sys.stdout.flush()
             sys.stderr.flush()
     except OSError as error:
-        # A failed command has already reported its error.
+        # Report the lost output only after a success. A failed command has already reported its error.
         if status == Exit.DONE:
-            # A new shell prints text to stderr, whatever the options were, so it needs no command's name.
+            # A new `Shell` prints the error as text, even after `-o json`. Only JSON needs a command's name.
             shell = Shell()
             problems = process.output_error(error).problems
             status = shell.fail(command="", problems=problems)

@@ -79,13 +79,14 @@ def run(
         error = usage_error("'run' has no JSON output because your command uses stdout.", "use --info FILE")
         shell.fail("run", error.problems)
         return EXIT_FAILED
-    # Read this before clusterboot installs its own handlers.
+    # Find the ignored signals now, before clusterboot installs its own signal handlers.
     ignored_signals = guardian_client.ignored_signals()
 
     def new_cluster() -> ThrowawayCluster:
         """Return the cluster that the options describe, without starting it. Raises UsageError."""
         topology = _cluster_shape(file, primaries=primaries, replicas=replicas, timeout=timeout)
-        # A module's path is relative to the topology file, or with --set to the working directory.
+        # A module path in the topology file is relative to that file. A module path from --set is relative to
+        # the working directory.
         file_directories = [file.parent] if file else []
         file_settings = with_module_paths(topology.servers.config, file_directories)
         overrides = parse_settings(settings or ())
@@ -108,7 +109,7 @@ def run(
         set_output_timeout(Deadline(seconds).remaining)
         with cluster:
             _note_ignored_security(shell, cluster)
-            status = EXIT_FAILED  # so that an exception keeps the logs too
+            status = EXIT_FAILED  # an exception counts as a failed run for --keep-logs
             try:
                 result = _form(cluster, seconds, shell.on_exchange)
                 set_output_timeout(None)
@@ -147,7 +148,7 @@ def _cluster_shape(
 
 
 def _note_ignored_security(shell: Shell, cluster: ThrowawayCluster) -> None:
-    """Tell the user if the cluster lacks the TLS or the password that the topology file has."""
+    """Tell the user if the topology file asks for TLS or a password, but the cluster runs without it."""
     ignored = []
     if cluster.topology.tls and not cluster.tls:
         ignored.append("tls")
@@ -159,7 +160,11 @@ def _note_ignored_security(shell: Shell, cluster: ThrowawayCluster) -> None:
 
 
 def _report_start_failure(shell: Shell, work: Callable[[], int]) -> int:
-    """Run `work`. If the user's command never starts, give that failure its own status or message."""
+    """Run `work`, and report the two special cases in which the user's command never starts.
+
+    If the command cannot be executed, the exit status says why. If a signal arrives before the command
+    starts, the message says so.
+    """
     from clusterboot.local.guardian_client import CommandNotStarted
 
     try:
@@ -175,7 +180,10 @@ def _report_start_failure(shell: Shell, work: Callable[[], int]) -> int:
 
 
 def _form(cluster: ThrowawayCluster, seconds: float, on_exchange: OnExchange | None) -> UpResult:
-    """Form the cluster. On timeout, replace the hint to rerun `up`, because the servers will be gone."""
+    """Form the cluster.
+
+    After a timeout, the usual hint is to rerun `up`. That hint is replaced, because the servers will be gone.
+    """
     cluster.wait(seconds)
     try:
         return run_async(cluster.form(seconds, on_exchange))

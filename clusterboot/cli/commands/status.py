@@ -30,7 +30,8 @@ if TYPE_CHECKING:
     from clusterboot.runner.status import StatusReader
     from clusterboot.wire.client import Fleet
 
-# The default for --interval, in seconds. --watch also checks this often whether stdout's reader has gone.
+# The default for --interval, in seconds. Even with a longer interval, --watch checks this often whether the
+# program that reads stdout has closed the pipe.
 WATCH_INTERVAL = 1.0
 _PORT_HINT = (
     "check the port; if the cluster uses TLS, run 'clusterboot init --from HOST:PORT --tls' to write a "
@@ -99,7 +100,8 @@ def status(
         access = discovered
     else:
         access = load_access(file, options)
-    # --watch shows the warnings about the application only in JSON, so skip their queries otherwise.
+    # Check for problems that only applications notice, except in the text output of --watch, which does not
+    # show those warnings.
     reader = StatusReader(access, for_clients=shell.json or not watch, on_exchange=shell.on_exchange)
     if watch:
         results = _look_forever(shell, reader, options)
@@ -125,10 +127,13 @@ def _print_standalone(shell: Shell, result: StandaloneResult) -> Exit:
 
 
 def _print_result(shell: Shell, result: StatusResult, *, strict: bool) -> Exit:
-    """Print one look, and return the exit status. With `strict`, warnings count for it."""
+    """Print the result of one look, and return the exit status.
+
+    With `strict`, warnings make the command fail even if the cluster is Ready.
+    """
     counted_warnings = []
     if strict:
-        # Neither a check that was not permitted nor a note shows that anything is wrong with the cluster.
+        # Ignore notes, and warnings that a check was not permitted. Neither shows a fault in the cluster.
         findings = (problem for problem in result.warnings if problem.kind is not Kind.NOT_PERMITTED)
         counted_warnings = [problem for problem in findings if not words.is_note(problem)]
     exit_status = result.exit
@@ -144,7 +149,7 @@ def _print_result(shell: Shell, result: StatusResult, *, strict: bool) -> Exit:
 
 
 async def _look_once(shell: Shell, reader: StatusReader, seconds: float, wait: float = 0.0) -> StatusResult:
-    """Connect and poll the nodes. If a signal interrupts --wait, the error says what it waited for."""
+    """Connect and poll the nodes. If a signal interrupts --wait, the error says what was still awaited."""
     import asyncio
 
     quiet = shell.quiet or wait == 0  # only a wait has progress to show
@@ -162,7 +167,7 @@ async def _look_forever(
 ) -> AsyncGenerator[StatusResult, None]:
     """Yield one look after another, indefinitely."""
     if options.timeout is not None:
-        # A `Fleet` has one deadline for everything it does, so each poll needs a new one.
+        # Open a new `Fleet` for each look, because a `Fleet` has one deadline for everything that it does.
         while True:
             yield await _look_once(shell, reader, options.timeout)
     else:
@@ -249,7 +254,8 @@ def _discover(shell: Shell, source: str, options: ConnectOptions, login: Login) 
         is_standalone = problem.cause is Cause.CLUSTER_DISABLED or problem.kind is Kind.FENCED
         if not is_standalone:
             raise
-        # A topology file without a password cannot have a username either.
+        # Pass on the login options only with --password-env, because a topology file cannot have a username
+        # without a password.
         login_flags = login.flags() if login.password_env else ""
         examine_seed = partial(examine_server, seed_topology, login=login_flags, ask_pass=options.ask_pass)
         return process.run_async(seed_access.with_fleet(examine_seed, on_exchange=shell.on_exchange))

@@ -135,7 +135,7 @@ def up(
         stop=stop,
     )
     open_screen = partial(_open_screen, shell, live=stop is None)
-    # Print nothing until the screen is cleared and the event loop has stopped.
+    # Print the result or the error only after the screen is cleared and the event loop has stopped.
     try:
         result = run_async(run_up(job, open_screen, on_exchange=shell.on_exchange, log=shell.log_file))
     except ClusterbootError as error:
@@ -168,7 +168,7 @@ def _check_options(
 
 
 def _check_rebalance(stop_command: Sequence[str], topology: Topology) -> None:
-    """Raise UsageError if the topology has no slots for --rebalance to move, or the command cannot work."""
+    """Raise UsageError if the topology has no slots to rebalance, or if the stop command cannot work."""
     from clusterboot.runner.up import check_rebalance
 
     check_rebalance(topology)
@@ -184,7 +184,7 @@ def _check_stop_command(command: Sequence[str], topology: Topology) -> None:
     check_placeholders(command, fields=("host", "port", "name"))
     retiring = addressed_entries(topology)
     argv_for = partial(fill_placeholders, command)
-    # The program must exist even if no node is retiring, so any node stands in then.
+    # The program must exist even if no node is retiring. In that case, check it with the first node.
     samples = retiring or [topology.nodes[0]]
     for node in samples:
         program = argv_for(node)[0]
@@ -256,7 +256,10 @@ def _start_servers(shell: Shell, file: Path, access: Access) -> SpawnResult:
 
 
 def _with_stop_reminder(problem: Problem) -> Problem:
-    """Remind the user of the stop command, which hints never repeat because it may contain a secret."""
+    """If the hint suggests `up --rebalance`, remind the user to add the stop command again.
+
+    Hints never repeat the stop command, because it may contain a secret.
+    """
     if problem.suggests(REBALANCE):
         return problem.with_remarks("add your stop command again")
     return problem
@@ -279,7 +282,7 @@ def _open_screen(shell: Shell, *, live: bool) -> AbstractContextManager[Reporter
 
 
 def _print_result(shell: Shell, result: UpResult, access: Access, status: Exit) -> None:
-    # All other warnings were printed when they were found.
+    # Print only the routine warnings here. All other warnings were printed when they were found.
     shell.warn([problem for problem in result.warnings if words.is_routine(problem)])
     if result.dry_run:
         shell.annotate(result.given_up)
@@ -313,7 +316,7 @@ def _connect_hint(result: UpResult, credentials: Mapping[str, Credential]) -> st
 
 
 def _fail(shell: Shell, error: ClusterbootError, spawned: SpawnResult | None) -> Exit:
-    """Print why a run failed. The JSON and the job summary also include what it had done so far."""
+    """Print why a run failed. The JSON and the job summary also include what the run had done so far."""
     from clusterboot.core.results import UpResult
 
     if spawned and spawned.names:

@@ -43,7 +43,7 @@ def validate(
 
 
 def _validate(shell: Shell, file: Path, *, name_in_warnings: bool = False) -> None:
-    """Check one file and print that it is valid. With `name_in_warnings`, warnings begin with its name."""
+    """Check one file, and print that it is valid. `name_in_warnings` adds the file's name to each warning."""
     from clusterboot.cli.planning import plan_fresh
     from clusterboot.disk.topology_file import display_name
 
