@@ -22,7 +22,7 @@ from clusterboot.runner.file_or_address import is_node_address
 from clusterboot.topology import MAX_NODES, Auth, Node, Topology
 from clusterboot.topology.address import AddressError, parse
 
-# A Path keeps only one of a URL's two slashes.
+# These patterns match only one slash after the scheme, because a Path keeps only one of a URL's two slashes.
 _SERVER_URL = re.compile(
     r"(redis|valkey)s?:/"  # a scheme: rediss://host
     r"|[^/]+:\d+/\d+$"  # or an address with a database: 10.0.0.9:6379/2
@@ -33,7 +33,7 @@ _FILE_URL = re.compile(r"[a-z][a-z\d]+:/")  # s3://bucket/dump.rdb
 class SourceAccess(NamedTuple):
     """A live source. `name` is its topology file if `has_file` is set, and otherwise its address.
 
-    `login` has the options that log in to an address.
+    `login` has the login options (`Login.flags`) of a source that was given by its address.
     """
 
     name: str
@@ -48,7 +48,10 @@ def is_live(source: Path) -> bool:
 
 
 def check_arguments(sources: Sequence[Path], file: Path, login: Login) -> None:
-    """Raise UsageError for invalid arguments. Call this before printing any, as they may hold a password."""
+    """Raise UsageError for invalid arguments.
+
+    Call this before printing any argument, because an argument may contain a password.
+    """
     _check_login_and_stdin(sources, files=[file], login=login)
     for source in sources:
         _refuse_url(source)
@@ -76,7 +79,10 @@ def _check_login_and_stdin(sources: Sequence[Path], files: Sequence[Path], login
 
 
 def check_live_arguments(paths: Sequence[Path], login: Login, *, target_is_file: bool = False) -> None:
-    """Raise UsageError unless each argument is one live server or cluster. Call this before printing any."""
+    """Raise UsageError unless each argument is one live server or cluster.
+
+    Call this before printing any argument, because an argument may contain a password.
+    """
     if target_is_file and is_node_address(paths[-1]):
         message = "the target, which comes last, must be a topology file, not an address."
         raise usage_error(
@@ -130,7 +136,7 @@ def parse_selection(databases: Sequence[int] | None, patterns: Sequence[str] | N
             raise usage_error(f"{name} can be given only once.", "run one restore for each value")
     if patterns and not patterns[0]:
         raise usage_error("the pattern for --match is empty.", "give a pattern, as in --match 'tenant:42:*'")
-    if patterns and not patterns[0].isprintable():  # a printed command could not repeat it
+    if patterns and not patterns[0].isprintable():  # a suggested command line could not show such a pattern
         raise usage_error("the pattern for --match has unprintable characters.", "use '?' for each such byte")
     database = databases[0] if databases else None
     pattern = patterns[0] if patterns else None

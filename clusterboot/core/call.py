@@ -13,7 +13,7 @@ from clusterboot.wire.ask import ROLE, Asker, ask_all, ask_or_raise
 from clusterboot.wire.node_commands import command_name, is_read_only
 from clusterboot.wire.replies import PROCESS_HINT, Command, Rejected, Reply, as_list
 
-# These commands get either no reply or more than one.
+# These commands are not supported, because a server sends either no reply to them or more than one.
 UNSUPPORTED_COMMANDS = (
     "MONITOR",
     "SUBSCRIBE",
@@ -52,7 +52,7 @@ def match_command(command: Sequence[str], names: Iterable[str]) -> str | None:
 
 
 async def nodes_with_role(fleet: Asker, names: Sequence[str], role: str) -> tuple[list[str], list[Problem]]:
-    """Return the nodes that report this role, and the problems of those that do not answer."""
+    """Return the nodes that report this role, and a problem for each node that does not answer."""
     role_word = _ROLE_WORDS[role]
     by_node, problems = await ask_all(names, lambda name: ask_or_raise(fleet, name, ROLE))
     nodes = []
@@ -78,7 +78,8 @@ def _rejection_problems(nodes: Sequence[str], command: Command, reply: Rejected)
 async def _ask(fleet: Asker, name: str, command: Command, seconds: float) -> Reply:
     """Return a node's reply, or None if the command stopped the node."""
     stops_server = match_command(command, SHUTDOWN_COMMANDS) is not None
-    if stops_server:  # a closed connection will count as success, so first check that the node answers at all
+    if stops_server:
+        # A closed connection will count as success below, so first check that the node answers at all.
         await fleet.ask(name, ("PING",), timeout=seconds)
     try:
         [reply] = await fleet.ask(name, command, timeout=seconds)
@@ -98,7 +99,7 @@ async def call(fleet: Asker, names: Sequence[str], command: Command, seconds: fl
     ungrouped, failures = await ask_all(names, lambda name: _ask(fleet, name, command, seconds))
     problems = list(failures.values())
     answers: list[Answer] = []
-    while ungrouped:  # each round takes out the first reply and all that are equal to it
+    while ungrouped:  # each round groups the first remaining reply with all equal replies
         first = next(iter(ungrouped.values()))
         # Compare the types too, because an error (`Rejected`) equals a string with the same text.
         nodes = [name for name, reply in ungrouped.items() if reply == first and type(reply) is type(first)]

@@ -1,8 +1,9 @@
 """Checks the addresses that nodes give to clients in MOVED and CLUSTER SLOTS. Pure.
 
-A node takes them from the table that CLUSTER NODES shows, including its own. The topology stands for where
-clients are, so only an address that differs from the one at which clusterboot reached the node is suspect.
-An address that the user has declared is not: it may be meant for clients in another network.
+A node takes these addresses, including its own, from the table that CLUSTER NODES shows. The check assumes
+that clients can reach the addresses in the topology. So an address is suspect only if it differs from the
+address at which clusterboot reached the node. An address that the user has declared is not suspect, because
+it may be meant for clients in another network.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ _CHOOSE_ADDRESS_HINT = (
 
 
 class Redirect(NamedTuple):
-    """An address that some node gives to clients for `node`, whose view is `view`."""
+    """An `address` to which clients are sent when they need `node`. `view` is the view of `node`."""
 
     node: Node
     view: View
@@ -51,7 +52,7 @@ class Redirect(NamedTuple):
 
     @property
     def is_plaintext(self) -> bool:
-        """Whether it is the port without TLS, on a node that has both."""
+        """Whether the address has the node's plaintext port, although the node also has a TLS port."""
         tls_port = to_int(self.view.config.get("tls-port", ""))
         plaintext_port = to_int(self.view.info.get("tcp_port", ""))
         has_both = tls_port > 0 and tls_port != plaintext_port
@@ -59,7 +60,7 @@ class Redirect(NamedTuple):
 
     @property
     def is_suspect(self) -> bool:
-        """Whether the address neither is known to work nor has been declared."""
+        """Whether the address is suspect: it is not known to work, and the user has not declared it."""
         host, port = self.address
         config = self.view.config
         if host in _UNSPECIFIED_HOSTS:
@@ -90,7 +91,7 @@ def find_redirects(topology: Topology, views: Views) -> list[Redirect]:
     ip_lines = views.only(nodes_giving_ips).lines
     hostname_lines = views.only(nodes_giving_hostnames).lines
     if not all(line.healthy for line in (*ip_lines, *hostname_lines)):
-        return []  # The bus has to be fixed first, and that may change the addresses.
+        return []  # Check nothing until the cluster bus is fixed, because the fix may change the addresses.
     addresses = {(line.id, Endpoint(line.ip, line.port)) for line in ip_lines}
     addresses |= {(line.id, Endpoint(line.hostname, line.port)) for line in hostname_lines if line.hostname}
     addresses_by_id = group_pairs(sorted(addresses))
@@ -98,13 +99,14 @@ def find_redirects(topology: Topology, views: Views) -> list[Redirect]:
     for node_id, node in nodes_by_id.items():
         view = views[node.name]
         for address in addresses_by_id.get(node_id, []):
-            if address.port:  # `nodes/addressing` refuses port 0, and missing hostnames
+            # Skip port 0 here, like missing hostnames above, because `nodes/addressing` refuses both.
+            if address.port:
                 redirects.append(Redirect(node=node, view=view, address=address))
     return redirects
 
 
 def addresses_to_probe(redirects: Sequence[Redirect]) -> set[Endpoint]:
-    """Return the addresses of which `address_warnings` needs to know whether they accept connections."""
+    """Return the addresses that the caller must try to connect to before it calls `address_warnings`."""
     suspects = [redirect for redirect in redirects if redirect.is_suspect]
     return {suspect.address for suspect in suspects if not _evident_fault(suspect, redirects)}
 
@@ -114,7 +116,8 @@ def address_warnings(
 ) -> Iterator[Problem]:
     """Yield a warning for each kind of address that clients cannot use.
 
-    `direct` has the nodes that clusterboot reached at an address of their own, without NAT or a tunnel.
+    `reachable` has the addresses from `addresses_to_probe` that accepted a connection. `direct` has the nodes
+    that clusterboot reached at an address of their own, without NAT or a tunnel.
     """
     suspects_by_fault: dict[str, list[Redirect]] = {}
     suspects = [redirect for redirect in redirects if redirect.is_suspect]
@@ -133,7 +136,10 @@ def address_warnings(
 
 
 def _evident_fault(suspect: Redirect, redirects: Sequence[Redirect]) -> str:
-    """Return what is wrong with an address even if it accepts connections from this machine, or ""."""
+    """Return a phrase for a fault that is evident without a probe, or "" if the address has no such fault.
+
+    An address with such a fault is wrong even if it accepts connections from this machine.
+    """
     if suspect.address.host in _UNSPECIFIED_HOSTS:
         return "which names no host"
     has_remote_node = any(not is_loopback_address(redirect.view.ip) for redirect in redirects)
@@ -144,7 +150,10 @@ def _evident_fault(suspect: Redirect, redirects: Sequence[Redirect]) -> str:
 
 
 def _peers_can_follow(suspect: Redirect, redirects: Sequence[Redirect]) -> bool:
-    """Whether other nodes can use the host at which it was reached. If not, announcing it breaks the bus."""
+    """Whether the other nodes can reach the suspect's node at the host that clusterboot used.
+
+    If they cannot, announcing that host would break the cluster bus.
+    """
     hosts = {redirect.address.host for redirect in redirects if redirect.node is suspect.node}
     on_one_machine = all(host in _UNSPECIFIED_HOSTS or is_loopback_address(host) for host in hosts)
     announces_reached_host = suspect.view.ip in hosts or suspect.node.host in hosts
@@ -153,22 +162,23 @@ def _peers_can_follow(suspect: Redirect, redirects: Sequence[Redirect]) -> bool:
 
 def _announce_remedy(group: Sequence[Redirect]) -> Remedy:
     """Return the remedy that makes nodes announce the addresses at which clusterboot reached them."""
-    settings: dict[str, dict[str, object]] = {}
+    changes_by_node: dict[str, dict[str, object]] = {}
     for node, view, address in group:
         host, port = address
-        changes = settings.setdefault(node.name, {})
+        changes = changes_by_node.setdefault(node.name, {})
         if host not in (view.ip, node.host):
             changes[_setting_for_host(view, host)] = view.ip
-        # Valkey 8 caches its reply to CLUSTER SLOTS. A new port clears that cache, but a new host does not.
+        # On Valkey 8, set the port even if it is correct. Valkey 8 caches its reply to CLUSTER SLOTS, and a
+        # new port clears that cache, but a new host does not.
         caches_slots = view.kind == "valkey" and view.version.major == 8
         if port != node.port or caches_slots:
             changes[setting_name(ANNOUNCE_PORT, view)] = node.port
     hint = "run this, which takes a few seconds to spread, and make the same change in the config files:"
-    return Remedy(hint=hint, commands=config_set_lines(settings))
+    return Remedy(hint=hint, commands=config_set_lines(changes_by_node))
 
 
 def _setting_for_host(view: View, host: str) -> str:
-    """Return the setting that makes a node announce `host` or, if there is none, cluster-announce-ip."""
+    """Return the setting that makes a node announce `host`. If no setting does, return `ANNOUNCE_IP`."""
     for setting in _HOST_SETTINGS:
         if host and view.config.get(setting) == host:
             return setting
@@ -178,7 +188,10 @@ def _setting_for_host(view: View, host: str) -> str:
 def tls_address_warnings(
     redirects: Sequence[Redirect], verified: Mapping[str, Certificate]
 ) -> Iterator[Problem]:
-    """Yield the warnings for clients that use TLS. `verified` has the certificates whose names they check."""
+    """Yield the warnings for clients that use TLS.
+
+    `verified` maps nodes to their certificates. It is empty unless clients check the names in a certificate.
+    """
     if plaintext_redirects := [redirect for redirect in redirects if redirect.is_plaintext]:
         hint = "upgrade to Redis 7.2 or later, or turn on tls-cluster as docs/security.md describes"
         yield _warning(plaintext_redirects, "a port without TLS", Remedy(hint=hint))
@@ -203,7 +216,8 @@ def _hostname_remedy(redirects: Sequence[Redirect]) -> Remedy:
             return Remedy(hint=f"add the IP addresses to the certificates. {otherwise}")
     nodes = [redirect.node for redirect in redirects]
     announce_lines = config_set_lines({node.name: {ANNOUNCE_HOSTNAME: node.host} for node in nodes})
-    # A node that has not heard a peer's hostname yet would give clients a question mark.
+    # Wait for gossip to spread the hostnames before switching to them. A node that does not know a peer's
+    # hostname yet would give clients a question mark instead.
     longest_timeout = max(redirect.view.node_timeout for redirect in redirects)
     gossip_seconds = longest_timeout / 2 + 2
     wait_line = f"sleep {gossip_seconds:.0f}"

@@ -14,8 +14,8 @@ _NOTICE_DAYS = 14
 
 
 def expiry_warnings(chains: Mapping[str, Sequence[Certificate]], now: float) -> Iterator[Problem]:
-    """Yield the warnings for each node's certificate and those of its CAs. `now` is a Unix time."""
-    # A chain has the node's own certificate first, followed by those of its CAs.
+    """Yield warnings for node certificates and CA certificates that expire soon. `now` is a Unix time."""
+    # A chain starts with the node's own certificate. The CA certificates follow.
     by_own_expiry = group_pairs((_describe_expiry(chain[:1], now), name) for name, chain in chains.items())
     for expiry, names in by_own_expiry.items():
         if expiry is not None:
@@ -31,7 +31,7 @@ def expiry_warnings(chains: Mapping[str, Sequence[Certificate]], now: float) -> 
 
 
 def client_expiry_warnings(path: str, chain: Sequence[Certificate], now: float) -> Iterator[Problem]:
-    """Yield a warning for the certificate with which clusterboot itself connects."""
+    """Yield a warning if clusterboot's own client certificate expires soon."""
     expiry = _describe_expiry(chain, now)
     if expiry is not None:
         message = f"a certificate in tls.cert ({path}) {expiry}."

@@ -9,13 +9,14 @@ from clusterboot.core.nodes.views import Views, group_pairs
 
 
 def odd_groups(values: Mapping[str, Hashable], views: Views) -> Iterator[tuple[list[str], list[str]]]:
-    """Yield the nodes that share an unusual value, together with the nodes that have the usual value.
+    """For each unusual value, yield the nodes that have that value and the nodes that have the usual value.
 
-    The usual value is the most common one among the nodes that hold a shard, however many new nodes join.
+    The usual value is the most common value among the nodes that hold a shard (slot owners and replicas).
+    So new nodes cannot outvote the existing ones, however many join.
     """
 
     def weight(names: list[str]) -> tuple[int, ...]:
-        """Rank a group by its shard holders. Ties go to more slot owners, and then to more nodes."""
+        """Rank a group by how many of its nodes hold a shard. Break ties by slot owners, and then by size."""
         owners = [name for name in names if views[name].me.slots]
         replicas = [name for name in names if views[name].me.is_replica]
         holder_count = len(owners) + len(replicas)
@@ -32,7 +33,7 @@ def odd_groups(values: Mapping[str, Hashable], views: Views) -> Iterator[tuple[l
 
 
 def name_group(names: Sequence[str]) -> str:
-    """Return "a and b" or "a and 4 other nodes", for nodes that serve only as a comparison."""
+    """Return "a and b" or "a and 4 other nodes". Messages use this for the nodes that are not to blame."""
     if len(names) <= 2:
         return join_words(names)
     return f"{names[0]} and {len(names) - 1} other nodes"

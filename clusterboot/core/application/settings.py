@@ -1,4 +1,4 @@
-"""Finds the few settings whose difference between nodes changes what the application gets. Pure."""
+"""Warns if a setting differs between nodes. Compares only a few settings that affect applications. Pure."""
 
 from __future__ import annotations
 
@@ -17,16 +17,20 @@ from clusterboot.errors import Problem, warning
 _POLICY = "maxmemory-policy"
 _EVENTS = "notify-keyspace-events"
 _COVERAGE = "cluster-require-full-coverage"
-# The setting appendonly for each value of aof_enabled in INFO.
+# Maps each value of aof_enabled in INFO to the matching value of the appendonly setting.
 _APPENDONLY = {"0": "no", "1": "yes"}
 # The classes of keyspace events that the flag A stands for.
 _ALL_EVENT_CLASSES = "g$lshzxetd"
 COMPARED_SETTINGS = ("appendonly", "appendfsync", "save", _EVENTS, _COVERAGE)
-"""The settings that are needed here, and that a look does not read."""
+"""The additional settings to read for these checks. An ordinary look at a node does not read them."""
 
 
 class Layout(NamedTuple):
-    """The nodes that own slots or are about to, each replica's primary, and the retiring nodes."""
+    """The roles of the nodes.
+
+    `owners` has the nodes that own slots or are about to own some. `primary_of` maps each replica to its
+    primary. `leaving` has the retiring nodes.
+    """
 
     owners: Collection[str]
     primary_of: Mapping[str, str]
@@ -38,14 +42,14 @@ class Layout(NamedTuple):
 
 
 def setting_warnings(views: Views, layout: Layout) -> Iterator[Problem]:
-    """Yield a warning for each setting that differs. A hint has a command only if that is harmless."""
+    """Yield a warning for each setting that differs. Its hint has a command only if the fix is harmless."""
     nodes = _Nodes(views, layout)
     for rule in _RULES:
         yield from rule(nodes)
 
 
 def settings_of(view: View) -> dict[str, str]:
-    """Return a node's own settings, as far as CONFIG or INFO show them."""
+    """Return a node's settings from CONFIG and INFO. A borrowed setting has its original value."""
     settings = {
         _POLICY: view.info.get("maxmemory_policy"),
         "maxmemory": view.info.get("maxmemory"),
@@ -73,9 +77,10 @@ class _Nodes:
         harmless: Callable[[str, str], bool] = lambda old, new: False,
         caution: str = "",
     ) -> Iterator[Problem]:
-        """Yield warnings if `key` of a setting differs between `names`.
+        """Yield warnings if `setting` differs between the nodes in `names`. Values are compared by `key`.
 
-        The hint has a command if it is `harmless` to change the odd value to the usual one.
+        The hint has a command only if `harmless(old, new)` is true. `old` is the unusual value, and `new` is
+        the usual value that the command would set.
         """
         values = {name: self.settings[name][setting] for name in names if setting in self.settings[name]}
         comparable = {name: key(value) for name, value in values.items()}
@@ -104,7 +109,7 @@ def show_value(value: str) -> str:
 
 
 def persistence_of(settings: Mapping[str, str]) -> str:
-    """Return the setting that keeps a node's keys over a restart: "appendonly", "save" or ""."""
+    """Return the setting that preserves a node's keys across a restart: "appendonly", "save" or ""."""
     if settings.get("appendonly") == "yes":
         return "appendonly"
     if settings.get("save"):
@@ -144,7 +149,8 @@ def _persistence(nodes: _Nodes) -> Iterator[Problem]:
 def _shards_differ(values: Mapping[str, str], layout: Layout) -> bool:
     """Whether the shards have different mixes of values.
 
-    If only replicas persist, a failover makes the primaries differ, but all shards still have the same mix.
+    Shards are compared instead of primaries for this reason: if only the replicas persist their data, a
+    failover makes the primaries differ, although all shards still have the same mix.
     """
     values_by_shard = group_pairs((layout.shard_of(name), value) for name, value in values.items())
     primaries = [layout.shard_of(name) for name in values if name in layout.owners]
@@ -155,7 +161,8 @@ def _shards_differ(values: Mapping[str, str], layout: Layout) -> bool:
 def _eviction(nodes: _Nodes) -> Iterator[Problem]:
     caution = "on a full node, a change can evict keys or block writes"
     yield from nodes.compare(_POLICY, nodes.views, "they act differently when full", caution=caution)
-    # Shards may differ in size, but a replica has to hold all of its primary's keys.
+    # Compare maxmemory only within each shard. Shards may differ in size, but a replica has to hold all of
+    # its primary's keys.
     shards = group_pairs((nodes.layout.shard_of(name), name) for name in nodes.views)
     for shard in shards.values():
         effect = "a failover changes how much their shard can hold"

@@ -1,7 +1,10 @@
 """Finds nodes that may write to the same RDB file or AOF, and so overwrite each other's keys. Pure.
 
-No reply proves that two equal paths are one file. But two facts show that nodes run in separate containers:
-they have the same process ID, or the same path for nodes.conf, which a server locks (clusterLockConfig).
+No reply proves that two equal paths are the same file. But either of two facts shows that nodes run in
+separate containers:
+- The nodes have the same process ID.
+- The nodes have the same path for nodes.conf. A server locks that file (clusterLockConfig), so two servers
+  cannot share it.
 """
 
 from __future__ import annotations
@@ -40,7 +43,7 @@ def shares_a_directory(views: Views) -> bool:
 
 
 def _by_directory(views: Views) -> Iterator[list[View]]:
-    """Yield the groups of nodes that have the same host and directory, unless they are in containers."""
+    """Yield the groups of nodes with the same host and directory, except groups in separate containers."""
     views_by_place: dict[tuple[str, str], list[View]] = {}
     for view in views.values():
         if "dir" in view.config:
@@ -62,11 +65,11 @@ def _are_known_and_equal(values: list[str | None]) -> bool:
 
 
 def _shared_files(neighbors: list[View]) -> Iterator[tuple[tuple[str, ...], str, str]]:
-    """Yield the names of nodes that share a file, with its path and the setting that names it."""
+    """For each shared file, yield the nodes' names, the file's path, and the setting that names the file."""
     by_rdb_path = group_pairs((_path(view, "dbfilename"), view) for view in neighbors)
     for path, group in by_rdb_path.items():
         is_shared = len(group) > 1
-        # A full sync writes this file even without save points.
+        # A replica writes the RDB file during a full sync, even if it has no save points.
         if is_shared and any(view.config.get("save") or view.me.is_replica for view in group):
             names = tuple(view.name for view in group)
             yield names, path, "dbfilename"
@@ -80,6 +83,6 @@ def _shared_files(neighbors: list[View]) -> Iterator[tuple[tuple[str, ...], str,
 
 
 def _path(view: View, *settings: str) -> str:
-    """Return the node's directory joined with the values of `settings`, as far as the node has them."""
+    """Return the node's directory joined with the values of `settings`. A missing setting counts as ""."""
     parts = [view.config.get(setting, "") for setting in settings]
     return join(view.config["dir"], *parts)

@@ -16,9 +16,11 @@ from clusterboot.errors import Problem, refusal, warning
 from clusterboot.topology import Auth, Node, Topology
 
 _ANY_LOGIN = "nopass"  # a user with this flag accepts any password
-# The payload flags depend on how a user was created, and do not limit what it may do.
+# These flags do not count as rules. The payload flags depend on how a user was created, and do not limit what
+# the user may do.
 _FLAGS = {"on", "off", "sanitize-payload", "skip-sanitize-payload"}
-# What monitoring, replicas and administrators send. CLIENT LIST shows NULL before a client's first command.
+# The commands that monitoring tools, replicas and administrators send. "null" is included because CLIENT LIST
+# shows NULL until a client sends its first command.
 _NON_DATA_COMMANDS = {
     "null", "auth", "hello", "ping", "echo", "select", "readonly", "readwrite", "reset", "quit", "time",
     "info", "role", "dbsize", "lastsave", "slowlog", "commandlog", "latency", "memory", "monitor",
@@ -27,7 +29,8 @@ _NON_DATA_COMMANDS = {
 }  # fmt: skip
 # The flags in CLIENT LIST for a primary, a replica and MONITOR.
 _NOT_APPLICATION_FLAGS = {"M", "S", "O"}
-# What client libraries send on connecting. Redis 7.0 shows NULL after CLIENT SETINFO, which it lacks.
+# The commands that client libraries send when they connect. "null" is included because Redis 7.0 lacks
+# CLIENT SETINFO, and shows NULL after a client has sent it.
 _HANDSHAKE_COMMANDS = {
     "null",
     "auth",
@@ -37,9 +40,11 @@ _HANDSHAKE_COMMANDS = {
     "cluster|slots",
     "cluster|shards",
 }
-# Connections that have moved keys stay open for a while.
+# A connection that last ran one of these commands has moved keys between nodes. It stays open for a while
+# afterward, but does not belong to an application.
 _KEY_MOVING_COMMANDS = {"migrate", "restore-asking"}
-# Long enough for the pooled connections of a quiet application, but not for a forgotten redis-cli.
+# A connection counts as in use until it has been idle this long. The limit includes the pooled connections of
+# a quiet application, but excludes a forgotten redis-cli.
 _MAX_IDLE_SECONDS = 300
 
 
@@ -52,11 +57,14 @@ class User(NamedTuple):
     rules: frozenset[frozenset[object]]
 
     def grants(self, signs: str) -> set[str]:
-        """Return the rules that start with `signs`: + for commands, ~ or % for keys, & for channels."""
+        """Return the rules that start with any character in `signs`.
+
+        The signs are + for commands, ~ or % for keys, and & for channels.
+        """
         granted = set()
         for selector in self.rules:
             for rule in selector:
-                # The other items are pairs of rules (see `_comparable_rules`).
+                # Skip the items that are not strings. Those are pairs of rules (see `_comparable_rules`).
                 if isinstance(rule, str) and rule[0] in signs:
                     granted.add(rule)
         return granted
@@ -66,7 +74,8 @@ class User(NamedTuple):
 
 
 Users = Mapping[str, User]
-# The nodes on which a user differs, a verb for how (None if its ACL rules differ), and the other nodes.
+# Three items: the nodes on which a user differs, a verb that says how, and the other nodes. The verb is None
+# if the user's ACL rules differ.
 _Difference = tuple[tuple[str, ...], str | None, tuple[str, ...]]
 
 
@@ -88,9 +97,10 @@ def parse_users(lines: Sequence[str]) -> dict[str, User]:
 
 
 def _comparable_rules(rules: Sequence[str]) -> frozenset[object]:
-    """Return the rules without their order, except where a category may override an earlier rule.
+    """Return the rules as a set, so that they can be compared regardless of their order.
 
-    The set has every rule as a string, and also a pair (earlier, later) wherever the order matters.
+    The order is compared only where a category may override an earlier rule. So the set has every rule as a
+    string, and also a pair (earlier, later) for each such case.
     """
     comparable: set[object] = set(rules)
     command_rules = [rule for rule in rules if rule[0] in "+-"]
@@ -102,13 +112,13 @@ def _comparable_rules(rules: Sequence[str]) -> frozenset[object]:
 
 
 def is_data_command(command: str) -> bool:
-    """Return whether a command, as CLIENT LIST and INFO name it, works with keys or messages."""
+    """Return whether a command works with keys or messages. `command` is a name from CLIENT LIST or INFO."""
     name, _, _subcommand = command.lower().partition("|")
     return name not in _NON_DATA_COMMANDS
 
 
 def is_from_application(line: str) -> bool:
-    """Return whether a line of CLIENT LIST looks like an application's connection, however long idle."""
+    """Return whether a line of CLIENT LIST looks like an application's connection, even if it is idle."""
     client = parse_client(line)
     flags = set(client.get("flags", ""))
     command = client.get("cmd", "null").lower()
@@ -169,7 +179,10 @@ def _accepts_a_password(user: User, passwords: frozenset[str]) -> bool:
 
 
 def declared_users(nodes: Collection[Node]) -> set[str]:
-    """Return the users that may differ between `nodes`, because the topology gives them different logins."""
+    """Return the users that are allowed to differ between `nodes`.
+
+    If the topology gives the nodes different logins, these are the users of all those logins.
+    """
     logins = {node.auth or Auth() for node in nodes}
     logins_differ = len(logins) > 1
     if not logins_differ:
@@ -189,7 +202,7 @@ def definitions_line(node: str) -> str:
 
 
 def user_warnings(topology: Topology, views: Views, users: Mapping[str, Users]) -> Iterator[Problem]:
-    """Yield the warnings about users that differ. `users` has the nodes that could be asked."""
+    """Yield the warnings about users that differ. `users` maps each node that could be asked to its users."""
     for difference, names in _users_by_difference(topology, views, users).items():
         odd, verb, others = difference
         if verb is not None:
@@ -209,7 +222,7 @@ def user_warnings(topology: Topology, views: Views, users: Mapping[str, Users]) 
 def _users_by_difference(
     topology: Topology, views: Views, users: Mapping[str, Users]
 ) -> dict[_Difference, list[str]]:
-    """Return the names of the users that differ, grouped by how they do. Retiring nodes are not blamed."""
+    """Return the names of the users that differ, grouped by the difference. Retiring nodes are not blamed."""
     nodes = [node for node in topology.nodes if node.name in users]
     declared = declared_users(nodes)
     by_login = group_pairs((node.auth, node.name) for node in nodes)
@@ -235,7 +248,7 @@ def _users_by_difference(
 def _differences(
     user_by_node: Mapping[str, User | None], views: Views
 ) -> Iterator[tuple[list[str], str | None, list[str]]]:
-    """Yield the nodes on which a user differs, a verb for how (None for ACL rules), and the other nodes."""
+    """Yield each way in which one user differs between nodes. The items are the same as in `_Difference`."""
     present = {name: user for name, user in user_by_node.items() if user}
     nodes_with_user = list(present)
     nodes_without_user = [name for name in user_by_node if name not in present]
@@ -251,7 +264,7 @@ def _differences(
         is_open = _ANY_LOGIN in passwords[odd[0]]
         verb = "requires no password for" if is_open else "has a different password for"
         yield odd, verb, others
-    # Each version prints equal rules in its own way.
+    # Compare rules only between nodes of the same version, because versions print equal rules differently.
     with_known_version = (view for view in views.only(enabled).values() if not view.hides_info)
     by_version: dict[object, list[str]] = {}
     for view in with_known_version:
@@ -264,7 +277,7 @@ def _differences(
 
 
 def missing_user_refusal(target: str, source: str, user: str, fault: Lockout) -> Problem:
-    """Return the refusal to hand clients over to `target`."""
+    """Return the refusal to move clients from `source` to `target`, where `user` would be locked out."""
     message = f"{target} {fault} the user {user}, which clients are using on {source}, so it cannot take "
     message += "over slots."
     hint = "give it the same user, with ACL SETUSER and in its config file or aclfile, then rerun the same "

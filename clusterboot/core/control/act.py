@@ -1,6 +1,6 @@
 """Sends a plan's steps to the nodes as commands: one pipeline per node, and all nodes concurrently.
 
-A node that does not answer is not an error here, because the next look shows which steps it has carried out.
+A node that does not answer is not an error here, because the next look shows which steps the node has run.
 An error reply stops the run, unless the error is transient.
 """
 
@@ -40,7 +40,7 @@ def command_for(step: steps.CommandStep, views: Mapping[str, View]) -> Command:
         case steps.Detach(by=by):
             words = by.split()  # `by` is the subcommand with its arguments
         case steps.TakeOver():
-            # FORCE needs a majority vote, so it cannot split the cluster in two.
+            # FORCE needs a majority vote, so unlike TAKEOVER it cannot split the cluster in two.
             words = ["FAILOVER", "FORCE" if step.votes else "TAKEOVER"]
         case steps.Forget(id=node_id):
             words = ["FORGET", node_id]
@@ -60,10 +60,10 @@ def _add_slots_arguments(slots: Slots, view: View) -> list[str]:
 
 
 class Actor:
-    """Sends steps. `done` lists the successful ones, in order.
+    """Sends steps to the nodes, and records the outcomes.
 
-    `unreachable` has the nodes that did not answer last time, and `rejections` the steps whose last try was
-    rejected for a transient reason.
+    `done` lists the successful steps, in order. `unreachable` has the nodes that did not answer the last
+    request. `rejections` has the steps whose last try was rejected for a transient reason.
     """
 
     def __init__(self, fleet: Asker, report: Reporter) -> None:
@@ -84,14 +84,15 @@ class Actor:
     ) -> set[steps.CommandStep]:
         """Send a plan's steps; return those that were rejected for a transient reason.
 
-        `again` means that the steps are being resent, and `extra` that they are not part of the plan. Both
-        flags are recorded in `done`. Permissions for such steps were not checked up front, so a permission
-        error counts as transient. Any other error that is not transient raises NodeFailed. Nodes that do not
-        answer are skipped. The commands in `then` follow a node's steps in the same packet, and their replies
-        are ignored.
+        `again` means that the steps are being resent. `extra` means that the steps are not part of the plan.
+        Both flags are recorded in `done`. With either flag, a permission error counts as transient, because
+        the permissions for such steps were not checked up front.
+
+        An error that is not transient raises NodeFailed. Nodes that do not answer are skipped. The commands
+        in `then` follow a node's steps in the same packet, and the replies to those commands are ignored.
         """
         by_node = group_pairs((step.node, step) for step in plan)
-        # `send_to` fills these two, for all nodes.
+        # All calls of `send_to` add to `rejected_for_now` and `fatal`.
         rejected_for_now: set[steps.CommandStep] = set()
         fatal: list[Problem] = []
         permissions_unchecked = again or extra

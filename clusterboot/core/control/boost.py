@@ -1,8 +1,9 @@
 """Changes ("borrows") node settings for the duration of a run, and reverts them at the end.
 
-The boost lowers timers while a cluster forms. In a live cluster, a run overrides settings on single
-nodes instead, for example to turn off elections (`nodes.borrowed`). Each node keeps its original values in a
-number, the mark, so any later run can `revert` them. A helper process does so if this process is killed.
+The boost lowers timers while a cluster forms. In a live cluster, a run instead overrides ("pins") settings on
+single nodes, for example to turn off elections (`nodes.borrowed`). Each node stores its original values in a
+number, the mark, so any later run can `revert` the settings. If this process is killed, a helper process
+reverts them.
 """
 
 from __future__ import annotations
@@ -28,13 +29,13 @@ from clusterboot.core.results import BoostReport
 from clusterboot.errors import NodeFailed, Problem
 from clusterboot.wire.ask import CLUSTER_INFO, FAST_POLL_SECONDS, Asker, as_text, now, poll_while
 
-# Max seconds for reverting settings that an interrupted run left lowered in a live cluster.
+# Max seconds for `skip` to revert settings in a live cluster, if an interrupted run left them lowered.
 _EARLY_REVERT_SECONDS = 5.0
-# Max seconds for one more change to a node's timeout.
+# Max seconds for `_set_timeout` to change the timeout of a node that is already lowered.
 _SET_TIMEOUT_SECONDS = 5.0
 # Max seconds for a new primary to keep its low timeout.
 _REJOIN_WAIT_SECONDS = 0.3
-# What `_set_timeout` returns instead of a timeout if the node rejected it, or was left unchanged.
+# `_set_timeout` returns this if the node rejected the timeout, or if the node had to be left unchanged.
 _TIMEOUT_NOT_SET = 0
 
 
@@ -51,30 +52,32 @@ class Helper(Protocol):
 class Boost:
     """Changes settings on nodes, and tracks the changes until they are reverted.
 
-    `warnings` report settings that were reverted on behalf of another run, or could not be borrowed or
-    reverted. `revert_problem` is the problem for settings that could not be reverted.
+    `warnings` reports the settings that were reverted on behalf of another run, and the settings that could
+    not be borrowed or reverted. `revert_problem` is set if any settings could not be reverted.
     """
 
     def __init__(self, fleet: Asker, names: Iterable[str], helper: Helper | None = None) -> None:
-        """Without a `helper`, settings that a killed run leaves lowered are reverted by the next run."""
+        """Without a `helper`, the settings stay lowered if this run is killed, until the next run."""
         self._fleet = fleet
         self._names = tuple(names)
         self._helper = helper
         self._configurator = Configurator(fleet)
-        # Original values by node. `_lowered` has the nodes with lowered timers, `_borrowed` the live nodes
-        # with overridden settings, and `_once_lowered` the nodes that were lowered and have been reverted.
+        # The next three dicts hold original values, by node. `_lowered` has the nodes with lowered timers.
+        # `_borrowed` has the live nodes with pinned settings. `_once_lowered` has the nodes that were lowered
+        # and have since been reverted.
         self._lowered: dict[str, Settings] = {}
         self._borrowed: dict[str, Settings] = {}
         self._once_lowered: dict[str, Settings] = {}
-        # Nodes that another run left lowered, and whether they may still be lowered.
+        # The nodes that another run left lowered. The value is true while the node may still be lowered.
         self._left_lowered: dict[str, bool] = {}
         self._reverted: set[str] = set()
         self._low_values: dict[str, str] = {}  # the values of the lowered timers
-        # The timeout for large or busy clusters, even if a node's original is lower. 0 if none is in use.
+        # The high timeout for large or busy clusters, or 0 if none is in use. A node gets this timeout even
+        # if its original timeout is lower.
         self.high_timeout_ms = 0
         self._too_low: set[str] = set()  # nodes whose timeout may be below `high_timeout_ms`
         self._last_timeout: dict[str, str] = {}  # the timeout last set on each node
-        self._reason: str | None = None  # why a node was not lowered
+        self._reason: str | None = None  # for the report: why a node was not lowered, or not reverted
         self.warnings: list[Problem] = []
         self.revert_problem: Problem | None = None
 
@@ -110,7 +113,7 @@ class Boost:
         """Lower the timers on all nodes; return the node timeout now in effect, in seconds.
 
         A node that rejects the change keeps its original values and is named in the report. `linking` means
-        that the nodes are about to open links to each other, the only case that may need a high timeout.
+        that the nodes are about to open links to each other. Only then may they need a high timeout.
         """
         reason = await self._start_helper()
         if reason:
@@ -130,7 +133,8 @@ class Boost:
         outcomes = await asyncio.gather(*(lower_node(view) for view in views.values()))
         in_effect = [node_timeout for node_timeout, _ in outcomes]
         durations = [duration for _, duration in outcomes]
-        # Raise the timeout now. Once nodes flag each other as failing, raising it only prolongs the flags.
+        # If the nodes are slow, raise the timeout now, before they flag each other as failing. After that, a
+        # higher timeout would only make the flags last longer.
         answer_seconds = timeouts.expected_answer_seconds(linking_count, median(durations))
         await self.adapt_timeouts(answer_seconds, away=())
         if not any(DISKLESS_LOAD in original for original in self._lowered.values()):
@@ -176,7 +180,8 @@ class Boost:
         # Record the values before sending, because the reply may be lost.
         originals[name] = original
         current, refused = await self._configurator.write(name, wanted)
-        # If the error only means that another client just changed one value, the rest still need reverting.
+        # Forget the node after an error only if nothing on it needs reverting. The error may only mean that
+        # another client has just changed one value, and then the other values did take effect.
         if refused is not None and borrowed.is_reverted(original, current):
             del originals[name]
         return refused
@@ -184,7 +189,8 @@ class Boost:
     async def adapt_timeouts(self, answer_seconds: float, away: Iterable[str]) -> None:
         """Raise the timeouts if they are too low for nodes that take `answer_seconds` to answer.
 
-        Also updates nodes that missed an earlier raise or still have a nudge's timeout, unless `away`.
+        This also gives the high timeout to nodes that missed an earlier raise, and to nodes that still have
+        the low timeout from `nudge`. The nodes in `away` are skipped.
         """
         if not self._lowered:
             return
@@ -199,12 +205,15 @@ class Boost:
         await self._set_timeouts(due, self.high_timeout_ms)
 
     async def nudge(self, names: Collection[str]) -> float | None:
-        """Make nodes with the high timeout ping all their peers; return the seconds taken (None: no pings).
+        """Make nodes that have the high timeout ping all their peers, by lowering that timeout for a moment.
 
-        Pings spread roles. But a node pings a peer only if it has had no sign of life from that peer for half
-        its timeout, and gossip from other nodes counts as one (clusterProcessGossipSection renews
-        pong_received). With a constantly low timeout, all nodes keep vouching for each other this way, and a
-        view can stay stale for minutes. Lowering the timeout for only a moment does make the node send pings.
+        Returns the seconds that this took, or None if no node was nudged.
+
+        Pings spread the news of each node's role. But a node pings a peer only after half its timeout has
+        passed without a sign of life from that peer. Gossip from other nodes counts as a sign of life
+        (clusterProcessGossipSection renews pong_received). If the timeout is always low, all nodes keep
+        vouching for each other this way, and a view can stay stale for minutes. A timeout that is low for
+        only a moment does make the node send pings.
         """
         lowered = [name for name in names if name in self._lowered]
         if not lowered or not self.high_timeout_ms:
@@ -217,7 +226,7 @@ class Boost:
         return now() - start
 
     async def relax_timeouts(self) -> float | None:
-        """Quadruple the low timeouts, because nodes that are short of CPU lose their links with them.
+        """Quadruple the low timeouts, because a low timeout makes nodes lose links if they are short of CPU.
 
         Returns the resulting node timeout in seconds, or None if no timeout was low.
         """
@@ -243,9 +252,9 @@ class Boost:
         return list(answered.values())
 
     async def lower_new_primaries(self, views: Iterable[View]) -> list[str]:
-        """Lower all timers but the timeout on a live cluster's new primaries; return those that accepted.
+        """Lower all timers except the timeout on a live cluster's new primaries; return the lowered nodes.
 
-        This prepares for `end_rejoin_delay`. These nodes are tracked and reverted as in `borrow`.
+        This prepares for `end_rejoin_delay`. These nodes are tracked and reverted like the nodes of `borrow`.
         """
         primaries = tuple(views)
         if not primaries:
@@ -253,15 +262,16 @@ class Boost:
         skip_reason = self._reason
         helper_error = await self._start_helper()
         if helper_error is None:
-            # A timeout is capped at the node's original value, so `inf` does not lower it.
+            # `inf` leaves the timeout at its original value, because `_lower` caps the timeout at that value.
             await asyncio.gather(*(self._lower(view, self._borrowed, timeout_ms=inf) for view in primaries))
         self._reason = skip_reason  # the report still has to say why the boost itself was skipped
         return [view.name for view in primaries if view.name in self._borrowed]
 
     async def end_rejoin_delay(self, name: str) -> bool:
-        """Briefly lower a new primary's timeout, so that it serves clients at its next check (every 100 ms).
+        """Briefly lower a new primary's timeout, so that the node starts serving clients at its next check.
 
-        Returns whether the timeout was lowered and then reverted (see `up/new_primaries`).
+        The node checks every 100 ms (see `up/new_primaries`). Returns whether the timeout was lowered and
+        then reverted.
         """
         original_ms = to_int(self._borrowed[name][NODE_TIMEOUT])
         lowered_ms = await self._set_timeout(name, borrowed.REJOIN_TIMEOUT_MS)
@@ -273,20 +283,21 @@ class Boost:
         with suppress(NodeFailed):
             await poll_while(is_down, seconds=_REJOIN_WAIT_SECONDS, pause=FAST_POLL_SECONDS)
         reverted_ms = await self._set_timeout(name, original_ms)
-        # Without a reply (None), the low timeout may well have been set.
+        # A missing reply (None) is not a rejection, because the node may well have set the low timeout.
         was_rejected = lowered_ms == _TIMEOUT_NOT_SET
         return reverted_ms == original_ms and not was_rejected
 
     async def _set_timeout(self, name: str, timeout_ms: int) -> int | None:
-        """Set a new timeout. Return that timeout, or _TIMEOUT_NOT_SET, or None if there is no reply.
+        """Set a node's timeout. Return the new timeout, `_TIMEOUT_NOT_SET`, or None if there is no reply.
 
-        The timeout is changed only if a run set the current one. Otherwise another run may have reverted the
-        node, and that must not be undone.
+        The node is changed only if its current timeout was set by a run. If it was not, another run may have
+        reverted the node, and this run must not undo that.
         """
         original = self._lowered.get(name) or self._borrowed[name]
         wanted = borrowed.lowered_values(original, timeout_ms, high=self.high_timeout_ms)
         assert wanted is not None, "it was lowered before"
-        # Skip the delay: it is already low, or the user has put full syncs on hold (`safety/held_syncs`).
+        # Leave the sync delay unchanged. Either it is already low, or the user has raised it to put full
+        # syncs on hold (`safety/held_syncs`).
         wanted.pop(borrowed.SYNC_DELAY, None)
         with suppress(NodeFailed, TimeoutError):
             async with asyncio.timeout(_SET_TIMEOUT_SECONDS):
@@ -303,8 +314,8 @@ class Boost:
     async def skip(self, reason: str, views: Mapping[str, View]) -> float:
         """Skip the boost for `reason`; return the node timeout now in effect, in seconds.
 
-        If any node holds keys, the cluster is in use, so settings that another run left lowered are reverted
-        now instead of at the end of this run.
+        If another run left settings lowered, this run normally reverts them at its end. But if any node holds
+        keys, the cluster is in use, so this method reverts those settings now.
         """
         self._reason = reason
         in_effect = [view.node_timeout for view in views.values()]
@@ -335,8 +346,9 @@ class Boost:
 
         `slot_stats` ("yes" or "cpu") turns on per-slot CPU statistics. `job_log` shortens the migration log.
 
-        `revert_borrowed` or `revert` undoes this. Nodes that lack the setting or already have it off are
-        skipped. If a setting cannot be changed, `warnings` says why. Raises NodeFailed for a silent node.
+        `revert_borrowed` or `revert` undoes these changes. A node is skipped if it lacks the setting or
+        already has it off. If a setting cannot be changed, `warnings` says why. Raises NodeFailed if a node
+        does not answer.
         """
         names = tuple(names)
         if not names:
@@ -369,7 +381,8 @@ class Boost:
             refused_while_pinned = refusal_reason is not None and name in self._borrowed
             if refused_while_pinned and earlier_original is not None:
                 self._borrowed[name] = earlier_original  # the earlier pins are still the ones to revert
-        if refusal_reason is not None and not options["sync_delay"]:  # the delay only costs time
+        # Do not warn if the sync delay was to be turned off, because keeping the delay only costs time.
+        if refusal_reason is not None and not options["sync_delay"]:
             self.warnings.append(not_borrowed_warning(name, refusal_reason, slot_stats, options))
 
     async def revert_borrowed(self, names: Iterable[str], *, after_sync: bool = True) -> None:
@@ -385,8 +398,8 @@ class Boost:
     async def revert(self) -> bool:
         """Revert everything, waiting for nodes that do not answer. The caller sets the time limit.
 
-        Returns True if there was no need to wait for a failing, silent or syncing node. Otherwise the cluster
-        may no longer be Ready. Raises NodeFailed if a node rejects its original values and so stays lowered.
+        Returns False if it had to wait for a failing, silent or syncing node. In that case, the cluster may
+        no longer be Ready. Raises NodeFailed if a node rejects its original values and so stays lowered.
         """
         reverter = self.reverter()
         await self._revert(reverter, retry_seconds=inf)
@@ -399,13 +412,13 @@ class Boost:
             raise NodeFailed(self.revert_problem)
 
     def reverter(self) -> Reverter:
-        """Return a `Reverter` for all nodes that may need it, including members not in the topology."""
+        """Return a `Reverter` for all nodes that may need reverting, even those outside the topology."""
         names = [*self._names, *self._borrowed, *self._left_lowered]
         unique_names = dict.fromkeys(names)  # unlike a set, this keeps the order
         return Reverter(self._fleet, unique_names, lowered=self._lowered | self._borrowed)
 
     def finish_revert(self, reverter: Reverter) -> None:
-        """Record which nodes are reverted and which are not; stop the helper once all are."""
+        """Record which nodes are reverted and which are not. Stop the helper once all nodes are reverted."""
         self._record_reverted(reverter)
         reasons = reverter.not_reverted
         if reasons:
@@ -421,7 +434,7 @@ class Boost:
         self.stop_idle_helper()
 
     def stop_idle_helper(self) -> None:
-        """Stop the helper unless it has settings to watch over."""
+        """Stop the helper, unless this run still has changes to revert."""
         if self._helper is not None and not self._has_own_changes():
             self._helper.stop()
 
@@ -432,7 +445,7 @@ class Boost:
         if reverted_for_others:
             self.warnings.append(reverted_for_others_warning(reverted_for_others))
         self._reverted |= set(reverter.reverted)
-        # The same run may lower or borrow from them again.
+        # Stop tracking the reverted nodes as changed, because this run may lower or borrow from them again.
         for name in reverter.reverted:
             self._borrowed.pop(name, None)
             if name in self._lowered:
@@ -447,7 +460,7 @@ class Boost:
         nodes = set(lowered) if lowered else set(self._left_lowered)
         settings = {}
         marks = {borrowed.encode_mark(original) for original in lowered.values()}
-        marks.discard(None)  # from values that do not fit into a mark
+        marks.discard(None)  # `encode_mark` returns None if the values do not fit into a mark
         if marks:
             mark = str(marks.pop()) if len(marks) == 1 else "different on each node"
             settings = {**self._low_values, BARRIER: mark}

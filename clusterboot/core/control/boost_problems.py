@@ -59,7 +59,8 @@ def not_reverted_problem(
             f"wait while a helper process retries; if '{STATUS}' still reports the problem afterward"
         )
         hint = f"{advice_to_wait}, {hint}"
-    # A node that is not among the `originals` was lowered. Only the setting's name matters for the phrase.
+    # If the node is not in `originals`, its timers were lowered. An empty value is enough for that case,
+    # because `describe_borrowed` needs only the setting's name.
     original = originals.get(name, {NODE_TIMEOUT: ""})
     leftovers = describe_borrowed(original)
     message = f"{join_few(list(reasons))} may still have {leftovers}: {reason}."

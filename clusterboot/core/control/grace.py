@@ -12,6 +12,7 @@ from clusterboot.wire.ask import finish_tasks
 
 # Max seconds for reverting settings when a run stops early. After that, the helper process takes over.
 GRACE_SECONDS = 1.6
+# Max seconds of the grace period to wait for a stable cluster before the timeouts are reverted.
 _STABLE_WAIT_SECONDS = 1.0
 
 
@@ -23,7 +24,7 @@ def on_early_exit(add_outcome: Callable[[ClusterbootError], None]) -> Iterator[N
     except (ClusterbootError, asyncio.CancelledError) as raised:
         error = raised if isinstance(raised, ClusterbootError) else Interrupted()
         add_outcome(error)
-        # `error` may be `raised` itself, so keep the earlier cause.
+        # Chain to the original cause and not to `raised`, because `error` may be `raised` itself.
         raise error from raised.__cause__
 
 
@@ -33,10 +34,10 @@ async def revert_on_failure(
     explain_error: Callable[[BaseException], Awaitable[BaseException]],
     adopt_lowered: Callable[[], Awaitable[None]] | None = None,
 ) -> AsyncIterator[None]:
-    """If the block fails or is canceled, revert all settings that `boost` knows of within GRACE_SECONDS.
+    """If the block fails or is canceled, spend up to GRACE_SECONDS on reverting the settings in `boost`.
 
-    `adopt_lowered` runs first, to tell `boost` which nodes a killed run left lowered. While the settings are
-    being reverted, `explain_error` turns the block's error into the error to raise.
+    `adopt_lowered` runs first, and tells `boost` about the nodes that a killed run left lowered. While the
+    settings are being reverted, `explain_error` turns the block's error into the error to raise.
     """
 
     async def revert() -> None:
@@ -65,13 +66,13 @@ async def revert_on_failure(
 async def revert_within_grace(boost: Boost) -> None:
     """Revert as much as possible within GRACE_SECONDS, even if canceled.
 
-    Afterward, `boost.revert_problem` is the problem for any settings that could not be reverted.
+    If any settings could not be reverted, `boost.revert_problem` reports them afterward.
     """
     has_already_failed = boost.revert_problem is not None
     if has_already_failed:
         return
     if not boost.must_revert:
-        boost.stop_idle_helper()  # it starts before the first setting is lowered
+        boost.stop_idle_helper()  # the helper may be running, because it starts before anything is lowered
         return
     reverter = boost.reverter()
     reverting = asyncio.ensure_future(reverter.run(stable_wait=_STABLE_WAIT_SECONDS))

@@ -1,11 +1,12 @@
 """The helper process, which reverts lowered settings if clusterboot dies first.
 
-`helper_client` starts the helper in a new session before anything is lowered. The helper acts when its
-standard input closes, or after `seconds` without a HEARTBEAT, so a suspended clusterboot counts as
-dead. It reads the original values from the nodes themselves. During its first second the helper imports
-almost nothing, because it competes with clusterboot for CPU.
+`helper_client` starts the helper in a new session before anything is lowered. The helper reverts the settings
+when its standard input closes. It also does so after `seconds` without a HEARTBEAT, so a suspended
+clusterboot counts as dead. The helper reads the original values from the nodes themselves. During its first
+second it imports almost nothing, because it competes with clusterboot for CPU.
 
-Input: marshaled (sys.path, seconds, pickled (topology, credentials, on_exchange)). Output: READY.
+The input is one marshaled tuple, (sys.path, seconds, pickled), followed by the heartbeats. `pickled` holds
+(topology, credentials, on_exchange). The only output is READY.
 """
 
 from __future__ import annotations
@@ -52,13 +53,13 @@ def main() -> None:
     except EOFError:
         return  # clusterboot exited before it lowered anything
     sys.path[:] = parent_sys_path
-    revert = None  # until it is prepared
+    revert = None  # the function that reverts the settings, once `_prepare_revert` has succeeded
     has_exited = _wait_for_eof(_SHORT_RUN_SECONDS)
     if not has_exited:
         with suppress(Exception):  # retried below
             revert = _prepare_revert(pickled)
         max_silence_seconds = min(seconds, _MAX_WAIT_SECONDS)
-        _wait_for_eof(max_silence_seconds)  # an exit and a silence both mean that clusterboot is dead
+        _wait_for_eof(max_silence_seconds)  # whether clusterboot exits or falls silent, it counts as dead
     if revert is None:
         revert = _prepare_revert(pickled)
     revert()
