@@ -1,6 +1,7 @@
 """Joins running Redis or Valkey nodes into a cluster. `__all__` is the public API (docs/api.md).
 
-Names are imported on first use, because the command, the pytest plugin and the guardian all import this file.
+The public names are imported only on first use, so that this file loads quickly. The command, the pytest
+plugin and the guardian (the process that cleans up throwaway clusters) all import this file when they start.
 """
 
 __version__ = "0.1.0"
@@ -33,7 +34,7 @@ else:
         from importlib import import_module
 
         if name in __all__:
-            # The order matters: `errors` has an internal class that is also named `Problem`.
+            # Search `api.results` before `errors`, which has an internal class that is also named `Problem`.
             for module_name in ("api.results", "errors", "api.cluster", "api.functions"):
                 module = import_module(f"clusterboot.{module_name}")
                 if hasattr(module, name):

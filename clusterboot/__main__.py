@@ -11,8 +11,8 @@ def main() -> None:
     if signal.getsignal(signal.SIGINT) is signal.default_int_handler:
         # Let Ctrl-C during the imports exit without a traceback. Commands set their own handlers.
         signal.signal(signal.SIGINT, signal.SIG_DFL)
-    # Nearly all objects created by imports stay alive, and scanning them for garbage is 10% of startup time.
-    # `status` creates about 90,000 of them.
+    # Raise the threshold, so that the imports trigger no garbage collection. For `status`, the imports create
+    # about 90,000 objects, and nearly all of them stay alive. Scanning them would take 10% of startup time.
     gc.set_threshold(150_000)
     from clusterboot.cli.main import main as run
 

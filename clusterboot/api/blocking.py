@@ -14,7 +14,8 @@ T = TypeVar("T")
 def run_blocking(work: Coroutine[Any, Any, T]) -> T:
     """Return the result of `work`, which runs in a thread of its own.
 
-    If the caller is interrupted, as by Ctrl-C or pytest-timeout, `work` is canceled and cleans up first.
+    If the caller is interrupted, as by Ctrl-C or pytest-timeout, `work` is canceled. The interruption is
+    raised again once `work` has cleaned up.
     """
     runner = asyncio.Runner(loop_factory=asyncio.SelectorEventLoop)
     loop = runner.get_loop()
@@ -34,14 +35,14 @@ def run_blocking(work: Coroutine[Any, Any, T]) -> T:
     thread = threading.Thread(target=run_loop, name="clusterboot", daemon=True)
     try:
         thread.start()
-        done.wait()  # an interrupted `join` would mark the thread as finished
+        done.wait()  # do not use `join` here: an interrupted `join` would mark the thread as finished
     except BaseException:
-        with suppress(RuntimeError):  # the loop has just been closed
+        with suppress(RuntimeError):  # raised if the loop has just been closed
             loop.call_soon_threadsafe(task.cancel)
-        if thread in threading.enumerate():  # it may not have started
+        if thread in threading.enumerate():  # the thread may not have started
             done.wait()
         if task.done() and not task.cancelled():
-            task.exception()  # otherwise asyncio would log it
+            task.exception()  # retrieve the task's error, so that asyncio does not log it
         raise
     thread.join()  # leave no thread running, because tests may fork
     return task.result()

@@ -1,4 +1,4 @@
-"""The cluster object that `throwaway_cluster` and the pytest fixtures return: clients, and faults."""
+"""The cluster object of `throwaway_cluster` and the pytest fixtures. It makes clients and injects faults."""
 
 from __future__ import annotations
 
@@ -27,10 +27,13 @@ Key = str | bytes
 
 
 class RedisCluster:
-    """A running cluster. Each fault returns once its effect is complete, and raises ClusterbootError.
+    """A running cluster, with methods that inject faults, such as `kill` and `failover`.
 
-    `nodes` lists its nodes as `host:port`, `url` is the URL of one node, and `topology` is its topology file.
-    `environment` has the variables that `clusterboot run` sets, or none if it is not a throwaway cluster.
+    Each of these methods returns once its effect is complete, and raises ClusterbootError if it fails.
+
+    `nodes` lists the nodes as `host:port`, `url` is the URL of one node, and `topology` is the topology file.
+    For a throwaway cluster, `environment` has the variables that `clusterboot run` sets. For any other
+    cluster, `environment` is empty.
     """
 
     def __init__(
@@ -104,12 +107,13 @@ class RedisCluster:
     def migrating(self, key: Key, to: str | None = None) -> Iterator[str]:
         """Keep a key's slot half moved, with this key on the target, which is yielded. Clients get ASK.
 
-        Afterward the move is finished. If the block has brought a node down, that is left to `heal`.
+        The move is finished when the block ends. But if the block has brought a node down, the slot stays
+        half moved until `heal` is called.
         """
         target = self._apply("half-move", key, to)
         try:
             yield target
-        except GeneratorExit:  # the block was never left, and the cluster may be gone
+        except GeneratorExit:  # the block was abandoned: do not finish the move, as the cluster may be gone
             raise
         except BaseException:
             with suppress(ClusterbootError):  # the block's own error matters more
@@ -123,7 +127,7 @@ class RedisCluster:
         self._apply("kill", node)
 
     def restart(self, node: str) -> None:
-        """Start a node's server again, after killing it if it runs."""
+        """Start a node's server again. If the server is still running, kill it first."""
         self._apply("restart", node)
 
     def pause(self, node: str) -> None:
@@ -136,20 +140,20 @@ class RedisCluster:
 
     def heal(self) -> None:
         """Return once every server runs, no slot is open, and the cluster is Ready."""
-        self._apply("heal", subject="")  # it is about no particular key or node
+        self._apply("heal", subject="")  # healing applies to no particular key or node
 
     def _apply(self, verb: str, subject: object, to: str | None = None) -> str:
-        """Apply a fault, and return the address of the node that it was about, or "" if there is none."""
+        """Apply a fault to a key or node. Return the node address in its result, or "" if there is none."""
         from clusterboot.local.own_servers import own_servers
         from clusterboot.testing.faults.fault import Fault, apply_fault
 
         file = self.topology
         with hints_for(file):
-            if not self.environment:  # only a throwaway cluster has one
+            if not self.environment:  # only a throwaway cluster has an environment
                 message = "faults are refused on the cluster of redis_cluster_topology."
                 hint = "remove that option, so that the fixtures start a cluster of their own"
                 raise Refused.of("not-a-test-cluster", message, hint=hint)
-            own_servers(file, self._topology, self._credentials)  # raises if it was removed
+            own_servers(file, self._topology, self._credentials)  # raises if the cluster was removed
             text = subject.decode(errors="surrogateescape") if isinstance(subject, bytes) else subject
             if not isinstance(text, str) or not isinstance(to, str | None):
                 raise usage_error("a key or a node must be a string.", "for a node, use an entry of .nodes")
@@ -170,7 +174,10 @@ class RedisCluster:
         return run_blocking(access.with_fleet(work_with_deadline, on_exchange=None))
 
     def _running_names(self) -> list[str]:
-        """Return the nodes that are not known to be down. A new client would hang on a paused node."""
+        """Return the names of the nodes that are not known to be stopped or paused.
+
+        Paused nodes are left out because a new client would hang on them.
+        """
         from clusterboot.local.own_servers import own_servers
 
         if not self.environment:  # not a throwaway cluster, so the state of its servers is unknown
@@ -186,7 +193,8 @@ class RedisCluster:
         caller_sets_tls_options = any(name.startswith("ssl") for name in options)
         needs_our_context = tls.server_name is not None or tls.min_version is not None
         if caller_sets_tls_options and not needs_our_context:
-            # For clients that need different TLS options, such as another user's certificate.
+            # Use redis-py's own TLS options, so that the caller can override them, for example with another
+            # user's certificate.
             return {
                 "ssl": True,
                 "ssl_ca_certs": str(tls.ca) if tls.ca else None,
@@ -195,11 +203,11 @@ class RedisCluster:
                 "ssl_cert_reqs": "required" if tls.verify else "none",
                 "ssl_check_hostname": tls.verify,
             }
-        # Use our own SSL context, because redis-py's options fall short. It verifies certificates only
-        # against the address, and its cluster client ignores the TLS version. Since Python 3.13, its context
-        # also rejects certificates that `up` accepts, such as a CA without keyUsage.
+        # Use our own SSL context, because redis-py's options fall short. redis-py verifies certificates only
+        # against the address, and its cluster client ignores the TLS version. Since Python 3.13, redis-py's
+        # context also rejects some certificates that `up` accepts, such as a CA without keyUsage.
         self._tls_context = self._tls_context or tls_context(tls)
-        # redis-py uses the connection pool class only with a URL.
+        # Pass a URL too, because redis-py ignores the connection pool class without a URL.
         pool_class = _tls_pool_class(self._tls_context, tls.server_name)
         return {"url": f"rediss://{address}", "connection_pool_class": pool_class}
 

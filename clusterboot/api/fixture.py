@@ -27,8 +27,9 @@ from clusterboot.testing.throwaway import parse_settings
 if TYPE_CHECKING:
     from clusterboot.core.results import StatusResult
 
-_LOOK_SECONDS = 20.0
-# Seconds before a waiting test tells the user why. The wait can be long if another test is in a debugger.
+_STATUS_TIMEOUT = 20.0
+# A test that has waited this many seconds for its turn tells the user why it is waiting. The wait can be long
+# if another test is in a debugger.
 _NOTICE_SECONDS = 3.0
 
 
@@ -52,9 +53,10 @@ class FixtureOptions(NamedTuple):
 
 @contextmanager
 def ready_cluster(options: FixtureOptions) -> Iterator[tuple[RedisCluster, FixtureLock | None]]:
-    """Yield a Ready cluster: a new throwaway cluster, or that of a topology file with its lock.
+    """Yield a Ready cluster and its lock. Raises ClusterbootError.
 
-    Raises ClusterbootError.
+    If the options name a topology file, the cluster is the running cluster of that file. Otherwise it is a
+    new throwaway cluster, and the lock is None.
     """
     if options.topology is not None:
         file = Path(options.topology)
@@ -86,10 +88,10 @@ def ready_cluster(options: FixtureOptions) -> Iterator[tuple[RedisCluster, Fixtu
 def clean(cluster: RedisCluster) -> None:
     """Delete all keys, after healing the cluster if it is a throwaway cluster."""
     try:
-        if cluster.environment:  # only a throwaway cluster has one
+        if cluster.environment:  # only a throwaway cluster has an environment
             cluster.heal()
     except ClusterbootError:
-        # A test may have filled the memory, which only the flush can heal.
+        # Flush, and then try to heal again. A test may have filled the memory, and only a flush frees it.
         with suppress(ClusterbootError):
             cluster.flush()
         cluster.heal()
@@ -104,7 +106,7 @@ def _running_cluster(file: Path) -> tuple[RedisCluster, FixtureLock]:
     try:
         result = run_blocking(_read_status(access))
     except TimeoutError:
-        message = f"the cluster did not answer within {_LOOK_SECONDS:g} s."
+        message = f"the cluster did not answer within {_STATUS_TIMEOUT:g} s."
         raise usage_error(message, f"run '{STATUS}'") from None
     if not result.ready:
         hint = f"run '{STATUS}' for the next step"
@@ -118,7 +120,7 @@ def _running_cluster(file: Path) -> tuple[RedisCluster, FixtureLock]:
     lowest_node_id = min(row.id for row in result.nodes if row.id)
     lock = FixtureLock(cluster_id=lowest_node_id)
     url = f"{scheme}://{first_primary}"
-    # The empty environment marks it as not a throwaway cluster, so faults are refused.
+    # The empty environment means that this is not a throwaway cluster, so faults are refused.
     cluster = RedisCluster(file, access.topology, access.credentials, url, environment={})
     return cluster, lock
 
@@ -126,7 +128,7 @@ def _running_cluster(file: Path) -> tuple[RedisCluster, FixtureLock]:
 async def _read_status(access: Access) -> StatusResult:
     from clusterboot.core.status import status
 
-    async with asyncio.timeout(_LOOK_SECONDS):
+    async with asyncio.timeout(_STATUS_TIMEOUT):
         return await access.with_fleet(lambda fleet: status(access.topology, fleet), on_exchange=None)
 
 
@@ -161,7 +163,9 @@ class FixtureLock:
         mode = fcntl.LOCK_EX if exclusive else fcntl.LOCK_SH
         if self._mode in (mode, fcntl.LOCK_EX):  # an exclusive lock also serves as a shared one
             return
-        self.release()  # avoid a deadlock, since the first process in the queue may be waiting for our lock
+        # Release our lock before joining the queue. The first process in the queue may be waiting for that
+        # lock, so keeping it could cause a deadlock.
+        self.release()
         notice = _notify_if_slow(notify) if notify else nullcontext()
         with notice:
             # Without a queue, a steady stream of shared locks could starve a request for an exclusive lock.

@@ -99,9 +99,10 @@ def throwaway_cluster(
 ) -> AbstractContextManager[RedisCluster]:
     """Return a context manager that starts a Ready cluster on this machine, and removes it afterward.
 
-    `replicas` is per primary, and `server` is a path or a name on PATH. `settings` are those of redis.conf,
-    with a list for one that repeats. `tls` makes new certificates, and `auth` a random password. The nodes
-    use consecutive ports from `port`, or else any free ports. Raises ClusterbootError.
+    `replicas` is the number of replicas per primary. `server` is the server binary, as a path or a name on
+    PATH. `settings` maps redis.conf settings to their values; give a list of values to repeat a setting.
+    `tls` turns on TLS with new certificates, and `auth` sets a random password. If `port` is given, the nodes
+    use consecutive ports that start there. Otherwise they use any free ports. Raises ClusterbootError.
     """
     with hints_for(None):
         numbers = {"primaries": primaries, "replicas": replicas}
@@ -157,7 +158,7 @@ def start_cluster(
     port: int | None = None,
     option: str,
 ) -> Iterator[RedisCluster]:
-    """Do the work of `throwaway_cluster`. `option` is how hints tell the user to choose a server."""
+    """Do the work of `throwaway_cluster`. Hints tell the user to choose a server binary with `option`."""
     from clusterboot.local.binary import find_server
     from clusterboot.local.settings import with_module_paths
     from clusterboot.testing.throwaway import ThrowawayCluster, new_topology, server_settings
@@ -181,7 +182,7 @@ def start_cluster(
             one_second_per_node = len(planned_topology.nodes)
             timeout = max(60.0, one_second_per_node)
             servers.wait(timeout)
-            # Imported only now, so that it does not delay the start of the servers.
+            # Import this only after the servers have started, so that the import does not delay them.
             from clusterboot.api.blocking import run_blocking
 
             try:

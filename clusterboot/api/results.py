@@ -29,7 +29,7 @@ class Problem:
     file: str | None
     line: int | None
     column: int | None
-    exit: int = 0  # the exit status that the command has for an error
+    exit: int = 0  # for an error, the exit status that it would give the command
 
     def __str__(self) -> str:
         place = ":".join(str(part) for part in (self.file, self.line, self.column) if part is not None)
@@ -39,7 +39,10 @@ class Problem:
 
 @dataclass(frozen=True)
 class Node:
-    """A node's state. Fields that a node did not report are None, and only `status` fills in the last two."""
+    """A node's state. A field is None if the node did not report it.
+
+    Only `status` fills in `ops_per_second` and `response_ms`.
+    """
 
     name: str
     address: str
@@ -80,7 +83,7 @@ class StatusResult(_Result):
 
 @dataclass(frozen=True)
 class UpResult(_Result):
-    """What `up` did. The fields from `dry_run` on are set only by a dry run."""
+    """What `up` did. Only a dry run sets `dry_run` and the fields below it."""
 
     steps: tuple[Mapping[str, Any], ...]
     repaired: int
@@ -117,12 +120,16 @@ def _field_value(name: str, value: Any) -> Any:
 
 @contextmanager
 def hints_for(file: Path | None) -> Iterator[None]:
-    """Name `file` in the hints of the block's results, and raise the block's error with public problems."""
+    """Make the hints in the block name `file` as the topology file, and convert the block's errors.
+
+    If the block raises a ClusterbootError, it is replaced with a copy that holds public `Problem` objects.
+    """
     with words.hint_file(file):
         try:
             yield
         except errors.ClusterbootError as error:
-            # A new error has none of the inner frames, whose arguments pytest would print with any password.
+            # Raise a new error, so that the traceback has none of the inner frames. pytest would print the
+            # arguments of those frames, and they may include a password.
             problems = [_public_problem(problem) for problem in error.problems]
             error_class = type(error)
             public = error_class(*problems)

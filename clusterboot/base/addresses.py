@@ -30,7 +30,7 @@ def is_ip_address(host: str) -> bool:
 
     without_scope = host.partition("%")[0]  # as in fe80::1%eth0
     try:
-        ip_address(without_scope)  # raises if it is no address
+        ip_address(without_scope)  # raises if it is not an IP address
     except ValueError:
         return False
     return True
@@ -48,5 +48,5 @@ def is_loopback(host: str) -> bool:
 
 
 def is_unix_socket(host: str) -> bool:
-    """Return whether `host` is a Unix socket path, which only clusterboot's own servers use."""
+    """Return whether `host` is a Unix socket path. Only servers that clusterboot started have such a host."""
     return host.startswith("/")

@@ -19,8 +19,8 @@ T = TypeVar("T")
 
 # The real code is passed in the variable START, which keeps it off the command line.
 _START_CODE = "import os; exec(os.environ.pop('START'))"
-# GitHub and Azure runners (JobExtension.cs) and Jenkins (ProcessTree.java) find the processes to kill by
-# these environment variables.
+# GitHub and Azure runners (JobExtension.cs) and Jenkins (ProcessTree.java) use these environment variables to
+# find a job's processes and kill them.
 _CI_TRACKING_VARIABLES = {
     "RUNNER_TRACKING_ID",
     "VSTS_PROCESS_LOOKUP_ID",
@@ -49,12 +49,14 @@ def python_command(function: str, *arguments: object) -> tuple[list[str], dict[s
 def call_with_timeout(seconds: float | None, work: Callable[[], T]) -> T:
     """Return the result of `work`, or raise TimeoutError after `seconds` (None means no limit).
 
-    `work` runs in a thread that is abandoned on timeout, because no signal interrupts a read from a pipe with
-    no writer or from a hung file system. It is a daemon thread, so it does not keep the process from exiting.
+    `work` runs in a thread, and the thread is abandoned on timeout. `work` may be reading from a pipe that
+    has no writer, or from a hung file system, and no signal interrupts such a read. The thread is a daemon
+    thread, so it does not keep the process from exiting.
     """
     if seconds is None:
         return work()
-    # Imported late: it imports logging, which commands that open no connections do not otherwise need.
+    # Import this late, because it imports logging. A command that opens no connections does not otherwise
+    # need logging.
     from concurrent.futures import Future
 
     future: Future[T] = Future()
@@ -67,6 +69,6 @@ def call_with_timeout(seconds: float | None, work: Callable[[], T]) -> T:
 
     try:
         Thread(target=run_work, daemon=True).start()
-    except RuntimeError:  # the process limit is reached
+    except RuntimeError:  # the process limit allows no new thread, so run `work` without a timeout
         return work()
     return future.result(timeout=min(seconds, TIMEOUT_MAX))

@@ -31,9 +31,9 @@ class Cause(Flag):
     REFUSED = auto()
 
     UNREACHABLE = NOT_LISTENING | HUNG_UP | UNRESOLVED | TIMED_OUT | NO_ROUTE
-    # Every other cause means that the server is running.
+    # With these causes, the server may be dead. Every other cause means that the server is running.
     MAYBE_DEAD = UNREACHABLE | SILENT
-    # These may clear on their own, so they are worth waiting for. But a permanent cause, such as a wrong
+    # These causes may clear on their own, so waiting is worthwhile. But a permanent mistake, such as a wrong
     # port, can look the same.
     MAY_CLEAR = MAYBE_DEAD | NO_TLS | TOO_MANY_CLIENTS | BUSY | LOADING
     FORBIDDEN = NO_PERMISSION | UNKNOWN_COMMAND
@@ -51,7 +51,7 @@ CAUSE_BY_CODE = {
     "max-clients": Cause.TOO_MANY_CLIENTS,
     "busy": Cause.BUSY,
     "loading": Cause.LOADING,
-    "syncing": Cause.LOADING,  # from its primary
+    "syncing": Cause.LOADING,  # the node is loading data from its primary
     "cluster-disabled": Cause.CLUSTER_DISABLED,
     "not-redis": Cause.NOT_REDIS,
     "auth-required": Cause.WRONG_LOGIN,

@@ -15,7 +15,10 @@ TAKEOVER = "CLUSTER FAILOVER TAKEOVER"
 
 
 def call_line(names: Iterable[str], command: str, *, ask_pass: bool = False) -> str:
-    """Return the line that sends `command` (already shell-quoted) to `names`. No names means all nodes."""
+    """Return the line that sends `command` to the nodes in `names`, or to all nodes if `names` is empty.
+
+    `command` must already be shell-quoted.
+    """
     options = "".join(f" --node {quote(name)}" for name in names)
     if ask_pass:
         options += " --ask-pass"

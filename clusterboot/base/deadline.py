@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from asyncio import Timeout
 
-# The minimum that `remaining` returns. It gives connection and reply timeouts time to expire first, because
-# their error messages are more helpful.
+# `remaining` never returns less than this. The margin lets connection and reply timeouts expire before the
+# deadline does, because their error messages are more helpful.
 _MIN_SECONDS_LEFT = 0.1
 _enforced: ContextVar[Deadline | None] = ContextVar("enforced", default=None)
 
@@ -25,18 +25,18 @@ _enforced: ContextVar[Deadline | None] = ContextVar("enforced", default=None)
 class Deadline:
     """A time limit in seconds, shared by all parts of the work.
 
-    If `bounded` is true, it limits the total time. Otherwise it limits only the time without progress.
+    If `bounded` is true, the limit is on the total time. Otherwise it is only on the time without progress.
 
-    If more than `long_pause` seconds pass between two calls to `note_progress`, the second always counts as
-    progress, because such a pause means that a node has just come back or that this machine was suspended.
+    A call to `note_progress` always counts as progress if it comes more than `long_pause` seconds after the
+    previous call. Such a pause means that a node has just come back or that this machine was suspended.
     """
 
     def __init__(self, seconds: float = inf, *, bounded: bool = True, long_pause: float = inf) -> None:
         self.seconds = seconds
         self.bounded = bounded
         self._long_pause = long_pause
-        self._highest_counters: dict[object, tuple[float, ...]] = {}  # for `note_progress`, by key
-        self._furthest_work: dict[object, int] = {}  # for `note_work`, by key
+        self._highest_counters_by_key: dict[object, tuple[float, ...]] = {}  # for `note_progress`
+        self._furthest_work_by_key: dict[object, int] = {}  # for `note_work`
         self._timeout: Timeout | None = None
         self._extension = 0.0
         self.restart()
@@ -77,32 +77,34 @@ class Deadline:
         """Record progress counters, and return whether any of the `counters` is higher than ever before.
 
         A repeated step or a sync that starts over therefore does not count as progress. Each value of `key`
-        has its own set of counters. A call without numbers always counts as progress.
+        has its own set of counters. A call without `counters` always counts as progress.
         """
         now = time.monotonic()
         advanced = True
         if counters:
-            old_highest = self._highest_counters.get(key)
+            old_highest = self._highest_counters_by_key.get(key)
             if old_highest is None:
                 new_highest = counters
             else:
                 new_highest = tuple(map(max, counters, old_highest))  # the higher value of every pair
-            self._highest_counters[key] = new_highest
+            self._highest_counters_by_key[key] = new_highest
             after_long_pause = now - self._last_report > self._long_pause
             advanced = new_highest != old_highest or after_long_pause
         self._last_report = now
         if advanced:
-            self._furthest_work.clear()
+            self._furthest_work_by_key.clear()
             self._advance()
         return advanced
 
     def note_work(self, amount: int, key: object) -> None:
-        """Record how far a pass over some work has come. Only going further than earlier passes counts.
+        """Record that a pass over some work has completed `amount` of it. `key` identifies the work.
 
-        Any progress clears these records, because a run that has advanced may have to repeat its checks.
+        This counts as progress only if `amount` is higher than in all earlier passes over the same work.
+        `note_progress` forgets the earlier passes whenever it sees progress, because a run that has advanced
+        may have to repeat its checks.
         """
-        if amount > self._furthest_work.get(key, 0):
-            self._furthest_work[key] = amount
+        if amount > self._furthest_work_by_key.get(key, 0):
+            self._furthest_work_by_key[key] = amount
             self._advance()
 
     def _advance(self) -> None:
@@ -113,7 +115,7 @@ class Deadline:
             self._reschedule()
 
     def exclude_pause(self, seconds: float) -> None:
-        """Extend the limit by `seconds` for which this process was paused, unless the limit is `bounded`."""
+        """Extend the limit because this process was paused for `seconds`. A `bounded` limit is unchanged."""
         if not self.bounded:
             postponed = self._countdown_start + seconds
             self._countdown_start = min(postponed, time.monotonic())  # never in the future
@@ -124,7 +126,7 @@ class Deadline:
         """Raise TimeoutError in a block that runs past the remaining time."""
         import asyncio
 
-        # If time is nearly up, move the countdown, so that the block gets the minimum of `remaining`.
+        # If time is nearly up, move the countdown, so that the block still gets `_MIN_SECONDS_LEFT`.
         if self.seconds < inf:
             end = time.monotonic() + self.remaining()
             self._countdown_start = end - self.seconds
@@ -134,7 +136,8 @@ class Deadline:
                 self._timeout = timeout
                 yield
         finally:
-            self._timeout = None  # a task that the block started may still report progress
+            # Forget the finished timeout, because a task that the block started may still report progress.
+            self._timeout = None
             _enforced.reset(reset_token)
 
     @contextmanager
@@ -163,8 +166,9 @@ def note_progress(*counters: float, key: object = None) -> None:
 def progress_counter(*work: object) -> Callable[..., None]:
     """Start a pass over some finite work, such as checking keys. Return a function to call after each piece.
 
-    Its argument is the size of the piece, 1 by default. The pieces count as progress for the enforced
-    deadline, unless they only repeat the same `work` (see `Deadline.note_work`).
+    The arguments in `work` identify the work. The returned function takes the size of the piece, 1 by
+    default. The pieces count as progress for the enforced deadline, but only once this pass has gone further
+    than earlier passes over the same `work` (see `Deadline.note_work`).
     """
     deadline = _enforced.get()
     total = 0

@@ -20,7 +20,7 @@ _FILE_NAME = re.compile(r"\w[\w.-]*")
 
 
 class Shard(NamedTuple):
-    """A shard's entry in the manifest. `node` sent the RDB `file`, and the `keys` count is approximate."""
+    """A shard's entry in the manifest. `node` sent the RDB `file`, and `keys` is an approximate key count."""
 
     file: str
     slots: Slots
@@ -76,7 +76,7 @@ def _parse_shard(entry: Any) -> Shard:
     keys = entry.get("keys")
     is_plausible = type(keys) is int and 0 <= keys < 2**63
     if not is_plausible:
-        keys = 0  # the count is only an estimate, so ignore a bad one
+        keys = 0  # the count is only an estimate, so a bad value is not an error
     return Shard(
         file=file,
         slots=Slots.parse(slots),

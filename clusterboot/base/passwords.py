@@ -1,4 +1,4 @@
-"""Which server settings hold a password, and how to repeat an argument that may contain one. Pure."""
+"""Knows which server settings hold a password, and masks passwords in arguments for display. Pure."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ import re
 import shlex
 from collections.abc import Iterable, Sequence
 
-# Valkey calls masterauth primaryauth, and accepts both names.
+# primaryauth is Valkey's name for masterauth. Valkey accepts both names.
 LOGIN_SETTINGS = ("requirepass", "masterauth", "primaryauth")
 SECRET_SETTINGS = (*LOGIN_SETTINGS, "tls-key-file-pass", "tls-client-key-file-pass")
 
-# The upper bounds on the repetitions keep the search linear.
+# The repetitions have upper bounds, such as {0,20}, so that the search takes linear time.
 PASSWORD_AFTER_KEYWORD = re.compile(
     r"("
     r"(?:pass\w{0,20}|(?:master|primary)auth)[\s=:]{1,20}"  # password=SECRET, masterauth SECRET
@@ -44,7 +44,7 @@ _PLAIN_NODE = re.compile(
 
 def may_be_secret(setting: str) -> bool:
     """Return whether a setting may hold a password, even if it is misspelled or belongs to a module."""
-    # tls-auth-clients is only a switch, and a 'user' line can contain passwords.
+    # Exclude tls-auth-clients, which is only a switch. Include 'user', because its value can hold passwords.
     return re.search("pass|auth(?!-clients)|^user$", setting.lower()) is not None
 
 
@@ -79,8 +79,10 @@ def mask_command(argv: Sequence[str], passwords: Iterable[str]) -> str:
         words = [re.sub(as_whole_word, "*****", word) for word in words]
     shown_words = []
     for index, word in enumerate(words):
-        earlier_words = argv[:index]  # unmasked, because a password may look like part of an option
-        two_words_before = " ".join(earlier_words[-2:])  # two, for 'sshpass -p'
+        # Look for an option in the unmasked words. If a password equals part of an option, that part has
+        # been masked in `words`.
+        earlier_words = argv[:index]
+        two_words_before = " ".join(earlier_words[-2:])  # 'sshpass -p' is two words
         if _PASSWORD_OPTION.search(two_words_before):
             shown_words.append("*****")
         else:
@@ -90,5 +92,5 @@ def mask_command(argv: Sequence[str], passwords: Iterable[str]) -> str:
 
 
 def mask_node(argument: str) -> str:
-    """Return an argument that is just a name, ID or address. Any other may hold a password, so is hidden."""
+    """Return the argument if it is just a name, ID or address. Otherwise mask it: it may hold a password."""
     return argument if _PLAIN_NODE.fullmatch(argument) else "*****"

@@ -1,4 +1,4 @@
-"""The signals that stop a command after it has cleaned up."""
+"""The signals that make a command clean up and then stop."""
 
 from __future__ import annotations
 

@@ -77,7 +77,7 @@ class Slots:
 
     def __contains__(self, slot: int) -> bool:
         # Only the last range that starts at or before the slot can contain it.
-        # SLOT_COUNT makes the pair sort after any range that starts at the slot.
+        # The pair (slot, SLOT_COUNT) sorts after any range that starts at the slot.
         candidate_index = bisect_right(self.ranges, (slot, SLOT_COUNT)) - 1
         if candidate_index < 0:  # every range starts after the slot
             return False
@@ -168,7 +168,8 @@ def split_by_weight(slots: Slots, weights: Sequence[float]) -> list[Slots]:
     """
     size = len(slots)
     running_totals = list(accumulate(weights))
-    # Divide by the last running total, because since Python 3.12 sum() may round differently.
+    # Divide by the last running total rather than by sum(weights). Since Python 3.12, sum() may round
+    # differently from accumulate().
     cuts = [round(size * total / running_totals[-1]) for total in running_totals]
     parts: list[Slots] = []
     rest = slots
@@ -181,7 +182,10 @@ def split_by_weight(slots: Slots, weights: Sequence[float]) -> list[Slots]:
 
 
 def allot_slots(wants: Mapping[str, Slots | float]) -> dict[str, Slots]:
-    """Return the slots for each name: either its explicit slots, or a weighted share of the rest."""
+    """Return the slots for each name. `wants` gives each name either explicit slots or a weight.
+
+    The slots that no name lists explicitly are split by weight.
+    """
     explicit = {name: want for name, want in wants.items() if isinstance(want, Slots)}
     weights = {name: want for name, want in wants.items() if not isinstance(want, Slots)}
     free = union(explicit.values()).complement()
@@ -196,8 +200,9 @@ def slot_of(key: str) -> int:
 
 
 def slots_of(keys: Sequence[bytes]) -> list[int]:
-    """Return the slot of each key. Keys without a hash tag take a path that is twice as quick."""
-    # Without a brace, the whole key is hashed, so `slot_of_bytes` need not be called.
+    """Return the slot of each key."""
+    # A key without an opening brace has no hash tag, so hash the whole key here. That is twice as quick as
+    # calling `slot_of_bytes`.
     brace = ord("{")
     return [slot_of_bytes(key) if brace in key else crc_hqx(key, 0) % SLOT_COUNT for key in keys]
 
@@ -214,7 +219,10 @@ def slot_of_bytes(data: bytes) -> int:
 
 
 def leading_slots(slots: Sequence[int], keys: Mapping[int, float], limit: float) -> Sequence[int]:
-    """Return the leading `slots` that hold at most `limit` keys in total, but at least one slot."""
+    """Return the leading `slots` that hold at most `limit` keys in total. `keys` has each slot's key count.
+
+    The first slot is always included, even if it alone exceeds the limit.
+    """
     total = 0.0
     for index, slot in enumerate(slots):
         total += keys.get(slot, 0)

@@ -106,7 +106,11 @@ def os_error_text(error: OSError | ValueError) -> str:
 
 
 def introduce(role: str, name: str, sentence: str) -> str:
-    """Return a sentence with the role of `name`: "the source a is down", "in the source a, b is down"."""
+    """Return `sentence` with the role of `name` in front.
+
+    For the role "source" and the name "a", the sentence "a is down" becomes "the source a is down", and
+    "b is down" becomes "in the source a, b is down".
+    """
     whole_name = re.escape(name) + r"(?!\w)"  # not the start of a longer word
     starts_with_name = re.match(whole_name, sentence)
     if starts_with_name:

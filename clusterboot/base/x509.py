@@ -17,9 +17,11 @@ _CLIENT_AUTH = bytes.fromhex("2b06010505070302")
 
 
 class Certificate(NamedTuple):
-    """`issuer` identifies the CA, and is only for comparing. `server_only`: a TLS client cannot use it.
+    """The facts of a certificate.
 
-    `expires` is a Unix time, and `addresses` has the IP addresses that the certificate is valid for.
+    `issuer` identifies the CA, and is useful only for comparing with another certificate's issuer.
+    `server_only` is true if a TLS client cannot use the certificate. `expires` is a Unix time. `addresses`
+    has the IP addresses that the certificate is valid for.
     """
 
     issuer: bytes
@@ -40,9 +42,10 @@ def parse_certificate(der: bytes) -> Certificate:
     _, validity = validity_field
     content_by_tag = dict(later_fields)
     extensions = _parse_extensions(content_by_tag.get(_EXTENSIONS_TAG, b""))
-    # A script that is run once per host creates CAs with the same name, which only their keys tell apart.
+    # Identify the CA by its key as well as its name. A script that is run once per host creates several CAs
+    # with the same name, and only their keys tell them apart.
     issuer = issuer_name + extensions.get(_AUTHORITY_KEY, b"")
-    # The extension holds one list of usages. A certificate without it can be used for anything.
+    # The extension holds one list of usages. A certificate without the extension can be used for anything.
     usage_lists = _values(extensions.get(_EXTENDED_USAGE, b""))
     server_only = any(_CLIENT_AUTH not in _values(usages) for usages in usage_lists)
     alternative_names = _unwrap(extensions.get(_ALTERNATIVE_NAMES, b""))
@@ -63,7 +66,7 @@ def _parse_extensions(der: bytes) -> dict[bytes, bytes]:
 
 
 def _unix_time(text: str) -> int:
-    """Convert "YYYYMMDDhhmmssZ". For 1950 to 2049, the century is left out."""
+    """Convert "YYYYMMDDhhmmssZ" to a Unix time. For the years 1950 to 2049, `text` omits the century."""
     from calendar import timegm
 
     if len(text) == len("YYMMDDhhmmssZ"):
@@ -91,7 +94,7 @@ def _elements(der: bytes) -> Iterator[tuple[int, bytes]]:
     """Yield the tag and content of consecutive DER elements."""
     while der:
         tag, length = der[:2]  # one byte each
-        start = 2  # of the content
+        start = 2  # where the content starts
         # If the top bit is set, the other seven bits tell how many of the next bytes hold the real length.
         has_long_length = length & 0x80
         if has_long_length:

@@ -1,5 +1,6 @@
 """The typer app: its global options, the list of commands, and helpers that declare them."""
-# Annotations are not postponed here, because typer would evaluate those of `_globals` again and again.
+# Do not add `from __future__ import annotations` here. typer would then evaluate the annotations of
+# `_globals` again and again.
 
 import inspect
 import os
@@ -22,7 +23,7 @@ from clusterboot.errors import UsageError, usage_error
 
 Work = TypeVar("Work", bound=Callable[..., int])
 
-# The commands, in the order of --help. Each is the function of that name in its own file in `cli/commands`.
+# The commands, in the order of --help. The command NAME is the function NAME in cli/commands/NAME.py.
 _COMMAND_NAMES = (
     "init",
     "validate",
@@ -72,9 +73,10 @@ def env_option(
 
 
 class ConvertingCommand(TyperCommand):
-    """A command, or the group of commands, that converts the values from typer's parser itself.
+    """The base of the commands and their group. It converts the strings from typer's parser to their types.
 
-    typer would convert them with pydantic, and importing pydantic takes longer than planning a cluster.
+    typer would convert the strings with pydantic, and importing pydantic takes longer than planning a
+    cluster.
     """
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
@@ -82,7 +84,7 @@ class ConvertingCommand(TyperCommand):
         given, left_over, _order = self.make_parser(ctx).parse_args(args)
         # The group and the command share `meta`, so the command also sees the options before its name.
         ctx.meta.update(given)
-        ctx._opt_prefixes.add("-")  # completion recognizes options by this
+        ctx._opt_prefixes.add("-")  # shell completion recognizes options by this prefix
         global_kinds = get_type_hints(ctx.find_root().command.callback)
         kinds = global_kinds | get_type_hints(self.callback)
         params = ctx.command.get_params(ctx)
@@ -98,7 +100,8 @@ class ConvertingCommand(TyperCommand):
                 ctx.params[param.name] = _convert(value, kinds[param.name], param.min)
             except ValueError as error:
                 ctx.params[param.name] = None
-                # Only the command rejects a value, because it may override one that the group saw.
+                # The group ignores a wrong value, and only the command rejects it. An option after the
+                # command's name may still override the value that the group saw.
                 is_command = ctx.parent is not None
                 if is_command and not ctx.resilient_parsing:
                     label = param.get_error_hint()
@@ -145,13 +148,14 @@ def _convert_boolean(text: str) -> bool:
 
 
 class _Commands(UserDict[str, Any]):
-    """The commands, each imported and built when it is looked up. `data` has the names of their modules.
+    """The commands by name. `data` maps each command's name to the name of its module.
 
-    Building all of them takes longer than reading a topology.
+    A command is imported and built only when it is looked up, because building all commands takes longer
+    than reading a topology.
     """
 
     def __getitem__(self, name: str) -> Any:
-        import_module(self.data[name])  # its `@command` adds it to `_declared`
+        import_module(self.data[name])  # `@command` in the module adds the command to `_declared`
         return get_command(_declared[name])
 
 
@@ -174,14 +178,14 @@ class Group(TyperGroup, ConvertingCommand):
         """Find the command; `help [COMMAND]` and `version` stand for the equivalent options."""
         name, *rest = args
         if name == "help":
-            # Bypass typer's group parser, which would take the first topic out of the words it returns.
+            # Bypass typer's group parser, because the words that it returns would lack the first topic.
             topics = ConvertingCommand.parse_args(self, ctx, rest)
             if topics and topics[0] not in ("help", "version"):
                 name = topics[0]
             else:
                 name = "--help"
             rest = ["--help"]
-        # The name is masked, because an error repeats it.
+        # Mask any password in the name, because the error for an unknown command repeats the name.
         ctx.invoked_subcommand = "--version" if name == "version" else mask_password(name)
         return super().resolve_command(ctx, [ctx.invoked_subcommand, *rest])
 
@@ -203,7 +207,7 @@ shell = Shell()
 TAKES_USER_COMMAND = ("run", "roll", "call", "migrate")
 # A shell's completion script sets this variable to ask for completions. typer chooses the name.
 COMPLETE_VARIABLE = "_CLUSTERBOOT_COMPLETE"
-# The hint for each command that has required arguments.
+# The hint that each command shows if a required argument is missing.
 _ARGUMENT_HINTS = {
     "backup": "give both paths, as in: clusterboot backup topology.yaml backups/monday",
     "restore": "name the source first and the target last, as in 'clusterboot restore DIR TARGET.yaml'",
@@ -222,7 +226,10 @@ class Command(ConvertingCommand):
     """A command that also accepts the global options, and whose help looks like that of other tools."""
 
     def get_params(self, ctx: Any) -> list[Any]:
-        """Return the command's arguments and options, and the global options, which its epilog lists."""
+        """Return the global options, followed by the command's own arguments and options.
+
+        The global options are hidden from the help's list of options, because the epilog lists them.
+        """
         inherited = [copy(param) for param in ctx.parent.command.params if not param.is_eager]
         for param in inherited:
             param.hidden = True
@@ -235,7 +242,8 @@ class Command(ConvertingCommand):
         own_words = args[:dashes_index] if self.name in TAKES_USER_COMMAND else args
         left_over = super().parse_args(ctx, own_words)
         if self.name == "up" and user_command:
-            # The words are a command only if all are left over. In 'up -- FILE', the first is the topology.
+            # The words after "--" are the user's command only if the parser has left all of them over. In
+            # 'up -- FILE', the parser takes the first word as the topology file, so there is no command.
             length = len(user_command)
             if left_over[-length:] == user_command:
                 left_over = left_over[:-length]
@@ -286,7 +294,8 @@ def _missing_argument_error(ctx: Any, metavar: str | None) -> UsageError:
     from clusterboot.cli.argument_order import is_topology, missing_topology_error
     from clusterboot.cli.sources import parse_selection
 
-    # The parser takes the single path of a `backup` or `restore` for the topology file, whatever it is.
+    # If `backup` or `restore` gets only one path, the parser always takes it as the topology file. If that
+    # path does not look like a topology file, the topology file is the argument that is really missing.
     path = ctx.params.get("file")
     if not path or is_topology(path):
         return usage_error(f"Missing argument '{metavar}'.", _ARGUMENT_HINTS[ctx.info_name])
@@ -298,10 +307,11 @@ def _missing_argument_error(ctx: Any, metavar: str | None) -> UsageError:
 
 
 def command(*examples: str) -> Callable[[Work], Work]:
-    """Declare a function as a command. It returns its exit status, and `examples` must work as shown.
+    """Declare a function as a command. The `examples` appear in its help, and must work as shown.
 
-    Its parameters are the command's arguments and options, apart from two that it may ask for: `shell`, and
-    `user_command`, which has the words after '--'.
+    The function returns the exit status. Its parameters become the command's arguments and options, with two
+    exceptions: a parameter named `shell` gets the shell, and one named `user_command` gets the words after
+    '--'.
     """
     examples_text = "\n".join(f"  {example}" for example in examples)
 
@@ -363,12 +373,13 @@ def _globals(
         typer.Option("--version", "-V", callback=_print_version, is_eager=True, help="Show the version."),
     ] = False,
 ) -> None:
-    """Declare the global options. They are applied later, because more can follow the command."""
+    """Declare the global options. They are applied later, because more can follow the command's name."""
 
 
 def apply_global_options(context: Any) -> None:
     """Move the global options from the context's parameters to the shell."""
-    # An environment variable applies to every command, so commands that do not support it ignore it.
+    # Record which options came from environment variables. Such a variable reaches every command, so a
+    # command that does not support the option ignores it (see `Shell.ignore_env_default`).
     shell.defaults = frozenset(name for name in ("output", "quiet") if _is_from_environment(context, name))
     shell.json = context.params.pop("output") == "json"
     shell.color = not context.params.pop("no_color")
