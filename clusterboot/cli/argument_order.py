@@ -30,7 +30,7 @@ def is_topology(path: Path) -> bool:
 
 
 def missing_topology_error(command: str, path: Path, flags: str) -> UsageError:
-    """Return the error for a `backup` or `restore` that was given only its other argument."""
+    """Return the error for a `backup` or `restore` that was given `path` but no topology file."""
     if command == "restore":
         hint = "add the topology file of the cluster to write to:"
         line = f"clusterboot restore {_quoted(path)} TARGET.yaml{flags}"
@@ -42,7 +42,7 @@ def missing_topology_error(command: str, path: Path, flags: str) -> UsageError:
 
 
 def check_backup_order(file: Path, directory: Path, flags: str) -> None:
-    """Raise UsageError if the topology is not the first argument. `flags` are the options to repeat."""
+    """Raise UsageError if the topology is not the first argument. The corrected command repeats `flags`."""
     if is_node_address(file):
         raise _backup_of_address_error(address=file, directory=directory)
     if is_topology(file) or os.path.isfile(file):
@@ -51,11 +51,11 @@ def check_backup_order(file: Path, directory: Path, flags: str) -> None:
         line = f"clusterboot backup {_quoted(directory, file)}{flags}"
         raise _error(f"{_SWAPPED}: the topology comes first, and the directory last.", "run:", line)
     if is_node_address(directory):
-        raise _backup_of_address_error(address=directory, directory=file)  # they are swapped too
+        raise _backup_of_address_error(address=directory, directory=file)  # the arguments are also swapped
 
 
 def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None:
-    """Raise UsageError if the last argument can only be a source. `flags` are the options to repeat."""
+    """Raise UsageError if the last argument can only be a source. The corrected command repeats `flags`."""
     topologies = [path for path in sources if is_topology(path)]
     others = [path for path in sources if not is_topology(path)]
     # A single topology among the sources may be the intended target.
@@ -68,7 +68,7 @@ def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None
         )
         if not can_swap:
             raise usage_error(message, hint)
-        # Either side could be the intended target, so the command for the other direction must not write.
+        # Suggest the swapped command only as a dry run, because either side could be the intended target.
         hint += f". To write to {_quoted(*topologies)} instead, swap the arguments:"
         if not swapped_line.endswith(" --dry-run"):
             swapped_line += " --dry-run"
@@ -78,7 +78,7 @@ def check_restore_order(sources: Sequence[Path], file: Path, flags: str) -> None
     elif file.name.endswith((".rdb", ".rdb.gz")) or file.name == MANIFEST_FILE:
         is_backup = True
     else:
-        return  # it may be a topology file
+        return  # the last argument may be a topology file
     if is_backup and can_swap:
         message = f"{_SWAPPED}: the source comes first, and the target last."
         verb = "preview writing" if flags.endswith("--dry-run") else "write"

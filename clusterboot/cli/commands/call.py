@@ -20,8 +20,10 @@ if TYPE_CHECKING:
     from clusterboot.topology import Topology
     from clusterboot.wire.client import Fleet
 
-# Hints change these settings temporarily. In a config file, a hold would delay every later full sync by an
-# hour, and the value that releases a hold would replace the user's own.
+# `call` does not suggest CONFIG REWRITE after a change to these settings, because hints tell the user to
+# change them only temporarily. For example, some hints put full syncs on hold. If such a hold were written to
+# the config file, it would delay every later full sync by an hour. If the value that releases the hold were
+# written, it would replace the user's own value.
 _TEMPORARY_SETTINGS = {
     "repl-diskless-sync",
     "repl-diskless-sync-delay",
@@ -99,7 +101,7 @@ def call(
 
 
 async def _add_retiring_nodes(fleet: Fleet, topology: Topology) -> Topology:
-    """Add the retiring members to the fleet, and return the topology with them among its nodes."""
+    """Add the retiring members to the fleet, and return a topology that lists them as ordinary nodes."""
     from clusterboot.core.observe.look import look_at
     from clusterboot.core.safety.leaving import retiring_nodes
 
@@ -130,7 +132,11 @@ def _print_result(shell: Shell, result: CallResult, command: Sequence[str]) -> N
 
 
 def _check_command(command: Sequence[str]) -> None:
-    """Raise UsageError if the command is missing, is quoted as one word, or has no single reply."""
+    """Raise UsageError if the command cannot be sent.
+
+    That is the case if it is missing, is quoted as one word, starts with a login, or does not return a single
+    reply.
+    """
     from clusterboot.core import call as operation
     from clusterboot.wire.node_commands import command_name
 
@@ -149,11 +155,11 @@ def _check_command(command: Sequence[str]) -> None:
 
 
 def _mask_secrets(secrets: Iterable[str], reply: object) -> object:
-    """Return a reply with passwords masked: those that clusterboot uses, and values of password settings."""
+    """Return a reply in which the `secrets` and the values of all password settings are masked."""
     from clusterboot.wire.replies import hide_secrets
 
     def mask(value: object) -> object:
-        """Mask a string, or the items of a list. It calls itself, because a reply can have nested lists."""
+        """Mask a string, or the items of a list. This recurses, because a reply can have nested lists."""
         if isinstance(value, str):
             return hide_secrets(secrets, value)
         if not isinstance(value, list):
@@ -161,11 +167,11 @@ def _mask_secrets(secrets: Iterable[str], reply: object) -> object:
         masked: list[object] = []
         follows_secret_name = False
         for item in value:
-            if follows_secret_name and item:  # an empty value shows that no password is set
+            if follows_secret_name and item:  # keep an empty value, which shows that no password is set
                 masked.append("*****")
             else:
                 masked.append(mask(item))
-            # Servers repeat a setting's name as it was typed.
+            # Ignore case, because a server repeats a setting's name as the user typed it.
             follows_secret_name = isinstance(item, str) and item.lower() in SECRET_SETTINGS
         return masked
 

@@ -53,7 +53,7 @@ def compare(
         document=lambda: render.json.compare(result, str(source), str(target)),
         text=lambda page: render.transfers.compare(page, result, display_name(source), display_name(target)),
     )
-    if result.counts:  # of differences, by kind
+    if result.counts:  # the number of differences of each kind; empty if the sides match
         problem = Problem("keys-differ", f"{words.differing_keys(result)}.", exit=Exit.MISSING)
         shell.print_reasons([problem])
     return result.exit

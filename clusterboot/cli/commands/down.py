@@ -27,7 +27,7 @@ from clusterboot.runner.access import Access, open_fleet
 
 # Seconds to wait for another clusterboot process that is using the same spawned cluster.
 _LOCK_SECONDS = 10.0
-# The default for --timeout when there is no topology file to give the number of nodes.
+# The default for --timeout normally depends on the number of nodes. Without a topology file, it is this.
 _DEFAULT_TIMEOUT = 60.0
 
 
@@ -64,7 +64,7 @@ def down(
         # The working directory alone must not decide which live cluster is dismantled.
         message = "--reset dismantles a live cluster, so it does not default to topology.yaml."
         raise usage_error(message, "name the file, as in: clusterboot down topology.yaml --reset")
-    # This may also be the path of a file that no longer exists, or the name of a spawned cluster.
+    # `file` may also be the path of a file that no longer exists, or the name of a spawned cluster.
     file = path or default_file("name a topology file, or a spawned cluster from 'clusterboot ls'")
     from clusterboot.core.results import DownResult
     from clusterboot.disk.topology_file import STDIN
@@ -74,12 +74,12 @@ def down(
     _check_options(reset=reset, yes=yes, flush=flush, keep_data=keep_data)
     options = ConnectOptions(timeout=timeout, ask_pass=ask_pass)
     topology = None
-    fresh_nodes: tuple[str, ...] = ()
+    reset_names: tuple[str, ...] = ()
     if reset:
         access = load_access(file, options)
         topology = access.topology
         deadline = access.deadline
-        fresh_nodes = _reset(shell, file, access, yes=yes, flush=flush)
+        reset_names = _reset(shell, file, access, yes=yes, flush=flush)
     elif str(file) == STDIN or not _is_missing(file):
         topology, deadline = read_with_deadline(file, options)
     if topology is None:  # there is no such file, so the argument may be a spawned cluster's name
@@ -88,19 +88,20 @@ def down(
     else:
         key = cluster_key(file, topology.all_nodes)
         seconds = deadline.remaining()
-    save_timeout = seconds if keep_data else None  # without one, nothing is saved
+    save_timeout = seconds if keep_data else None  # None tells `stop` not to save the keys
     lock_seconds = min(_LOCK_SECONDS, seconds)
     outcome = stop(key, wait=lock_seconds, save_timeout=save_timeout)
     if outcome is not None:  # there was a spawned cluster
         stopped, gone = outcome
-        result = DownResult(stopped=stopped, gone=gone, reset=fresh_nodes, kept=keep_data)
+        result = DownResult(stopped=stopped, gone=gone, reset=reset_names, kept=keep_data)
     elif reset:
-        result = DownResult(reset=fresh_nodes)
+        result = DownResult(reset=reset_names)
     elif topology is not None:
         result = DownResult(left=tuple(node.name for node in topology.nodes))
     else:
         set_hint_file(file)
-        # This has to be an error: a stopped cluster leaves no record, so its name cannot be told from a typo.
+        # Report an error, even though the cluster may already be stopped. A stopped cluster leaves no record,
+        # so its name looks the same as a typo.
         message = f"nothing to stop: {file} is neither a topology file nor the name of a spawned cluster."
         raise usage_error(message, "it may already be stopped; 'clusterboot ls' lists the spawned clusters")
     shell.show(document=lambda: render.json.down(result), text=lambda page: render.text.down(page, result))
@@ -149,6 +150,8 @@ def _reset(shell: Shell, file: Path, access: Access, *, yes: bool, flush: bool) 
         """Check the nodes, reset them only if `confirmed`, and return the number of keys."""
         with render.live.reporter(shell.console(stderr=True), quiet=shell.quiet) as report:
             async with open_fleet(access, deadline.remaining(), on_exchange=shell.on_exchange) as fleet:
+                # An earlier version of clusterboot recorded on disk which settings it had lowered. Move these
+                # records to the nodes themselves, so that any run can revert the settings.
                 recorded = records.lowered_settings(topology) if confirmed else None
                 if recorded:
                     marked = await set_marks(fleet, recorded)
@@ -160,11 +163,12 @@ def _reset(shell: Shell, file: Path, access: Access, *, yes: bool, flush: bool) 
                         topology, fleet, report, helper, flush=flush, timeout=seconds, confirmed=confirmed
                     )
                 finally:
-                    # The phase "down" begins just before the first node is reset.
+                    # The phase "down" begins just before the first node is reset, so a run that has reached
+                    # this phase may have changed the cluster.
                     shell.changed = report.phase is not None and report.phase.name == "down"
 
     if not yes:
-        # Report any refusal before asking for confirmation.
+        # Run the checks first, so that any refusal is reported before the user is asked to confirm.
         key_count = run_async(work(confirmed=False))
         names = [node.name for node in topology.nodes]
         their = inflect("its", names)

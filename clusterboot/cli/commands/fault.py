@@ -21,7 +21,7 @@ from clusterboot.cli.shell import Shell
 from clusterboot.errors import ClusterbootError, Exit, usage_error
 
 # What each verb applies to, or None if it takes no subject.
-_SUBJECTS = {
+_SUBJECT_KIND_BY_VERB = {
     "failover": "KEY",
     "move": "KEY",
     "half-move": "KEY",
@@ -68,7 +68,8 @@ def fault(
     from clusterboot.core.results import FaultResult
     from clusterboot.testing.faults.fault import Fault, apply_fault
 
-    # After a verb that takes no subject, `subject` holds the file, so sort the two words out by verb.
+    # If the verb takes no subject, the parser puts the file in `subject`. So the verb decides which word is
+    # the subject and which is the file.
     arguments = [word for word in (subject, path) if word is not None]
     key_or_node, named_file = _subject_and_file(verb, arguments)
     if to is not None and verb not in ("move", "half-move"):
@@ -93,24 +94,26 @@ def fault(
 
 
 def _prints_address(verb: str, *, quiet: bool) -> bool:
-    """Return whether to print the address of the key's primary or its target, for use in scripts."""
-    if verb == "primary-of":  # printing is all that it does, so it ignores --quiet
+    """Return whether to print a node's address for scripts: the key's primary, or the target of a move."""
+    if verb == "primary-of":  # this verb does nothing but print, so it ignores --quiet
         return True
-    return _SUBJECTS[verb] == "KEY" and not quiet
+    return _SUBJECT_KIND_BY_VERB[verb] == "KEY" and not quiet
 
 
 def _subject_and_file(verb: str, arguments: Sequence[str]) -> tuple[str, str | None]:
-    """Return the verb's key or node, and the file from `arguments` or the environment. Raises UsageError.
+    """Return the verb's subject (a key or a node) and the topology file. Raises UsageError.
 
-    The key or node is empty if the verb takes neither.
+    The subject is empty if the verb takes none. If `arguments` names no file, the file comes from the
+    variable CLUSTERBOOT_TOPOLOGY, and is None if that variable is not set.
     """
-    if verb not in _SUBJECTS:
+    if verb not in _SUBJECT_KIND_BY_VERB:
         message = f"{mask_node(verb)} is not a fault."
-        raise usage_error(message, f"start with one of {join_words(list(_SUBJECTS))}")
-    kind = _SUBJECTS[verb]
+        raise usage_error(message, f"start with one of {join_words(list(_SUBJECT_KIND_BY_VERB))}")
+    kind = _SUBJECT_KIND_BY_VERB[verb]
     if kind is not None:
         usage = f"use: clusterboot fault {verb} {kind} [FILE]"
-        # A file in the place of the key would otherwise count as a key, in whichever cluster is the default.
+        # Reject a topology file in place of the subject. Otherwise the file's name would be taken as a key,
+        # and the fault would hit the default cluster.
         if not arguments or _is_topology_file(arguments[0]):
             raise usage_error(f"'{verb}' needs a {kind.lower()} as its first argument.", usage)
         subject, *files = arguments
@@ -127,5 +130,5 @@ def _subject_and_file(verb: str, arguments: Sequence[str]) -> tuple[str, str | N
 def _is_topology_file(word: str) -> bool:
     from clusterboot.cli.argument_order import is_topology
 
-    # The word may be a long key, and `Path.is_file` raises for a name that is too long.
+    # Avoid `Path.is_file`, which raises if a name is too long. The word may be a long key.
     return is_topology(Path(word)) and os.path.isfile(word)  # noqa: PTH113

@@ -28,9 +28,10 @@ if TYPE_CHECKING:
     from clusterboot.wire.traffic import OnExchange
 
 _LOCAL_PORT = 7001
-_LAST_PORT = 55535  # a higher one leaves no room for the bus port
-_AUTH_VARIABLE = "REDIS_PASSWORD"  # written to the file in place of a password entered at the prompt
-_HINTS = {
+_LAST_PORT = 55535  # a higher client port leaves no room for the bus port
+# A password from --ask-pass is not saved. The topology file names this environment variable instead.
+_AUTH_VARIABLE = "REDIS_PASSWORD"
+_HINT_BY_CODE = {
     "auth-required": "add --password-env, --password-file or --ask-pass",
     "no-password": "set it, or switch to another option: --password-env, --password-file or --ask-pass",
     "connection-lost": "check the port: bus ports close connections, and so do TLS ports without --tls",
@@ -109,7 +110,8 @@ def init(
     is_given = {
         "--from": source is not None,
         "--nodes": bool(nodes),
-        "node arguments": bool(addresses) and not nodes,  # they only add to --nodes
+        # Node arguments do not conflict with --nodes. They are added to its list.
+        "node arguments": bool(addresses) and not nodes,
         "--local": local is not None,
         "--replicas": replicas is not None,
         "--username": username is not None,
@@ -140,7 +142,7 @@ def init(
         warnings = (*placement.warnings, *topology.warnings)
         if password_env is not None:
             warnings += _unset_password_warnings(topology)
-        # Nodes that the user names are usually running already.
+        # Do not suggest --spawn if the user named the nodes, because such nodes are usually running already.
         can_spawn = not named_nodes and topology.tls is None
         next_step = "up --spawn" if can_spawn else "up"
     else:
@@ -174,7 +176,7 @@ def init(
 
 
 def _relative_to(directory: Path, path: Path | None) -> Path | None:
-    """Return a relative path rewritten to start at `directory`, and any other path as it is."""
+    """Return `path` relative to `directory`. An absolute path, or None, is returned unchanged."""
     if path is None or path.is_absolute():
         return path
     return Path(os.path.relpath(path.absolute(), os.path.realpath(directory)))
@@ -183,7 +185,7 @@ def _relative_to(directory: Path, path: Path | None) -> Path | None:
 def _file_and_nodes(words: Sequence[str]) -> tuple[Path, list[str]]:
     """Split `words` into the file, which has a default, and the node addresses.
 
-    They may come in any order, such as a shell's expansion of 10.0.0.{1..6}:6379.
+    The words may come in any order. The addresses may be a shell's expansion of 10.0.0.{1..6}:6379.
     """
     from clusterboot.disk.topology_file import STDIN
 
@@ -216,10 +218,10 @@ def _check_options(given: Set[str]) -> None:
 
 
 def _unset_password_warnings(topology: Topology) -> tuple[Problem, ...]:
-    """Return a warning if the password variable is not set. It is not an error, as nothing connects yet.
+    """Return a warning if the password variable is not set.
 
-    The user may have given the password itself instead of a variable name, in which case the password would
-    end up in the topology file.
+    The user may have given the password itself instead of a variable name, and the password would then end up
+    in the topology file. An unset variable is not an error, because nothing connects to the nodes yet.
     """
     from clusterboot.disk.topology_file import read_passwords
 
@@ -283,7 +285,7 @@ def _spare_address(nodes: Sequence[Node]) -> Endpoint:
     for port in range(last.port + 1, _LAST_PORT + 1):
         if port not in taken:
             return Endpoint(last.host, port)
-    return Endpoint(last.host, _LOCAL_PORT)
+    return Endpoint(last.host, _LOCAL_PORT)  # no higher port is free, so wrap around to a low port
 
 
 def _describe_cluster(
@@ -299,17 +301,17 @@ def _describe_cluster(
     from clusterboot.topology.writer import live_cluster_yaml, starter_yaml
 
     auth, tls = security
-    source_nodes = parse_nodes([source], option="--from: ")  # a range expands to several
+    source_nodes = parse_nodes([source], option="--from: ")  # a range expands to several nodes
     if len(source_nodes) > 1:
         raise _one_address_error(source)
-    # Validate the other options by loading them as a topology file.
+    # Validate the login and TLS options by loading them as a topology file with one node, the seed.
     seed_auth = None if options.ask_pass else auth
     seed_text = starter_yaml([source], seed_auth, tls)
     seed_topology = load_generated(seed_text, label)
     [seed] = seed_topology.nodes
     username = auth.username if auth else None
 
-    with reword_for_options(_HINTS):
+    with reword_for_options(_HINT_BY_CODE):
         access = read_node_access(seed_topology, username, options)
 
         async def look(fleet: Fleet) -> tuple[Topology, tuple[Problem, ...]]:

@@ -39,8 +39,8 @@ if TYPE_CHECKING:
     from clusterboot.events import FollowProgress
     from clusterboot.render.reporter import RunReporter
 
-# These replace hints that name options of `restore`.
-_HINTS = {
+# The usual hints for these codes name options of `restore`, so `migrate` shows these hints instead.
+_HINT_BY_CODE = {
     "functions-differ": "change or delete that library on one side",
     "versions-cannot-load": "use a target with the source's server, in the same or a newer version",
 }
@@ -158,7 +158,8 @@ def _check_cutover(
         message = f"--max-pause must be at most {LONGEST_PAUSE}."
         raise usage_error(message, "give it in seconds, as in --max-pause 0.5")
     if user_command:
-        # Find a broken command now. It runs after the cutover, when the source already refuses writes.
+        # Check now that the user's command can start. It runs only after the cutover, when the source already
+        # refuses writes.
         check_interpreter(find_command(user_command[0]))
     topology_from_stdin = STDIN in (str(source), str(target))
     can_ask = sys.stdin.isatty() and not topology_from_stdin
@@ -200,7 +201,11 @@ class _Run:
     async def work(
         self, operate: Callable[[Session, WatchedSession, WatchedSession | None], Awaitable[MigrateResult]]
     ) -> None:
-        """Connect and run the operation. Its result is kept at once, because a signal may still follow."""
+        """Connect to the sides, run `operate`, and store its result in `_result`.
+
+        The result is stored rather than returned, because a signal may still arrive after `operate` has
+        finished.
+        """
         from clusterboot.cli.copying import open_sides
         from clusterboot.data.results import MigrateResult
 
@@ -285,12 +290,13 @@ class _Run:
         return self._shell.fail("migrate", problems, document)
 
     def _with_next_step(self, problem: Problem, error: ClusterbootError) -> Problem:
-        """Return the first problem of `error` with advice that fits how far the run has come."""
+        """Return `problem`, the first problem of `error`, with advice that fits how far the run has come."""
         from clusterboot.data.migrate.refusals import CHECK_SOURCE
 
         result = self._result
         if isinstance(error, Interrupted) and result.fenced:
-            # The usual message adds that no node settings were left changed, but the fence is one.
+            # Replace the usual message, which says that no node settings were left changed. The fence is a
+            # changed setting.
             signum = problem.exit - 128  # a signal's exit status is 128 plus its number
             how = signal_and_activity(signum, error.activity)
             problem = problem._replace(message=f"stopped by {how}.")
@@ -316,7 +322,7 @@ class _Run:
     def _reworded(self, problem: Problem) -> Problem:
         from clusterboot.cli.copying import problem_after_writes
 
-        hint = _HINTS.get(problem.code)
+        hint = _HINT_BY_CODE.get(problem.code)
         if hint and not problem.commands:
             problem = problem.with_hint(hint)
         if problem.kind is Kind.FENCED:
@@ -333,15 +339,20 @@ class _Run:
         restore = " ".join((without_options, *options))
         if not self._shell.changed:
             return (restore,)
-        # The incomplete copy has keys that the source has deleted since.
+        # Flush the target before the restore. The incomplete copy may have keys that the source has since
+        # deleted.
         flush = f"clusterboot call {target_words} --primaries -- FLUSHALL  # deletes the incomplete copy"
         return (flush, restore)
 
 
 def _with_saving_hint(problem: Problem) -> Problem:
-    """Return a problem from after the switch, when neither the fence nor the copy must be undone."""
+    """Return the problem with advice for a run that stopped while the target was saving its keys.
+
+    The clients may have switched by then, so the user must keep both the fence and the copy.
+    """
     advice = "the cutover is done, so use the target, but keep the source until the target has saved"
-    # The hints for signals, timeouts and lost connections are about a rerun, which the fence would refuse.
+    # Keep the problem's own hint only if it is a remedy. The hints for signals, timeouts and lost connections
+    # suggest a rerun, and a rerun would be refused because the source is fenced.
     has_remedy = problem.exit is Exit.NODE and problem.cause is Cause.OTHER
     return problem.with_remarks(advice) if has_remedy else problem.with_hint(advice)
 
@@ -354,7 +365,7 @@ def _fenced_hint(result: MigrateResult) -> str:
 
 
 def _rerun_line(arguments: Sequence[str], error: ClusterbootError) -> str:
-    """Return the command line that starts over, and discards the keys that this run left on the target."""
+    """Return the command line that starts over. That command discards the keys that this run has copied."""
     end_of_options = arguments.index("--") if "--" in arguments else len(arguments)
     own_words = without_option(arguments[:end_of_options], "--existing")
     if isinstance(error, OutOfTime):
@@ -363,7 +374,10 @@ def _rerun_line(arguments: Sequence[str], error: ClusterbootError) -> str:
 
 
 async def _ask(question: str) -> str | None:
-    """Return a line from the terminal, or None at its end. Other tasks keep running."""
+    """Ask a question on the terminal, and return the answer in lowercase, or None if the input has ended.
+
+    Other tasks keep running while this waits.
+    """
     import asyncio
 
     with guard_stderr():

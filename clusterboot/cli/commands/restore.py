@@ -47,7 +47,8 @@ class _Arguments(NamedTuple):
     def flags(self) -> str:
         """Return the options that a corrected command must repeat, each preceded by a space."""
         flags = ""
-        # A name that is not in the environment may be the password itself.
+        # Repeat the login options only if the variable of --password-env exists. Otherwise the user may have
+        # given the password itself instead of a variable name.
         if self.login.password_env and self.login.password_env in os.environ:
             flags += self.login.flags()
         if self.existing:
@@ -57,7 +58,8 @@ class _Arguments(NamedTuple):
         flags += self.selection.flags
         if self.options.ask_pass:
             flags += " --ask-pass"
-        # The correction is a guess, and --existing turns off the check that protects a target with keys.
+        # With --existing, make the corrected command a dry run. The correction is only a guess, and
+        # --existing turns off the check that protects a target with keys.
         if self.dry_run or self.existing is not None:
             flags += " --dry-run"
         return flags
@@ -135,7 +137,8 @@ def restore(
     except ClusterbootError as error:
         so_far = error.partial_result
         outcome = so_far if isinstance(so_far, RestoreResult) else RestoreResult(dry_run=dry_run)
-        # Drop --timeout: the next run starts at the first key again, so it would time out too.
+        # After a timeout, leave --timeout out of the resume command. The next run starts at the first key
+        # again, so it would time out too.
         if isinstance(error, OutOfTime):
             without_timeout = without_option(sys.argv[1:], "--timeout")
             resume = _resume_command(without_timeout, existing)
@@ -167,7 +170,8 @@ def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
     file = arguments.file
     options = arguments.options
     live_sides = list(live_sources(arguments.sources, options, arguments.login))
-    # Read the target after the sources, so that hints name its file and its deadline applies.
+    # Read the target after the sources. The file that is read last is the one that hints name, and its
+    # deadline is the one that applies.
     access = load_access(file, options)
     if options.timeout is None:
         limit_only_stalls(access.deadline)
@@ -177,7 +181,7 @@ def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
     def find_when_needed(server: str) -> Iterator[Binary]:
         yield find_server(server)
 
-    # The server binary is looked up lazily in both cases, because a live source needs none.
+    # With or without --server, look up the server binary lazily, because a live source needs no binary.
     binaries: Iterator[Binary]
     if arguments.server:
         binaries = find_when_needed(arguments.server)
@@ -191,7 +195,8 @@ def _run(shell: Shell, arguments: _Arguments, resume: str) -> RestoreResult:
         shell.changed = True
         line = f"If this run is killed, {RESUME_HINT}\n{words.escape(resume)}"
         if not shell.quiet:
-            with guard_stderr():  # use the live screen's console, so that the screen is drawn below this line
+            with guard_stderr():
+                # Print to the live screen's console, so that the screen is drawn below the message.
                 console.print(line, markup=False, soft_wrap=True)
 
     async def work() -> RestoreResult:
@@ -243,17 +248,18 @@ def _with_direction(problems: Sequence[Problem], direction: str) -> tuple[Proble
 
 
 def _with_resume_command(problems: Sequence[Problem], resume: str) -> tuple[Problem, ...]:
-    """Return why a run failed after its first write, with the command that resumes it."""
+    """Return the problems of a run that failed after its first write, with the `resume` command added."""
     from clusterboot.cli.copying import problem_after_writes
 
     reworded = [problem_after_writes(problem) for problem in problems]
     first, *others = reworded
     commands = first.commands
-    # A problem may list the commands that change a setting, followed by the lines that set it back.
+    # A problem's `extra_lines` may list the commands that change a setting, followed by the lines that set it
+    # back. In that case, put `resume` between the two, because the resumed run still needs the setting.
     fix = first.extra_lines[: len(commands)]
     undo = first.extra_lines[len(commands) :]
     lists_commands_first = len(commands) > 0 and fix == commands
-    if lists_commands_first:  # a temporary setting has to last until the resumed run is over
+    if lists_commands_first:
         first = first._replace(extra_lines=(*fix, resume, *undo))
     first = first.with_resume_command(resume)
     first = first._replace(commands=(*commands, resume))
@@ -277,7 +283,7 @@ def _command_with(arguments: Sequence[str], *options: str) -> str:
 
 
 def _origin_warnings(file: Path, topology: Topology) -> Iterator[Problem]:
-    """Yield a warning if the target's file is part of a backup, unless it was edited to list other nodes."""
+    """Yield a warning if the target `file` is a backup's topology file and still lists a backed-up node."""
     from clusterboot.base.manifest import TOPOLOGY_FILE
     from clusterboot.data.sources.rdb_files import backup_senders
 
@@ -287,7 +293,8 @@ def _origin_warnings(file: Path, topology: Topology) -> Iterator[Problem]:
     for node in topology.nodes:
         if node.name in senders or node.address in senders:
             message = f"the target {file} is the cluster that the backup came from"
-            # The manifest has only the names of named nodes, and those may have been given new addresses.
+            # If a node has a name, the manifest records only that name. A match by name is not certain,
+            # because the user may have given the node a new address in the file.
             message += "." if node.address in senders else ", unless you changed its addresses."
             hint = "to restore into another cluster, name that cluster's topology file last"
             yield warning("target-is-origin", message, node.name, hint=hint)

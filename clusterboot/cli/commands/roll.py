@@ -76,20 +76,21 @@ def roll(
         raise usage_error("no command was given.", f"put it after '--': {example}")
     since_timestamp = None if since is None else _parse_time(since)
     commands_for = partial(_restart_commands, user_command, nodes or ())
-    # Building the commands also checks them, so do it once before the password prompt.
+    # Building the commands also checks them, so `load_access` builds them once before the password prompt.
     access = load_access(file, ConnectOptions(timeout, ask_pass), check=commands_for)
     topology = access.topology
     deadline = access.deadline
     commands = commands_for(topology)
     chosen_names = tuple(commands) if nodes else ()  # empty without --node, which means all nodes
     note_default_file(shell.note, file, topology)
-    # The limit applies to each wait without progress. The user's command has no limit.
+    # A roll has no limit on its total time: --timeout applies to each wait without progress, and the user's
+    # command has no limit. So each write of progress output gets the full --timeout too.
     limit_each_write(deadline)
     first_run_start = time.time() if since_timestamp is None else since_timestamp
     restarter = _Restarter(shell, user_command, since=first_run_start)
 
     async def work() -> tuple[RollResult, list[Problem]]:
-        """Return the result, and the warnings that were printed when they were found."""
+        """Return the result, and the warnings that were already printed during the run."""
         helper = access.helper(deadline.seconds, shell.log_file, heartbeats=True)
         # Never use a live screen, because the command's output appears between the progress lines.
         console = render.page.console(stderr=True, no_color=not shell.color, append_only=True)
@@ -124,7 +125,7 @@ def roll(
 
 
 def _restart_commands(command: Sequence[str], nodes: Sequence[str], topology: Topology) -> dict[str, str]:
-    """Return the restart command line for each node, by name. Raises UsageError if it cannot work."""
+    """Return the restart command line for each chosen node, by name. Raises if the command cannot work."""
     from clusterboot.cli.node_arguments import chosen_nodes
     from clusterboot.local.guardian_client import find_command
     from clusterboot.resize.user_command import check_placeholders, fill_placeholders
@@ -135,13 +136,14 @@ def _restart_commands(command: Sequence[str], nodes: Sequence[str], topology: To
     lines = {name: shlex.join(argv_by_name[name]) for name in names}
     has_duplicates = len(set(lines.values())) < len(lines)
     if has_duplicates:
-        # Check only now, because a word in braces may belong to a working command, as in xargs -I{PORT}.
+        # A misspelled placeholder may be the reason for the duplicates. Look for one only in this case,
+        # because a working command may have other words in braces, as in xargs -I{PORT}.
         check_placeholders(command)
         hint = "identify the node in the command with {name}, or with both {host} and {port}"
         raise usage_error("the command is the same for several nodes.", hint)
     first_argv = argv_by_name[names[0]]
     program = first_argv[0]
-    find_command(program)  # raises if it cannot be run
+    find_command(program)  # raises if the program cannot be run
     return lines
 
 
@@ -173,7 +175,10 @@ class _Restarter:
         self.resume_command = shlex.join(["clusterboot", *arguments])
 
     async def restart(self, node: Node, descriptors: Sequence[int]) -> int:
-        """Run the command for a node, with these descriptors open, and return its exit status."""
+        """Run the user's command for a node, and return its exit status.
+
+        The file `descriptors` stay open as long as the command runs.
+        """
         import asyncio
 
         from clusterboot.resize.user_command import fill_placeholders, run_command
