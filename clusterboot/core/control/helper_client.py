@@ -38,12 +38,13 @@ class HelperClient:
         heartbeats: bool = False,
         on_exchange: OnExchange | None = None,
     ) -> None:
-        """Store what the helper needs to reach the nodes. After `seconds`, it treats this process as dead.
+        """Store what the helper needs to reach the nodes.
 
-        The helper passes the commands that it sends to `on_exchange`, which must be picklable.
+        The helper treats this process as dead after `seconds`. With `heartbeats`, it does so only once this
+        process's event loop has not run for `seconds`. A run can then take any amount of time, and the helper
+        still notices if the run is suspended.
 
-        With `heartbeats`, this process counts as dead only once its event loop has not run for `seconds`. A
-        run can then take any amount of time, and the helper still notices if it is suspended.
+        The helper reports every command that it sends to the callback `on_exchange`, which must be picklable.
         """
         self._fleet_arguments = (topology, dict(credentials), on_exchange)
         self._max_silence_seconds = seconds
@@ -54,7 +55,7 @@ class HelperClient:
         self._launched: subprocess.Popen[bytes] | None = None
 
     def launch(self) -> None:
-        """Launch the helper early, so that it gets ready while this process is still loading modules.
+        """Launch the helper early, so that it can start up while this process is still loading modules.
 
         Errors are ignored here: `start` tries again and reports them.
         """
@@ -102,7 +103,10 @@ class HelperClient:
                 os.write(descriptor, HEARTBEAT)
 
     def stop(self) -> None:
-        """Kill the helper once everything is reverted. A normal exit can take seconds on a busy machine."""
+        """Kill the helper. Call this once all settings are reverted.
+
+        The helper is killed because a normal exit can take seconds on a busy machine.
+        """
         if self._heartbeat_task is not None:
             self._heartbeat_task.cancel()
         process = self._process
@@ -117,7 +121,7 @@ def _kill(process: subprocess.Popen[bytes] | None) -> None:
 
 
 def _popen() -> subprocess.Popen[bytes]:
-    """Start the helper. This avoids threads, which cannot start once the process limit is reached."""
+    """Start the helper without using a thread, because no thread can start at the process limit."""
     argv, env = python_command("clusterboot.core.control.helper.main")
     pipe = subprocess.PIPE
     # The helper keeps our working directory, because certificate paths may be relative to it.
@@ -128,7 +132,8 @@ def _popen() -> subprocess.Popen[bytes]:
 
 async def _wait_readable(descriptor: int) -> None:
     """Wait until a descriptor is readable or its other end is closed."""
-    # select cannot handle descriptors above 1,023, and every node uses a descriptor.
+    # Use the event loop rather than select(), which cannot handle descriptors above 1,023. A large cluster
+    # reaches that limit, because every node uses a descriptor.
     loop = asyncio.get_running_loop()
     readable = asyncio.Event()
     loop.add_reader(descriptor, readable.set)

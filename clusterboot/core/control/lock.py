@@ -6,13 +6,13 @@ shows the names of all runs. The name includes the run's state. To take the lock
 1. sets its state to `wants`, and checks that no other run connected earlier or is in state `moves`;
 2. sets its state to `moves`, and checks again that no other run connected earlier.
 
-Suppose that run A connected before run B, but sets its name only after B has finished both checks. A then
-sees in step 1 that B is already in state `moves`, and backs off. A name lasts only as long as its connection,
-so a killed run leaves nothing behind.
+The check for `moves` in step 1 covers this race: run A connects before run B, but sets its name only after B
+has finished both checks. A then sees that B is already in state `moves`, and backs off.
 
-A server closes connections that are idle for longer than its `timeout`, and forgets all names on restart. So
-a run keeps checking its name, and sets it again wherever it is missing. As long as one node still has the
-name, all other runs are locked out.
+A name lasts only as long as its connection, so a killed run leaves nothing behind. But a live run can lose
+its name too: a server closes connections that are idle for longer than its `timeout`, and forgets all names
+on restart. So a run keeps checking its name, and sets the name again wherever it is missing. As long as one
+node still has the name, all other runs are locked out.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from clusterboot.events import Warn
 from clusterboot.wire.ask import Asker, as_text, ask_or_raise
 from clusterboot.wire.replies import Command, FilteredCommand
 
-# How many nodes carry the lock. These arbiters are the members with the lowest IDs. One would not be enough,
-# because it may restart or leave the cluster during the run.
+# How many nodes carry the lock. They are called arbiters, and are the members with the lowest IDs. A single
+# arbiter would not be enough, because it may restart or leave the cluster during the run.
 _ARBITER_COUNT = 3
-# A competing run may be about to back off, so check up to this many times.
+# How many times to check for a competing run before giving up. That run may be about to back off.
 _ATTEMPTS = 3
 # Seconds between those checks.
 _RETRY_SECONDS = 0.1
@@ -48,7 +48,11 @@ State = Literal["wants", "moves"]
 
 
 class Client(NamedTuple):
-    """A run's connection, with the `state` and `token` from its name; `age` and `idle` are in seconds."""
+    """A run's connection in CLIENT LIST.
+
+    `state` and `token` are parts of the connection's name. The token is a random string that identifies the
+    run. `age` and `idle` are in seconds.
+    """
 
     id: int
     address: str
@@ -102,7 +106,10 @@ def clients_with_priority(clients: Sequence[Client], token: str, state: State) -
 
 
 class Lock:
-    """Locks out other runs. `waited` means that this run waited for another, which may have moved slots."""
+    """Locks out other runs.
+
+    `waited` is true if this run had to wait for another run. That run may have moved slots during the wait.
+    """
 
     def __init__(self, fleet: Asker, views: Views, warn: Warn, leaving: Collection[str] = ()) -> None:
         self._fleet = fleet
@@ -117,8 +124,8 @@ class Lock:
         for node in self.nodes:
             acquired = await self._acquire(node)
             if not acquired:
-                # This run cannot list the connections on this node. Its name is already set on the nodes
-                # before this one, so other runs can see this run even though it cannot see them.
+                # This run is not allowed to list the connections on this node, so keep only the earlier nodes
+                # as arbiters. The name is already set on those nodes, so other runs can still see this run.
                 position = self.nodes.index(node)
                 self.nodes = self.nodes[:position]
                 break
@@ -144,7 +151,10 @@ class Lock:
                     await self._fleet.ask(node, self._setname_command("moves"))
 
     def descriptors(self) -> list[int]:
-        """Return the named connections' file descriptors. A name lasts while any process keeps one open."""
+        """Return the file descriptors of the lock's connections.
+
+        A connection keeps its name as long as any process has the connection's descriptor open.
+        """
         return self._fleet.descriptors()
 
     async def keep_alive(self, node: str) -> None:
@@ -182,7 +192,10 @@ class Lock:
         return True
 
     async def _rival_refusal(self, node: str, rival: Client) -> Problem:
-        """Return the refusal that describes `rival`'s run, which is usually connected to all arbiters."""
+        """Return the refusal that describes `rival`'s run.
+
+        That run is usually connected to all arbiters, so the refusal lists every connection that is found.
+        """
         clients = {node: rival}
         with suppress(NodeFailed):
             connections = await _list_clients(self._fleet, self.nodes)
@@ -221,7 +234,8 @@ async def cluster_lock(
     active. If one appears later, the block is canceled with the same error. If the ACL user is not allowed to
     list connections, the run continues with a warning.
     """
-    # Use separate connections, because a connection that is abandoned mid-reply is closed and loses its name.
+    # The lock gets its own connections. A shared connection would be closed if a query on it were abandoned
+    # mid-reply, and the name would be lost.
     with fleet.separate_connections() as lock_fleet:
         lock = Lock(lock_fleet, views, warn, leaving)
         await lock.acquire()
@@ -297,8 +311,8 @@ def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
 
     Two runs can see each other only if they share an arbiter. But other runs may not know the nodes with the
     lowest IDs: a new node may not have joined yet, and a retiring node may already be forgotten. So the
-    lowest IDs are picked three times: among all nodes, among those that have joined, and among those that
-    are not retiring.
+    lowest IDs are picked three times: among all nodes, among the nodes that have joined, and among the nodes
+    that are not retiring. Every node that is picked at least once is an arbiter.
     """
     nodes = sorted(views, key=lambda name: views[name].id)
     # A node that has not joined lists only itself.
@@ -309,7 +323,7 @@ def _arbiters(views: Views, leaving: Collection[str] = ()) -> list[str]:
 
 
 def _other_run_refusal(clients: Mapping[str, Client]) -> Problem:
-    """Return the refusal for another active run, given its connection to each node."""
+    """Return the refusal for another active run. `clients` maps node names to that run's connections."""
     node, client = next(iter(clients.items()))
     kill_commands = [f"'CLIENT KILL ID {rival.id}' on {arbiter}" for arbiter, rival in clients.items()]
     kill_phrase = join_words(kill_commands)

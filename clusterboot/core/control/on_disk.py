@@ -1,7 +1,9 @@
-"""Gets the keys that nodes have in memory onto their disks, before another copy is given up.
+"""Makes sure that nodes have their keys on disk, before another copy of those keys is given up.
 
-    with an AOF       wait until the rewrite after a full sync has ended. Until then, the AOF has the old data
-    with save points  run BGSAVE, because no INFO field proves that the last save began late enough
+What this takes depends on the node's persistence:
+
+    with an AOF       wait for the rewrite that follows a full sync. Until it ends, the AOF has the old data
+    with save points  run BGSAVE, because no INFO field proves that the last save began after the keys arrived
     with neither      nothing
 
 A save forks and writes all keys, so the nodes on a host take turns.
@@ -25,8 +27,8 @@ from clusterboot.events import Note, Reporter, Warn
 from clusterboot.wire.ask import INFO_PERSISTENCE, POLL_SECONDS, Asker, poll_while
 from clusterboot.wire.replies import Rejected, raise_errors
 
-# With 'appendfsync everysec', a server holds its writes back for up to two seconds while a disk is slow
-# (flushAppendOnlyFile).
+# Max seconds to wait for a server to write out its AOF buffer. With 'appendfsync everysec', a server holds
+# its writes back for up to two seconds while a disk is slow (flushAppendOnlyFile).
 _AOF_BUFFER_SECONDS = 2.5
 
 
@@ -44,8 +46,9 @@ async def failed_save_refusals(fleet: Asker, nodes: Iterable[View]) -> list[Prob
 class Saver:
     """Saves nodes for one run.
 
-    `done` has the nodes that it has saved, need not save, or has warned about. `failed` has those whose
-    error shows the command that saves them.
+    `done` has the names of the nodes that need no more work: they are saved, need no save, or have been
+    named in a warning. `failed` has the nodes that the last call to `save` could not save, but only if the
+    node's error already shows the user a command that saves it.
     """
 
     def __init__(self, fleet: Asker, report: Reporter, warn: Warn) -> None:
@@ -56,7 +59,10 @@ class Saver:
         self.failed: set[str | None] = set()
 
     async def read_disks(self, nodes: Iterable[View]) -> list[Persistence]:
-        """Return the state of those nodes that `save` has work on. Warns if that cannot be known."""
+        """Return the persistence state of the nodes that have an AOF or save points. Pass it to `save`.
+
+        The other nodes are added to `done`. Warns about nodes whose persistence settings cannot be read.
+        """
         disks = await asyncio.gather(*(self._read_disk(view) for view in nodes))
         unknown = [disk for disk in disks if disk.hides_persistence]
         if unknown:
@@ -71,13 +77,17 @@ class Saver:
 
     async def _read_disk(self, view: View) -> Persistence:
         disk = await read_persistence(self._fleet, view)
-        if view.info.get("aof_enabled") == "1" and not disk.has_aof:  # a full sync turns the AOF off
+        # A full sync turns the AOF off. So if the AOF has gone off since `view` was read, check whether the
+        # node has restarted or lost its primary.
+        if view.info.get("aof_enabled") == "1" and not disk.has_aof:
             interruption = unsaved_keys.interruption_problem(view, disk.info)
             raise_problems([interruption])  # does nothing for None
         return disk
 
     async def save(self, disks: Sequence[Persistence], views: Views) -> None:
-        """Return once these nodes have on disk all that their shards had at the call. `views` has the shards.
+        """Wait until each node has on disk all the data that its shard had when this method was called.
+
+        `views` is used to find each replica's primary.
 
         Warns about nodes that reject BGSAVE. Raises NodeFailed if a save fails or stalls, or if a node
         restarts, loses its primary or does not answer.
@@ -85,7 +95,8 @@ class Saver:
         rejected: list[Persistence] = []
 
         async def save_in_turn(neighbors: Sequence[Persistence]) -> None:
-            # A failure stops the host's other saves. They would most likely fail too, and stop more writes.
+            # If one save fails, the host's remaining saves are skipped. They would most likely fail too, and
+            # more nodes would then reject writes.
             primaries = [disk for disk in neighbors if not disk.view.me.is_replica]
             replicas = [disk for disk in neighbors if disk.view.me.is_replica]
             for disk in primaries + replicas:
@@ -123,7 +134,8 @@ class Saver:
         except NodeFailed as failed:
             [problem] = failed.problems
             if problem.cause is Cause.OTHER:
-                # The problem's hint is for a move, and each command resumes in its own way.
+                # Replace the hint. The original hint says how to resume a slot move, but each clusterboot
+                # command resumes in its own way.
                 raise NodeFailed(problem.with_hint(f"check the shard with '{STATUS}'")) from failed
             raise
 
@@ -131,7 +143,8 @@ class Saver:
         """Save a node. Returns False if it does not allow BGSAVE."""
         name = disk.view.name
         while True:
-            # A save that is running may have begun before the keys arrived.
+            # Let any running save finish, and then start a new one. The running save may have begun before
+            # the keys arrived.
             await wait_for_saves(self._fleet, disk.view, self._report)
             server_info, reply = await self._fleet.ask(name, ("INFO", "server"), ("BGSAVE",))
             if isinstance(reply, Rejected):
@@ -148,7 +161,8 @@ class Saver:
             fields = await self._check_node(disk)
             if fields.get("rdb_last_bgsave_status") != "ok":
                 raise NodeFailed(unsaved_keys.failed_save_problem(disk))
-            # A canceled save, as after BGSAVE CANCEL, leaves both the status and the time unchanged.
+            # Accept the save only if rdb_last_save_time shows it, and otherwise try again. A canceled save,
+            # as after BGSAVE CANCEL, changes neither that time nor the status.
             started_usec = to_int(parse_fields(server_info).get("server_time_usec", ""))
             started = started_usec // 1_000_000  # in seconds, like rdb_last_save_time
             if to_int(fields.get("rdb_last_save_time", "")) >= started:

@@ -1,4 +1,4 @@
-"""Explains a half-changed cluster by the `up --rebalance` or `roll` that is changing it right now."""
+"""Reports another `up --rebalance` or `roll` that is active, which explains why a cluster is half changed."""
 
 from __future__ import annotations
 
@@ -12,11 +12,14 @@ from clusterboot.core.nodes.views import Views
 from clusterboot.errors import Exit, NodeFailed, Problem, Urgency
 from clusterboot.wire.ask import Asker, now
 
-# Max seconds for the query. The problems are worth showing even without their explanation.
+# Max seconds to look for another run. The limit is short, because the cluster's problems are worth showing
+# even without this explanation.
 _QUERY_SECONDS = 1.0
-# Warnings that are false during another run, which is still using these keys and settings.
+# Warnings that are false while another run is active, because that run is still using the keys and settings
+# that they report.
 _MISLEADING = {"keys-unserved", "lowered-timers-found"}
-# Warnings that describe its unfinished work. Scripts may wait for them to clear.
+# Warnings that describe the other run's unfinished work. They are still shown, because scripts may wait for
+# them to clear.
 _UNFINISHED = {
     "primary-without-slots",
     "shares-differ",
@@ -32,7 +35,11 @@ _UNFINISHED = {
 
 
 def beside_other_run(warnings: Iterable[Problem]) -> Iterator[Problem]:
-    """Yield the warnings that are true while another run is active, without hints that compete with it."""
+    """Yield the warnings that are still true while another run is active.
+
+    Warnings about that run's unfinished work lose their hints, because following a hint would interfere with
+    the run.
+    """
     dropped = _MISLEADING | {"rebalance-running"}
     for warning in warnings:
         if _has_code_in(warning, dropped):
@@ -44,7 +51,8 @@ def beside_other_run(warnings: Iterable[Problem]) -> Iterator[Problem]:
 
 
 def _has_code_in(problem: Problem, codes: set[str]) -> bool:
-    # Comparing codes is left to `priority`. A set of codes hides exactly the problems that have one of them.
+    # Only the `priority` module hides problems by their code, so use its test. Given a set of codes,
+    # `is_hidden` is true exactly if the problem's code is in the set.
     return is_hidden(codes, problem)
 
 
@@ -56,7 +64,8 @@ async def other_run_warning(
     Nodes are queried only if there is something to explain, because CLIENT LIST is slow with many clients.
     """
     errors = [problem for problem in problems if problem.exit is not Exit.DONE]
-    # Advice that saves keys must not be delayed, or contradicted by advice to wait.
+    # If keys are in danger, do not look for another run. The query would delay the advice that saves the
+    # keys, and a hint to wait would contradict that advice.
     if views.fresh or any(error.urgency is Urgency.KEYS_IN_DANGER for error in errors):
         return None
     if errors:

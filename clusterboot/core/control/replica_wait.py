@@ -1,4 +1,4 @@
-"""Waits until replicas have all the writes that their primary has had so far."""
+"""Waits until replicas have all the writes that their primary has received so far."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from clusterboot.wire.ask import FAST_POLL_SECONDS, Asker, as_text, now
 from clusterboot.wire.pauses import timeout_without_pauses
 from clusterboot.wire.replies import Rejected, Reply, raise_errors
 
-# The move fails if a replica makes no progress for this many seconds.
+# `wait_for_replicas` fails if a replica makes no progress for this many seconds.
 _STALL_SECONDS = 10.0
 # The offset of a replica that is not connected to its primary. It is below every real offset.
 _NOT_CONNECTED = -1
@@ -25,7 +25,7 @@ RESUME_HINT = "rerun the same command to resume"
 
 
 async def read_replication(fleet: Asker, name: str) -> dict[str, str]:
-    """Return a node's INFO replication fields, or none if it rejects the command."""
+    """Return a node's INFO replication fields. The result is empty if the node rejects the command."""
     replies = await fleet.ask(name, ask.INFO_REPLICATION)
     return parse_fields(*replies)
 
@@ -33,12 +33,12 @@ async def read_replication(fleet: Asker, name: str) -> dict[str, str]:
 async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
     """Wait until `target`'s replicas have all its writes so far, and return how many seconds that took.
 
-    Only replicas that are in sync according to `views` count. They are queried directly, because a primary
-    learns their offsets only once a second. The servers may move a replica to another shard at any time
-    (clusterHandleSlaveMigration), and it then stops counting.
+    This waits only for the replicas that are in sync according to `views`. They are queried directly, because
+    a primary learns their offsets only once a second. The servers may move a replica to another shard at any
+    time (clusterHandleSlaveMigration). The wait for that replica then ends.
 
     Raises NodeFailed if a replica does not answer, is no longer a replica, or makes no progress for ten
-    seconds. Also raises it if all replicas have left the shard.
+    seconds. Also raises NodeFailed if all replicas have left the shard.
     """
     synced = (view for view in views.values() if view.me.is_replica and view.in_sync)
     replicas = [view for view in synced if view.me.primary_id == target.id]
@@ -57,7 +57,7 @@ async def wait_for_replicas(fleet: Asker, target: View, views: Views) -> float:
 
 
 async def catches_up_within(fleet: Asker, primary: View, replica: View, seconds: float) -> bool:
-    """Return whether a replica catches up, within `seconds`, to the offset in its primary's view."""
+    """Return whether a replica reaches the replication offset in the view `primary` within `seconds`."""
     try:
         async with timeout_without_pauses(seconds):
             return await _wait_for_replica(fleet, primary, replica, stall_seconds=seconds)
@@ -66,9 +66,10 @@ async def catches_up_within(fleet: Asker, primary: View, replica: View, seconds:
 
 
 async def _wait_for_replica(fleet: Asker, primary: View, replica: View, stall_seconds: float) -> bool:
-    """Wait until a replica has reached the offset in its primary's view. Return False if it left the shard.
+    """Wait until a replica has reached the replication offset in the view `primary`.
 
-    Raises NodeFailed if it does not answer, is no longer a replica, or makes no progress for `stall_seconds`.
+    Returns False if the replica has left the shard. Raises NodeFailed if the replica does not answer, is no
+    longer a replica, or makes no progress for `stall_seconds`.
     """
     written = to_int(primary.info.get("master_repl_offset", ""))
     deadline = Deadline(stall_seconds, bounded=False)
@@ -88,7 +89,10 @@ async def _wait_for_replica(fleet: Asker, primary: View, replica: View, stall_se
 
 
 async def _replica_offset(fleet: Asker, name: str, primary: Mapping[str, str]) -> int:
-    """Return a replica's offset, or _NOT_CONNECTED unless it follows the primary with these INFO fields."""
+    """Return a replica's offset, or _NOT_CONNECTED if the replica is not in sync with the given primary.
+
+    `primary` has the primary's INFO replication fields.
+    """
     fields = await read_replication(fleet, name)
     if fields.get("role") != "slave":
         raise role_changed_error(name, role="a replica")
@@ -121,7 +125,7 @@ def _lag_problem(name: str, primary: str) -> Problem:
 
 
 def parse_peers(reply: Reply, view: View, *nodes: View) -> list[Peer]:
-    """Return the lines for `nodes` in the reply of `view` to CLUSTER NODES."""
+    """Parse `view`'s CLUSTER NODES reply, and return only the lines that describe `nodes`."""
     raise_errors(view.name, reply)
     ids = tuple(node.id for node in nodes)
     lines = [line for line in as_text(reply).splitlines() if line.startswith(ids)]

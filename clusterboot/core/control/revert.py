@@ -1,17 +1,20 @@
 """Reverts the settings that a run changed on nodes, both after a normal run and after a killed one.
 
-All it needs is each node's mark, the number that stores the node's original values (`nodes.borrowed`).
+The only input that this needs is each node's mark. The mark is a number that stores the node's original
+values (`nodes.borrowed`).
 
 The order matters: if elections came back on while timeouts are low, a replica would replace a primary that is
 merely slow. So there are three steps:
 
 1. Wait briefly until the cluster is stable, which means that no node reports failing slots.
 2. Revert the timeouts.
-3. Revert each node's other settings in one command. A replica waits until no node reports its primary as
-   failing, but only for twice the timeout. A primary that is still failing then is dead and should fail over.
+3. Revert each node's other settings in one command. For a replica, first wait until no node reports its
+   primary as failing. This wait is limited to twice the node timeout. A primary that is still failing after
+   that time is dead and should fail over.
 
-If a run turned off a live node's elections or stale reads, step 3 also waits for that node's sync: up to the
-same limit for it to start, and then while the data arrives.
+A run may also have turned off a live node's elections or stale reads until the node has its shard's data.
+Step 3 then waits for that node's sync too. It waits up to twice the node timeout for the sync to start, and
+keeps waiting while the data arrives.
 """
 
 from __future__ import annotations
@@ -35,9 +38,10 @@ _ARITY_ERROR = "number of arguments"
 class Configurator:
     """Reads and sets a node's `borrowed.SETTINGS` in one step, all or nothing.
 
-    Redis 7.0 and later accept several settings in one CONFIG GET or CONFIG SET. Older servers accept one per
-    command, so MULTI and EXEC keep other clients out. If such a server rejects one setting, it still applies
-    the rest, which this class then rolls back. If the user may not run MULTI, the commands run one by one.
+    Redis 7.0 and later accept several settings in one CONFIG GET or CONFIG SET. Older servers accept only one
+    setting per command, so the commands are wrapped in MULTI and EXEC to keep other clients out. If an older
+    server rejects one setting, it still applies the others, and this class then rolls them back. If the ACL
+    user is not allowed to run MULTI, the commands run one by one.
     """
 
     def __init__(self, fleet: Asker) -> None:
@@ -93,7 +97,8 @@ class Configurator:
             if was_different and current.get(key) == value:
                 applied.append(key)
         if applied:
-            # An older server applied some settings. Roll them back in reverse, so that the mark goes last.
+            # An older server applied only some of the settings. Roll them back in reverse order, so that the
+            # mark is rolled back last.
             rollback = {key: before[key] for key in reversed(applied)}
             current, _ = await self.read(name, ahead=_set_commands(rollback))
         reason = f"{name} rejected CONFIG SET {wrong}"
@@ -127,7 +132,7 @@ def _parse_settings(replies: Sequence[Reply]) -> dict[str, str]:
 
 # Max seconds to wait for the cluster to be stable while timers are low.
 STABLE_WAIT_SECONDS = 1.5
-# The shortest pause between rounds.
+# The shortest pause between two polls of the nodes.
 _MIN_POLL_SECONDS = 0.1
 # The longest pause between queries to silent nodes.
 _MAX_POLL_SECONDS = 1.0
@@ -135,9 +140,10 @@ _MAX_POLL_SECONDS = 1.0
 _ANSWER_SECONDS = 1.0
 # Max seconds to wait for a reply from a node that did not answer last time.
 _SILENT_SECONDS = 0.3
-# The reply timeout grows with the cluster, because a busy machine gets about this many replies per second.
+# The reply timeout grows with the cluster, by one second for this many nodes. A busy machine receives about
+# this many replies per second.
 _ANSWERS_PER_SECOND = 200
-# The pause between rounds grows too, by one second for this many nodes.
+# The pause between polls grows too, by one second for this many nodes.
 _NODES_PER_PAUSE_SECOND = 500
 # Max seconds to wait for a sync that has started.
 _MAX_SYNC_SECONDS = 3600.0
@@ -145,10 +151,11 @@ _FAIL_FLAGS = frozenset({"fail", "fail?"})
 
 
 class _NodeState(NamedTuple):
-    """A node's reply: its settings, whether it sees no failing slots (`stable`), and its peers if requested.
+    """What a node reported when it was last polled.
 
     `synced` is true if the node's link to its primary is up. It is also true for a primary, and for a node
-    that does not report the link. `receiving` means that its full sync has started.
+    that does not report the link. `receiving` means that the node's full sync has started. `stable` means
+    that the node sees no failing slots. `peers` is empty unless the poll included CLUSTER NODES.
     """
 
     settings: Settings
@@ -169,9 +176,9 @@ class _NodeState(NamedTuple):
 class Reverter:
     """One attempt to revert the settings on all nodes that have a mark.
 
-    `reverted` lists the nodes that have their original values again, and `not_reverted` the rest, with the
-    reason. Both are valid at any time, even after `run` is canceled. `waited` means that it had to wait for a
-    node, for example because the cluster was not stable.
+    `reverted` lists the nodes that have their original values again. `not_reverted` has the other nodes, each
+    with the reason. Both are valid at any time, even after `run` is canceled. `waited` is true if `run` had
+    to wait for a node, for example because the cluster was not stable.
     """
 
     def __init__(
@@ -182,9 +189,10 @@ class Reverter:
         *,
         after_sync: bool = True,
     ) -> None:
-        """`lowered` has the original values of the nodes that this run lowered, in case a mark is lost.
+        """Prepare to revert the nodes in `names`.
 
-        Without `after_sync`, no node waits for its sync.
+        `lowered` has the original values of each node that this run has lowered. They are needed if a node
+        loses its mark. If `after_sync` is false, nodes are reverted without waiting for their syncs.
         """
         self._after_sync = after_sync
         self._lowered = dict(lowered or {})
@@ -203,7 +211,8 @@ class Reverter:
     def not_reverted(self) -> dict[str, str]:
         """The nodes that are not known to be reverted, with the reason."""
         if not self._has_polled:
-            # The first poll was cut short, so all nodes count. Those that are known to be lowered come first.
+            # The first poll was cut short, so report all nodes as not reverted. Start with the nodes that are
+            # known to be lowered.
             pending_first = [*self._pending(), *self.names]
             return dict.fromkeys(pending_first, "time ran out")
         unsynced = self._unsynced_nodes()
@@ -220,18 +229,20 @@ class Reverter:
     async def run(self, *, stable_wait: float = STABLE_WAIT_SECONDS, retry_seconds: float = 0.0) -> None:
         """Revert all marked nodes; return when none are left or when waiting longer would not help.
 
-        Waits up to `stable_wait` seconds for a stable cluster before reverting timeouts. Retries for twice
-        the longest timeout, and for at least `retry_seconds` if a node does not answer. Never raises.
+        Waits up to `stable_wait` seconds for a stable cluster before reverting timeouts. Then keeps trying
+        for twice the longest node timeout. If a node does not answer, keeps trying for at least
+        `retry_seconds`. Never raises.
         """
         start = now()
         await self._poll(self.names)
         await self._wait_until_stable(start, max_seconds=stable_wait)
-        dead_at = None  # when a primary that is still failing counts as dead
+        dead_at = None  # from this time on, a primary that is still failing counts as dead
         pause = self._pause_seconds
         while self._pending() or self._unreachable:
             await self._revert(self.names, borrowed.timeout_to_revert)
             if dead_at is None:
-                # Servers clear a primary's fail flag after twice the timeout (clearNodeFailureIfNeeded).
+                # Servers clear a live primary's fail flag after twice the node timeout
+                # (clearNodeFailureIfNeeded). So a primary that keeps the flag for longer is dead.
                 dead_at = now() + 2 * self._longest_timeout() + 1.0
             if self._pending():
                 await self._poll(self.names, with_peers=not self._is_stable())
@@ -290,7 +301,10 @@ class Reverter:
         return not self._unreachable and all(state.stable for state in self._states.values())
 
     def _safe_nodes(self) -> Collection[str]:
-        """The nodes whose elections can be turned back on: they have their data, and no failing primary."""
+        """The nodes whose elections can be turned back on.
+
+        Such a node is not waiting for its shard's data, and is not the replica of a failing primary.
+        """
         unsynced = self._unsynced_nodes()
         if all(state.stable for state in self._states.values()):
             return [name for name in self.names if name not in unsynced]
@@ -310,7 +324,7 @@ class Reverter:
         return safe
 
     def _unsynced_nodes(self) -> set[str]:
-        """The nodes that are pinned until they have their shard's data, and do not have it yet."""
+        """The nodes whose elections or stale reads must stay off, because their sync has not finished."""
         if not self._after_sync:
             return set()
         unsynced = set()
@@ -346,7 +360,7 @@ class Reverter:
         await self._repair_marks()
 
     async def _repair_marks(self) -> None:
-        """Repair the marks of nodes that this run has lowered, but whose marks are no longer valid."""
+        """Repair the mark of each node that this run has lowered, if that mark is no longer valid."""
         remaining = self._states.keys() - set(self.reverted)
         unmarked = {}
         repairs = {}
@@ -356,7 +370,7 @@ class Reverter:
                 unmarked[name] = self._lowered[name]
                 repairs[name] = mark_repair_values(self._lowered[name], state.settings)
         await self._write(repairs)
-        # A node with no lowered values, for example after a restart, needs no change.
+        # Count a node as reverted if it has no lowered values left, for example because it has restarted.
         for name, original in unmarked.items():
             if name not in self.reverted and borrowed.is_reverted(original, self._states[name].settings):
                 self.reverted.append(name)
@@ -379,7 +393,7 @@ class Reverter:
                 async with asyncio.timeout(self._reply_seconds):
                     settings, rejection = await self._config.write(name, values)
             except (NodeFailed, TimeoutError):
-                return  # the next look shows what was set
+                return  # the next poll shows which values were set
             if rejection is not None:
                 self._rejections[name] = rejection
             self._states[name] = self._states[name]._replace(settings=settings)

@@ -1,4 +1,7 @@
-"""Makes nodes write their memory to disk, so that a restart changes nothing. `nodes/data_files` says when."""
+"""Makes nodes write their memory to disk, so that a restart does not change their data.
+
+`nodes/data_files` decides when this is needed.
+"""
 
 from __future__ import annotations
 
@@ -27,13 +30,15 @@ from clusterboot.wire.replies import Command, Rejected, parse_config
 
 # FLUSHALL does not delete function libraries. Only a primary accepts this command, and logs it in its AOF.
 FLUSH_FUNCTIONS: Command = ("FUNCTION", "FLUSH")
-# Max seconds that a save may go without progress. The run's own limit is longer, but names no node.
+# Max seconds that a save may run without progress. The whole run has a longer limit, but the error for that
+# limit does not say which node is stuck.
 _STUCK_SECONDS = 45.0
-# Max seconds for a server to repeat an AOF rewrite that has failed. After three failures, it pauses a minute.
+# Max seconds to wait for a server to retry a failed AOF rewrite. After three failures, a server pauses for a
+# minute, which is too long to wait for.
 _RETRY_SECONDS = 5.0
 # Seconds until a wait is first reported.
 _QUIET_SECONDS = 1.0
-# Seconds between reports of its progress.
+# Seconds between later reports of the same wait.
 _PROGRESS_SECONDS = 5.0
 
 
@@ -43,19 +48,22 @@ async def read_persistence(fleet: Asker, view: View) -> Persistence:
     info, stats, *config_replies = await fleet.ask(view.name, ("INFO",), COMMAND_STATS, *config_gets)
     if not isinstance(info, Rejected):
         fields, databases = parse_info(info)
-        # The caller's run ID stays, so that a restart since its look can be noticed.
+        # Keep the run ID from the caller's view. A later check can then notice that the node has restarted
+        # since that view was read.
         current_info = {**view.info, **fields, "run_id": view.run_id}
         view = replace(view, info=current_info, databases=databases)
     return Persistence(view=view, info=parse_fields(info, stats), config=parse_config(*config_replies))
 
 
 def commands_after_reset(disk: Persistence) -> list[Command]:
-    """Return the commands to send in one packet with a node's reset, so that a kill cannot separate them.
+    """Return the commands that update a node's files after its reset.
 
-    They are rejected while the node is saving, so call `wait_for_saves` before and `persist` afterward.
+    Send them in the same packet as the reset, so that killing this process cannot separate them from it. A
+    node rejects these commands while it is saving, so call `wait_for_saves` before and `persist` afterward.
     """
     commands: list[Command] = []
-    # With keys, the node may be a promoted replica that needs its functions. The rewrite drops them instead.
+    # Flush functions only on a node without keys. A node with keys may be a replica that has just been
+    # promoted and still needs its functions. If such a node is reset, rewriting its files drops them instead.
     if disk.has_functions and not disk.view.key_count:
         commands.append(FLUSH_FUNCTIONS)
     for command_name in disk.commands_after_reset:
@@ -76,9 +84,9 @@ def _is_writing_files(fields: Mapping[str, str]) -> bool:
 
 
 async def wait_for_aof(fleet: Asker, view: View, report: Reporter) -> bool:
-    """Wait until the AOF of a node that is in sync has all its keys. Returns whether it has an AOF.
+    """Wait until a node's AOF has all the node's keys. Returns whether the node has an AOF.
 
-    Raises NodeFailed if the node does not answer, or if it cannot write that file.
+    The node must be in sync. Raises NodeFailed if it does not answer, or if it cannot write its AOF.
     """
     if view.info.get("aof_enabled") != "1":
         return False
@@ -117,10 +125,11 @@ async def _wait_while(
 async def persist(
     fleet: Asker, disk: Persistence, commands: Sequence[str], report: Reporter = lambda event: None
 ) -> Iterable[Problem]:
-    """Run SAVE, BGREWRITEAOF or both on a node, and wait for the files. Returns a warning if it refuses.
+    """Run SAVE, BGREWRITEAOF or both on a node, and wait until the files are written.
 
-    SAVE blocks, so it is only for empty nodes. Raises NodeFailed if the node does not answer, or if it cannot
-    write its AOF.
+    SAVE blocks the node, so use it only on empty nodes. Returns a warning if the node rejects the command for
+    the file that it loads at startup. Raises NodeFailed if the node does not answer, or if it cannot write
+    its AOF.
     """
     view = disk.view
     rejected: dict[str, Rejected] = {}  # the error replies of the last try, by command

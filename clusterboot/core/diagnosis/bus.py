@@ -1,10 +1,10 @@
 """Finds missing links (gaps) on the cluster bus by comparing what both ends report. Pure.
 
-When a node MEETs a peer or learns of it through gossip, it connects to the peer's bus port and lists the peer
-as `handshake` until the peer answers. So a persistent handshake, a link that is down, `fail?` and `fail` all
-mean that the node cannot reach that bus port. If only the return path is blocked, the sender lists the peer
-but the peer does not list the sender (cluster_legacy.c, clusterProcessPacket and
-clusterNodeCronHandleReconnect).
+When a node MEETs a peer or learns of the peer through gossip, the node connects to the peer's bus port. It
+shows the peer as `handshake` until the peer answers. So four symptoms all mean that the node cannot reach
+that bus port: a persistent handshake, a link that is down, `fail?` and `fail`. If only the return path is
+blocked, the node lists the peer but the peer does not list the node (cluster_legacy.c, clusterProcessPacket
+and clusterNodeCronHandleReconnect).
 
 A node "lists" a peer if its CLUSTER NODES has a line with the peer's ID. It "sees" the peer if that line is
 also connected and has none of the flags that indicate trouble (`Peer.healthy`).
@@ -33,8 +33,8 @@ ProbeResult = Literal["open", "refused", "silent", "unreachable"]
 Handshakes = Mapping[str, set[Endpoint]]
 """For each node, the client addresses that it has had a handshake with."""
 
-# Builds a problem that explains missing links. It hides the problems about outdated roles and slots too,
-# because gossip travels over the same links.
+# Builds a problem that explains missing links. Such a problem also hides the problems about outdated roles
+# and slots, because the gossip that would update them needs the missing links.
 bus_problem = partial(
     not_ready, hides=frozenset({"state-fail", "not-seen", "roles-disagree"}), lasting=Lasting.NETWORK
 )
@@ -42,7 +42,7 @@ bus_problem = partial(
 _MAX_GAPS = 50
 # The search for one-sided pairs stops once it has more than this many.
 _MAX_ONE_SIDED_PAIRS = _MAX_GAPS * _MAX_GAPS
-_SEEN_DIGIT = ord("1")  # marks a peer in the row of a node that sees it
+_SEEN_DIGIT = ord("1")  # in a node's row of binary digits, this marks a peer that the node sees
 
 
 class Gap(NamedTuple):
@@ -61,21 +61,22 @@ class Evidence:
     `rerun`: the last part of a hint, which tells the user how to continue after fixing the cause.
     `ports`: the outcome of connecting from this machine to each bus port.
     `links`: for each node and address, whether the link is established (CLUSTER LINKS, since Redis 7).
-    `healed`: (node, peer) pairs whose gap was temporary, because the node has seen the peer since.
+    `healed`: (node, peer) pairs where the node saw the peer during the queries, so any gap was temporary.
     `tls`: whether each node uses TLS on the bus.
-    `certificates`, `tls_settings`: each node's certificate; its certificate files and tls-auth-clients.
+    `certificates`: each node's certificate.
+    `tls_settings`: each node's settings for certificate files, and its tls-auth-clients.
     `replication`: INFO replication of out-of-sync replicas and their primaries.
-    `frozen`: the replicas that had stopped answering by the end, although they had just answered.
-    `masteruser`: the user that each of those replicas logs in as.
+    `frozen`: the replicas that answered before the extra queries, but had stopped answering by their end.
+    `masteruser`: the user that each out-of-sync replica logs in as.
     `ran_meet`, `ran_forget`: nodes that have run CLUSTER MEET or CLUSTER FORGET (known since Redis 7).
     `dropped`: (node, peer) pairs where the node listed the peer by ID and no longer does.
     `handshakes`: the client addresses that each node has had a handshake with at any time in this run.
 
     These fields describe the primaries of out-of-sync replicas:
     `denied`: the error with which each primary is currently rejecting replicas.
-    `sync_delay`: its repl-diskless-sync-delay, in seconds.
-    `syncs`: how many full syncs were requested from it while the evidence was collected.
-    `first_syncs`: its sync_full when the run began (only for `up`).
+    `sync_delay`: each primary's repl-diskless-sync-delay, in seconds.
+    `syncs`: how many full syncs each primary was asked for while the evidence was collected.
+    `first_syncs`: each primary's sync_full counter when the run began (only for `up`).
     `failed_saves`: the primaries that could not save their data, and whether each is retrying now.
     `buffers`: an earlier and a later reading of each primary's buffer limit and counters.
     `rejecting`: the primaries that are currently rejecting connections.
@@ -117,10 +118,11 @@ class BusView:
         self.met = frozenset(met)
         self.names = [name for name in self.nodes if name in views]
         self._bit = {name: 1 << index for index, name in enumerate(self.names)}
-        # One bit per node, as in `steps.connected_groups`.
+        # `_sees` and `_lists` hold a bit mask for each node, with one bit per peer, as in
+        # `steps.connected_groups`.
         self._sees = dict.fromkeys(self.names, 0)
         self._lists = dict.fromkeys(self.names, 0)
-        self._seen_by_any = 0  # the nodes that any other node sees
+        self._seen_by_any = 0  # a mask of the nodes that at least one other node sees
         self.gaps: dict[tuple[str, str], Gap] = {}
         self.capped = False
         self._read_lines()
@@ -139,7 +141,10 @@ class BusView:
         return bool(self._seen_by_any & self._bit[node])
 
     def one_sided_pairs(self) -> list[tuple[str, str]]:
-        """Return (node, peer) pairs, up to a limit, in which the peer sees a node that does not list it."""
+        """Return the (node, peer) pairs where the peer sees the node, but the node does not list the peer.
+
+        The search stops once it has found more than `_MAX_ONE_SIDED_PAIRS` pairs.
+        """
         pairs: list[tuple[str, str]] = []
         all_nodes = (1 << len(self.names)) - 1
         for name in self.names:
@@ -156,7 +161,7 @@ class BusView:
     def groups(self) -> list[list[str]]:
         """Return the groups of nodes that see each other, in topology order."""
         sees = list(self._sees.values())
-        # Seeing a peer means both listing it and having a link to it.
+        # Pass the same masks twice, because seeing a peer means both listing it and having a link to it.
         masks = mutual_groups(listed=sees, linked=sees)
         return [list(names_in(mask, self.names)) for mask in masks]
 
@@ -182,9 +187,10 @@ class BusView:
         for name in self.names:
             for address in listed_addresses(self.nodes[name], self.views[name]):
                 name_by_address.setdefault(address, name)
-        # Equal lines share one `Peer` object, so most of the N² lines need only a lookup by identity.
-        # Each node gets a row with one binary digit per peer, which is then converted to a bit mask.
-        # The first node has the lowest bit, which is the last digit.
+        # Each node gets a row with one binary digit per peer. The row is then converted to a bit mask. The
+        # first node has the lowest bit, so its column is the last one.
+        # Equal CLUSTER NODES lines share one `Peer` object. So the column of a healthy line is cached by the
+        # object's id(), and most of the N² lines need only that lookup.
         last_column = len(self.names) - 1
         columns = {name: last_column - index for index, name in enumerate(self.names)}
         column_by_identity: dict[int, int] = {}  # the column of each healthy line, by its id()
@@ -222,7 +228,10 @@ class BusView:
     def _add_handshakes(
         self, name: str, lines: Iterable[Peer], name_by_address: Mapping[Endpoint, str]
     ) -> None:
-        """Add a gap for each handshake with the address of a node that `name` does not list by ID yet."""
+        """Add a gap for each peer that `name` has a handshake with, unless `name` already lists that peer.
+
+        A handshake line does not have the peer's real ID, so the peer is identified by its address.
+        """
         for line in lines:
             if not line.handshake or line.id in self.views.name_by_id:
                 continue
@@ -239,8 +248,8 @@ class BusView:
             if mask:
                 active |= self._bit[name]
         for name in self.names:
-            # Skip a node that sees any peer, because it learns of the rest by gossip. Also skip a node that
-            # already has a gap, because that gap explains why it does not list its peers.
+            # Skip a node that sees any peer, because it learns of the other peers by gossip. Also skip a node
+            # that already has a gap, because that gap explains why the node does not list its peers.
             if self._sees[name] or name in with_gaps:
                 continue
             unlisted = active & ~self._lists[name] & ~self._bit[name]

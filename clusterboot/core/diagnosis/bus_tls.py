@@ -1,4 +1,4 @@
-"""Problems caused by enabling TLS on the cluster bus on only some nodes, or without a restart. Pure.
+"""Explains bus failures after TLS was enabled on only some nodes, or was enabled without a restart. Pure.
 
 A server opens its bus port once, at startup (clusterInit). But unless the bus port is configured explicitly,
 the port that the server announces follows the current value of tls-cluster (deriveAnnouncedPorts). Changing
@@ -38,14 +38,14 @@ def _bus_addresses(view: View) -> tuple[Endpoint, Endpoint] | None:
 
 
 def possible_bus_addresses(bus: BusView) -> Iterator[Endpoint]:
-    """Yield both addresses at which the bus may be listening, for each node that a peer cannot reach."""
+    """Yield two possible bus addresses for each unreachable node: one with tls-cluster and one without."""
     for name in peers_of(bus.gaps.values()):
         if addresses := _bus_addresses(bus.views[name]):
             yield from addresses
 
 
 def old_ports(bus: BusView, evidence: Evidence) -> dict[str, int]:
-    """Return the port that the bus still listens on, for each node whose tls-cluster changed at runtime."""
+    """Find the nodes whose tls-cluster changed at runtime, and return the bus port that each still uses."""
     ports = {}
     for name in bus.names:
         view = bus.views[name]
@@ -109,7 +109,10 @@ def mixed_tls_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> 
 
 
 def enable_tls_remedy(views: Mapping[str, View], old: Mapping[str, int], evidence: Evidence) -> Remedy:
-    """Return the remedy that enables TLS on every node's bus without a restart. `old` is from `old_ports`."""
+    """Return the remedy that enables TLS on every node's bus without a restart.
+
+    `old` is the result of `old_ports`.
+    """
     plaintext = {}
     for name, view in views.items():
         has_tls = evidence.tls.get(name, bus_has_tls(view))
@@ -117,8 +120,8 @@ def enable_tls_remedy(views: Mapping[str, View], old: Mapping[str, int], evidenc
             plaintext[name] = view
     ports = {name: view.me.bus_port for name, view in plaintext.items() if _derives_port(view)}
     ports |= old
-    # Only Redis before 7.2 gets tls-replication at runtime. Newer servers would keep dialing their primary's
-    # plaintext port, so they get the setting from their config file when they restart.
+    # Set tls-replication at runtime only on Redis before 7.2. A newer server would keep dialing its primary's
+    # plaintext port, so it gets the setting from its config file at its next restart.
     old_redis = (name for name, view in views.items() if syncs_by_tls_cluster(view))
     needs_tls_replication = [name for name in old_redis if views[name].config.get("tls-replication") == "no"]
     commands = config_set_lines({name: {ANNOUNCE_BUS_PORT: port} for name, port in ports.items()})

@@ -20,7 +20,7 @@ _CA_FILE = "tls-ca-cert-file"
 
 
 def server_only_nodes(evidence: Evidence) -> list[str]:
-    """Return the nodes that dial other nodes with a certificate that is valid only for servers."""
+    """Return the nodes that present a server-only certificate when they dial other nodes."""
     names = (name for name, certificate in evidence.certificates.items() if certificate.server_only)
     return sorted(name for name in names if not evidence.tls_settings[name].get("tls-client-cert-file"))
 
@@ -60,13 +60,14 @@ def issuers_problem(node: str, peer: str, evidence: Evidence) -> Problem:
 
 def may_be_distrust(bus: BusView, gap: Gap, evidence: Evidence) -> bool:
     """Whether two nodes have never completed a TLS handshake, although the bus port is open."""
-    # Both ends verify a certificate, so a link in the other direction shows that they trust each other.
+    # Both ends of a link verify the other's certificate. So if the peer has a link to the node, the two trust
+    # each other, and distrust is ruled out.
     never_linked = gap.kind in ("handshake", "met") and gap.node not in bus.peers_seen_by(gap.peer)
     return never_linked and uses_tls([gap], evidence) and evidence.ports.get(gap.address) == "open"
 
 
 def distrust_problem(bus: BusView, gaps: Sequence[Gap], evidence: Evidence) -> Problem:
-    """Return the problem for gaps that `may_be_distrust`."""
+    """Return the problem for gaps for which `may_be_distrust` is true."""
     for gap in gaps:
         if issuers_differ(gap.node, gap.peer, evidence):
             return issuers_problem(gap.node, gap.peer, evidence)
@@ -89,7 +90,10 @@ def _trust_remedy(evidence: Evidence) -> Remedy:
 
 
 def _reload_remedy(step: str, setting: str, names: Iterable[str], evidence: Evidence) -> Remedy:
-    """Return the remedy for a `step` that changes a file. Setting a path again makes a server reread it."""
+    """Return the remedy for a `step` that changes a TLS file on the servers.
+
+    The remedy's commands set `setting` to the path that it already has, which makes a server reread the file.
+    """
     paths = {name: evidence.tls_settings[name].get(setting) for name in names}
     commands = config_set_lines({name: {setting: path} for name, path in paths.items() if path})
     return {"server_steps": f"{step}, and reload it with CONFIG SET; {evidence.rerun}", "commands": commands}

@@ -38,8 +38,8 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
     some_gap_healed = any(pair in bus.gaps for pair in evidence.healed)
     if not causes and not some_gap_healed:
         causes = _not_met_problems(bus)
-    # Do not report a forgotten replica as out of sync. Its peers keep dropping it, so it cannot finish its
-    # first sync.
+    # Do not report a forgotten replica as out of sync, because that is only a consequence. Its peers keep
+    # dropping it, so it cannot finish its first sync.
     out_of_sync_problems = sync_problems(findings, evidence, bus.nodes.values())
     causes += [problem for problem in out_of_sync_problems if problem.node not in banned]
     causes += old_owner_problems(findings)
@@ -48,9 +48,13 @@ def diagnose(bus: BusView, findings: Findings, evidence: Evidence) -> tuple[Prob
 
 
 def _banned_pairs(bus: BusView, evidence: Evidence, banned: Mapping[str, list[str]]) -> set[frozenset[str]]:
-    """Return the pairs of nodes whose missing links a ban explains. `banned` is from `banned_nodes`."""
-    # Any node that ran CLUSTER FORGET may be rejecting the forgotten node. Even if it lists that node right
-    # now, it may be about to drop it again.
+    """Return the pairs of nodes that have no link because of a ban. `banned` is the result of `banned_nodes`.
+
+    After CLUSTER FORGET, a node bans the forgotten node for a while.
+    """
+    # Assume that every node that ran CLUSTER FORGET bans the forgotten node. Even a node that lists the
+    # forgotten node right now may be about to drop it again. But skip a node whose own bus port was probed
+    # and is not open.
     banning = set()
     for name in evidence.ran_forget:
         probe = evidence.ports.get(bus.bus_endpoint(name))
@@ -65,7 +69,7 @@ def _banned_pairs(bus: BusView, evidence: Evidence, banned: Mapping[str, list[st
 
 
 def _not_met_problems(bus: BusView) -> list[Problem]:
-    """Report groups that never tried to connect, because no node has met a node of another group."""
+    """Report the groups of nodes, if there are several because no MEET has ever connected them."""
     groups = bus.groups()
     if len(groups) < 2:
         return []

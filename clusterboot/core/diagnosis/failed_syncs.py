@@ -1,8 +1,11 @@
 """Detects full syncs that start over because the replica cannot store what it receives. Pure.
 
-No INFO field reports this, and the attempts are often too far apart to catch two during an investigation.
-But they leave traces. A replica with a full disk has received data and kept none of it. A replica that cannot
-create its temporary file tries five times, a second apart, and answers nobody in between (syncWithMaster).
+No INFO field reports such a failure. The attempts are also often too far apart for an investigation to see
+two of them. But the failures leave traces:
+
+- A replica with a full disk has received data and kept none of it.
+- A replica that cannot create its temporary file freezes. It tries five times, a second apart, and answers
+  no client during that time (syncWithMaster).
 """
 
 from __future__ import annotations
@@ -13,13 +16,15 @@ from clusterboot.core.diagnosis.replica_buffer import BufferStats
 from clusterboot.core.nodes.views import Views, to_int
 from clusterboot.errors import Lasting, Problem, not_ready
 
+# How long a replica freezes when it cannot create its temporary file.
 _FREEZE_SECONDS = 5
 
 
 def extra_syncs(stats: BufferStats, views: Views, since: int | None = 0) -> int:
     """Return how many full syncs a primary has been asked for beyond one per replica.
 
-    `since` is an earlier value of its sync_full, or None if that is unknown. 0 counts all of its syncs.
+    `since` is an earlier value of the primary's sync_full counter, and only later syncs are counted. With 0,
+    all syncs are counted. None means that the earlier value is unknown, and the result is then 0.
     """
     primary_id = views[stats.primary].id
     if since is None:
@@ -30,9 +35,10 @@ def extra_syncs(stats: BufferStats, views: Views, since: int | None = 0) -> int:
 
 
 def has_frozen(info: Mapping[str, str], delay: int) -> bool:
-    """Whether a replica has been unresponsive for five seconds, possibly since its link went down.
+    """Whether a replica has frozen for five seconds, and may have done so after its link went down.
 
-    `delay` is its primary's repl-diskless-sync-delay, in seconds.
+    `delay` is the primary's repl-diskless-sync-delay, in seconds. A freeze fits into the link's downtime only
+    if the link has been down for that delay plus the five seconds.
     """
     longest_microseconds = to_int(info.get("eventloop_duration_max", ""))  # in INFO debug, since Redis 7.2
     longest_whole_seconds = longest_microseconds // 1_000_000
@@ -51,7 +57,7 @@ def has_dropped_data(info: Mapping[str, str]) -> bool:
 
 
 def failed_syncs_problem(replica: str, primary: str, rerun: str, *, lasts: bool = True) -> Problem:
-    """Return the problem for syncs that start over. Without `lasts`, the next attempt may yet succeed."""
+    """Return the problem for syncs that start over. If `lasts` is false, the next attempt may succeed."""
     message = (
         f"{replica} is not in sync with {primary}. Full syncs keep starting over and never finish, "
         f"most likely because {replica} cannot write to its data directory."
@@ -62,5 +68,5 @@ def failed_syncs_problem(replica: str, primary: str, rerun: str, *, lasts: bool 
 
 
 def disk_advice(name: str) -> str:
-    """Return the step for a node that cannot write its files."""
+    """Return the advice for a node that cannot write its files."""
     return f"free disk space on {name}, or make its data directory writable (its log has the exact error)"
